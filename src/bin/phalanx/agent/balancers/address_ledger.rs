@@ -12,7 +12,7 @@ use std::{
 /// The format of [`AddressLedger::saved`].
 const FORMAT: u8 = 1;
 
-/// Addresses, each with the name of a backend. Port 0 stands for any port.
+/// Addresses, each with the name of a backend. Port 0 represents any port.
 pub(super) type Addresses = BTreeSet<(SocketAddr, String)>;
 
 /// A connection of a balancer.
@@ -30,6 +30,7 @@ pub(super) struct AddressLedger {
     pub(super) known: Addresses,
     /// The backends of each connection. They do not change when another backend gets the address.
     owners: BTreeMap<UpstreamConnection, BTreeSet<String>>,
+    /// The number of open connections, by backend.
     open: BTreeMap<String, u64>,
 }
 
@@ -51,6 +52,7 @@ impl AddressLedger {
         for (upstream, names) in &self.owners {
             addresses.extend(names.iter().map(|name| (upstream.remote, name.clone())));
         }
+
         serde_json::to_vec(&(FORMAT, addresses)).unwrap_or_default()
     }
 
@@ -66,10 +68,12 @@ impl AddressLedger {
     pub(super) fn assign(&mut self, open: BTreeSet<UpstreamConnection>) {
         let mut previous_owners = std::mem::take(&mut self.owners);
         self.open.clear();
+
         for upstream in open {
             let names = previous_owners
                 .remove(&upstream)
                 .unwrap_or_else(|| self.names_at(upstream.remote));
+
             for name in &names {
                 *self.open.entry(name.clone()).or_default() += 1;
             }
@@ -80,18 +84,22 @@ impl AddressLedger {
     }
 
     fn names_at(&self, remote: SocketAddr) -> BTreeSet<String> {
-        let at = |address| {
-            self.known
-                .range((address, String::new())..)
-                .take_while(move |(at, _)| *at == address)
-        };
-        at(remote)
-            .chain(at((remote.ip(), 0).into()))
-            .map(|(_, name)| name.clone())
+        let any_port = SocketAddr::new(remote.ip(), 0);
+
+        self.names_at_exactly(remote)
+            .chain(self.names_at_exactly(any_port))
+            .cloned()
             .collect()
     }
 
-    /// Whether a census could let the ledger forget something.
+    fn names_at_exactly(&self, address: SocketAddr) -> impl Iterator<Item = &String> {
+        self.known
+            .range((address, String::new())..)
+            .take_while(move |(entry_address, _)| *entry_address == address)
+            .map(|(_, name)| name)
+    }
+
+    /// Whether a process snapshot could let the ledger forget something.
     pub(super) fn has_history(&self) -> bool {
         self.known.len() > self.listed.len() || !self.owners.is_empty()
     }
@@ -103,33 +111,35 @@ impl AddressLedger {
 
     /// Whether a process may have a backend of this name or at this address.
     pub(super) fn knows(&self, target: &str) -> bool {
-        let address = target.parse().ok();
-        self.known
+        let target_address = target.parse().ok();
+        let has_entry = self
+            .known
             .iter()
-            .any(|(at, name)| name == target || Some(*at) == address)
-            || self.open(target) > 0
+            .any(|(address, name)| name == target || Some(*address) == target_address);
+
+        has_entry || self.open(target) > 0
     }
 
-    /// The connections of a backend or a scope. A connection does not show its pool, so `pool/name`
-    /// has all of that name.
+    /// The number of open connections to a backend or a scope. A connection does not show its pool,
+    /// so `pool/name` counts all connections to that name.
     pub(super) fn open(&self, target: &str) -> u64 {
         let by_name = self
             .open
             .get(target)
             .or_else(|| self.open.get(target.split_once('/')?.1));
         let by_address = target.parse().map_or(0, |remote| self.open_at(remote));
+
         by_name.copied().unwrap_or_default().max(by_address)
     }
 
     fn open_at(&self, remote: SocketAddr) -> u64 {
-        self.owners
-            .range(
-                UpstreamConnection { remote, id: 0 }..=UpstreamConnection {
-                    remote,
-                    id: u64::MAX,
-                },
-            )
-            .count() as u64
+        let first = UpstreamConnection { remote, id: 0 };
+        let last = UpstreamConnection {
+            remote,
+            id: u64::MAX,
+        };
+
+        self.owners.range(first..=last).count() as u64
     }
 }
 
@@ -143,15 +153,14 @@ mod tests {
             br#"[1,[["10.0.0.1:80","web-1"],["10.0.0.2:0","web-2"],["[fd00::3]:80","web-3"]]]"#;
         let mut ledger = AddressLedger::restored(released);
         assert_eq!(ledger.saved(), released);
+
         let remotes = ["10.0.0.1:80", "10.0.0.2:443", "[fd00::3]:80"];
-        ledger.assign(
-            remotes
-                .map(|remote| UpstreamConnection {
-                    remote: remote.parse().unwrap(),
-                    id: 1,
-                })
-                .into(),
-        );
+        let connections = remotes.map(|remote| UpstreamConnection {
+            remote: remote.parse().unwrap(),
+            id: 1,
+        });
+        ledger.assign(connections.into());
+
         assert!(ledger.users().eq(["web-1", "web-2", "web-3"]));
     }
 }

@@ -1,7 +1,7 @@
 //! Holds a booting balancer back until its files have the fleet's state.
 //!
-//! The files on disk lack the drains that were ordered while the host was down. systemd starts the
-//! balancer once the agent is ready, so the agent reports that only after this wait.
+//! The files on disk are missing the drains that were ordered while the host was down. systemd
+//! starts the balancer once the agent is ready, so the agent reports that only after this wait.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use tokio::{sync::watch, time::timeout};
 
 use crate::agent::clock;
 
-/// The wait for a first peer. The balancer serves nobody meanwhile.
+/// The timeout for finding a first peer. The balancer serves no requests meanwhile.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The wait in all, while a peer is sending the state. systemd gives a start 90 s.
+/// The total timeout, which applies while a peer is sending the state. systemd gives a start 90 s.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

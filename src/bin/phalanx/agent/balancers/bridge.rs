@@ -27,18 +27,20 @@ use super::{
 };
 use crate::agent::{clock, sync::lock};
 
-/// An agent that cannot follow the fleet for this long takes back the verdicts of its previous run.
-/// A normal restart syncs sooner.
+/// An agent that cannot follow the fleet within this timeout withdraws the verdicts of its previous
+/// run. A normal restart syncs sooner.
 const ADRIFT: Duration = Duration::from_secs(5);
 /// The polling interval: a base, an increment per backend, and a maximum.
 const POLL: Duration = Duration::from_millis(50);
 const POLL_EACH: Duration = Duration::from_micros(100);
 const POLL_MAX: Duration = Duration::from_secs(1);
-/// The pause between two readings grows to this while a drain waits. That can last for days, and
-/// each census costs tens of milliseconds, because the kernel walks its whole table of sockets.
+/// The maximum interval between two polls while a drain waits. A drain can wait for days, and each
+/// process snapshot costs tens of milliseconds, because the kernel walks its whole table of
+/// sockets.
 const AWAITED_MAX: Duration = Duration::from_millis(400);
 
-/// The pause between two looks at this many backends, while something waits for them.
+/// The interval between two polls of a balancer with that many `backends`, while something waits
+/// for the result.
 pub(super) fn polling_pause(backends: usize) -> Duration {
     (POLL + times(POLL_EACH, backends)).min(POLL_MAX)
 }
@@ -46,11 +48,11 @@ pub(super) fn polling_pause(backends: usize) -> Duration {
 pub(super) struct Bridge {
     pub(super) node: LocalNode,
     pub(super) name: String,
-    /// `None` for a template that feeds no balancer. The fleet hears nothing of that.
+    /// `None` for a template that feeds no balancer. Such a template is not reported to the fleet.
     balancer: Option<Balancer>,
     pub(super) scopes: Scopes,
     pub(super) witness: Witness,
-    /// The file in which the witness's ledger outlives the agent, and its contents.
+    /// The file in which the drain tracker's ledger outlives the agent, and its contents.
     ledger_file: Option<(PathBuf, Vec<u8>)>,
     inbox: Arc<ChangeInbox>,
     desired: DesiredState,
@@ -59,7 +61,7 @@ pub(super) struct Bridge {
     unwritten: Option<watch::Receiver<()>>,
     start: StartPhase,
     leaving: Option<watch::Receiver<()>>,
-    /// The node is leaving, so the others will keep the next report.
+    /// The node is leaving, so its peers will keep the next report.
     pub(super) is_last_look: bool,
     /// The queries that the driver has not taken yet.
     asked: Vec<LoadQuery>,
@@ -75,9 +77,9 @@ pub(super) struct Bridge {
     follows_only_list: bool,
     /// The orders that the last report covered.
     reported_orders: BTreeSet<String>,
-    /// The time since which one of those orders has needed another reading.
+    /// The time since which one of those orders has needed another poll.
     pending_since: Option<Instant>,
-    /// The time that the last reading and its report took; `None` until the first.
+    /// The time that the last poll and its report took; `None` until the first.
     took: Option<Duration>,
     logged: Option<String>,
 }
@@ -108,30 +110,37 @@ impl Bridge {
     ) -> Self {
         let inbox = Arc::default();
         lock(&node.inboxes).push(Arc::clone(&inbox));
-        let file = if node.fleet.is_observing() {
-            None
+
+        let is_observing = node.fleet.is_observing();
+        let is_steering = balancer.is_some() && !is_observing;
+        let unwritten = if is_steering {
+            Some(node.unwritten.subscribe())
         } else {
-            file
+            None
         };
+
+        // An observer writes no files.
+        let file = if is_observing { None } else { file };
         let ledger_file = file.map(|file| beside(file, "addresses"));
         let saved = ledger_file
             .as_ref()
             .and_then(|path| files::read(path).ok())
             .unwrap_or_default();
-        let mut witness = Witness::default();
-        witness.ledger = AddressLedger::restored(&saved);
-        let is_steering = balancer.is_some() && !node.fleet.is_observing();
+
+        let mut tracker = Witness::default();
+        tracker.ledger = AddressLedger::restored(&saved);
+
         let bridge = Self {
             node: node.clone(),
             name: balancer.as_ref().map_or(name, Balancer::name).into(),
             queries: balancer.as_ref().map(Balancer::load_queries),
-            unwritten: is_steering.then(|| node.unwritten.subscribe()),
+            unwritten,
             start: StartPhase::Resolving,
             leaving: Some(node.leaving.subscribe()),
             is_last_look: false,
             balancer,
             scopes: Scopes::default(),
-            witness,
+            witness: tracker,
             ledger_file: ledger_file.map(|path| (path, saved)),
             inbox,
             desired: DesiredState::default(),
@@ -147,6 +156,7 @@ impl Bridge {
             took: None,
             logged: None,
         };
+
         bridge.report_unread(None, Vec::new());
         bridge
     }
@@ -160,14 +170,16 @@ impl Bridge {
         view.follows_only_list = self.follows_only_list;
         view.pools = pools;
         view.servers = servers;
+
         self.tell_fleet(|balancer| balancer.report_all(view));
         self.report_unsteered();
     }
 
-    /// Notes that the balancer takes all its backends from these pools of the shared list, or from
-    /// any.
+    /// Marks the balancer as taking all its backends from the shared list: from these `pools`, or
+    /// from any if `None`.
     pub(super) fn follow_only_list(&mut self, pools: Option<BTreeSet<String>>) {
         self.follows_only_list = true;
+
         if self.took.is_none() {
             self.report_unread(pools, Vec::new());
         }
@@ -177,8 +189,8 @@ impl Bridge {
         self.node.fleet.is_observing()
     }
 
-    /// Whether the desired state has been unknown for so long that the balancer must lose its
-    /// verdicts.
+    /// Whether the desired state has been unknown for so long that the verdicts must be withdrawn
+    /// from the balancer.
     pub(super) fn is_adrift(&self) -> bool {
         self.known_at.elapsed() >= ADRIFT && !self.is_observing()
     }
@@ -193,33 +205,39 @@ impl Bridge {
             self.desired.has_changed = true;
             return None;
         }
+
         for name in self.desired.take_stale(&self.node.fleet) {
-            self.desired
-                .update(&self.node.fleet.view(&name), &self.node);
+            let view = self.node.fleet.view(&name);
+            self.desired.update(&view, &self.node);
         }
         self.witness
             .keep_drains(|target| self.desired.is_ordered(target));
+
         let has_orders = self
             .targets()
             .values()
-            .any(|it| it.has_drain || (it.is_listed && !it.is_leaving));
+            .any(|backend| backend.has_drain || (backend.is_listed && !backend.is_leaving));
         let is_intact = match &mut self.continuity {
-            Some(continuity) if !self.node.fleet.is_frozen() => {
-                continuity.admit(&self.node.cluster, has_orders)
+            Some(guard) if !self.node.fleet.is_frozen() => {
+                guard.admit(&self.node.cluster, has_orders)
             }
             _ => true,
         };
+
         // A restart must not drop the backends whose first lookup is pending. Later lookups delay
         // nothing.
         if self.start == StartPhase::Resolving && self.desired.unresolved.is_empty() {
             self.start = StartPhase::Resolved;
         }
+
         if !is_intact || self.start == StartPhase::Resolving {
             return None;
         }
+
         self.known_at = clock::now();
         self.start = StartPhase::Done;
         let has_changed = std::mem::take(&mut self.desired.has_changed);
+
         // The floor may let a held order on a scope pass at any time.
         Some(has_changed || !self.scopes.held.is_empty())
     }
@@ -230,7 +248,7 @@ impl Bridge {
     }
 
     /// The desired state for a balancer that takes all its backends from the shared list: each
-    /// backend once for each of its pools. The backends that the balancer `has` get the orders on
+    /// backend once for each of its pools. The backends that pass `balancer_has` get the orders on
     /// their scopes.
     pub(super) fn listed_targets(
         &mut self,
@@ -241,12 +259,14 @@ impl Bridge {
             .values()
             .flat_map(DesiredBackend::in_each_pool)
             .collect();
+
         let servers: Vec<_> = targets
             .iter()
-            .filter(|it| balancer_has(it))
-            .map(|it| it.server())
+            .filter(|target| balancer_has(target))
+            .map(|target| target.server())
             .collect();
         self.follow_scopes(&servers);
+
         for target in &mut targets {
             if let Some(scoped) = self.scopes.applied(&target.in_pool(), Some(target)) {
                 *target = Arc::new(DesiredBackend {
@@ -264,6 +284,7 @@ impl Bridge {
         self.scopes
             .follow(&self.node.fleet, servers, &self.desired.all);
         self.size = servers.len();
+
         if self.scopes.obeyed != previously_excluded {
             self.send_pools();
         }
@@ -286,11 +307,10 @@ impl Bridge {
     fn send_pools(&self) {
         let mut pools = self.pools.clone();
         for (pool, name) in self.scopes.obeyed.iter().cloned() {
-            pools
-                .entry(pool)
-                .or_default()
-                .insert(name, PoolMember::Ordered);
+            let members = pools.entry(pool).or_default();
+            members.insert(name, PoolMember::Ordered);
         }
+
         self.tell_fleet(|balancer| balancer.report_pools(pools));
     }
 
@@ -302,13 +322,16 @@ impl Bridge {
         open: u64,
         gate: &Gate,
     ) {
-        for target in std::iter::once(server.1.as_str()).chain(self.scopes.of(server)) {
-            report.count(target, open, gate);
+        let (_, backend) = server;
+        report.count(backend, open, gate);
+
+        for scope in self.scopes.of(server) {
+            report.count(scope, open, gate);
         }
     }
 
-    /// Notes that the balancer's file differs from the fleet at a backend. An observer says what it
-    /// would write.
+    /// Records that the balancer's file differs from the fleet at a backend. An observer adds the
+    /// state that it would write.
     pub(super) fn differ(&self, report: &mut BalancerReport, target: &DesiredBackend, text: &str) {
         let text = if self.is_observing() {
             format!("{text}, with it {}", target.state)
@@ -327,23 +350,20 @@ impl Bridge {
         self.pending_since.is_some()
     }
 
-    /// The time after the last report at which a drain wants the next; `None` if no drain waits for
+    /// The delay after the last report until a drain needs the next; `None` if no drain waits for
     /// this balancer.
     pub(super) fn awaited_after(&self) -> Option<Duration> {
         self.balancer.as_ref()?;
-        if self
-            .desired
-            .draining
-            .values()
-            .any(|order| !self.reported_orders.contains(order))
-        {
+
+        let mut orders = self.desired.draining.values();
+        if orders.any(|order| !self.reported_orders.contains(order)) {
             return Some(Duration::ZERO);
         }
-        Some(
-            AWAITED_MAX
-                .min(self.pending_since?.elapsed() / 4)
-                .max(self.took?),
-        )
+
+        // Back off as the drain goes on, and rest for at least as long as a poll takes.
+        let waited = self.pending_since?.elapsed();
+        let backoff = AWAITED_MAX.min(waited / 4);
+        Some(backoff.max(self.took?))
     }
 
     /// Returns the queries for the balancer's load. The driver drops them once it has reported a
@@ -361,46 +381,133 @@ impl Bridge {
             findings,
             can_close,
         } = report;
-        // Notes are shown for each reported backend, so one that the serving process lacks is
-        // reported too.
-        let ledger = &self.witness.ledger;
-        let remembered = self
-            .desired
-            .draining
-            .keys()
-            .filter(|name| !facts.contains_key(*name) && ledger.knows(name));
-        let others = view
-            .differs
-            .keys()
-            .chain(view.unusable.keys())
-            .chain(ledger.users())
-            .chain(remembered);
-        for name in others.cloned().collect::<Vec<_>>() {
+
+        // Notes are shown only for reported backends, so a backend that is missing from the serving
+        // process is reported too.
+        for name in self.other_backends(&view, &facts) {
             facts.entry(name).or_insert_with(|| DrainFacts {
                 gate: former.clone(),
                 ..DrainFacts::default()
             });
         }
-        let since = self.pending_since.take().unwrap_or_else(clock::now);
-        for (name, facts) in facts {
-            let is_pending = self.testify(&mut view, name, facts);
+
+        let pending_since = self.pending_since.take().unwrap_or_else(clock::now);
+        for (name, evidence) in facts {
+            let is_pending = self.testify(&mut view, name, evidence);
             if is_pending {
-                self.pending_since = Some(since);
+                self.pending_since = Some(pending_since);
             }
         }
-        for (name, why) in self.desired.held.iter().chain(&self.scopes.held) {
+
+        self.add_hold_reasons(&mut view);
+        if !can_close {
+            self.add_unclosable_connections(&mut view);
+        }
+        mark_partly_used(&mut view);
+
+        self.reported_orders = self.desired.draining.values().cloned().collect();
+        view.read_after = Some(self.reported_orders.clone());
+        view.knows_scopes = true;
+        view.follows_only_list = self.follows_only_list;
+        self.usable_pools.clone_from(&view.pools);
+
+        // An observer's check results would steer the balancers of other nodes.
+        if !self.is_observing() {
+            let node = &self.node;
+            node.findings.report(&node.fleet, &self.name, findings);
+        }
+        self.tell_fleet(|balancer| balancer.report_all(view));
+
+        self.save_ledger();
+        self.took = Some(self.known_at.elapsed());
+    }
+
+    /// The backends that must be reported even if the driver has no `evidence` on them.
+    fn other_backends(
+        &self,
+        view: &BalancerView,
+        evidence: &BTreeMap<String, DrainFacts>,
+    ) -> Vec<String> {
+        let ledger = &self.witness.ledger;
+        let draining = self.desired.draining.keys();
+        let only_in_ledger =
+            draining.filter(|name| !evidence.contains_key(*name) && ledger.knows(name));
+
+        view.differs
+            .keys()
+            .chain(view.unusable.keys())
+            .chain(ledger.users())
+            .chain(only_in_ledger)
+            .cloned()
+            .collect()
+    }
+
+    /// Adds a target's load to the view, and the status of its drain if it has one. Returns
+    /// whether that drain is still pending.
+    fn testify(&mut self, view: &mut BalancerView, name: String, mut evidence: DrainFacts) -> bool {
+        evidence.open += self.witness.ledger.open(&name);
+
+        // A server may be closed for another reason than an order, and open again at any time.
+        let is_ordered = self.desired.is_ordered(&name);
+        let obeys = is_ordered && evidence.gate.is_closed();
+        let load = Carried {
+            open: evidence.open,
+            obeys,
+        };
+        view.carried.insert(name.clone(), load);
+        if is_ordered && !obeys {
+            view.unused.insert(name.clone(), vec![Unused::by_order()]);
+        }
+
+        if !is_ordered || !self.desired.draining.contains_key(&name) {
+            return false;
+        }
+
+        self.witness.complete(&name, &mut evidence);
+        if evidence.gate.is_closed()
+            && let Some((worker, _)) = evidence.old_worker
+        {
+            view.old_workers.insert(name.clone(), untold(worker));
+        }
+
+        let status = decide(evidence);
+        let mut is_pending = !matches!(status, Testimony::Drained { .. });
+
+        // Nodes of every release let a note on old workers block a strict wait, and no other.
+        if !is_pending && let Some(reason) = self.witness.unseen() {
+            view.old_workers.insert(name.clone(), reason.clone());
+            is_pending = true;
+        }
+
+        let (notes, text) = match status {
+            Testimony::Drained { caveat } => (&mut view.caveats, caveat),
+            Testimony::DrainedButFor(worker) => (&mut view.old_workers, Some(worker)),
+            Testimony::Open { why: detail } => (&mut view.lingering, detail),
+            Testimony::Unknown { because: cause } => (&mut view.unknown, Some(cause)),
+        };
+        if let Some(text) = text {
+            notes.insert(name, text);
+        }
+
+        is_pending
+    }
+
+    /// Adds the reasons for which this node holds orders back.
+    fn add_hold_reasons(&self, view: &mut BalancerView) {
+        for (name, reason) in self.desired.held.iter().chain(&self.scopes.held) {
             if view.carried.contains_key(name) {
-                note(&mut view.differs, name, why);
+                note(&mut view.differs, name, reason);
             }
         }
+
         view.lingering.extend(self.scopes.held.clone());
+    }
+
+    /// Adds a note to each backend with open connections that its drain is meant to close.
+    fn add_unclosable_connections(&self, view: &mut BalancerView) {
         for name in self.desired.closing.keys() {
-            if !can_close
-                && view
-                    .carried
-                    .get(name)
-                    .is_some_and(|carried| carried.open > 0)
-            {
+            let has_connections = view.carried.get(name).is_some_and(|load| load.open > 0);
+            if has_connections {
                 note(
                     &mut view.lingering,
                     name,
@@ -408,78 +515,21 @@ impl Bridge {
                 );
             }
         }
-        mark_partly_used(&mut view);
-        self.reported_orders = self.desired.draining.values().cloned().collect();
-        view.read_after = Some(self.reported_orders.clone());
-        view.knows_scopes = true;
-        view.follows_only_list = self.follows_only_list;
-        self.usable_pools.clone_from(&view.pools);
-        // An observer's findings would steer the balancers of other nodes.
-        if !self.is_observing() {
-            self.node
-                .findings
-                .report(&self.node.fleet, &self.name, findings);
-        }
-        self.tell_fleet(|balancer| balancer.report_all(view));
-        self.save_ledger();
-        self.took = Some(self.known_at.elapsed());
-    }
-
-    /// Enters a target's load into the view, and the witness's answer if it has a drain. Returns
-    /// whether that waits.
-    fn testify(&mut self, view: &mut BalancerView, name: String, mut facts: DrainFacts) -> bool {
-        facts.open += self.witness.ledger.open(&name);
-        // A server may be closed for another reason than an order, and open again at any time.
-        let is_ordered = self.desired.is_ordered(&name);
-        let obeys = is_ordered && facts.gate.is_closed();
-        view.carried.insert(
-            name.clone(),
-            Carried {
-                open: facts.open,
-                obeys,
-            },
-        );
-        if is_ordered && !obeys {
-            view.unused.insert(name.clone(), vec![Unused::by_order()]);
-        }
-        if !is_ordered || !self.desired.draining.contains_key(&name) {
-            return false;
-        }
-        self.witness.complete(&name, &mut facts);
-        if facts.gate.is_closed()
-            && let Some((worker, _)) = facts.old_worker
-        {
-            view.old_workers.insert(name.clone(), untold(worker));
-        }
-        let testimony = decide(facts);
-        let mut is_pending = !matches!(testimony, Testimony::Drained { .. });
-        // Nodes of every release let a note on old workers hold a strict wait, and no other.
-        if !is_pending && let Some(unseen) = self.witness.unseen() {
-            view.old_workers.insert(name.clone(), unseen.clone());
-            is_pending = true;
-        }
-        let (notes, text) = match testimony {
-            Testimony::Drained { caveat } => (&mut view.caveats, caveat),
-            Testimony::DrainedButFor(worker) => (&mut view.old_workers, Some(worker)),
-            Testimony::Open { why } => (&mut view.lingering, why),
-            Testimony::Unknown { because } => (&mut view.unknown, Some(because)),
-        };
-        if let Some(text) = text {
-            notes.insert(name, text);
-        }
-        is_pending
     }
 
     fn save_ledger(&mut self) {
         let Some((path, written)) = &mut self.ledger_file else {
             return;
         };
+
         let saved = self.witness.ledger.saved();
         if saved == *written {
             return;
         }
+
         // A directory that cannot be written is reported for the balancer's own file.
-        if replace(path, &saved).is_ok() {
+        let result = replace(path, &saved);
+        if result.is_ok() {
             *written = saved;
         }
     }
@@ -488,13 +538,14 @@ impl Bridge {
     /// starts from its files.
     pub(super) fn report_stopped(&mut self, reason: &str) {
         self.witness.count(Census::default(), true, clock::now());
+
         let mut report = BalancerReport::default();
         report.view.fault = Some(BalancerStatus::new(BalancerCondition::Stopped, reason));
         report.view.pools = self.usable_pools.take();
         self.report(report);
     }
 
-    /// Reports that nothing can be said of the balancer's backends. Their drains wait.
+    /// Reports that the state of the balancer's backends is unknown. Their drains wait.
     pub(super) fn report_silence(&self, condition: BalancerCondition, reason: impl Into<String>) {
         self.tell_fleet(|balancer| balancer.report_silence(BalancerStatus::new(condition, reason)));
     }
@@ -514,11 +565,12 @@ impl Bridge {
         }
     }
 
-    /// Logs the driver's present fault or its end, unless that was logged last.
+    /// Logs the driver's current error or its end, unless that was logged last.
     pub(super) fn log(&mut self, error: Option<String>) {
         if error == self.logged {
             return;
         }
+
         let balancer = self.name.as_str();
         if let Some(error) = &error {
             tracing::warn!(
@@ -529,10 +581,11 @@ impl Bridge {
         } else {
             tracing::info!(balancer, "the balancer's fault has ended");
         }
+
         self.logged = error;
     }
 
-    /// Lets the next [`Self::refresh`] read every change, even while the list has not come to rest.
+    /// Lets the next [`Self::refresh`] read every change, even one that is still being debounced.
     pub(super) fn hurry(&mut self) {
         self.inbox.empty_into(&mut self.desired.stale);
     }
@@ -544,18 +597,20 @@ impl Bridge {
         }
     }
 
-    /// Waits for a change in the fleet, a query, or the end of the pause. Returns `false` when the
-    /// agent stops.
+    /// Waits for a change in the fleet, a query, or the end of the `delay`. Returns `false` when
+    /// the agent stops.
     pub(super) async fn wait(&mut self, timer: Duration) -> bool {
         self.allow_boot();
+
         if self.is_last_look {
             self.leaving = None;
         }
+
         let mut timer = std::pin::pin!(tokio::time::sleep(timer));
         loop {
             tokio::select! {
                 biased;
-                // Also if the sender was dropped.
+                // This branch is also taken if the sender was dropped.
                 _ = self.node.ended.wait_for(|ended| *ended) => return false,
                 Some(()) = async { self.leaving.as_mut()?.changed().await.ok() } => {
                     self.is_last_look = true;
@@ -570,6 +625,7 @@ impl Bridge {
                 Ok(()) = self.node.resolved.changed() => self.inbox.note_lookup(),
             }
         }
+
         self.hurry();
         true
     }

@@ -17,11 +17,11 @@ use super::{
 };
 use crate::agent::clock;
 
-/// The volatile backends are read this often: a base, and an increment for each of them.
+/// The interval at which the volatile backends are read: a base, and an increment for each of them.
 const VOLATILE: Duration = Duration::from_secs(1);
 const VOLATILE_EACH: Duration = Duration::from_millis(1);
-/// Sticky clients are sent elsewhere this long before `--then-close` ends the connections, so that
-/// their last requests finish.
+/// Sticky clients are sent elsewhere ahead of the time at which `--then-close` ends the
+/// connections, so that their last requests finish.
 const SEALS_BEFORE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -31,12 +31,12 @@ pub(super) struct DesiredState {
     pub(super) stale: StaleBackends,
     /// Something has changed that the driver has not acted on.
     pub(super) has_changed: bool,
-    /// The reasons for which this node holds orders, by backend.
+    /// The reasons for which this node holds orders back, by backend.
     pub(super) held: BTreeMap<String, String>,
     /// The backends and scopes that have a drain, each with the id of the latest order.
     pub(super) draining: BTreeMap<String, String>,
-    /// The drains that end open connections: after how long, and since when this agent has known
-    /// that.
+    /// The drains that end open connections, each with its delay and the time at which this agent
+    /// learned of it.
     pub(super) closing: BTreeMap<String, (Duration, Instant)>,
     /// The backends whose first lookup is pending.
     pub(super) unresolved: BTreeSet<String>,
@@ -61,14 +61,16 @@ impl DesiredState {
             names.extend(self.all.keys().cloned());
             names.extend(self.held.keys().cloned());
         }
+
         let interval = VOLATILE + times(VOLATILE_EACH, self.volatile.len());
-        if self
+        let is_due = self
             .volatile_read_at
-            .is_none_or(|read_at| read_at.elapsed() >= interval)
-        {
+            .is_none_or(|read_at| read_at.elapsed() >= interval);
+        if is_due {
             names.extend(self.volatile.iter().cloned());
             self.volatile_read_at = Some(clock::now());
         }
+
         names.extend(self.closing.keys().cloned());
         names
     }
@@ -78,10 +80,12 @@ impl DesiredState {
         let (address, is_pending) = node.names.of(view);
         let mut new = DesiredBackend::new(view, address, &node.cluster.node_id(), &node.checks);
         self.follow_closing(view, &mut new);
+
         let is_volatile =
             new.host.is_some() || new.verdict.fails_for_fleet || view.health.fails_open;
         set_member(&mut self.volatile, name, is_volatile);
         set_member(&mut self.unresolved, name, is_pending);
+
         self.draining.remove(name);
         if let Some(id) = order_id(view) {
             self.draining.insert(name.clone(), id.clone());
@@ -93,6 +97,7 @@ impl DesiredState {
         if *old == new {
             return;
         }
+
         self.has_changed = true;
         if new == blank {
             self.all.remove(name);
@@ -101,7 +106,7 @@ impl DesiredState {
         }
     }
 
-    /// Keeps the reason for which this node holds the backend's order.
+    /// Stores the reason for which this node holds the backend's order back.
     fn follow_hold(&mut self, view: &BackendView) {
         let previous_reason = self.held.remove(&view.name);
         if let Some(hold) = &view.held
@@ -109,21 +114,25 @@ impl DesiredState {
         {
             self.held.insert(view.name.clone(), hold.why.clone());
         }
+
         self.has_changed |= self.held.get(&view.name) != previous_reason.as_ref();
     }
 
-    /// Follows the backend's `--then-close`, and notes in `desired` which of its times are over.
+    /// Tracks the backend's `--then-close`, and marks in `desired` which of its deadlines have
+    /// passed.
     fn follow_closing(&mut self, view: &BackendView, desired: &mut DesiredBackend) {
         let previous = self.closing.remove(&view.name);
         let orders = view.drain.iter().flat_map(|drain| &drain.orders);
         let Some(delay) = orders.filter_map(|order| order.drain.close_after).min() else {
             return;
         };
+
         let since = match previous {
             Some((previous_delay, since)) if previous_delay == delay => since,
             _ => clock::now(),
         };
         self.closing.insert(view.name.clone(), (delay, since));
+
         let remaining = delay.saturating_sub(since.elapsed());
         desired.is_sealed = desired.is_ordered() && remaining <= SEALS_BEFORE;
         desired.is_closing = desired.is_ordered() && remaining.is_zero();
@@ -155,14 +164,17 @@ mod tests {
         drain.orders.push(serde_json::from_value(order).unwrap());
         let mut view = BackendView::default();
         view.drain = Some(drain);
+
         let mut state = DesiredState::default();
         let mut timeline = String::new();
+
         for _ in 0..9 {
             let mut desired = DesiredBackend {
                 state: BackendState::Draining,
                 ..DesiredBackend::default()
             };
             state.follow_closing(&view, &mut desired);
+
             timeline.push(match (desired.is_sealed, desired.is_closing) {
                 (_, true) => 'c',
                 (true, _) => 's',
@@ -170,6 +182,7 @@ mod tests {
             });
             tokio::time::advance(Duration::from_secs(1)).await;
         }
+
         assert_eq!(timeline, "..ssssscc");
     }
 }

@@ -1,6 +1,6 @@
 //! Keeps a restarted agent from applying an empty cluster state to its balancer.
 //!
-//! Agents that restart behind a partition, or all at once, can found a cluster that is synced but
+//! Agents that restart behind a partition, or all together, can found a cluster that is synced but
 //! has no orders (listed backends and drains). Two markers distinguish that from an operator having
 //! removed the last order: a file that exists while the balancer has orders, and a record that
 //! exists once the cluster has had any.
@@ -21,8 +21,8 @@ use tokio::time::Instant;
 
 use crate::agent::clock;
 
-/// After a partition heals, records arrive in any order: a backend may come before its drain. The
-/// rest gets this long.
+/// After a partition heals, records arrive in any order: a backend may come before its drain. This
+/// delay lets the remaining records arrive.
 const MERGE: Duration = Duration::from_secs(3);
 
 pub(super) struct Continuity {
@@ -46,17 +46,19 @@ impl Continuity {
     }
 
     /// Updates the markers, and returns whether the state of the synced `cluster` may be applied.
-    /// Once true, always true.
+    /// After it has returned true once, it always does.
     pub(super) fn admit(&mut self, cluster: &Cluster, has_orders: bool) -> bool {
         let state_type = BuiltIn::Continuity.state_type();
         let key = "had-orders";
         let is_recorded = cluster.get(&state_type, key).is_some();
         let is_marked = self.marker.exists();
+
         if self.is_inherited && is_marked {
             if !has_orders && !is_recorded {
                 self.note_empty_cluster();
                 return false;
             }
+
             if self.was_empty {
                 let merging_since = self.merging_since.get_or_insert_with(clock::now);
                 if merging_since.elapsed() < MERGE {
@@ -65,6 +67,7 @@ impl Continuity {
             }
         }
         self.is_inherited = false;
+
         // Failed writes are repeated at the next poll.
         if has_orders && !is_recorded {
             let _ = cluster.broadcast(state_type, key, &true);
@@ -75,6 +78,7 @@ impl Continuity {
         if !has_orders && is_marked {
             let _ = files::remove(&self.marker);
         }
+
         true
     }
 
@@ -89,6 +93,7 @@ impl Continuity {
                 "the cluster lacks its backends and drains; the balancer stays as it is"
             );
         }
+
         self.was_empty = true;
     }
 }

@@ -13,8 +13,8 @@ use std::{
 use phalanx::for_command::files::{self, FileStamp, Replacement, beside, replace};
 use rustix::fs::Access;
 
-/// The most backups besides the latest. The first ones stay, since the user's original is among
-/// them.
+/// The maximum number of backups besides the latest. The first ones stay, since the user's original
+/// is among them.
 const BACKUPS_MAX: usize = 20;
 
 /// A generated file and the contents that phalanx last wrote to it, of which a hidden copy outlives
@@ -23,8 +23,9 @@ const BACKUPS_MAX: usize = 20;
 pub(super) struct GeneratedFile {
     path: PathBuf,
     written: Option<Vec<u8>>,
+    /// The contents that the file would have without health verdicts.
     neutral: Option<Vec<u8>>,
-    /// The file's stamp at the last look.
+    /// The file's stamp when it was last checked for modifications.
     stamp: Option<FileStamp>,
 }
 
@@ -70,7 +71,7 @@ impl GeneratedFile {
         self.stamp != previous
     }
 
-    /// Whether [`Self::settle`] would write `contents` over `found`.
+    /// Whether [`Self::settle`] would write `contents` over `on_disk`.
     pub(super) fn is_stale(&self, on_disk: Option<&[u8]>, contents: &[u8]) -> bool {
         on_disk
             .is_none_or(|on_disk| on_disk != contents && self.written.as_deref() != Some(contents))
@@ -78,48 +79,61 @@ impl GeneratedFile {
 
     /// Writes `contents`, unless the file has them already or was edited by hand since it had them.
     pub(super) fn settle(&mut self, contents: &[u8]) -> io::Result<FileStatus> {
-        let found = self.read()?;
-        let should = self.written.as_deref();
-        let status = if found.as_deref() == Some(contents) {
+        let on_disk = self.read()?;
+
+        let status = if on_disk.as_deref() == Some(contents) {
             FileStatus::Same
-        } else if !self.is_stale(found.as_deref(), contents) {
-            return Ok(FileStatus::ByHand);
-        } else {
-            if let Some(found) = found.filter(|found| Some(found.as_slice()) != should) {
-                let old = self.back_up(&found)?;
-                let path = self.path.display();
-                let old = old.display();
-                tracing::info!(%path, %old, "replacing a file that phalanx did not write; a backup is kept");
-            }
-            self.forget();
-            replace(&self.path, contents)?;
+        } else if self.is_stale(on_disk.as_deref(), contents) {
+            self.overwrite(on_disk.as_deref(), contents)?;
             FileStatus::Written
+        } else {
+            return Ok(FileStatus::ByHand);
         };
+
         if self.written.as_deref() != Some(contents) {
             self.remember(contents.into())?;
         }
         Ok(status)
     }
 
-    /// Whether the file has contents from before phalanx managed it.
-    pub(super) fn is_foreign(&self) -> bool {
-        self.written.is_none()
-            && self
-                .read()
-                .is_ok_and(|found| found.is_some_and(|it| !it.trim_ascii().is_empty()))
+    /// Writes `contents`, after backing up the contents `on_disk` if phalanx did not write them.
+    fn overwrite(&mut self, on_disk: Option<&[u8]>, contents: &[u8]) -> io::Result<()> {
+        if let Some(on_disk) = on_disk
+            && Some(on_disk) != self.written.as_deref()
+        {
+            let backup = self.back_up(on_disk)?;
+            let path = self.path.display();
+            let old = backup.display();
+            tracing::info!(%path, %old, "replacing a file that phalanx did not write; a backup is kept");
+        }
+
+        self.forget();
+        replace(&self.path, contents)?;
+        Ok(())
     }
 
-    /// Keeps the contents that the file would have without health verdicts; `None` if it has none.
+    /// Whether the file has contents from before phalanx managed it.
+    pub(super) fn is_foreign(&self) -> bool {
+        if self.written.is_some() {
+            return false;
+        }
+
+        matches!(self.read(), Ok(Some(on_disk)) if !on_disk.trim_ascii().is_empty())
+    }
+
+    /// Saves the contents that the file would have without health verdicts; `None` if it has none.
     /// A verdict is a lease: an agent that stops, or restarts and cannot follow the fleet, goes
     /// back to these contents.
     pub(super) fn set_neutral(&mut self, contents: Option<&[u8]>) -> io::Result<()> {
-        if self.neutral.as_deref() != contents {
-            match contents {
-                Some(contents) => _ = self.copy(contents, "neutral")?,
-                None => _ = files::remove(&beside(&self.path, "neutral")),
-            }
-            self.neutral = contents.map(Into::into);
+        if self.neutral.as_deref() == contents {
+            return Ok(());
         }
+
+        match contents {
+            Some(contents) => _ = self.copy(contents, "neutral")?,
+            None => _ = files::remove(&beside(&self.path, "neutral")),
+        }
+        self.neutral = contents.map(Into::into);
         Ok(())
     }
 
@@ -139,19 +153,17 @@ impl GeneratedFile {
     }
 
     /// Restores the file after a failed check, and the knowledge of who wrote it.
-    pub(super) fn put_back(
-        &mut self,
-        FileSnapshot {
-            found: on_disk,
-            written,
-        }: FileSnapshot,
-    ) -> io::Result<()> {
+    pub(super) fn put_back(&mut self, snapshot: FileSnapshot) -> io::Result<()> {
         self.forget();
-        match on_disk {
-            Some(on_disk) => _ = replace(&self.path, &on_disk)?,
+        match snapshot.found {
+            Some(contents) => _ = replace(&self.path, &contents)?,
             None => files::remove(&self.path)?,
         }
-        written.map_or(Ok(()), |written| self.remember(written))
+
+        if let Some(written) = snapshot.written {
+            self.remember(written)?;
+        }
+        Ok(())
     }
 
     fn remember(&mut self, written: Vec<u8>) -> io::Result<()> {
@@ -172,10 +184,12 @@ impl GeneratedFile {
                 self.copy(&earlier, &free_suffix)?;
             }
         }
+
         self.copy(contents, "old")
     }
 
-    /// Called before each write, so that a crash cannot make the write look like a manual edit.
+    /// Forgets the last written contents. Called before each write, so that a crash cannot make the
+    /// write look like a manual edit.
     fn forget(&mut self) {
         self.written = None;
         let _ = files::remove(&beside(&self.path, "last"));
@@ -183,29 +197,34 @@ impl GeneratedFile {
 
     /// Writes a hidden copy that only the agent's user can read: the file may contain secrets.
     fn copy(&self, contents: &[u8], suffix: &str) -> io::Result<PathBuf> {
-        // Put into place whole, because the neutral copy may go live.
+        // The copy is published atomically, because the neutral copy may go live.
         let path = beside(&self.path, suffix);
         let mut copy = Replacement::anew(&path, 0o600)?;
         copy.write_all(contents)?;
+
         // An Envoy with `watched_directory` loads all its files again at each rename, but not for a
         // new link.
-        if copy.publish_if_absent().is_err() {
+        let linked = copy.publish_if_absent();
+        if linked.is_err() {
             copy.publish()?;
         }
+
         Ok(path)
     }
 }
 
-/// Says why the agent could not make a file in the directory of `path`, if it could not.
+/// The reason why the agent cannot create a file in the directory of `path`; `None` if it can.
 pub(super) fn unwritable(path: &Path) -> Option<String> {
     let dir = path
         .parent()
         .filter(|dir| !dir.as_os_str().is_empty())
         .unwrap_or(Path::new("."));
+
     let Err(error) = rustix::fs::access(dir, Access::WRITE_OK | Access::EXEC_OK) else {
         let error = files::check_links(path).err()?;
         return Some(format!("{} cannot be written: {error}", path.display()));
     };
+
     let error = io::Error::from(error);
     Some(format!(
         "{} cannot be written ({error}); create its directory, and let the agent write there",
@@ -225,26 +244,29 @@ mod tests {
         let mut file = GeneratedFile::new(dir.path().join("f"));
         fs::write(file.path(), "by hand").unwrap();
         file.settle(b"1").unwrap();
+
         let before = file.snapshot().unwrap();
         file.settle(b"2").unwrap();
         file.put_back(before).unwrap();
+
         let mut file = GeneratedFile::new(file.path); // the agent restarts
         assert!(!file.is_foreign());
+
         file.settle(b"2").unwrap();
-        assert_eq!(
-            fs::read_to_string(dir.path().join(".f.phalanx-old")).unwrap(),
-            "by hand"
-        );
+        let backup = fs::read_to_string(dir.path().join(".f.phalanx-old")).unwrap();
+        assert_eq!(backup, "by hand");
     }
 
     #[test]
     fn the_backup_of_an_edit_does_not_destroy_that_of_the_original() {
         let dir = tempfile::tempdir().unwrap();
         let mut file = GeneratedFile::new(dir.path().join("f"));
+
         for (by_hand, generated) in [("original", "1"), ("edit", "2"), ("edit", "3")] {
             fs::write(file.path(), by_hand).unwrap();
             file.settle(generated.as_bytes()).unwrap();
         }
+
         let backup = |suffix| fs::read_to_string(beside(file.path(), suffix)).unwrap_or_default();
         assert_eq!(
             ["old", "old-1", "old-2"].map(backup),
@@ -259,21 +281,18 @@ mod tests {
         let read = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
         assert_eq!(file.settle(b"1").unwrap(), FileStatus::Written);
         assert_eq!(file.settle(b"1").unwrap(), FileStatus::Same);
+
         fs::write(file.path(), "mine").unwrap();
         let mut file = GeneratedFile::new(file.path); // the agent restarts
-        assert_eq!(
-            (file.settle(b"1").unwrap(), read("f")),
-            (FileStatus::ByHand, "mine".into())
-        );
-        assert_eq!(
-            (file.settle(b"2").unwrap(), read("f")),
-            (FileStatus::Written, "2".into())
-        );
+        assert_eq!(file.settle(b"1").unwrap(), FileStatus::ByHand);
+        assert_eq!(read("f"), "mine");
+
+        assert_eq!(file.settle(b"2").unwrap(), FileStatus::Written);
+        assert_eq!(read("f"), "2");
         assert_eq!(read(".f.phalanx-old"), "mine");
+
         fs::remove_file(file.path()).unwrap();
-        assert_eq!(
-            (file.settle(b"2").unwrap(), read("f")),
-            (FileStatus::Written, "2".into())
-        );
+        assert_eq!(file.settle(b"2").unwrap(), FileStatus::Written);
+        assert_eq!(read("f"), "2");
     }
 }

@@ -36,8 +36,8 @@ enum ReportOrigin {
 }
 
 impl ReportOrigin {
-    /// Reads the reason, since a report that an earlier process has left has no other sign of its
-    /// origin.
+    /// Derives the origin from the reason, since a report that an earlier process has left has no
+    /// other sign of it.
     fn of(health: &Health) -> Self {
         if health.reason.starts_with(MARK) {
             Self::Balancer
@@ -47,58 +47,61 @@ impl ReportOrigin {
     }
 }
 
-/// The findings of all local balancers, by balancer and target.
+/// The check results of all local balancers, by balancer and target.
 #[derive(Clone, Default)]
 pub(super) struct Findings(Arc<Mutex<BTreeMap<String, BTreeMap<String, Finding>>>>);
 
 impl Findings {
-    /// Replaces the findings of `balancer` and reports them.
-    pub(super) fn report(&self, fleet: &Fleet, balancer: &str, found: BTreeMap<String, Finding>) {
-        let mut all = lock(&self.0);
-        let before = all.insert(balancer.into(), found).unwrap_or_default();
-        let found = &all[balancer];
-        for name in found
-            .keys()
-            .chain(before.keys().filter(|name| !found.contains_key(*name)))
-        {
-            let findings = all
+    /// Replaces the check results of `balancer` and reports them.
+    pub(super) fn report(&self, fleet: &Fleet, balancer: &str, results: BTreeMap<String, Finding>) {
+        let mut by_balancer = lock(&self.0);
+        let previous = by_balancer
+            .insert(balancer.into(), results)
+            .unwrap_or_default();
+
+        let current = &by_balancer[balancer];
+        let removed = previous.keys().filter(|name| !current.contains_key(*name));
+
+        for name in current.keys().chain(removed) {
+            let target_results: Vec<_> = by_balancer
                 .iter()
-                .filter_map(|(balancer, found)| Some((balancer.as_str(), found.get(name)?)));
-            report(fleet, name, opinion(&findings.collect::<Vec<_>>()));
+                .filter_map(|(balancer, results)| Some((balancer.as_str(), results.get(name)?)))
+                .collect();
+            report(fleet, name, opinion(&target_results));
         }
     }
 }
 
-/// The majority of the local balancers. A tie counts as healthy, as it does among nodes.
-fn opinion(findings: &[(&str, &Finding)]) -> Option<Health> {
-    let down = findings
+/// The result of the majority of the local balancers. A tie counts as healthy, as it does among
+/// nodes.
+fn opinion(results: &[(&str, &Finding)]) -> Option<Health> {
+    let down_count = results.iter().filter(|(_, result)| !result.is_up).count();
+    let is_up = down_count * 2 <= results.len();
+    let (balancer, result) = results.iter().find(|(_, result)| result.is_up == is_up)?;
+
+    // The balancers may use one name for different services.
+    let is_same_service = results
         .iter()
-        .filter(|(_, finding)| !finding.is_up)
-        .count();
-    let is_up = down * 2 <= findings.len();
-    let (balancer, finding) = findings
-        .iter()
-        .find(|(_, finding)| finding.is_up == is_up)?;
-    if findings
-        .iter()
-        .any(|(_, other)| (&other.pool, other.address) != (&finding.pool, finding.address))
-    {
-        return None; // the balancers use the name for different services
+        .all(|(_, other)| other.pool == result.pool && other.address == result.address);
+    if !is_same_service {
+        return None;
     }
+
     let status = if is_up {
         HealthStatus::Healthy
     } else {
         HealthStatus::Unhealthy
     };
-    let mut reason = format!("{MARK}{balancer}: {}", finding.reason);
-    let end = (0..=REASON_MAX.min(reason.len()))
-        .rev()
-        .find(|end| reason.is_char_boundary(*end));
+
+    let mut reason = format!("{MARK}{balancer}: {}", result.reason);
+    let len_max = REASON_MAX.min(reason.len());
+    let end = (0..=len_max).rfind(|end| reason.is_char_boundary(*end));
     reason.truncate(end.unwrap_or_default());
+
     let mut health = Health::new(status, reason);
-    health.pool.clone_from(&finding.pool);
-    health.address = finding.address;
-    health.is_unreachable = finding.is_unreachable;
+    health.pool.clone_from(&result.pool);
+    health.address = result.address;
+    health.is_unreachable = result.is_unreachable;
     Some(health)
 }
 
@@ -108,9 +111,10 @@ fn report(fleet: &Fleet, name: &str, merged: Option<Health>) {
     if reported.as_ref().map(ReportOrigin::of) == Some(ReportOrigin::Agent) {
         return;
     }
+
     if let Some(new) = merged {
-        // A repeated report is written only if it must answer another node's. HAProxy's wording
-        // alone is no news.
+        // A repeated report is written only if it must answer another node's. A difference in
+        // HAProxy's wording alone is not a change.
         let report = reported
             .filter(|old| is_same_result(old, &new))
             .unwrap_or(new);
@@ -132,32 +136,35 @@ fn is_same_result(old: &Health, new: &Health) -> bool {
 mod tests {
     use super::*;
 
+    /// Merges one result with an overlong reason for each balancer, given whether it is up.
+    fn merge(balancers: &[(&str, bool)]) -> Option<Health> {
+        let down_and_up = [false, true].map(|is_up| Finding {
+            is_up,
+            reason: "é".repeat(2_000),
+            ..Finding::default()
+        });
+        let results: Vec<_> = balancers
+            .iter()
+            .map(|(balancer, is_up)| (*balancer, &down_and_up[usize::from(*is_up)]))
+            .collect();
+
+        opinion(&results)
+    }
+
     #[test]
     fn the_balancers_of_a_host_have_one_opinion() {
-        let of = |found: &[(&str, bool)]| {
-            let both = [false, true].map(|is_up| Finding {
-                is_up,
-                reason: "é".repeat(2_000),
-                ..Finding::default()
-            });
-            let findings: Vec<_> = found
-                .iter()
-                .map(|(balancer, is_up)| (*balancer, &both[usize::from(*is_up)]))
-                .collect();
-            opinion(&findings).map(|health| (health.status, health.reason))
-        };
-        assert_eq!(of(&[]), None);
-        let (status, reason) = of(&[("a", false)]).unwrap();
-        assert!(
-            status == HealthStatus::Unhealthy
-                && reason.starts_with("found by a: é")
-                && reason.len() <= 1_024
-        );
-        assert_eq!(
-            of(&[("a", false), ("b", true)]).unwrap().0,
-            HealthStatus::Healthy
-        );
-        let (status, reason) = of(&[("a", true), ("b", false), ("c", false)]).unwrap();
-        assert!(status == HealthStatus::Unhealthy && reason.starts_with("found by b: "));
+        assert_eq!(merge(&[]), None);
+
+        let single = merge(&[("a", false)]).unwrap();
+        assert_eq!(single.status, HealthStatus::Unhealthy);
+        assert!(single.reason.starts_with("found by a: é"));
+        assert!(single.reason.len() <= 1_024);
+
+        let tie = merge(&[("a", false), ("b", true)]).unwrap();
+        assert_eq!(tie.status, HealthStatus::Healthy);
+
+        let majority = merge(&[("a", true), ("b", false), ("c", false)]).unwrap();
+        assert_eq!(majority.status, HealthStatus::Unhealthy);
+        assert!(majority.reason.starts_with("found by b: "));
     }
 }

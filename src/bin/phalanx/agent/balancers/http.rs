@@ -1,4 +1,4 @@
-//! Asks a balancer's own HTTP port a question.
+//! Sends a GET request to a balancer's own HTTP port.
 
 use std::{io, time::Duration};
 
@@ -11,22 +11,20 @@ use tokio::{net::TcpStream, time::timeout};
 
 use crate::agent::http_client::{self, HttpMode, invalid};
 
-/// The longest wait for the response to begin, and then for each further part.
+/// The timeout for the response to begin, and then for each further part.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// The bounds on a whole response. Envoy's list of clusters can have tens of megabytes.
+/// The bounds on a complete response. Envoy's list of clusters can have tens of megabytes.
 const TIME_MAX: Duration = Duration::from_secs(10);
 const BODY_LEN_MAX: usize = 256 << 20;
 
 /// Returns the body of a complete response with status 200.
 pub(super) async fn get(server: &str, path: &str) -> io::Result<Vec<u8>> {
-    within(TIME_MAX, ask(server, path))
-        .await
-        .map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => {
-                invalid(&format!("unexpected response to {path}: {error}"))
-            }
-            _ => error,
-        })
+    let result = within(TIME_MAX, ask(server, path)).await;
+
+    result.map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => invalid(&format!("unexpected response to {path}: {error}")),
+        _ => error,
+    })
 }
 
 async fn ask(server: &str, path: &str) -> io::Result<Vec<u8>> {
@@ -34,32 +32,28 @@ async fn ask(server: &str, path: &str) -> io::Result<Vec<u8>> {
         .header(HOST, server)
         .header(CONNECTION, "close");
     let request = request.body(Bytes::new()).map_err(io::Error::other)?;
+
     let head = async {
-        http_client::send(
-            Box::new(TcpStream::connect(server).await?),
-            HttpMode::Http1,
-            request,
-        )
-        .await
+        let stream = TcpStream::connect(server).await?;
+        http_client::send(Box::new(stream), HttpMode::Http1, request).await
     };
     let mut reply = within(SILENCE_MAX, head).await?;
-    let mut body = Vec::new();
-    if reply.response.status() != StatusCode::OK {
-        return Err(invalid(&format!(
-            "\"{:?} {}\"",
-            reply.response.version(),
-            reply.response.status()
-        )));
+
+    let status = reply.response.status();
+    if status != StatusCode::OK {
+        let version = reply.response.version();
+        return Err(invalid(&format!("\"{version:?} {status}\"")));
     }
+
+    let mut body = Vec::new();
     while let Some(frame) = within(SILENCE_MAX, reply.frame()).await? {
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
         if body.len() > BODY_LEN_MAX {
-            return Err(invalid(&format!(
-                "it has more than {} MiB",
-                BODY_LEN_MAX >> 20
-            )));
+            let message = format!("it has more than {} MiB", BODY_LEN_MAX >> 20);
+            return Err(invalid(&message));
         }
     }
+
     Ok(body)
 }
 
@@ -84,12 +78,14 @@ mod tests {
     async fn body(response: &[u8]) -> io::Result<Vec<u8>> {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = server.local_addr().unwrap().to_string();
+
         let serve = async {
             let (mut stream, _) = server.accept().await.unwrap();
             stream.write_all(response).await.unwrap();
             _ = stream.shutdown().await;
             stream
         };
+
         tokio::join!(get(&address, "/a"), serve).0
     }
 
@@ -98,15 +94,15 @@ mod tests {
         let response =
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2;x\r\nde\r\n0\r\n\r\n";
         assert_eq!(body(response).await.unwrap(), b"abcde");
+
         for end in 0..response.len() - 4 {
-            assert_eq!(
-                body(&response[..end]).await.unwrap_err().kind(),
-                io::ErrorKind::InvalidData,
-                "{end}"
-            );
+            let error = body(&response[..end]).await.unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{end}");
         }
+
         let large = [b"HTTP/1.0 200 OK\r\n\r\n".to_vec(), vec![0; 40 << 20]].concat();
         assert_eq!(body(&large).await.unwrap().len(), 40 << 20);
+
         let missing = body(b"HTTP/1.1 404 Not Found\r\n\r\nabc")
             .await
             .unwrap_err();
@@ -120,9 +116,10 @@ mod tests {
     async fn a_closed_port_is_a_refused_connection() {
         let closed = TcpSocket::new_v4().unwrap();
         closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let refused = get(&closed.local_addr().unwrap().to_string(), "/")
-            .await
-            .unwrap_err();
+        let address = closed.local_addr().unwrap().to_string();
+
+        let refused = get(&address, "/").await.unwrap_err();
+
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
     }
 }

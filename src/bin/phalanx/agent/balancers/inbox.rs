@@ -1,8 +1,8 @@
-//! Collects the names of changed backends for one driver, and decides when it is to look at them.
+//! Collects the names of changed backends for one driver, and decides when the driver reads them.
 //!
-//! An order is passed on at once. Other changes wait until the list has come to rest, because each
-//! look may cost the balancer time in proportion to its backends: listing them one by one would
-//! otherwise be quadratic.
+//! An order is passed on immediately. Other changes are debounced, because each poll may cost the
+//! balancer time in proportion to its backends: listing them one by one would otherwise be
+//! quadratic.
 
 use std::{collections::BTreeSet, sync::Mutex, time::Duration};
 
@@ -15,7 +15,7 @@ use tokio::{
 use super::target::{is_order, order_id};
 use crate::agent::{clock, sync::lock};
 
-/// The list is at rest after this long without a change: a base, and an increment per backend.
+/// The time that must pass without a further change: a base, and an increment per backend.
 const REST: Duration = Duration::from_millis(10);
 const REST_EACH: Duration = Duration::from_micros(20);
 /// No change waits for longer.
@@ -45,13 +45,14 @@ struct Unread {
 }
 
 impl Unread {
-    /// The time at which the changes are due, if the list must be at `rest` for that long. `None`
-    /// without a change.
+    /// The time at which the changes are due, with the given `debounce` delay. `None` without a
+    /// change.
     fn due_at(&self, debounce: Duration) -> Option<Instant> {
         let (first, last) = self.span?;
         if self.has_order {
             return Some(first);
         }
+
         Some((last + debounce).min(first + DELAY_MAX))
     }
 }
@@ -62,36 +63,39 @@ impl ChangeInbox {
             self.add(None, true);
             return;
         };
-        self.add(
-            Some(key),
-            order_of(old.as_deref()) != order_of(new.as_deref()),
-        );
+
+        let is_order = order_of(old.as_deref()) != order_of(new.as_deref());
+        self.add(Some(key), is_order);
     }
 
     pub(super) fn note_lookup(&self) {
         self.add(None, false);
     }
 
-    /// Notes a change of one backend, or else of all.
+    /// Records a change of one backend, or of all if `name` is `None`.
     fn add(&self, name: Option<&String>, is_order: bool) {
         let mut unread = lock(&self.unread);
         let now = clock::now();
+
         if let Some(name) = name {
             unread.stale.names.insert(name.clone());
         } else {
             unread.stale.is_all = true;
         }
+
         if is_order || unread.span.is_none() {
             self.sooner.notify_one();
         }
+
         unread.has_order |= is_order;
         let first = unread.span.map_or(now, |(first, _)| first);
         unread.span = Some((first, now));
     }
 
-    /// Waits until changes are due at a balancer with this many backends.
+    /// Waits until changes are due at a balancer with that many `backends`.
     pub(super) async fn due(&self, backends: usize) {
         let debounce = REST + times(REST_EACH, backends);
+
         loop {
             let due_at = lock(&self.unread).due_at(debounce);
             match due_at {
@@ -133,18 +137,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stream_of_changes_is_due_once_a_second_and_an_order_at_once() {
-        let (inbox, mut looks) = (ChangeInbox::default(), 0);
+        let inbox = ChangeInbox::default();
+        let mut polls = 0;
+
         for _ in 0..3_500 {
             inbox.note_lookup();
-            if timeout(Duration::from_millis(1), inbox.due(0))
-                .await
-                .is_ok()
-            {
+
+            let result = timeout(Duration::from_millis(1), inbox.due(0)).await;
+            if result.is_ok() {
                 inbox.empty_into(&mut StaleBackends::default());
-                looks += 1;
+                polls += 1;
             }
         }
-        assert_eq!(looks, 3);
+        assert_eq!(polls, 3);
+
         inbox.add(None, true);
         timeout(Duration::ZERO, inbox.due(10_000)).await.unwrap();
     }

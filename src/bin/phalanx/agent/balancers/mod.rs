@@ -60,12 +60,12 @@ impl BalancerSettings {
             .envoy
             .iter_mut()
             .map(|settings| &mut settings.endpoints);
-        for path in haproxy
-            .chain(envoy)
-            .chain(self.template.iter_mut().flat_map(Template::paths))
-        {
+        let templates = self.template.iter_mut().flat_map(Template::paths);
+
+        for path in haproxy.chain(envoy).chain(templates) {
             *path = path_below(dir, path);
         }
+
         for settings in &mut self.template {
             settings.dir = dir.into();
         }
@@ -89,6 +89,7 @@ impl BalancerSettings {
         for settings in &self.template {
             diagnosis.add(&settings.name, &settings.examine().await);
         }
+
         let state_files = self
             .haproxy
             .iter()
@@ -96,7 +97,8 @@ impl BalancerSettings {
         let targets = self.template.iter().map(|settings| &settings.target);
         let mut seen = BTreeSet::new();
         for path in state_files.chain(targets) {
-            if !seen.insert(path) {
+            let is_first_use = seen.insert(path);
+            if !is_first_use {
                 let warning = format!(
                     "{}: two tables write this file; give each its own",
                     path.display()
@@ -104,21 +106,21 @@ impl BalancerSettings {
                 diagnosis.warnings.push(warning);
             }
         }
+
         diagnosis
     }
 
     /// A file that the agent writes for one of the balancers.
     pub(super) fn first_file(&self) -> Option<PathBuf> {
-        if let Some(state_file) = self
-            .haproxy
-            .iter()
-            .find_map(|settings| settings.state_file.clone())
-        {
+        let mut haproxy = self.haproxy.iter();
+        if let Some(state_file) = haproxy.find_map(|settings| settings.state_file.clone()) {
             return Some(state_file);
         }
+
         if let Some(settings) = self.envoy.first() {
             return Some(settings.endpoints.join("endpoints"));
         }
+
         self.template
             .first()
             .map(|settings| settings.target.clone())
@@ -142,7 +144,7 @@ pub(super) struct Examination {
 }
 
 impl Examination {
-    /// Adds the result of one balancer, with its name before each text.
+    /// Adds the result of one balancer, with its name before each message.
     fn add(&mut self, name: &str, other: &Self) {
         let with_name = |text: &String| format!("{name}: {text}");
         self.faults.extend(other.faults.iter().map(with_name));
@@ -155,11 +157,11 @@ pub(super) struct BalancerSetup<'a> {
     pub(super) settings: &'a BalancerSettings,
     pub(super) checks: &'a [CheckSettings],
     pub(super) shared_pools: BTreeSet<String>,
-    /// The notes on an HAProxy without a state file lie next to this file.
+    /// The applied state of an HAProxy without a state file is saved next to this file.
     pub(super) memory_file: &'a Path,
 }
 
-/// The time for the drivers' last look. A pod's sidecar may have only two seconds in all.
+/// The timeout for the drivers' final poll. A pod's sidecar may have only two seconds in total.
 const LAST_LOOK_MAX: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// The local balancers. Registered before the node starts, so that no drain completes without them.
@@ -192,9 +194,10 @@ impl Balancers {
             leaving: watch::Sender::default(),
             ended: ended.clone(),
         };
+
         let inboxes = Arc::clone(&node.inboxes);
         let health_changes = Arc::clone(&node.health_changes);
-        let following = [
+        let subscriptions = [
             follow(fleet.changes(), move |change| {
                 for inbox in &*lock(&inboxes) {
                     inbox.note(change);
@@ -204,39 +207,48 @@ impl Balancers {
                 health_changes.fetch_add(1, SeqCst);
             }),
         ];
-        let mut all = Self {
+
+        let mut balancers = Self {
             node: node.clone(),
             drivers: Vec::new(),
-            following,
+            following: subscriptions,
         };
-        for (number, settings) in settings.haproxy.iter().cloned().enumerate() {
+
+        for (index, settings) in settings.haproxy.iter().cloned().enumerate() {
             let bridge = Bridge::new(&node, &settings.name, settings.state_file.as_deref());
-            let notes = match &settings.state_file {
+            let applied_file = match &settings.state_file {
                 Some(state_file) => beside(state_file, "notes"),
-                None => format!("{}-haproxy-{}", setup.memory_file.display(), number + 1).into(),
+                None => format!("{}-haproxy-{}", setup.memory_file.display(), index + 1).into(),
             };
-            let new = haproxy::HaProxy::new(bridge, settings, notes);
-            all.drivers
-                .push(DriverThread::prepare(new, haproxy::HaProxy::run).await);
+
+            let create = haproxy::HaProxy::new(bridge, settings, applied_file);
+            let driver = DriverThread::prepare(create, haproxy::HaProxy::run).await;
+            balancers.drivers.push(driver);
         }
+
         for settings in settings.envoy.iter().cloned() {
-            let bridge = Bridge::new(
-                &node,
-                &settings.name,
-                Some(&settings.endpoints.join("endpoints")),
-            );
-            let driver =
-                DriverThread::prepare(ready(bridge), |bridge| envoy::run(bridge, settings)).await;
-            all.drivers.push(driver);
+            let file = settings.endpoints.join("endpoints");
+            let bridge = Bridge::new(&node, &settings.name, Some(&file));
+
+            let run = |bridge| envoy::run(bridge, settings);
+            let driver = DriverThread::prepare(ready(bridge), run).await;
+            balancers.drivers.push(driver);
         }
+
         for settings in settings.template.iter().cloned() {
-            let balancer = settings.balancer.then(|| fleet.balancer(&settings.name));
+            let balancer = if settings.balancer {
+                Some(fleet.balancer(&settings.name))
+            } else {
+                None
+            };
             let bridge = Bridge::with(&node, balancer, &settings.name, Some(&settings.target));
-            let new = ready(template::Program::new(bridge, settings));
-            all.drivers
-                .push(DriverThread::prepare(new, template::Program::run).await);
+
+            let create = ready(template::Program::new(bridge, settings));
+            let driver = DriverThread::prepare(create, template::Program::run).await;
+            balancers.drivers.push(driver);
         }
-        all
+
+        balancers
     }
 
     /// Returns a future that ends once the balancers may start.
@@ -244,6 +256,7 @@ impl Balancers {
         let LocalNode {
             cluster, unwritten, ..
         } = self.node.clone();
+
         async move { boot::files_written(&cluster, &unwritten).await }
     }
 
@@ -256,9 +269,10 @@ impl Balancers {
             leaving,
             ..
         } = self.node.clone();
+
         async move {
             leaving.send_replace(());
-            // A busy driver's last report stands.
+            // If a driver is too busy to answer, its previous report remains in effect.
             let _ = tokio::time::timeout(LAST_LOOK_MAX, leaving.closed()).await;
             fleet.share_record(&cluster);
         }
@@ -269,6 +283,7 @@ impl Balancers {
     pub(super) async fn run(self) {
         let mut tasks: JoinSet<()> = self.drivers.into_iter().map(DriverThread::run).collect();
         while tasks.join_next().await.is_some() {}
+
         for subscription in self.following {
             subscription.unsubscribe();
         }

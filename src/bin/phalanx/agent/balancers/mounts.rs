@@ -16,7 +16,7 @@ const REPLACED: &str = "//deleted";
 /// The state of a file that is mounted by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MountedFile {
-    /// It shows the current file, until the next write.
+    /// The mount shows the current file, until the next write.
     Current,
     Replaced,
 }
@@ -36,7 +36,7 @@ pub(super) fn mounted_file(process: HostProcess, file: &Path) -> Option<MountedF
     find(&table, &own_table, &file.canonicalize().ok()?)
 }
 
-/// Describes the fault of such a mount, with the remedy.
+/// Describes the problem with such a mount, with the remedy.
 pub(super) fn remedy(file: &Path) -> String {
     format!(
         "its container mounts the file {} itself, and so misses every change; mount the directory instead",
@@ -45,19 +45,26 @@ pub(super) fn remedy(file: &Path) -> String {
 }
 
 fn find(table: &str, own_table: &str, file: &Path) -> Option<MountedFile> {
-    let above = own_table
+    // Locate the file within its device, through the innermost of the agent's mounts above it.
+    let own_mount = own_table
         .lines()
         .filter_map(parse)
-        .filter(|mount| file.starts_with(&mount.point));
-    let home = above.max_by_key(|mount| mount.point.components().count())?;
-    let source = Path::new(&home.source).join(file.strip_prefix(&home.point).ok()?);
+        .filter(|mount| file.starts_with(&mount.point))
+        .max_by_key(|mount| mount.point.components().count())?;
+    let relative_path = file.strip_prefix(&own_mount.point).ok()?;
+    let source = Path::new(&own_mount.source).join(relative_path);
+
     let mut same_device = table
         .lines()
         .filter_map(parse)
-        .filter(|mount| mount.device == home.device);
-    same_device.find_map(|mount| match mount.source.strip_suffix(REPLACED) {
-        Some(former) => (Path::new(former) == source).then_some(MountedFile::Replaced),
-        None => (Path::new(&mount.source) == source).then_some(MountedFile::Current),
+        .filter(|mount| mount.device == own_mount.device);
+
+    same_device.find_map(|mount| {
+        let (path, state) = match mount.source.strip_suffix(REPLACED) {
+            Some(former) => (former, MountedFile::Replaced),
+            None => (mount.source.as_str(), MountedFile::Current),
+        };
+        (Path::new(path) == source).then_some(state)
     })
 }
 
@@ -65,10 +72,12 @@ fn parse(line: &str) -> Option<Mount<'_>> {
     let mut fields = line.split(' ').skip(2);
     let device = fields.next()?;
     let source = unescape(fields.next()?);
+    let point = unescape(fields.next()?).into();
+
     Some(Mount {
         device,
         source,
-        point: unescape(fields.next()?).into(),
+        point,
     })
 }
 
@@ -89,6 +98,7 @@ mod tests {
     fn only_a_mount_of_the_file_itself_counts_wherever_the_agent_has_its_directory() {
         let own_table = "1 0 0:9 / / rw\n2 1 8:1 /volumes/my\\040site /conf rw";
         let mount = |line: &str| find(line, own_table, Path::new("/conf/web.conf"));
+
         assert_eq!(
             mount(r"5 4 8:1 /volumes/my\040site/web.conf /a rw"),
             Some(MountedFile::Current)

@@ -12,7 +12,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::agent::clock;
 
-/// The positions in `/proc/ID/stat`, counted after the name, which may hold anything.
+/// The positions in `/proc/ID/stat`, counted after the name, which may contain anything.
 const STATE: usize = 0;
 const PARENT: usize = 1;
 const GROUP: usize = 2;
@@ -27,7 +27,7 @@ const SINCE_BOOT: ClockId = ClockId::Boottime;
 const SINCE_BOOT: ClockId = ClockId::Monotonic;
 /// The flag `PF_FORKNOEXEC`.
 const FORKED_WITHOUT_EXEC: u32 = 0x40;
-/// A program forks at most twice on its way to a worker: into the background, and from the master.
+/// A program forks at most twice to start a worker: into the background, and from the master.
 const FORKS_MAX: usize = 2;
 
 /// A running process. Its start time orders it, and distinguishes it from a later one with the same
@@ -38,7 +38,7 @@ pub(super) struct HostProcess {
     pub(super) id: u32,
 }
 
-/// Whether `shows` is true of a listing of the processes with a name that `is_wanted`.
+/// Whether `predicate` is true of a listing of the processes whose name passes `matches_name`.
 ///
 /// `/proc` is no snapshot. Between the listing and the reading, a process can fork and then exit or
 /// execute itself. Only its child has its command line then. So the processes are listed again
@@ -48,16 +48,19 @@ pub(super) fn in_any_listing(
     mut predicate: impl FnMut(&[HostProcess]) -> bool,
 ) -> bool {
     let mut seen = BTreeSet::new();
+
     for _ in 0..=FORKS_MAX {
         let listed = HostProcess::named(&matches_name);
         if predicate(&listed) {
             return true;
         }
+
         if listed.iter().all(|process| seen.contains(process)) {
             break;
         }
         seen.extend(listed);
     }
+
     false
 }
 
@@ -68,13 +71,13 @@ fn field<T: std::str::FromStr>(id: u32, index: usize) -> Option<T> {
     if fields[STATE] == "Z" {
         return None;
     }
+
     fields.get(index)?.parse().ok()
 }
 
 fn name_of(id: u32) -> String {
-    String::from_utf8_lossy(&fs::read(format!("/proc/{id}/comm")).unwrap_or_default())
-        .trim_end()
-        .into()
+    let name = fs::read(format!("/proc/{id}/comm")).unwrap_or_default();
+    String::from_utf8_lossy(&name).trim_end().into()
 }
 
 impl HostProcess {
@@ -86,10 +89,11 @@ impl HostProcess {
         })
     }
 
-    /// All processes with a name that `is_wanted`. Linux keeps 15 bytes of a name.
+    /// All processes whose name passes `matches_name`. Linux keeps 15 bytes of a name.
     pub(super) fn named(matches_name: impl Fn(&str) -> bool) -> Vec<Self> {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+
         ids.filter(|id| matches_name(&name_of(*id)))
             .filter_map(Self::of)
             .collect()
@@ -122,37 +126,38 @@ impl HostProcess {
     /// The id by which the process knows itself, which is another one in a container.
     pub(super) fn own_id(self) -> u32 {
         let status = fs::read_to_string(self.path("status")).unwrap_or_default();
-        let ids = status.lines().find(|line| line.starts_with("NSpid:"));
-        ids.and_then(|ids| ids.split_whitespace().last()?.parse().ok())
-            .unwrap_or(self.id)
+        let line = status.lines().find(|line| line.starts_with("NSpid:"));
+        let innermost_id = line.and_then(|line| line.split_whitespace().last()?.parse().ok());
+
+        innermost_id.unwrap_or(self.id)
     }
 
     /// The control group of a process that has ids of its own. Unlike its namespaces, any user can
     /// read that.
     pub(super) fn container(self) -> Option<String> {
-        (self.own_id() != self.id)
-            .then(|| fs::read_to_string(self.path("cgroup")).unwrap_or_default())
+        if self.own_id() == self.id {
+            return None;
+        }
+
+        Some(fs::read_to_string(self.path("cgroup")).unwrap_or_default())
     }
 
     /// Whether a file's mode lets the process read it.
     pub(super) fn may_read(self, file: &Path) -> Option<bool> {
         let file = fs::metadata(file).ok()?;
         let status = fs::read_to_string(self.path("status")).ok()?;
-        let has = |field: &str, id: u32| {
-            let ids = status
-                .lines()
-                .find_map(|line| line.strip_prefix(field))
-                .unwrap_or_default();
-            ids.split_whitespace().any(|own| own.parse() == Ok(id))
-        };
-        let right = if has("Uid:", file.uid()) {
+        let has_id = |field, id| status_has_id(&status, field, id);
+
+        let read_bit = if has_id("Uid:", file.uid()) {
             0o400
-        } else if has("Gid:", file.gid()) || has("Groups:", file.gid()) {
+        } else if has_id("Gid:", file.gid()) || has_id("Groups:", file.gid()) {
             0o040
         } else {
             0o004
         };
-        Some(has("Uid:", 0) || file.mode() & right != 0)
+
+        let is_root = has_id("Uid:", 0);
+        Some(is_root || file.mode() & read_bit != 0)
     }
 
     pub(super) fn is_alive(self) -> bool {
@@ -176,4 +181,15 @@ impl HostProcess {
             .map(Into::into)
             .collect()
     }
+}
+
+/// Whether the line of `/proc/ID/status` that begins with `field` lists `id`.
+fn status_has_id(status: &str, field: &str, id: u32) -> bool {
+    let ids = status
+        .lines()
+        .find_map(|line| line.strip_prefix(field))
+        .unwrap_or_default();
+
+    ids.split_whitespace()
+        .any(|listed| listed.parse() == Ok(id))
 }

@@ -1,4 +1,4 @@
-//! Collects what a driver has read from the process that serves, for each backend.
+//! Collects, for each backend, the state that a driver has read from the serving process.
 
 use std::collections::BTreeMap;
 
@@ -16,18 +16,18 @@ use super::{
 #[derive(Default)]
 pub(super) struct BalancerReport {
     pub(super) view: BalancerView,
-    /// The facts on each backend, and on each scope that has an order.
+    /// The evidence on each backend, and on each scope that has an order.
     pub(super) facts: BTreeMap<String, DrainFacts>,
-    /// The gate of the backends that only the witness remembers.
+    /// The gate of the backends that only the drain tracker remembers.
     pub(super) former: Gate,
     /// The results of the balancer's own checks, by the target under which they are shared.
     pub(super) findings: BTreeMap<String, Finding>,
-    /// The balancer can be told to end connections.
+    /// The balancer supports a command to end connections.
     pub(super) can_close: bool,
 }
 
 impl BalancerReport {
-    /// Adds one of the places from which a target gets requests.
+    /// Adds one of the servers through which a target gets requests. The worst gate wins.
     pub(super) fn count(&mut self, target: &str, open: u64, gate: &Gate) {
         let evidence = self.facts.entry(target.into()).or_default();
         evidence.open += open;
@@ -36,7 +36,7 @@ impl BalancerReport {
         }
     }
 
-    /// Notes that a backend gets no requests in a pool, although no order says so.
+    /// Records that a backend gets no requests in a pool, although no order says so.
     pub(super) fn add_unused(&mut self, name: &str, unused: Unused) {
         self.view
             .unused
@@ -45,7 +45,7 @@ impl BalancerReport {
             .push(unused);
     }
 
-    /// Notes why a listed backend is missing from what the balancer has loaded, unless an order
+    /// Records why a listed backend is missing from what the balancer has loaded, unless an order
     /// says so.
     pub(super) fn add_left_out(&mut self, target: &DesiredBackend, pool: &str) {
         let (cause, reason) = match target.state {
@@ -57,10 +57,11 @@ impl BalancerReport {
             BackendState::Down => (UnusedCause::Failing, "its checks fail"),
             _ => return,
         };
+
         self.add_unused(&target.name, Unused::new(pool, cause, reason));
     }
 
-    /// Takes `why` as the balancer's fault, unless the report has one already.
+    /// Sets `reason` as the balancer's error, unless the report has one already.
     pub(super) fn add_fault(&mut self, condition: BalancerCondition, reason: Option<String>) {
         if self.view.fault.is_none() {
             self.view.fault = reason.map(|reason| BalancerStatus::new(condition, reason));
@@ -77,7 +78,7 @@ pub(super) fn tally<K: Ord>(keys: impl Iterator<Item = K>) -> BTreeMap<K, u64> {
     counts
 }
 
-/// Appends a text to a backend's notes.
+/// Appends a string to a backend's notes.
 pub(super) fn note(notes: &mut BTreeMap<String, String>, backend: &str, text: &str) {
     if let Some(existing) = notes.get_mut(backend) {
         existing.extend(["; ", text]);
@@ -89,12 +90,15 @@ pub(super) fn note(notes: &mut BTreeMap<String, String>, backend: &str, text: &s
 /// Marks the unused backends that have a further server, which gets requests.
 pub(super) fn mark_partly_used(view: &mut BalancerView) {
     for server in &view.servers {
-        if let Some(all) = view.unused.get_mut(&server.name)
-            && all
-                .iter()
-                .all(|unused| unused.pool != server.pool && unused.cause != UnusedCause::Pending)
-        {
-            for unused in all {
+        let Some(entries) = view.unused.get_mut(&server.name) else {
+            continue;
+        };
+
+        let is_server_used = entries
+            .iter()
+            .all(|unused| unused.pool != server.pool && unused.cause != UnusedCause::Pending);
+        if is_server_used {
+            for unused in entries {
                 unused.is_used_elsewhere = true;
             }
         }

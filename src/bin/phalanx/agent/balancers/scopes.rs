@@ -1,7 +1,7 @@
 //! Applies the orders that name a backend in one pool (`api/web-1`) or by its address.
 //!
 //! The fleet knows such a scope only as a backend that is in no pool. So this module keeps the
-//! floor for it, and tells the fleet which servers it has taken out.
+//! floor for it, and reports to the fleet which servers it has taken out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +26,7 @@ fn crosses_floor(fleet: &Fleet, taken_out: &[&PoolServer], server: &PoolServer) 
         .map(|other| (other.name.clone(), Some(other.pool.clone())))
         .collect();
     servers.push((server.name.clone(), Some(server.pool.clone())));
+
     let margins = fleet.margins_of(&servers, &[]);
     margins
         .iter()
@@ -38,10 +39,10 @@ pub(super) struct Scopes {
     orders: BTreeMap<InPool, Vec<DesiredBackend>>,
     /// The servers that such an order has taken out. The floor never puts them back.
     pub(super) obeyed: BTreeSet<InPool>,
-    /// The scopes that the floor holds, each with the reason.
+    /// The scopes whose orders the floor holds back, each with the reason.
     pub(super) held: BTreeMap<String, String>,
-    /// False until the first call of `follow`. Its orders count as obeyed: someone may be rebooting
-    /// those machines.
+    /// False until the first call of `follow`. The orders of that call count as applied already:
+    /// someone may be rebooting those machines.
     has_begun: bool,
 }
 
@@ -52,48 +53,55 @@ impl Scopes {
         servers: &[PoolServer],
         targets: &DesiredBackends,
     ) {
-        let ordered = targets
+        let scopes: BTreeMap<&String, &DesiredBackend> = targets
             .values()
-            .filter(|target| is_scope_with_order(target));
-        let scopes: BTreeMap<&String, &DesiredBackend> =
-            ordered.map(|target| (&target.name, &**target)).collect();
-        let before = std::mem::take(self);
+            .filter(|target| is_scope_with_order(target))
+            .map(|target| (&target.name, &**target))
+            .collect();
+
+        let previous = std::mem::take(self);
         self.has_begun = true;
         if scopes.is_empty() {
             return;
         }
+
         let mut taken_out = Vec::new();
         for server in servers {
-            let own = server.scopes().filter(|scope| *scope != server.name);
-            let orders: Vec<_> = own
+            let orders: Vec<_> = server
+                .scopes()
+                .filter(|scope| *scope != server.name)
                 .filter_map(|scope| scopes.get(&scope).copied().cloned())
                 .collect();
             if orders.is_empty() {
                 continue;
             }
-            let place = (server.pool.clone(), server.name.clone());
-            let excluding: Vec<_> = orders.iter().filter(|order| order.is_ordered()).collect();
-            if !excluding.is_empty() {
-                let is_new = before.has_begun && !before.obeyed.contains(&place);
-                let is_forced = excluding.iter().any(|order| order.below_floor);
+
+            let key = (server.pool.clone(), server.name.clone());
+            let exclusions: Vec<_> = orders.iter().filter(|order| order.is_ordered()).collect();
+            if !exclusions.is_empty() {
+                let is_new = previous.has_begun && !previous.obeyed.contains(&key);
+                let is_forced = exclusions.iter().any(|order| order.below_floor);
+
                 if is_new && !is_forced && crosses_floor(fleet, &taken_out, server) {
-                    let why = format!(
-                        "the order is held, because pool {} is at its floor",
-                        server.pool
-                    );
-                    self.held.extend(
-                        excluding
-                            .iter()
-                            .map(|order| (order.name.clone(), why.clone())),
-                    );
+                    self.hold_back(&exclusions, &server.pool);
                 } else {
                     if is_new {
                         taken_out.push(server);
                     }
-                    self.obeyed.insert(place.clone());
+                    self.obeyed.insert(key.clone());
                 }
             }
-            self.orders.insert(place, orders);
+
+            self.orders.insert(key, orders);
+        }
+    }
+
+    /// Records that the floor of `pool` holds these orders back.
+    fn hold_back(&mut self, orders: &[&DesiredBackend], pool: &str) {
+        let reason = format!("the order is held, because pool {pool} is at its floor");
+
+        for order in orders {
+            self.held.insert(order.name.clone(), reason.clone());
         }
     }
 
@@ -106,7 +114,8 @@ impl Scopes {
             .map(|order| order.name.as_str())
     }
 
-    /// The server's backend as the orders on its scopes leave it; `None` if there are none.
+    /// Returns the server's backend with the orders on its scopes applied; `None` if there are
+    /// none.
     pub(super) fn applied(
         &self,
         key: &InPool,
@@ -116,12 +125,14 @@ impl Scopes {
         let mut backend = backend
             .cloned()
             .unwrap_or_else(|| DesiredBackend::named(&key.1));
+
         for order in orders {
             // An entry with an address is a backend of its own that is named like a scope, and
             // keeps its weight to itself.
             if order.address.is_none() && order.weight.is_some_and(|weight| weight > 0) {
                 backend.scope_weight = order.weight;
             }
+
             if order.is_ordered() && self.obeyed.contains(key) {
                 if !backend.is_ordered() || order.state == BackendState::Disabled {
                     backend.state = order.state;
@@ -131,6 +142,7 @@ impl Scopes {
                 backend.is_closing |= order.is_closing;
             }
         }
+
         Some(backend)
     }
 }

@@ -28,7 +28,7 @@ pub(super) struct LocalNode {
     pub(super) resolved: watch::Receiver<()>,
     /// Each driver holds a receiver until its balancer's files have the fleet's state.
     pub(super) unwritten: watch::Sender<()>,
-    /// Asks the drivers for their last look. Each drops its receiver once it has reported.
+    /// Asks the drivers for their final poll. Each drops its receiver once it has reported.
     pub(super) leaving: watch::Sender<()>,
     pub(super) ended: watch::Receiver<bool>,
 }

@@ -20,16 +20,18 @@ pub(super) fn connections_of(
     processes: &[HostProcess],
 ) -> io::Result<BTreeSet<UpstreamConnection>> {
     let mut open = tables(processes)?;
+
     let mut socket_inodes = BTreeSet::new();
     for process in processes {
         socket_inodes.extend(inodes(*process)?);
     }
+
     open.retain(|upstream| socket_inodes.contains(&upstream.id));
     Ok(open)
 }
 
 /// All connections in the network namespaces of these processes, or else in the agent's. The
-/// agent's own are left out, because its checks must not hold a drain.
+/// agent's own are left out, because its checks must not block a drain.
 pub(super) fn connections_beside(
     processes: &[HostProcess],
 ) -> io::Result<BTreeSet<UpstreamConnection>> {
@@ -39,6 +41,7 @@ pub(super) fn connections_beside(
     } else {
         tables(processes)?
     };
+
     let agent_inodes = inodes(agent_process)?;
     open.retain(|upstream| !agent_inodes.contains(&upstream.id));
     Ok(open)
@@ -48,11 +51,13 @@ pub(super) fn connections_beside(
 fn tables(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnection>> {
     let mut open = BTreeSet::new();
     let mut seen = BTreeSet::new();
+
     for process in processes {
         let namespace = fs::read_link(process.path("ns/net")).ok();
         if seen.contains(&namespace) {
             continue;
         }
+
         match read_namespace(*process, &mut open) {
             Ok(()) => {
                 seen.insert(namespace);
@@ -62,6 +67,7 @@ fn tables(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnection>>
             Err(error) => return Err(error),
         }
     }
+
     Ok(open)
 }
 
@@ -69,15 +75,13 @@ fn read_namespace(process: HostProcess, open: &mut BTreeSet<UpstreamConnection>)
     // A table is not a snapshot: while other sockets open and close, a read can repeat a row or
     // miss one.
     for _ in 0..2 {
-        // A system may lack IPv6. Read first, because the second read shows that the process has
-        // not ended instead.
-        open.extend(
-            rows(&process.path("net/tcp6"))
-                .unwrap_or_default()
-                .lines()
-                .filter_map(upstream),
-        );
-        open.extend(rows(&process.path("net/tcp"))?.lines().filter_map(upstream));
+        // A system may have no IPv6, so errors are ignored here. This table is read first, because
+        // the read of the IPv4 table then shows that the process has not ended instead.
+        let ipv6_rows = rows(&process.path("net/tcp6")).unwrap_or_default();
+        open.extend(ipv6_rows.lines().filter_map(upstream));
+
+        let ipv4_rows = rows(&process.path("net/tcp"))?;
+        open.extend(ipv4_rows.lines().filter_map(upstream));
     }
     Ok(())
 }
@@ -87,11 +91,13 @@ fn upstream(line: &str) -> Option<UpstreamConnection> {
     let mut fields = line.split_ascii_whitespace();
     let remote = fields.nth(2)?;
     let state = fields.next()?;
+
     // ESTABLISHED, SYN_SENT, and half closed: FIN_WAIT1, FIN_WAIT2, CLOSE_WAIT. Most rows of a
     // balancer are none of them.
     if !matches!(state, "01" | "02" | "04" | "05" | "08") {
         return None;
     }
+
     let id = fields.nth(5)?.parse().ok().filter(|inode| *inode != 0)?; // a closed socket has none
     Some(UpstreamConnection {
         remote: address(remote)?,
@@ -108,6 +114,7 @@ fn rows(path: &Path) -> io::Result<String> {
     let mut file = fs::File::open(path)?;
     let mut page = vec![0; 1 << 17];
     let mut text = Vec::new();
+
     loop {
         let length = file.read(&mut page)?;
         text.extend_from_slice(&page[..length]);
@@ -119,13 +126,17 @@ fn rows(path: &Path) -> io::Result<String> {
 
 /// The inode numbers of a process's sockets.
 fn inodes(process: HostProcess) -> io::Result<BTreeSet<u64>> {
-    let inode = |(_, link): &(_, String)| {
-        link.strip_prefix("socket:[")?
-            .strip_suffix(']')?
-            .parse()
-            .ok()
-    };
-    Ok(descriptors(process)?.iter().filter_map(inode).collect())
+    let inodes = descriptors(process)?
+        .iter()
+        .filter_map(|(_, link)| socket_inode(link))
+        .collect();
+    Ok(inodes)
+}
+
+/// Parses the kernel's name for an open file, if that is a socket.
+fn socket_inode(link: &str) -> Option<u64> {
+    let number = link.strip_prefix("socket:[")?.strip_suffix(']')?;
+    number.parse().ok()
 }
 
 /// The numbers of a process's open files, each with the kernel's name for it. Only root and its
@@ -133,17 +144,19 @@ fn inodes(process: HostProcess) -> io::Result<BTreeSet<u64>> {
 pub(super) fn descriptors(process: HostProcess) -> io::Result<Vec<(OsString, String)>> {
     let mut entries = Vec::new();
     let files = match fs::read_dir(process.path("fd")) {
-        // It has just ended.
+        // The process has just ended.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(entries),
         files => files?,
     };
+
     for file in files.flatten() {
         match fs::read_link(file.path()) {
             Ok(link) => entries.push((file.file_name(), link.to_string_lossy().into())),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
-            Err(_) => {} // it has just been closed
+            Err(_) => {} // the file has just been closed
         }
     }
+
     Ok(entries)
 }
 
@@ -151,20 +164,18 @@ pub(super) fn descriptors(process: HostProcess) -> io::Result<Vec<(OsString, Str
 fn address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
-    let word = |at: usize| {
-        u32::from_str_radix(words.get(at..at + 8)?, 16)
-            .ok()
-            .map(u32::to_ne_bytes)
-    };
-    let bytes = (0..words.len())
-        .step_by(8)
-        .map(word)
-        .collect::<Option<Vec<_>>>()?
-        .concat();
+
+    let mut bytes = Vec::new();
+    for offset in (0..words.len()).step_by(8) {
+        let digits = words.get(offset..offset + 8)?;
+        let word = u32::from_str_radix(digits, 16).ok()?;
+        bytes.extend(word.to_ne_bytes());
+    }
+
     let ip = match <[u8; 16]>::try_from(bytes) {
-        // dual-stack sockets show IPv4-mapped addresses.
-        Ok(six) => IpAddr::from(six).to_canonical(),
-        Err(four) => <[u8; 4]>::try_from(four).ok()?.into(),
+        // Dual-stack sockets show IPv4-mapped addresses.
+        Ok(ipv6) => IpAddr::from(ipv6).to_canonical(),
+        Err(ipv4) => <[u8; 4]>::try_from(ipv4).ok()?.into(),
     };
     Some(SocketAddr::new(ip, port))
 }
@@ -177,7 +188,9 @@ mod tests {
     use super::*;
 
     fn count(address: SocketAddr) -> usize {
-        let open = connections_of(&[HostProcess::of(std::process::id()).unwrap()]).unwrap();
+        let process = HostProcess::of(std::process::id()).unwrap();
+        let open = connections_of(&[process]).unwrap();
+
         open.iter()
             .filter(|upstream| upstream.remote == address)
             .count()
@@ -193,9 +206,11 @@ mod tests {
             let streams: Vec<_> = (0..3)
                 .map(|_| TcpStream::connect(address).unwrap())
                 .collect();
+
             drop(listener.accept().unwrap());
             streams[1].shutdown(Shutdown::Write).unwrap();
             assert_eq!(count(address), 3, "{host}");
+
             drop(streams);
             assert_eq!(count(address), 0, "{host}");
         }
@@ -208,6 +223,7 @@ mod tests {
         let _streams: Vec<_> = (0..100)
             .map(|_| (TcpStream::connect(address), listener.accept()))
             .collect();
+
         assert_eq!(count(address), 100);
     }
 
@@ -219,6 +235,7 @@ mod tests {
             .unwrap();
         let ended = HostProcess::of(child.id()).unwrap();
         child.wait().unwrap();
+
         assert_eq!(connections_of(&[ended]).unwrap(), BTreeSet::new());
     }
 
@@ -226,15 +243,14 @@ mod tests {
     fn a_repeated_row_counts_once_and_a_cut_table_is_read_as_far_as_it_goes() {
         let text = "0: 0100007F:A411 0100007F:A412 01 0:0 0:0 0 0 0 7\n\
             1: 0000000000000000FFFF00000100007F:A411 0000000000000000FFFF00000100007F:A412 01 0:0 0:0 0 0 0 7";
+
         let cuts = (0..=text.len()).flat_map(|end| text[..end].lines());
         let open: BTreeSet<_> = cuts.filter_map(upstream).collect();
-        assert_eq!(
-            open,
-            [UpstreamConnection {
-                remote: "127.0.0.1:42002".parse().unwrap(),
-                id: 7
-            }]
-            .into()
-        );
+
+        let expected = UpstreamConnection {
+            remote: "127.0.0.1:42002".parse().unwrap(),
+            id: 7,
+        };
+        assert_eq!(open, [expected].into());
     }
 }

@@ -43,7 +43,7 @@ pub(super) struct DesiredBackend {
     pub(super) down_in: Vec<String>,
     pub(super) state: BackendState,
     pub(super) why: String,
-    /// A drain is in force, even if this node holds it.
+    /// A drain is active, even if this node holds it back.
     pub(super) has_drain: bool,
     /// The drain's time for sticky clients is over.
     pub(super) is_sealed: bool,
@@ -70,28 +70,27 @@ pub(super) struct Verdict {
 }
 
 impl Verdict {
-    fn new(view: &BackendView, me: &NodeId, checks: &[CheckSettings]) -> Self {
-        let against = || {
-            view.health
-                .opinions
-                .iter()
-                .filter(|it| it.health.status == HealthStatus::Unhealthy)
-        };
+    fn new(view: &BackendView, local_id: &NodeId, checks: &[CheckSettings]) -> Self {
+        let opinions = view.health.opinions.iter();
+        let mut failing = opinions.filter(|report| report.health.status == HealthStatus::Unhealthy);
+        let first_failure: Option<&Health> = failing.clone().next().map(|report| &report.health);
+        let local_failure = failing.find(|report| report.node == *local_id && !report.is_past);
+
+        let is_unhealthy = view.health.status == HealthStatus::Unhealthy;
         let is_broken =
-            view.circuit.state != CircuitState::Closed && !view.circuit.probers.contains(me);
-        let first: Option<&Health> = against().map(|opinion| &opinion.health).next();
-        let own = against().find(|opinion| opinion.node == *me && !opinion.is_past);
+            view.circuit.state != CircuitState::Closed && !view.circuit.probers.contains(local_id);
+        let cannot_connect = local_failure.is_some_and(|report| report.health.is_unreachable);
+        let is_selected = checks
+            .iter()
+            .any(|check| check.selects(&view.name, &view.entry));
+
         Self {
-            fails_for_fleet: view.health.status == HealthStatus::Unhealthy
-                || is_broken
-                || view.awaits_check,
-            fails_here: own.is_some() || view.awaits_check,
-            is_unreachable: own.is_some_and(|own| own.health.is_unreachable) || view.awaits_check,
-            is_selected: checks
-                .iter()
-                .any(|check| check.selects(&view.name, &view.entry)),
-            pool: first.and_then(|health| health.pool.clone()),
-            address: first.and_then(|health| health.address),
+            fails_for_fleet: is_unhealthy || is_broken || view.awaits_check,
+            fails_here: local_failure.is_some() || view.awaits_check,
+            is_unreachable: cannot_connect || view.awaits_check,
+            is_selected,
+            pool: first_failure.and_then(|health| health.pool.clone()),
+            address: first_failure.and_then(|health| health.address),
         }
     }
 }
@@ -104,30 +103,30 @@ impl DesiredBackend {
         checks: &[CheckSettings],
     ) -> Self {
         let entry = &view.entry;
-        let named = entry
+        let host_and_port = entry
             .address
             .as_ref()
             .filter(|text| text.parse::<SocketAddr>().is_err());
+        let host = host_and_port.and_then(|text| Some(text.rsplit_once(':')?.0.into()));
+
+        let hold = view.held.as_ref();
+        let is_leaving = hold.is_some_and(|hold| hold.cause == HoldCause::Removal);
+
+        let mut orders = view.drain.iter().flat_map(|drain| &drain.orders);
+        let below_floor = entry.below_floor || orders.any(|order| order.drain.below_floor);
+
         Self {
             name: view.name.clone(),
             is_listed: *entry != Backend::default(),
-            is_leaving: view
-                .held
-                .as_ref()
-                .is_some_and(|held| held.cause == HoldCause::Removal),
+            is_leaving,
             address,
-            host: named.and_then(|text| Some(text.rsplit_once(':')?.0.into())),
+            host,
             weight: entry.weight,
             scope_weight: None,
             has_drain: view.drain.is_some(),
             is_sealed: false,
             is_closing: false,
-            below_floor: entry.below_floor
-                || view
-                    .drain
-                    .iter()
-                    .flat_map(|it| &it.orders)
-                    .any(|order| order.drain.below_floor),
+            below_floor,
             awaits_check: view.awaits_check,
             zone: entry.zone.clone(),
             pool: entry.pool.clone(),
@@ -160,12 +159,13 @@ impl DesiredBackend {
         self.pool.is_none() || self.pools().any(|own_pool| own_pool == pool)
     }
 
-    /// The backend once for each of its pools, with that one as `pool` and the state that it has
-    /// there.
+    /// Returns one copy of the backend for each of its pools, with that pool as `pool` and the
+    /// state that the backend has there.
     pub(super) fn in_each_pool(self: &Arc<Self>) -> Vec<Arc<Self>> {
         if self.other_pools.is_empty() {
             return vec![Arc::clone(self)];
         }
+
         self.pools()
             .map(|pool| Arc::new(self.seen_from(pool)))
             .collect()
@@ -182,10 +182,12 @@ impl DesiredBackend {
             other_pools,
             ..self.clone()
         };
+
         if self.is_ready() && self.down_in.iter().any(|down_pool| down_pool == pool) {
             backend.state = BackendState::Down;
             backend.why = "it fails, and only another pool needs it".into();
         }
+
         backend
     }
 
@@ -214,7 +216,7 @@ impl DesiredBackend {
         is_order(self.state)
     }
 
-    /// The backend as the orders alone leave it.
+    /// Returns the backend with only the orders applied.
     pub(super) fn without_verdict(&self) -> Self {
         if self.is_unhealthy() {
             Self {
@@ -248,9 +250,13 @@ pub(super) fn order_id(view: &BackendView) -> Option<&String> {
 /// Returns a function that scales weights proportionally so that none exceeds `limit`.
 pub(super) fn weights_up_to(limit: u32, weights: impl Iterator<Item = u32>) -> impl Fn(u32) -> u32 {
     let highest = weights.max().unwrap_or_default().max(limit);
+
     move |weight| {
         let scaled = u64::from(weight) * u64::from(limit) / u64::from(highest);
-        u32::try_from(scaled).unwrap_or(limit).max(weight.min(1)) // never rounded down to 0
+        let scaled = u32::try_from(scaled).unwrap_or(limit);
+
+        // A positive weight is never rounded down to 0.
+        scaled.max(weight.min(1))
     }
 }
 
@@ -258,17 +264,18 @@ pub(super) fn weights_up_to(limit: u32, weights: impl Iterator<Item = u32>) -> i
 mod tests {
     use super::*;
 
+    fn scale_to_256(weights: &[u32]) -> Vec<u32> {
+        let scale = weights_up_to(256, weights.iter().copied());
+        weights.iter().copied().map(scale).collect()
+    }
+
     #[test]
     fn weights_above_a_balancers_limit_keep_their_proportion() {
-        let of = |weights: &[u32]| {
-            let scaled = weights_up_to(256, weights.iter().copied());
-            weights
-                .iter()
-                .map(|weight| scaled(*weight))
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(of(&[0, 1, 100, 256]), [0, 1, 100, 256]);
-        assert_eq!(of(&[0, 1, 1_000, 2_000, u32::MAX]), [0, 1, 1, 1, 256]);
-        assert_eq!(of(&[1_000, 500]), [256, 128]);
+        assert_eq!(scale_to_256(&[0, 1, 100, 256]), [0, 1, 100, 256]);
+        assert_eq!(
+            scale_to_256(&[0, 1, 1_000, 2_000, u32::MAX]),
+            [0, 1, 1, 1, 256]
+        );
+        assert_eq!(scale_to_256(&[1_000, 500]), [256, 128]);
     }
 }

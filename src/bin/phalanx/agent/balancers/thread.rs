@@ -18,31 +18,38 @@ pub(super) struct DriverThread {
 }
 
 impl DriverThread {
-    /// Returns once `new` has made the driver.
+    /// Returns once `create` has built the driver.
     pub(super) async fn prepare<D: Send, F: Future<Output = ()> + Send>(
         create: impl Future<Output = D> + Send + 'static,
         run: impl FnOnce(D) -> F + Send + 'static,
     ) -> Self {
         let (start, mut started) = watch::channel(());
         let (preparing, prepared) = oneshot::channel::<()>();
+
         let task = Box::pin(async move {
             let driver = create.await;
             drop(preparing);
-            if started.changed().await.is_ok() {
-                tokio::select! {
-                    () = run(driver) => {}
-                    _ = started.changed() => {}
-                }
+
+            let Ok(()) = started.changed().await else {
+                return;
+            };
+
+            // The second change is the drop of the sender.
+            tokio::select! {
+            () = run(driver) => {}
+            _ = started.changed() => {}
             }
         });
+
         let thread = match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => spawn_blocking(move || {
                 runtime.block_on(task);
                 runtime.shutdown_background(); // a DNS lookup can block a thread for a long time
             }),
-            // Without spare file descriptors it shares the agent's workers.
+            // Without spare file descriptors the driver shares the agent's workers.
             Err(_) => tokio::spawn(boxed(task)),
         };
+
         let _ = prepared.await;
         Self { start, thread }
     }

@@ -1,11 +1,11 @@
 //! Decides whether a backend is drained at a balancer, by one rule for all kinds. Does no I/O.
 //!
-//! A backend is drained once three facts hold. The drivers only gather them.
+//! A backend is drained once three conditions are met. The drivers only gather the evidence.
 //!
 //! 1. The process that serves has the order: the [`Gate`].
 //! 2. Nothing is open to any address of the backend. `address_ledger` assigns each connection to
 //!    its backends.
-//! 3. No process lives that began before the order and could not be told. Such an *old worker* can
+//! 3. No process runs that began before the order and never received it. Such an *old worker* can
 //!    always send one more request: a retry, or an upload that it has buffered.
 //!
 //! An agent that cannot see the balancer's processes proves neither of the last two, so a strict
@@ -23,10 +23,10 @@ use tokio::time::Instant;
 
 use super::address_ledger::{AddressLedger, UpstreamConnection};
 
-/// An old worker that has had no connection to a backend for this long holds only a strict wait.
-/// One stream to another backend can keep it alive for days.
+/// An old worker that has had no connection to a backend for this timeout blocks only a strict
+/// wait. One stream to another backend can keep the worker alive for days.
 const QUIET: Duration = Duration::from_secs(30);
-/// Nothing is known of the time between two censuses that are further apart.
+/// Nothing is known of the time between two snapshots that are further apart.
 const GAP_MAX: Duration = Duration::from_secs(10);
 
 /// Whether the process that serves can begin a request to a backend, from the best case to the
@@ -35,11 +35,11 @@ const GAP_MAX: Duration = Duration::from_secs(10);
 pub(super) enum Gate {
     #[default]
     Closed,
-    /// No request can begin, by evidence that proves less than usual; the text says why.
+    /// No request can begin, by evidence that proves less than usual; the string is the reason.
     Unproven(String),
-    /// Requests can begin; the text says why they can in spite of an order.
+    /// Requests can begin; the string explains why they can in spite of an order.
     Open(Option<String>),
-    /// The balancer refuses the order, or cannot tell; the text is the cause.
+    /// The balancer refuses the order, or its state is unknown; the string is the cause.
     Unknown(String),
 }
 
@@ -64,23 +64,23 @@ pub(super) struct Census {
     pub(super) unseen: Option<String>,
 }
 
-/// The three facts on one backend.
+/// The evidence on the three conditions for one backend.
 #[derive(Default)]
 pub(super) struct DrainFacts {
     pub(super) gate: Gate,
     pub(super) open: u64,
-    /// An old worker that was not told, and the time for which it has had no connection to the
-    /// backend.
+    /// An old worker that never received the order, and the time for which it has had no connection
+    /// to the backend.
     pub(super) old_worker: Option<(u32, Duration)>,
 }
 
-/// A balancer's answer on a drain.
+/// The status of a drain at one balancer.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Testimony {
     Drained {
         caveat: Option<String>,
     },
-    /// Only a quiet old worker is left, which the text names.
+    /// Only an idle old worker remains, which the string names.
     DrainedButFor(String),
     Open {
         why: Option<String>,
@@ -97,13 +97,14 @@ pub(super) fn decide(evidence: DrainFacts) -> Testimony {
         Gate::Unproven(caveat) => Some(caveat),
         Gate::Closed => None,
     };
+
     let Some((worker, idle_time)) = evidence.old_worker else {
-        return if evidence.open > 0 {
-            Testimony::Open { why: None }
-        } else {
-            Testimony::Drained { caveat }
-        };
+        if evidence.open > 0 {
+            return Testimony::Open { why: None };
+        }
+        return Testimony::Drained { caveat };
     };
+
     let message = untold(worker);
     if evidence.open > 0 {
         Testimony::Open { why: Some(message) }
@@ -114,12 +115,12 @@ pub(super) fn decide(evidence: DrainFacts) -> Testimony {
     }
 }
 
-/// Describes an old worker that lacks an order.
+/// Describes an old worker that is missing an order.
 pub(super) fn untold(worker: u32) -> String {
     format!("the old worker {worker} could not be told, and may still send it a request")
 }
 
-/// Remembers the connections and old workers from one census to the next.
+/// Remembers the connections and old workers from one snapshot to the next.
 #[derive(Default)]
 pub(super) struct Witness {
     pub(super) ledger: AddressLedger,
@@ -128,7 +129,7 @@ pub(super) struct Witness {
     drains: BTreeMap<String, DrainWorkers>,
 }
 
-/// The processes of a balancer that have one drain's order, and those that lack it.
+/// The processes of a balancer that have one drain's order, and those that are missing it.
 #[derive(Default)]
 struct DrainWorkers {
     /// The processes that had the order when they were last read back.
@@ -139,24 +140,27 @@ struct DrainWorkers {
 }
 
 impl Witness {
-    /// Takes a census. `is_loaded` if the serving processes have none but the ledger's listed
-    /// addresses.
+    /// Handles a new snapshot. `is_loaded` means that the serving processes have only the ledger's
+    /// listed addresses.
     pub(super) fn count(&mut self, mut snapshot: Census, is_loaded: bool, now: Instant) {
         let has_gap = self
             .counted_at
             .is_some_and(|previous| now - previous > GAP_MAX);
         self.counted_at = Some(now);
+
         if has_gap || snapshot.fault.is_some() {
             for workers in self.drains.values_mut() {
                 workers.quiet_since.clear();
             }
         }
+
         if snapshot.fault.is_none() {
             self.ledger.assign(std::mem::take(&mut snapshot.open));
             if is_loaded && snapshot.old.is_empty() {
                 self.ledger.forget_former();
             }
         }
+
         self.census = snapshot;
     }
 
@@ -164,7 +168,7 @@ impl Witness {
         !self.census.old.is_empty()
     }
 
-    /// The reason why the last census may lack processes. No answer is a proof then.
+    /// The reason why processes may be missing from the last snapshot. No status is a proof then.
     pub(super) const fn unseen(&self) -> Option<&String> {
         self.census.unseen.as_ref()
     }
@@ -174,38 +178,57 @@ impl Witness {
         self.drains.retain(|target, _| is_active(target));
     }
 
-    /// Completes the facts that a driver has read from the serving process with those of the last
-    /// census.
+    /// Completes the evidence that a driver has read from the serving process with that of the last
+    /// snapshot.
     pub(super) fn complete(&mut self, target: &str, evidence: &mut DrainFacts) {
         let Some(now) = self.counted_at else { return };
-        let Census {
-            current,
-            old,
-            fault,
-            ..
-        } = &self.census;
+
         let workers = self.drains.entry(target.into()).or_default();
-        let is_closed = evidence.gate.is_closed();
-        // A census with a fault may lack a process that has the order.
-        workers
-            .told
-            .retain(|id| !current.contains(id) && (fault.is_some() || old.contains(id)));
-        if is_closed {
-            workers.told.extend(current);
+        workers.update_notified(&self.census, &evidence.gate);
+
+        let has_connections = self.ledger.open(target) > 0;
+        workers.update_idle_times(&self.census.old, has_connections, now);
+
+        let last_active = workers.quiet_since.iter().max_by_key(|(_, since)| **since);
+        evidence.old_worker = last_active.map(|(id, since)| (*id, now - *since));
+
+        if let Some(error) = &self.census.fault {
+            let unknown = Gate::Unknown(error.clone());
+            evidence.gate = evidence.gate.clone().max(unknown);
         }
-        let mut before = std::mem::take(&mut workers.quiet_since);
-        if self.ledger.open(target) > 0 {
-            before.clear();
+    }
+}
+
+impl DrainWorkers {
+    /// Updates which processes have the order, given the `gate` of the current ones.
+    fn update_notified(&mut self, snapshot: &Census, gate: &Gate) {
+        self.told.retain(|id| {
+            // A process that has the order may be missing from a snapshot with an error.
+            let may_be_old_worker = snapshot.fault.is_some() || snapshot.old.contains(id);
+            may_be_old_worker && !snapshot.current.contains(id)
+        });
+
+        if gate.is_closed() {
+            self.told.extend(&snapshot.current);
         }
-        for id in old.difference(&workers.told) {
-            workers
-                .quiet_since
-                .insert(*id, before.remove(id).unwrap_or(now));
+    }
+
+    /// Tracks the old workers that are missing the order. A connection to the backend restarts the
+    /// idle time of all of them.
+    fn update_idle_times(
+        &mut self,
+        old_workers: &BTreeSet<u32>,
+        has_connections: bool,
+        now: Instant,
+    ) {
+        let mut previous = std::mem::take(&mut self.quiet_since);
+        if has_connections {
+            previous.clear();
         }
-        let latest = workers.quiet_since.iter().max_by_key(|(_, since)| **since);
-        evidence.old_worker = latest.map(|(id, since)| (*id, now - *since));
-        if let Some(fault) = fault {
-            evidence.gate = evidence.gate.clone().max(Gate::Unknown(fault.clone()));
+
+        for id in old_workers.difference(&self.told) {
+            let since = previous.remove(id).unwrap_or(now);
+            self.quiet_since.insert(*id, since);
         }
     }
 }

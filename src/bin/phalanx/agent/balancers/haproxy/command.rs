@@ -36,6 +36,7 @@ impl ServerChange {
             Self::AgentCheck(is_on) => row.set_agent_check(is_on),
             Self::Unchecked | Self::Close => {}
         }
+
         SetServer {
             place: row.place(),
             change: self,
@@ -54,6 +55,7 @@ impl SetServer {
 impl fmt::Display for SetServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (pool, server) = &self.place;
+
         match self.change {
             ServerChange::State(state) => {
                 write!(f, "set server {pool}/{server} state {}", state.word())

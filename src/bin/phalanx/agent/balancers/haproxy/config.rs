@@ -1,8 +1,8 @@
-//! Reads from HAProxy's configuration files what its runtime socket does not tell: the servers'
-//! configured addresses, and the settings that the agent relies on.
+//! Reads from HAProxy's configuration files the data that its runtime socket does not report: the
+//! servers' configured addresses, and the settings that the agent relies on.
 //!
 //! HAProxy takes a server's port from its row in the state file, and a row cannot omit it. With the
-//! configured port at hand, a row does not undo an edit of the configuration. A server whose line
+//! configured port known, a row does not undo an edit of the configuration. A server whose line
 //! is not plain stays unknown.
 
 use std::{
@@ -33,11 +33,13 @@ impl ServerLine {
             .or(address.strip_prefix("ipv6@"))
             .unwrap_or(address);
         let (host, port) = address.rsplit_once(':')?;
+
         // `+80` is an offset from the client's port, `$` begins a variable, and `@` ends another
         // address family.
         if port.starts_with('+') || host.contains(['$', '@']) {
             return None;
         }
+
         Some(Self {
             host: host.trim_matches(['[', ']']).into(),
             port: port.parse().ok()?,
@@ -56,7 +58,7 @@ impl ServerLine {
         }
     }
 
-    /// The configured address. A host name is taken to have the IP address of `resolved`.
+    /// The configured address. A host name is assumed to have the IP address of `resolved`.
     pub(super) fn address(&self, resolved: SocketAddr) -> SocketAddr {
         SocketAddr::new(self.ip().unwrap_or(resolved.ip()), self.port)
     }
@@ -77,11 +79,11 @@ pub(super) enum Persistence {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Section {
     pub(super) persistence: Persistence,
-    /// It has `load-server-state-from-file global`.
+    /// The section has `load-server-state-from-file global`.
     pub(super) loads_state: bool,
     /// A server has `on-marked-down`, whose only action is `shutdown-sessions`.
     pub(super) shuts_sessions_down: bool,
-    /// The `init-addr` of its slots does not begin with `last`.
+    /// The `init-addr` of the section's slots does not begin with `last`.
     pub(super) forgets_slots: bool,
 }
 
@@ -104,15 +106,17 @@ pub(super) struct ConfigFiles {
 }
 
 impl ConfigFiles {
-    /// Takes the paths from the setting, or else from the command line of the worker.
+    /// Sets the paths from the setting, or else from the command line of the worker.
     pub(super) fn locate(&mut self, setting: Option<&Path>, worker: Option<HostProcess>) {
         if let Some(path) = setting {
             self.paths = vec![path.into()];
         } else if let Some(worker) = worker {
             self.paths = paths_of(worker);
         }
-        self.has_flag_against_warnings =
-            worker.is_some_and(|it| it.words().iter().any(|word| word == "-dW"));
+
+        let arguments = worker.map(HostProcess::words).unwrap_or_default();
+        self.has_flag_against_warnings = arguments.iter().any(|argument| argument == "-dW");
+
         self.stamps = self.current_stamps();
         self.read_files();
     }
@@ -123,6 +127,7 @@ impl ConfigFiles {
         if stamps == self.stamps {
             return false;
         }
+
         self.stamps = stamps;
         self.read_files();
         true
@@ -144,6 +149,7 @@ impl ConfigFiles {
             text.push_str(&String::from_utf8_lossy(&contents));
             text.push('\n');
         }
+
         self.parse(&text);
     }
 
@@ -164,11 +170,13 @@ impl ConfigFiles {
             .all(|(file, _)| age_of(file).is_some_and(|age| age >= uptime))
     }
 
-    /// The state in which a row lets a server start that is to be in `state`. HAProxy warns of a
-    /// row that enables a `disabled` server, and 2.6 of one with `drain`; none warns of `maint`.
+    /// The state to write in the row of a server that is to start in `state`. HAProxy warns of a
+    /// row that enables a `disabled` server, and 2.6 of one with `drain`; no version warns of
+    /// `maint`.
     pub(super) fn start_for(&self, row: &Row, state: AdminState) -> AdminState {
         let is_enabling = self.forbids_warnings && row.is_disabled();
         let may_forbid = self.forbids_warnings || self.sections.is_empty();
+
         if is_enabling || (may_forbid && state == AdminState::Drain) {
             AdminState::Maint
         } else {
@@ -178,39 +186,40 @@ impl ConfigFiles {
 
     fn parse(&mut self, text: &str) {
         let lines: Vec<Vec<_>> = text.lines().map(words).collect();
-        let value = |keyword| {
-            lines
-                .iter()
-                .rfind(|words| words.first() == Some(&keyword))?
-                .get(1)
-        };
-        let base = Path::new(value("server-state-base").unwrap_or(&""));
-        self.state_file = value("server-state-file").map(|file| base.join(file));
+
+        let base = last_value(&lines, "server-state-base").unwrap_or("");
+        let state_file = last_value(&lines, "server-state-file");
+        self.state_file = state_file.map(|file| Path::new(base).join(file));
         self.forbids_warnings =
             self.has_flag_against_warnings || lines.contains(&vec!["zero-warning"]);
+
         self.sections.clear();
         self.servers.clear();
+
         let mut defaults = BTreeMap::<&str, Section>::new();
-        for lines in lines.chunk_by(|_, next| !begins_section(next)) {
-            let from = match lines[0][..] {
+        for section_lines in lines.chunk_by(|_, next| !begins_section(next)) {
+            let header = &section_lines[0];
+            let inherited = match header[..] {
                 [.., "from", name] => defaults.get(name),
                 ["defaults", ..] => None,
                 _ => defaults.get(""),
             };
-            let mut section = from.cloned().unwrap_or_default();
-            for words in lines {
+
+            let mut section = inherited.cloned().unwrap_or_default();
+            for words in section_lines {
                 section.read(words);
             }
-            match lines[0][..] {
+
+            match header[..] {
                 // The latest `defaults` applies to the sections that name none.
                 ["defaults", ..] => {
-                    let name = lines[0].get(1).copied().unwrap_or_default();
+                    let name = header.get(1).copied().unwrap_or_default();
                     defaults.insert(name, section.clone());
                     defaults.insert("", section);
                 }
                 ["backend" | "listen", pool, ..] => {
                     self.sections.insert(pool.into(), section);
-                    self.read_servers(pool, lines);
+                    self.read_servers(pool, section_lines);
                 }
                 _ => {}
             }
@@ -226,6 +235,7 @@ impl ConfigFiles {
                 }
                 _ => continue,
             };
+
             for name in names {
                 let server_id: ServerId = (pool.into(), name.into());
                 let line = if self.servers.contains_key(&server_id) {
@@ -246,12 +256,21 @@ impl ConfigFiles {
     }
 }
 
+/// The first argument of the last line that begins with `keyword`.
+fn last_value<'a>(lines: &[Vec<&'a str>], keyword: &str) -> Option<&'a str> {
+    let words = lines
+        .iter()
+        .rfind(|words| words.first() == Some(&keyword))?;
+    words.get(1).copied()
+}
+
 /// The `.cfg` files of a directory in the order in which HAProxy reads them, or else the path
 /// itself.
 fn files_at(path: &Path) -> Vec<PathBuf> {
     let Ok(dir) = fs::read_dir(path) else {
         return vec![path.into()];
     };
+
     let mut files: Vec<_> = dir.flatten().map(|entry| entry.path()).collect();
     files.retain(|file| file.extension().is_some_and(|extension| extension == "cfg"));
     files.cold_sort();
@@ -273,14 +292,15 @@ pub(super) fn paths_of(process: HostProcess) -> Vec<PathBuf> {
 
 /// The configuration files among NUL-separated arguments: each after `-f`, and all after `--`.
 fn files_in(arguments: &str) -> impl Iterator<Item = &str> {
-    let all = || arguments.split('\0');
-    let flagged = all()
-        .zip(all().skip(1))
+    let arguments = arguments.split('\0');
+
+    let pairs = arguments.clone().zip(arguments.clone().skip(1));
+    let flagged = pairs
         .filter(|(flag, _)| *flag == "-f")
         .map(|(_, file)| file);
-    flagged
-        .chain(all().skip_while(|argument| *argument != "--").skip(1))
-        .filter(|file| !file.is_empty())
+    let trailing = arguments.skip_while(|argument| *argument != "--").skip(1);
+
+    flagged.chain(trailing).filter(|file| !file.is_empty())
 }
 
 /// Whether a line begins a section. `peers` and `ring` count, because they have `server` lines too.
@@ -297,12 +317,14 @@ fn begins_section(words: &[&str]) -> bool {
 /// The names of the servers of a `server-template`, whose range is `FIRST-LAST` or a count.
 fn template_names(prefix: &str, range: &str) -> Vec<String> {
     let (first, last) = range.split_once('-').unwrap_or(("1", range));
+
     let Ok(first) = first.parse::<u16>() else {
         return Vec::new();
     };
     let Ok(last) = last.parse::<u16>() else {
         return Vec::new();
     };
+
     (first..=last)
         .map(|number| format!("{prefix}{number}"))
         .collect()
@@ -310,12 +332,12 @@ fn template_names(prefix: &str, range: &str) -> Vec<String> {
 
 /// The words of a line, without its comment and their quotes.
 fn words(line: &str) -> Vec<&str> {
-    let words = line
-        .split('#')
-        .next()
-        .unwrap_or_default()
-        .split_whitespace();
-    words.map(|word| word.trim_matches(['"', '\''])).collect()
+    let without_comment = line.split('#').next().unwrap_or_default();
+
+    without_comment
+        .split_whitespace()
+        .map(|word| word.trim_matches(['"', '\'']))
+        .collect()
 }
 
 impl Section {
@@ -327,15 +349,20 @@ impl Section {
             ["option", "persist"] | ["force-persist", ..] => Persistence::Forced,
             _ => Persistence::None,
         };
+
         self.persistence = self.persistence.max(persistence);
         self.shuts_sessions_down |= words.contains(&"on-marked-down");
+
         if let ["load-server-state-from-file", source] = words {
             self.loads_state = *source == "global";
         }
-        if let Some([_, methods]) = words.windows(2).find(|pair| pair[0] == "init-addr")
-            && (words[0] == "default-server" || words.iter().any(|word| word.contains(".invalid")))
-        {
-            self.forgets_slots = !methods.starts_with("last");
+
+        if let Some([_, methods]) = words.windows(2).find(|pair| pair[0] == "init-addr") {
+            let applies_to_slots =
+                words[0] == "default-server" || words.iter().any(|word| word.contains(".invalid"));
+            if applies_to_slots {
+                self.forgets_slots = !methods.starts_with("last");
+            }
         }
     }
 }
@@ -349,11 +376,13 @@ mod tests {
         let text = "backend plain\n stick-table type ip size 1k\n # cookie S\n server a b:1 cookie a\n\
             listen db\n stick on dst\nbackend routed\n use-server a if { path /a }\nbackend forced\n option persist\n\
             defaults\n cookie S insert\nbackend later\n";
-        let found = ConfigFiles::of(text).sections;
-        let found =
-            ["plain", "db", "routed", "forced", "later"].map(|name| found[name].persistence);
+
+        let sections = ConfigFiles::of(text).sections;
+
+        let persistence =
+            ["plain", "db", "routed", "forced", "later"].map(|name| sections[name].persistence);
         assert_eq!(
-            found,
+            persistence,
             [
                 Persistence::None,
                 Persistence::Sticky,
@@ -371,14 +400,13 @@ mod tests {
              defaults base\n load-server-state-from-file global\nbackend a\nbackend b\n load-server-state-from-file none\n\
              defaults tcp\nbackend c\nbackend d from base\ndefaults more from base\nlisten e\n",
         );
+
         assert_eq!(
             ["a", "b", "c", "d", "e"].map(|name| config.sections[name].loads_state),
             [true, false, false, true, true]
         );
-        assert_eq!(
-            (config.state_file, config.forbids_warnings),
-            (Some("/var/lib/state".into()), false)
-        );
+        assert_eq!(config.state_file, Some("/var/lib/state".into()));
+        assert!(!config.forbids_warnings);
     }
 
     #[test]
@@ -389,15 +417,15 @@ mod tests {
              .if defined(X)\n server h a:1\n.else\n server h a:2\n.endif\n server-template t 2-3 web.example:84 check\n\
              peers mesh\n server i 10.0.0.1:85",
         );
-        let known = config
+
+        let addresses: Vec<_> = config
             .servers
             .iter()
-            .filter_map(|((_, name), line)| Some((name, line.as_ref()?)));
-        let known: Vec<_> = known
+            .filter_map(|((_, name), line)| Some((name, line.as_ref()?)))
             .map(|(name, line)| format!("{name} {} {}", line.host, line.port))
             .collect();
         assert_eq!(
-            known,
+            addresses,
             [
                 "a 10.0.0.1 80",
                 "b ::1 81",
@@ -412,10 +440,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("haproxy.cfg");
         fs::write(&file, "backend web\n server a 10.0.0.1:80\n").unwrap();
+
         let server_id: ServerId = ("web".into(), "a".into());
         let mut config = ConfigFiles::default();
         config.locate(Some(file.as_path()), None);
         assert!(config.line(&server_id).is_some());
+
         config.locate(Some(dir.path().join("missing.cfg").as_path()), None);
         assert!(config.sections.is_empty());
         assert_eq!(config.line(&server_id), None);

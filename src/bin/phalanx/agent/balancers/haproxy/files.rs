@@ -1,5 +1,6 @@
 //! The two files that the agent keeps for an HAProxy: the server-state file, from which HAProxy
-//! starts, and the agent's own notes, which an operator's dump of the state must not destroy.
+//! starts, and the notes file with the agent's [`Notes`], which an operator's dump of the state
+//! must not destroy.
 //!
 //! A row of the state file overrides the configuration. So a server has a row only if it must start
 //! in another state than its line gives it, and the row omits the optional fields: `ssl`, and the
@@ -11,7 +12,7 @@
 //! state file is written again.
 //!
 //! Under `zero-warning` or `-dW`, HAProxy does not start if a row makes it warn. There is then no
-//! row for a failed check, none that enables a `disabled` server, and `maint` stands in place of
+//! row for a failed check, none that enables a `disabled` server, and `maint` replaces
 //! `drain`. An unreadable configuration also gets `maint`.
 
 use std::{
@@ -33,8 +34,8 @@ use super::{
 const STATE_HEAD: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight \
     srv_time_since_last_change srv_check_status srv_check_result srv_check_health srv_check_state srv_agent_state \
     bk_f_forced_id srv_f_forced_id srv_fqdn srv_port srvrecord\n";
-/// The notes file has this line, each server's row, and a line of [`NOTES`] for each server that
-/// has any.
+/// The notes file has this line, each server's row, and a line that begins with [`NOTES`] for each
+/// server on which phalanx has set something.
 const NOTES_HEAD: &str = "# phalanx notes, format 2\n";
 /// The prefix of a line with [`Notes`]. Format 1 had these lines in the state file.
 const NOTES: &str = "# phalanx notes ";
@@ -77,8 +78,8 @@ pub(super) struct Notes {
 pub(super) struct StateFiles {
     state: Option<PathBuf>,
     notes: PathBuf,
-    /// The hashes of the notes and the state file as they were last written; `None` if they may
-    /// have been overwritten.
+    /// The hashes of the notes file and the state file as they were last written; `None` if they
+    /// may have been overwritten.
     notes_hash: Option<u64>,
     state_hash: Option<u64>,
     /// The servers that have had a row since HAProxy started, or before.
@@ -86,43 +87,43 @@ pub(super) struct StateFiles {
 }
 
 impl StateFiles {
-    /// Returns the files, with the rows and notes of the agent's previous run.
+    /// Returns the files, with the rows and the applied state of the agent's previous run.
     pub(super) fn open(
-        state: Option<PathBuf>,
-        notes: PathBuf,
+        state_path: Option<PathBuf>,
+        notes_path: PathBuf,
     ) -> (Self, Vec<Row>, BTreeMap<ServerId, Notes>) {
-        let of_state = state
+        let state_text = state_path
             .as_ref()
             .and_then(|path| read_text(path).ok())
             .unwrap_or_default();
-        // An earlier version may have run since the notes were written.
-        let is_format_1 = of_state.contains(NOTES) || of_state.contains(UNMODIFIED);
-        let own = if is_format_1 {
+
+        // An earlier version may have run since the notes file was written.
+        let is_format_1 = state_text.contains(NOTES) || state_text.contains(UNMODIFIED);
+        let notes_text = if is_format_1 {
             None
         } else {
-            read_text(&notes).ok()
+            read_text(&notes_path).ok()
         };
-        let (rows, saved) = read(own.as_ref().unwrap_or(&of_state));
-        let pinned = of_state
+        let (rows, applied) = read(notes_text.as_ref().unwrap_or(&state_text));
+
+        let pinned = state_text
             .lines()
             .filter_map(Row::read)
             .map(|row| row.place())
             .collect();
-        (
-            Self {
-                state,
-                notes,
-                notes_hash: None,
-                state_hash: None,
-                pinned,
-            },
-            rows,
-            saved,
-        )
+
+        let files = Self {
+            state: state_path,
+            notes: notes_path,
+            notes_hash: None,
+            state_hash: None,
+            pinned,
+        };
+        (files, rows, applied)
     }
 
-    /// Has the state file written again. An operator's dump for a reload stays until the new
-    /// process has read it.
+    /// Makes the next save write the state file. An operator's dump for a reload stays until the
+    /// new process has read it.
     pub(super) fn on_new_process(&mut self) {
         self.state_hash = None;
     }
@@ -134,29 +135,30 @@ impl StateFiles {
         config: &ConfigFiles,
     ) -> Result<(), String> {
         let rows = state_rows(report, applied, config);
-        let mut state = STATE_HEAD.to_owned();
-        for (place, row) in rows {
-            let _ = writeln!(state, "{row}");
-            self.pinned.insert(place);
+        let mut state_text = STATE_HEAD.to_owned();
+        for (server_id, row) in rows {
+            let _ = writeln!(state_text, "{row}");
+            self.pinned.insert(server_id);
         }
-        let notes_saved = write_if_changed(
-            &self.notes,
-            &notes_file(&report.rows, applied),
-            &mut self.notes_hash,
-        );
+
+        // A failure to write the notes file must not keep the state file from being written.
+        let notes_text = notes_file(&report.rows, applied);
+        let notes_result = write_if_changed(&self.notes, &notes_text, &mut self.notes_hash);
         if let Some(path) = &self.state {
-            write_if_changed(path, &state, &mut self.state_hash)?;
+            write_if_changed(path, &state_text, &mut self.state_hash)?;
         }
-        notes_saved
+
+        notes_result
     }
 }
 
-/// Replaces a file, unless it exists and `written` is the hash of `text`.
+/// Replaces a file, unless it exists and `written_hash` is the hash of `text`.
 fn write_if_changed(path: &Path, text: &str, written_hash: &mut Option<u64>) -> Result<(), String> {
     let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(text);
     if *written_hash == Some(hash) && path.exists() {
         return Ok(());
     }
+
     replace(path, text.as_bytes())
         .map_err(|error| format!("{UNSAVED} ({}: {error})", path.display()))?;
     *written_hash = Some(hash);
@@ -165,11 +167,17 @@ fn write_if_changed(path: &Path, text: &str, written_hash: &mut Option<u64>) -> 
 
 /// Parses a notes file, a state file of format 1, or a dump of HAProxy.
 fn read(text: &str) -> (Vec<Row>, BTreeMap<ServerId, Notes>) {
-    let notes = text
+    let rows = text
         .lines()
-        .filter_map(|line| serde_json::from_str(line.strip_prefix(NOTES)?).ok());
-    let rows = text.lines().map(|line| line.trim_start_matches(UNMODIFIED));
-    (rows.filter_map(Row::read).collect(), notes.collect())
+        .map(|line| line.trim_start_matches(UNMODIFIED))
+        .filter_map(Row::read)
+        .collect();
+    let applied = text
+        .lines()
+        .filter_map(|line| serde_json::from_str(line.strip_prefix(NOTES)?).ok())
+        .collect();
+
+    (rows, applied)
 }
 
 fn notes_file(rows: &[Row], applied: &BTreeMap<&ServerId, &Notes>) -> String {
@@ -177,13 +185,12 @@ fn notes_file(rows: &[Row], applied: &BTreeMap<&ServerId, &Notes>) -> String {
     for row in rows {
         let _ = writeln!(text, "{}", row.lasting());
     }
+
     for entry in applied {
-        let _ = writeln!(
-            text,
-            "{NOTES}{}",
-            serde_json::to_string(&entry).unwrap_or_default()
-        );
+        let json = serde_json::to_string(&entry).unwrap_or_default();
+        let _ = writeln!(text, "{NOTES}{json}");
     }
+
     text
 }
 
@@ -193,45 +200,77 @@ fn state_rows(
     applied: &BTreeMap<&ServerId, &Notes>,
     config: &ConfigFiles,
 ) -> BTreeMap<ServerId, String> {
-    let open = report.traffic.iter().filter(|(_, traffic)| traffic.is_open);
-    let serving: BTreeSet<_> = open.map(|((pool, _), _)| pool).collect();
-    let none = Notes::default();
+    let serving_sections: BTreeSet<_> = report
+        .traffic
+        .iter()
+        .filter(|(_, traffic)| traffic.is_open)
+        .map(|((pool, _), _)| pool)
+        .collect();
+    let nothing_applied = Notes::default();
+
     let mut rows = BTreeMap::new();
     for row in &report.rows {
-        let notes = applied.get(&row.id).copied().unwrap_or(&none);
-        let state = match row.order() {
-            _ if notes.is_held => AdminState::Maint,
-            state if notes.is_verdict && notes.order == Some(state) => AdminState::Ready,
-            state => state,
-        };
-        let state = config.start_for(row, state);
-        let moved = notes
-            .address
-            .filter(|address| notes.is_held || notes.configured.is_some_and(|own| own != *address));
-        let weight = notes
+        let applied = applied.get(&row.id).copied().unwrap_or(&nothing_applied);
+        let state = config.start_for(row, start_state(row, applied));
+        let new_address = changed_address(applied);
+        let weight = applied
             .weight
             .filter(|weight| *weight == row.weight && *weight != row.initial_weight);
-        // HAProxy's own finding is kept only for the same address, and only if the section has
-        // something better to use. HAProxy warns of such a row.
-        let is_down = report.traffic_of(row).is_down
+
+        // A failure of HAProxy's own check is saved only for the same address, and only if the
+        // section has something better to use. HAProxy warns of such a row.
+        let has_failed_check = report.traffic_of(row).is_down && row.has_checks();
+        let is_moved_by_row = new_address.is_some() && !config.sections.is_empty();
+        let is_down = has_failed_check
             && !config.forbids_warnings
-            && row.has_checks()
-            && serving.contains(&row.id.0)
-            && (is_unedited(row, config) || (moved.is_some() && !config.sections.is_empty()));
-        let configured = if row.is_disabled() {
+            && serving_sections.contains(&row.id.0)
+            && (is_unedited(row, config) || is_moved_by_row);
+
+        let configured_state = if row.is_disabled() {
             AdminState::Maint
         } else {
             AdminState::Ready
         };
-        if state != configured || moved.is_some() || weight.is_some() || is_down {
-            let port = moved
-                .map(|address| address.port())
-                .or(config.line(&row.id).map(|line| line.port));
-            let ip = moved.map(|address| address.ip());
-            rows.insert(row.place(), row.saved(state, weight, ip, port, is_down));
+        let needs_row =
+            state != configured_state || new_address.is_some() || weight.is_some() || is_down;
+        if !needs_row {
+            continue;
         }
+
+        let configured_port = config.line(&row.id).map(|line| line.port);
+        let port = new_address
+            .map(|address| address.port())
+            .or(configured_port);
+        let ip = new_address.map(|address| address.ip());
+        rows.insert(row.place(), row.saved(state, weight, ip, port, is_down));
     }
+
     rows
+}
+
+/// The state in which a server is to start. A verdict must not outlast the agent, so it is left
+/// out.
+fn start_state(row: &Row, applied: &Notes) -> AdminState {
+    if applied.is_held {
+        return AdminState::Maint;
+    }
+
+    let state = row.order();
+    if applied.is_verdict && applied.order == Some(state) {
+        AdminState::Ready
+    } else {
+        state
+    }
+}
+
+/// The address that phalanx has set, if the server's row must contain it.
+fn changed_address(applied: &Notes) -> Option<SocketAddr> {
+    let address = applied.address?;
+    let differs_from_line = applied
+        .configured
+        .is_some_and(|configured| configured != address);
+
+    (applied.is_held || differs_from_line).then_some(address)
 }
 
 /// Whether the server's line has the host and the port with which it runs.
@@ -239,6 +278,7 @@ fn is_unedited(row: &Row, config: &ConfigFiles) -> bool {
     let Some(line) = config.line(&row.id) else {
         return false;
     };
+
     line.has_host_of(row) && Some(line.port) == row.address().map(|address| address.port())
 }
 
@@ -260,6 +300,7 @@ mod tests {
             .map(|(server, state)| (place(server), state.clone()))
             .collect();
         let rows = state_rows(report, &applied.iter().collect(), &ConfigFiles::of(config));
+
         rows.into_iter()
             .filter(|(server, _)| *server != place("slot1"))
             .map(|(_, row)| row)
@@ -273,6 +314,7 @@ mod tests {
             rows(&report, &[], CONFIG),
             ["2 web 2 web-2 - 0 0 1 1 0 1 0 0 0 0 0 0 - 18052 -"]
         );
+
         for config in [
             CONFIG.replace("18052", "18053"),
             CONFIG.replace("1:18052", "2:18052"),
@@ -280,10 +322,10 @@ mod tests {
         ] {
             assert_eq!(rows(&report, &[], &config), [""; 0], "{config}");
         }
-        report
-            .traffic
-            .values_mut()
-            .for_each(|traffic| traffic.is_open = false);
+
+        for row in &report.rows {
+            report.traffic.get_mut(&row.id).unwrap().is_open = false;
+        }
         assert_eq!(rows(&report, &[], CONFIG), [""; 0]);
     }
 
@@ -296,11 +338,13 @@ mod tests {
             order: Some(AdminState::Drain),
             ..Notes::default()
         };
+
         let edited = CONFIG.replace("localhost:18051", "localhost:443");
         assert_eq!(
             rows(&report, &[("web-3", applied.clone())], &edited),
             ["2 web 3 web-3 - 2 8 1 1 0 1 0 0 0 0 0 0 - 443 -"]
         );
+
         applied.is_verdict = true;
         assert_eq!(rows(&report, &[("web-3", applied)], CONFIG), [""; 0]);
     }
@@ -310,17 +354,20 @@ mod tests {
      {
         let mut report = RuntimeState::read(CHECKED_3_4);
         for row in &mut report.rows {
-            row.set_order(if row.name() == "web-3" {
+            let state = if row.name() == "web-3" {
                 AdminState::Drain
             } else {
                 AdminState::Ready
-            });
+            };
+            row.set_order(state);
         }
+
         let saved = |config: &str| state_rows(&report, &BTreeMap::new(), &ConfigFiles::of(config));
         assert_eq!(
             saved(CONFIG).into_keys().collect::<Vec<_>>(),
             ["slot1", "web-2", "web-3"].map(place)
         );
+
         let saved = saved(&format!("global\nzero-warning\n{CONFIG}"));
         assert_eq!(
             saved.into_values().collect::<Vec<_>>(),
@@ -332,45 +379,39 @@ mod tests {
     fn notes_survive_a_dump_and_are_taken_over_from_a_state_file_of_format_1() {
         let dir = tempfile::tempdir().unwrap();
         let state = dir.path().join("state");
+
         let open = || StateFiles::open(Some(state.clone()), dir.path().join("notes"));
         let format_1 = "1\n# be_id be_name srv_id srv_name srv_addr\n\
             # phalanx notes [[\"web\",\"web-1\"],{\"address\":null,\"is_held\":false,\"order\":\"Drain\",\"weight\":null}]\n\
             3 web 1 web-1 127.0.0.1 2 8 1 1 9 15 3 4 6 0 0 0 - 42001 - 0 0 - - 0\n\
             #unmodified:3 web 2 web-2 127.0.0.1 2 0 1 1 10 1 0 0 0 0 0 0 - 42002 - 0 0 - - 0\n";
         fs::write(&state, format_1).unwrap();
-        let (mut files, rows, notes) = open();
-        assert_eq!(
-            (rows.len(), notes[&place("web-1")].order),
-            (2, Some(AdminState::Drain))
-        );
+
+        let (mut files, rows, applied) = open();
+        assert_eq!(rows.len(), 2);
+        assert_eq!(applied[&place("web-1")].order, Some(AdminState::Drain));
+
         let report = RuntimeState {
             rows,
             ..RuntimeState::default()
         };
-        let mut save = || {
-            files
-                .save(
-                    &report,
-                    &notes.iter().collect(),
-                    &ConfigFiles::of("backend web"),
-                )
-                .unwrap();
-        };
+        let applied_refs = applied.iter().collect();
+        let config = ConfigFiles::of("backend web");
+        let mut save = || files.save(&report, &applied_refs, &config).unwrap();
+
         save();
         fs::write(&state, "1\n").unwrap();
         save();
-        assert_eq!(
-            fs::read_to_string(&state).unwrap(),
-            "1\n",
-            "the dump stays for the reload"
-        );
-        assert_eq!((open().1.len(), open().2), (2, notes.clone()));
+        let text = fs::read_to_string(&state).unwrap();
+        assert_eq!(text, "1\n", "the dump stays for the reload");
+
+        let (_, reopened_rows, reopened_applied) = open();
+        assert_eq!(reopened_rows.len(), 2);
+        assert_eq!(reopened_applied, applied);
+
         fs::remove_file(&state).unwrap();
         save();
-        assert!(
-            fs::read_to_string(&state)
-                .unwrap()
-                .ends_with("\n3 web 1 web-1 - 2 8 1 1 0 1 0 0 0 0 0 0 - 42001 -\n")
-        );
+        let text = fs::read_to_string(&state).unwrap();
+        assert!(text.ends_with("\n3 web 1 web-1 - 2 8 1 1 0 1 0 0 0 0 0 0 - 42001 -\n"));
     }
 }

@@ -7,7 +7,7 @@
 //! and affects only servers with that section and address.
 //!
 //! A verdict puts a server into `maint`. If HAProxy checks the server too, it gets `drain` instead,
-//! so that those checks go on.
+//! so that those checks continue.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,6 +43,7 @@ impl SectionServer<'_> {
         evidence.fails_for_fleet = self.traffic.is_down;
         evidence.fails_here = self.traffic.is_down;
         evidence.is_unreachable = self.traffic.is_down;
+
         let verdict = self
             .target
             .filter(|target| self.is_meant_by(target))
@@ -52,12 +53,14 @@ impl SectionServer<'_> {
         if !follows_fleet {
             return evidence;
         }
+
         evidence.fails_for_fleet |= fails_by_address(fleet, self.row);
         if let Some(verdict) = verdict {
             evidence.fails_for_fleet |= verdict.fails_for_fleet;
             evidence.fails_here |= verdict.fails_here;
             evidence.is_unreachable |= verdict.is_unreachable;
         }
+
         evidence
     }
 
@@ -66,25 +69,28 @@ impl SectionServer<'_> {
         let pool = self.row.pool();
         let address = self.row.address();
         let verdict = &target.verdict;
+
         let is_at_address = match (target.address, verdict.address) {
             // The agent gives the listed address to the servers of the listed pool.
             (Some(_), _) => true,
             (None, Some(checked_address)) if Some(checked_address) == address => true,
             // A check of the agent may use a port of its own.
             (None, Some(checked_address)) => {
-                verdict.pool.is_none()
-                    && self.is_unique
-                    && Some(checked_address.ip()) == address.map(|at| at.ip())
+                let is_same_ip = Some(checked_address.ip()) == address.map(|address| address.ip());
+                verdict.pool.is_none() && self.is_unique && is_same_ip
             }
             (None, None) => self.is_unique || target.pool.is_some(),
         };
-        target.applies_in(pool)
-            && verdict.pool.as_ref().is_none_or(|named| named == pool)
-            && is_at_address
+        let is_in_checked_pool = verdict
+            .pool
+            .as_ref()
+            .is_none_or(|checked_pool| checked_pool == pool);
+
+        target.applies_in(pool) && is_in_checked_pool && is_at_address
     }
 }
 
-/// Returns which servers of a section the fleet's verdicts take out. HAProxy is the judge of the
+/// Returns which servers of a section the fleet's verdicts take out. HAProxy alone decides on the
 /// servers that it checks, unless the section `is_shared` or a `[[check]]` selects them.
 pub(super) fn excluded(
     fleet: &Fleet,
@@ -95,12 +101,13 @@ pub(super) fn excluded(
         .iter()
         .map(|service| service.evidence(fleet, is_shared))
         .collect();
+
     let pool = services.first().map_or("", |service| service.row.pool());
-    let excluded = fleet
-        .excluded_by_health(pool, &evidence)
+    let exclusions = fleet.excluded_by_health(pool, &evidence);
+
+    exclusions
         .into_iter()
-        .zip(services);
-    excluded
+        .zip(services)
         .map(|(is_excluded, service)| {
             is_excluded && !service.traffic.is_down && !service.is_ordered
         })
@@ -109,11 +116,12 @@ pub(super) fn excluded(
 
 /// Whether the fleet's verdict on the server's section and address is that it fails.
 pub(super) fn fails_by_address(fleet: &Fleet, row: &Row) -> bool {
-    row.address().is_some_and(|address| {
-        !fleet
-            .health()
-            .is_usable(service_target(row.pool(), address))
-    })
+    let Some(address) = row.address() else {
+        return false;
+    };
+
+    let service = service_target(row.pool(), address);
+    !fleet.health().is_usable(service)
 }
 
 /// The servers that HAProxy is configured to use, by section and name, for the floor.
@@ -124,14 +132,14 @@ pub(super) fn pools(
 ) -> BTreeMap<String, BTreeMap<String, PoolMember>> {
     let mut pools = BTreeMap::new();
     for (pool, rows) in report.sections(settings) {
-        let members = rows
+        let members: BTreeMap<_, _> = rows
             .into_iter()
-            .filter(|row| !row.is_dormant() && !is_slot(row));
-        let members: BTreeMap<_, _> = members
+            .filter(|row| !row.is_dormant() && !is_slot(row))
             .map(|row| (row.name().to_owned(), member(row, report.traffic_of(row))))
             .collect();
         pools.insert(pool.to_owned(), members);
     }
+
     pools
 }
 
@@ -145,8 +153,8 @@ fn member(row: &Row, traffic: &Traffic) -> PoolMember {
     }
 }
 
-/// The last result of HAProxy's checks of each server. It stays while a new process has not checked
-/// yet.
+/// The last result of HAProxy's checks of each server. A result stays while a new process has not
+/// checked yet.
 #[derive(Default)]
 pub(super) struct CheckResults(BTreeMap<ServerId, Finding>);
 
@@ -160,60 +168,77 @@ impl CheckResults {
         targets: &DesiredBackends,
         settings: &HaProxySettings,
     ) -> BTreeMap<String, Finding> {
-        let mut before = std::mem::take(&mut self.0);
-        let checked = || {
-            report
-                .rows
-                .iter()
-                .filter(|row| settings.has_pool(row.pool()) && row.has_checks())
-        };
-        let sections = tally(checked().map(Row::name));
-        let hosts = tally(checked().map(|row| (row.pool(), row.host_name())));
-        let mut findings = BTreeMap::new();
+        let mut previous = std::mem::take(&mut self.0);
+
+        let checked_rows = report
+            .rows
+            .iter()
+            .filter(|row| settings.has_pool(row.pool()) && row.has_checks());
+        let name_counts = tally(checked_rows.clone().map(Row::name));
+        let host_counts = tally(
+            checked_rows
+                .clone()
+                .map(|row| (row.pool(), row.host_name())),
+        );
+
+        let mut results = BTreeMap::new();
         let mut ambiguous = BTreeSet::new();
-        for row in checked().filter(|row| row.order() != AdminState::Maint && !row.is_unresolved())
-        {
-            let place = row.place();
-            let pool = row.pool();
-            let Some(name) = slots.backend_at(&place) else {
+        for row in checked_rows {
+            if row.order() == AdminState::Maint || row.is_unresolved() {
+                continue;
+            }
+            let Some(name) = slots.backend_at(&row.id) else {
                 continue;
             };
             let Some(address) = row.address() else {
                 continue;
             };
-            let earlier = before
-                .remove(&place)
-                .filter(|finding| finding.address == Some(address));
-            let Some(mut finding) = report.traffic_of(row).finding().or(earlier) else {
+
+            let previous_result = previous
+                .remove(&row.id)
+                .filter(|result| result.address == Some(address));
+            let Some(mut result) = report.traffic_of(row).finding().or(previous_result) else {
                 continue;
             };
+
+            let pool = row.pool();
             let target = targets.get(name);
-            let listed_pool = target.and_then(|it| it.pool.as_deref());
-            let listed_at = target.and_then(|it| it.address);
-            let is_in_its_pool =
-                listed_pool.map_or(sections[row.name()] == 1, |listed| listed == pool);
-            let is_at_its_address =
-                listed_at.map_or(!row.is_dynamic(&hosts), |listed| listed == address);
+            let listed_pool = target.and_then(|target| target.pool.as_deref());
+            let listed_address = target.and_then(|target| target.address);
+            let is_in_its_pool = match listed_pool {
+                Some(listed) => listed == pool,
+                None => name_counts[row.name()] == 1,
+            };
+            let is_at_its_address = match listed_address {
+                Some(listed) => listed == address,
+                None => !row.is_dynamic(&host_counts),
+            };
+            let is_that_backend = slots.has(&row.id) || (is_in_its_pool && is_at_its_address);
+
             // Each pool of a backend may check it in another way.
-            let has_one_pool = target.is_none_or(|it| it.other_pools.is_empty());
-            let is_named =
-                has_one_pool && (slots.has(&place) || (is_in_its_pool && is_at_its_address));
-            finding.pool = (!is_named || listed_at.is_none()).then(|| pool.into());
-            finding.address = Some(address);
-            let key = if is_named {
+            let has_one_pool = target.is_none_or(|target| target.other_pools.is_empty());
+            let is_shared_by_name = has_one_pool && is_that_backend;
+
+            let is_listed = is_shared_by_name && listed_address.is_some();
+            result.pool = if is_listed { None } else { Some(pool.into()) };
+            result.address = Some(address);
+            self.0.insert(row.place(), result.clone());
+
+            let key = if is_shared_by_name {
                 name.into()
             } else {
                 service_target(pool, address)
             };
-            self.0.insert(place.clone(), finding.clone());
-            let is_up = finding.is_up;
-            let other = findings.insert(key.clone(), finding);
+            let is_up = result.is_up;
+            let other = results.insert(key.clone(), result);
+
             // Two servers of one section at one address may have different checks.
             if other.is_some_and(|other| other.is_up != is_up) {
                 ambiguous.insert(key);
             }
         }
-        findings.retain(|key, _| !ambiguous.contains(key));
-        findings
+
+        results.retain(|key, _| !ambiguous.contains(key));
+        results
     }
 }

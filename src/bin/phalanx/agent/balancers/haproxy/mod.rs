@@ -57,10 +57,11 @@ const LINE_MAX: usize = 1_000;
 /// HAProxy confirms address changes with these words; any other output is a refusal.
 const CONFIRMATIONS: [&str; 3] = ["changed from", "nothing changed", "no need to change"];
 const STOPPED: &str = "HAProxy does not run";
-/// The pause between two full polls, for each server. They then cost HAProxy about 1.5 % of a core.
+/// The interval between two full polls, for each server. The polls then cost HAProxy about 1.5 % of
+/// a core.
 const FULL_POLL_EACH: Duration = Duration::from_micros(750);
-/// The pause between two plans while nothing changes: a base, and an increment per server. They
-/// repeat failed writes of the files, and notice the exit of old workers.
+/// The interval between two plans while nothing changes: a base, and an increment per server. These
+/// plans repeat failed writes of the files, and detect the exit of old workers.
 const IDLE_PLAN: Duration = Duration::from_secs(1);
 const IDLE_PLAN_EACH: Duration = Duration::from_millis(6);
 
@@ -81,13 +82,12 @@ pub(super) struct HaProxy {
     /// When the last full poll ended, and the last one with a plan and a report.
     polled_at: Instant,
     planned_at: Instant,
-    /// The count of the changes of health that the last plan knew; `None` if another plan is due at
-    /// once.
+    /// The count of health changes at the last plan; `None` if another plan is due immediately.
     planned_for: Option<u64>,
     /// The last plan, without its commands.
     plan: ServerChanges,
     sticky: StickyClients,
-    /// The commands that HAProxy has refused, with its answer, for as long as the server differs
+    /// The commands that HAProxy has refused, with its reply, for as long as the server differs
     /// from the fleet.
     refused: BTreeMap<ServerId, String>,
     /// The scopes for which each server's connections were last counted.
@@ -99,17 +99,24 @@ pub(super) struct HaProxy {
 impl HaProxy {
     /// Reports HAProxy's sections to the fleet, which needs them for the floor before it has any
     /// order.
-    pub(super) async fn new(bridge: Bridge, settings: HaProxySettings, notes: PathBuf) -> Self {
-        let (files, mut rows, notes) = StateFiles::open(settings.state_file.clone(), notes);
-        let answer = runtime_state(&settings.socket, &rows).await;
-        if let Ok(report) = answer
+    pub(super) async fn new(
+        bridge: Bridge,
+        settings: HaProxySettings,
+        applied_file: PathBuf,
+    ) -> Self {
+        let (files, mut rows, applied) =
+            StateFiles::open(settings.state_file.clone(), applied_file);
+
+        let reply = runtime_state(&settings.socket, &rows).await;
+        if let Ok(report) = reply
             && report.process.is_some()
         {
             rows = report.rows;
         }
+
         let mut haproxy = Self {
             bridge,
-            reconciler: Reconciler::new(notes),
+            reconciler: Reconciler::new(applied),
             last: RuntimeState {
                 rows,
                 uptime: Duration::MAX,
@@ -131,76 +138,80 @@ impl HaProxy {
             scopes: BTreeMap::new(),
             is_stopped: false,
         };
-        haproxy
-            .config
-            .locate(haproxy.settings.config.as_deref(), None);
+
+        let config_path = haproxy.settings.config.as_deref();
+        haproxy.config.locate(config_path, None);
+
         haproxy.report_pools();
         haproxy.report_unread();
         haproxy
     }
 
-    /// Confines the drains that wait for the first reading to the managed sections, and to the
+    /// Confines the drains that wait for the first poll to the managed sections, and to the
     /// saved servers.
     fn report_unread(&self) {
         if self.settings.pools.is_empty() {
             return;
         }
+
         let mut servers = self.reconciler.pool_servers(&self.last, &self.settings);
         servers.retain(|server| !self.settings.is_slot_name(&server.name));
-        self.bridge
-            .report_unread(Some(self.settings.pools.iter().cloned().collect()), servers);
+
+        let pools = self.settings.pools.iter().cloned().collect();
+        self.bridge.report_unread(Some(pools), servers);
     }
 
     pub(super) async fn run(mut self) {
         loop {
             self.poll().await;
-            if !self.bridge.wait(polling_pause(self.last.rows.len())).await {
+
+            let interval = polling_pause(self.last.rows.len());
+            let should_continue = self.bridge.wait(interval).await;
+            if !should_continue {
                 break;
             }
         }
+
         self.lift_verdicts().await;
         if self.is_settled {
-            self.last.traffic.clear(); // nobody would take a failure out of the state file again
+            // Save no check failures: once the agent has stopped, nothing would remove them from
+            // the state file.
+            self.last.traffic.clear();
             let save_result = self.save();
             self.bridge.log(save_result.err());
         }
     }
 
     /// Reads all servers if there is a reason, and reconciles them with the fleet. So each plan and
-    /// each confirmation of a drain rests on a reading that began after the order.
+    /// each confirmation of a drain is based on a poll that began after the order.
     async fn poll(&mut self) {
         let queries = self.bridge.take_queries();
-        let age = self.planned_at.elapsed();
-        let has_news = self.take_news();
-        let idle = times(FULL_POLL_EACH, self.last.rows.len());
-        let is_asked = !queries.is_empty() && age >= idle / 10;
-        let is_awaited = self
-            .bridge
-            .awaited_after()
-            .is_some_and(|after| age >= after);
-        if has_news || is_asked || is_awaited || !self.is_settled {
+        let plan_age = self.planned_at.elapsed();
+        let has_changed = self.take_news();
+        let full_poll_interval = times(FULL_POLL_EACH, self.last.rows.len());
+
+        let is_query_due = !queries.is_empty() && plan_age >= full_poll_interval / 10;
+        let drain_delay = self.bridge.awaited_after();
+        let is_drain_due = drain_delay.is_some_and(|delay| plan_age >= delay);
+        if has_changed || is_query_due || is_drain_due || !self.is_settled {
             self.planned_for = None;
         }
-        let is_due = self.planned_for.is_none() || self.polled_at.elapsed() >= idle;
+
+        let is_due = self.planned_for.is_none() || self.polled_at.elapsed() >= full_poll_interval;
         if !is_due && self.is_same_process().await {
             return;
         }
+
         match runtime_state(&self.settings.socket, &self.last.rows).await {
             Ok(report) if self.is_plan_current() && report.repeats(&self.last) => {
                 self.last = report;
             }
             Ok(report) if report.process.is_some() => self.answered(report).await,
             Ok(_) => self.on_unreachable("the reply is not from a stats socket"),
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
-                ) =>
-            {
-                self.on_closed(&error);
-            }
+            Err(error) if has_no_listener(&error) => self.on_closed(&error),
             Err(error) => self.on_unreachable(error),
         }
+
         self.polled_at = clock::now();
     }
 
@@ -208,60 +219,62 @@ impl HaProxy {
     fn take_news(&mut self) -> bool {
         let has_changed = self.bridge.refresh();
         self.is_steerable = has_changed.is_some();
+
         let LocalNode { cluster, fleet, .. } = &self.bridge.node;
         let have_slots_changed = if fleet.is_frozen() {
             false
         } else {
             self.reconciler.slots.tables.refresh(cluster)
         };
+
         let was_edited = self.config.refresh();
         has_changed != Some(false) || have_slots_changed || was_edited
     }
 
     async fn is_same_process(&self) -> bool {
-        ask(&self.settings.socket, "show info")
-            .await
-            .is_ok_and(|info| RuntimeState::read(&info).continues(&self.last))
+        let reply = ask(&self.settings.socket, "show info").await;
+        reply.is_ok_and(|info| RuntimeState::read(&info).continues(&self.last))
     }
 
-    /// Whether the last plan and report stand, as long as HAProxy's state does.
+    /// Whether the last plan and report remain valid, as long as HAProxy's state does not change.
     fn is_plan_current(&self) -> bool {
-        self.planned_for == Some(self.bridge.node.health_changes.load(SeqCst))
-            && self.planned_at.elapsed() < IDLE_PLAN + times(IDLE_PLAN_EACH, self.last.rows.len())
-            && (!self.steers()
-                || self
-                    .settings
-                    .state_file
-                    .as_ref()
-                    .is_none_or(|file| file.exists()))
+        let health_count = self.bridge.node.health_changes.load(SeqCst);
+        if self.planned_for != Some(health_count) {
+            return false;
+        }
+
+        let plan_interval = IDLE_PLAN + times(IDLE_PLAN_EACH, self.last.rows.len());
+        if self.planned_at.elapsed() >= plan_interval {
+            return false;
+        }
+
+        // A deleted state file must be written again.
+        let state_file = self.settings.state_file.as_ref();
+        !self.steers() || state_file.is_none_or(|file| file.exists())
     }
 
+    /// Reconciles HAProxy with the fleet from a fresh `report`, and reports the result.
     async fn answered(&mut self, report: RuntimeState) {
         if !report.continues(&self.last)
             && let Some(process) = report.process
         {
             self.on_new_process(process, report.uptime).await;
         }
+
         self.last = report;
         self.planned_for = Some(self.bridge.node.health_changes.load(SeqCst));
         self.report_pools();
+
         let commands = self.settle();
         if !commands.is_empty() {
-            let error = self.order(&commands).await;
-            // Only a fresh reading shows that HAProxy obeys, and counts the requests that arrived
-            // until it did.
-            let after = runtime_state(&self.settings.socket, &self.last.rows).await;
-            match after {
-                Ok(after) if after.continues(&self.last) => self.last = after,
-                _ => self.is_settled = false,
-            }
-            if let Some(error) = error {
-                self.note_refusals(commands, &error);
-            }
+            self.send_and_verify(commands).await;
         }
+
         if self.is_settled {
-            let saved = self.save();
-            self.bridge.log(self.refusal().or(saved.err()));
+            let save_result = self.save();
+            let error = self.refusal().or(save_result.err());
+            self.bridge.log(error);
+
             self.report().await;
             self.planned_at = clock::now();
         } else {
@@ -272,13 +285,32 @@ impl HaProxy {
         }
     }
 
+    /// Sends the commands, and reads HAProxy's state again.
+    async fn send_and_verify(&mut self, commands: Vec<SetServer>) {
+        let error = self.order(&commands).await;
+
+        // Only a fresh poll shows that HAProxy has applied the commands, and counts the requests
+        // that arrived until it did.
+        let reply = runtime_state(&self.settings.socket, &self.last.rows).await;
+        match reply {
+            Ok(report) if report.continues(&self.last) => self.last = report,
+            _ => self.is_settled = false,
+        }
+
+        if let Some(error) = error {
+            self.note_refusals(commands, &error);
+        }
+    }
+
     async fn on_new_process(&mut self, process: u32, uptime: Duration) {
         let previous_addresses = self.addresses();
         self.bridge.witness.ledger.set_listed(previous_addresses);
+
         let worker = self.processes.replace(process, &self.settings).await;
         self.is_settled = false;
         self.is_stopped = false;
         self.files.on_new_process();
+
         self.config.locate(self.settings.config.as_deref(), worker);
         let is_config_loaded = self.config.are_older_than(uptime);
         self.sticky.sections = if is_config_loaded {
@@ -286,35 +318,34 @@ impl HaProxy {
         } else {
             BTreeMap::new()
         };
+
         let tables = ask(&self.settings.socket, "show table").await;
         self.sticky.has_tables = !tables.is_ok_and(|tables| tables.trim().is_empty());
     }
 
-    /// Keeps the commands that HAProxy has not carried out, with its error.
-    fn note_refusals(&mut self, sent: Vec<SetServer>, answer: &str) {
+    /// Stores the commands that HAProxy has not carried out, with its `error`.
+    fn note_refusals(&mut self, commands: Vec<SetServer>, error: &str) {
         let rows: BTreeMap<_, _> = self
             .last
             .rows
             .iter()
             .map(|row| (row.place(), row))
             .collect();
-        for command in sent {
-            if rows
-                .get(&command.place)
-                .is_some_and(|row| !command.is_in_effect(row))
-            {
-                self.refused.insert(
-                    command.place.clone(),
-                    format!("HAProxy refuses `{command}`: {answer}"),
-                );
+
+        for command in commands {
+            let row = rows.get(&command.place);
+            let is_refused = row.is_some_and(|row| !command.is_in_effect(row));
+            if is_refused {
+                let message = format!("HAProxy refuses `{command}`: {error}");
+                self.refused.insert(command.place.clone(), message);
             }
         }
     }
 
     fn report_pools(&mut self) {
         let is_slot = |row: &_| self.reconciler.is_slot(row, &self.settings);
-        self.bridge
-            .report_pools(health::pools(&self.last, &self.settings, is_slot));
+        let pools = health::pools(&self.last, &self.settings, is_slot);
+        self.bridge.report_pools(pools);
     }
 
     /// Whether the agent may change HAProxy and its files.
@@ -343,58 +374,67 @@ impl HaProxy {
         if !self.is_steerable {
             return Vec::new();
         }
+
         let is_new = !self.is_settled;
         self.is_settled = true;
-        let steers = self.steers();
-        let mut commands = if is_new && steers {
+        let may_steer = self.steers();
+
+        let mut commands = if is_new && may_steer {
             self.restore_ports()
         } else {
             Vec::new()
         };
+
+        let targets = self.bridge.targets();
         self.reconciler
-            .fill_slots(&self.last, self.bridge.targets(), &self.settings);
-        if steers && !self.bridge.node.fleet.is_frozen() {
-            self.reconciler
-                .slots
-                .tables
-                .publish(&self.bridge.node.cluster);
+            .fill_slots(&self.last, targets, &self.settings);
+        if may_steer && !self.bridge.node.fleet.is_frozen() {
+            let tables = &mut self.reconciler.slots.tables;
+            tables.publish(&self.bridge.node.cluster);
         }
-        self.bridge
-            .follow_scopes(&self.reconciler.pool_servers(&self.last, &self.settings));
-        let is_ours = |place: &ServerId| self.reconciler.ordered(place) == Some(AdminState::Maint);
-        let sealed = self
-            .sticky
-            .update_sealed(&self.last, self.settings.sticky_timeout(), is_ours);
+
+        self.follow_scopes();
+
+        let is_ordered_to_maint =
+            |id: &ServerId| self.reconciler.ordered(id) == Some(AdminState::Maint);
+        let sticky_timeout = self.settings.sticky_timeout();
+        let sticky_cut_off =
+            self.sticky
+                .update_sealed(&self.last, sticky_timeout, is_ordered_to_maint);
+
         let Bridge { node, scopes, .. } = &self.bridge;
-        let judge = |servers: &[SectionServer<'_>]| {
-            let is_shared = servers
-                .first()
-                .is_some_and(|server| node.shared_pools.contains(server.row.pool()));
-            health::excluded(&node.fleet, is_shared, servers)
-        };
         let inputs = Inputs {
             targets: self.bridge.targets(),
             scopes,
-            sealed: &sealed,
+            sealed: &sticky_cut_off,
             settings: &self.settings,
             config: &self.config,
             may_cut: self.sticky.may_maintenance_cut(),
             is_new,
-            judge: &judge,
+            judge: &|servers| excluded_by_fleet(node, servers),
         };
-        self.plan = if steers {
+        self.plan = if may_steer {
             self.reconciler.settle(&mut self.last, &inputs)
         } else {
             self.reconciler.rehearse(&self.last, &inputs)
         };
         commands.append(&mut self.plan.commands);
-        let slots = &self.reconciler.slots;
-        self.refused.retain(|place, _| {
-            slots
-                .backend_at(place)
-                .is_some_and(|name| self.plan.differences.contains_key(name))
-        });
+
+        self.forget_resolved_refusals();
         commands
+    }
+
+    fn follow_scopes(&mut self) {
+        let servers = self.reconciler.pool_servers(&self.last, &self.settings);
+        self.bridge.follow_scopes(&servers);
+    }
+
+    /// Forgets the refused commands of the servers that no longer differ from the fleet.
+    fn forget_resolved_refusals(&mut self) {
+        self.refused.retain(|server_id, _| {
+            let backend = self.reconciler.slots.backend_at(server_id);
+            backend.is_some_and(|name| self.plan.differences.contains_key(name))
+        });
     }
 
     /// Plans the commands for the servers that have started with an outdated port from the state
@@ -403,48 +443,56 @@ impl HaProxy {
         if !self.config.are_older_than(self.last.uptime) {
             return Vec::new(); // an edit must not take effect before its reload
         }
+
         let pinned_servers = std::mem::take(&mut self.files.pinned);
         let mut commands = Vec::new();
         for row in &mut self.last.rows {
             let Some(line) = self.config.line(&row.id) else {
                 continue;
             };
+
             let is_pinned =
                 pinned_servers.contains(&row.id) && !self.reconciler.is_slot(row, &self.settings);
             commands.extend(self.reconciler.on_start(row, line, is_pinned));
         }
+
         commands
     }
 
     /// Sends the commands, and returns HAProxy's first error.
     async fn order(&mut self, commands: &[SetServer]) -> Option<String> {
         let socket = self.settings.socket.display();
+
         let mut lines: Vec<String> = Vec::new();
         for text in commands.iter().map(SetServer::to_string) {
             self.planned_for = None;
             tracing::info!(%socket, "sending to HAProxy: {text}");
+
             match lines.last_mut() {
                 Some(line) if line.len() + text.len() < LINE_MAX => line.extend([";", &text]),
                 _ => lines.push(text),
             }
         }
+
         let mut first_error = None;
         for line in lines {
             let Ok(reply) = ask(&self.settings.socket, &line).await else {
                 self.is_settled = false; // everything is reconciled once HAProxy answers
                 continue;
             };
-            for error in reply.lines() {
-                if !error.is_empty() && !CONFIRMATIONS.iter().any(|text| error.contains(text)) {
-                    tracing::warn!(
-                        %socket,
-                        advice = "change HAProxy's configuration, or the backend's entry",
-                        "HAProxy says: {error}"
-                    );
-                    first_error.get_or_insert_with(|| error.to_owned());
+
+            for error in reply.lines().filter(|line| is_refusal(line)) {
+                tracing::warn!(
+                    %socket,
+                    advice = "change HAProxy's configuration, or the backend's entry",
+                    "HAProxy says: {error}"
+                );
+                if first_error.is_none() {
+                    first_error = Some(error.to_owned());
                 }
             }
         }
+
         first_error
     }
 
@@ -453,8 +501,9 @@ impl HaProxy {
         if !self.steers() {
             return Ok(());
         }
-        self.files
-            .save(&self.last, &self.reconciler.notes().collect(), &self.config)
+
+        let applied = self.reconciler.notes().collect();
+        self.files.save(&self.last, &applied, &self.config)
     }
 
     /// Handles a socket without a listener. The next HAProxy starts from the state file, so that is
@@ -464,23 +513,28 @@ impl HaProxy {
         self.last.process = None;
         self.last.traffic = HashMap::new();
         self.last.uptime = Duration::MAX;
+
         self.is_settled = false;
         self.settle();
         let is_planned = std::mem::take(&mut self.is_settled);
         let save_result = if is_planned { self.save() } else { Ok(()) };
+
         // The search for a process that is starting is repeated only for a drain.
         if !self.is_stopped || self.bridge.is_last_look || self.bridge.awaited_after().is_some() {
             self.is_stopped = self.processes.are_gone();
         }
+
         if self.bridge.is_last_look && self.has_never_started() {
             self.bridge.report_stopped(STOPPED);
             return;
         }
+
         if !self.is_stopped {
             self.on_unreachable(error);
             return;
         }
-        // Unless its state file is current, the next HAProxy may lack a drain.
+
+        // Unless its state file is current, the next HAProxy may miss a drain.
         match save_result {
             Ok(()) if is_planned => self.bridge.report_stopped(STOPPED),
             Ok(()) => self.bridge.report_unsteered(),
@@ -497,11 +551,15 @@ impl HaProxy {
         let Some(master) = &self.settings.master else {
             return false;
         };
-        let lacks_sockets = [master, &self.settings.socket]
+
+        let has_no_sockets = [master, &self.settings.socket]
             .iter()
-            .all(|it| matches!(it.try_exists(), Ok(false)));
-        let processes = || super::process::HostProcess::named(|name| name.starts_with("haproxy"));
-        lacks_sockets && self.last.rows.is_empty() && processes().is_empty()
+            .all(|socket| matches!(socket.try_exists(), Ok(false)));
+        if !has_no_sockets || !self.last.rows.is_empty() {
+            return false;
+        }
+
+        super::process::HostProcess::named(|name| name.starts_with("haproxy")).is_empty()
     }
 
     fn on_unreachable(&mut self, error: impl Display) {
@@ -509,9 +567,32 @@ impl HaProxy {
             "HAProxy does not answer at {}: {error}",
             self.settings.socket.display()
         );
+
         self.bridge
             .report_silence(BalancerCondition::Unreachable, &reason);
         self.bridge.log(Some(reason));
         self.planned_for = None;
     }
+}
+
+/// Whether a connection failed because no process listens on the socket.
+fn has_no_listener(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
+    )
+}
+
+/// Returns which `servers` of one section the fleet's verdicts take out.
+fn excluded_by_fleet(node: &LocalNode, servers: &[SectionServer<'_>]) -> Vec<bool> {
+    let is_shared = servers
+        .first()
+        .is_some_and(|server| node.shared_pools.contains(server.row.pool()));
+
+    health::excluded(&node.fleet, is_shared, servers)
+}
+
+/// Whether a line of HAProxy's reply to a command is an error.
+fn is_refusal(line: &str) -> bool {
+    !line.is_empty() && !CONFIRMATIONS.iter().any(|text| line.contains(text))
 }

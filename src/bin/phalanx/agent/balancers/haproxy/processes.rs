@@ -1,9 +1,9 @@
-//! Finds an HAProxy's processes: the old workers after a reload, a reload under way, and whether
+//! Finds an HAProxy's processes: the old workers after a reload, a reload in progress, and whether
 //! any is left.
 //!
-//! The kernel is asked wherever the agent can see them. A command that the master forwards to a
-//! worker can cost it one of its ten connections for good (haproxy/haproxy#3351, #3070), so that is
-//! the last resort, and is used sparingly.
+//! The kernel is queried wherever the agent can see them. A command that the master forwards to a
+//! worker can cost it one of its ten connections permanently (haproxy/haproxy#3351, #3070), so that
+//! is the last resort, and is used sparingly.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +31,7 @@ use crate::agent::{
     clock,
 };
 
-/// The shortest time between two counts of an old worker through the master.
+/// The minimum interval between two queries to an old worker through the master.
 const ASKED_APART: Duration = Duration::from_secs(1);
 
 pub(super) const UNSEEN: &str = "the agent sees no process of HAProxy, so it would miss the old workers of a reload; \
@@ -51,11 +51,11 @@ pub(super) struct HaProxyProcesses {
     answers: BTreeMap<u32, WorkerAnswer>,
 }
 
-/// An old worker's last answer through the master.
+/// An old worker's last reply through the master.
 struct WorkerAnswer {
     /// `None` if the worker did not answer.
     busy: Option<BusyServers>,
-    /// `None` if the question timed out. Such a worker is never asked again.
+    /// `None` if the query timed out. Such a worker is never queried again.
     ask_again_at: Option<Instant>,
 }
 
@@ -71,8 +71,8 @@ fn is_haproxy(arguments: &[String]) -> bool {
     arguments.iter().any(|word| word == "-f" || word == "--")
 }
 
-/// Whether the process that has opened a socket is HAProxy, and no relay. A master executes itself
-/// again just as its new worker begins to answer, and has no command line meanwhile.
+/// Whether the process that has opened a socket is HAProxy, and not a relay. A master executes
+/// itself again just as its new worker begins to answer, and has no command line meanwhile.
 fn is_own_listener(arguments: &[String]) -> bool {
     arguments.is_empty() || is_haproxy(arguments)
 }
@@ -91,84 +91,94 @@ fn predecessors(process: HostProcess) -> Vec<u32> {
 /// between may have exited.
 fn is_earlier_run(process: HostProcess, worker: HostProcess) -> bool {
     let paths = paths_of(worker);
+
     process < worker
         && !paths.is_empty()
         && paths_of(process) == paths
         && process.container() == worker.container()
 }
 
+fn has_parent_in(process: HostProcess, processes: &BTreeSet<HostProcess>) -> bool {
+    process
+        .parent()
+        .is_some_and(|parent| processes.contains(&parent))
+}
+
 impl HaProxyProcesses {
-    /// Takes note of a new worker, and returns it if it is visible.
+    /// Handles a new worker, and returns it if it is visible.
     pub(super) async fn replace(
         &mut self,
         worker_id: u32,
         settings: &HaProxySettings,
     ) -> Option<HostProcess> {
         self.master.clone_from(&settings.master);
-        // In a container HAProxy has other ids, but the kernel tells who has opened its sockets.
-        let mut found =
-            Vec::from_iter(HostProcess::of(worker_id).filter(|it| is_haproxy(&it.words())));
+
+        // In a container HAProxy has other ids, but the kernel reports which process has opened its
+        // sockets.
+        let by_id = HostProcess::of(worker_id).filter(|process| is_haproxy(&process.words()));
+        let mut identified = Vec::from_iter(by_id);
         for socket in self.master.iter().chain([&settings.socket]) {
             let opener = listener(socket).await.and_then(HostProcess::of);
-            found.extend(opener.filter(|it| is_own_listener(&it.words())));
+            identified.extend(opener.filter(|process| is_own_listener(&process.words())));
         }
-        let name = self.name(&found);
-        self.search(
-            found,
-            &HostProcess::named(|other| name.as_deref() == Some(other)),
-            worker_id,
-        );
+
+        let name = self.name(&identified);
+        let same_name = HostProcess::named(|other| name.as_deref() == Some(other));
+        self.search(identified, &same_name, worker_id);
+
         let worker = self.visible.get(&worker_id).copied();
         self.program = worker.map(|worker| (worker.name(), paths_of(worker)));
         worker
     }
 
-    /// The name of the oldest living process among the known and the `found` ones.
-    fn name(&self, found: &[HostProcess]) -> Option<String> {
-        let known: BTreeSet<_> = self.visible.values().chain(found).collect();
+    /// The name of the oldest living process among the visible and the `identified` ones.
+    fn name(&self, identified: &[HostProcess]) -> Option<String> {
+        let processes: BTreeSet<_> = self.visible.values().chain(identified).collect();
+
         // A process can exit between the two reads, and has no name then.
-        known
+        processes
             .into_iter()
-            .filter(|it| it.is_alive())
-            .map(|it| it.name())
+            .filter(|process| process.is_alive())
+            .map(|process| process.name())
             .find(|name| !name.is_empty())
     }
 
-    /// Adds the `found` processes, and then those `namesakes` that are masters, workers,
-    /// predecessors or successors of the known ones.
-    fn search(&mut self, found: Vec<HostProcess>, namesakes: &[HostProcess], current: u32) {
-        let mut family: BTreeSet<_> = self
+    /// Adds the `identified` processes, and then those of the `same_name` that are masters,
+    /// workers, predecessors or successors of the known ones.
+    fn search(&mut self, identified: Vec<HostProcess>, same_name: &[HostProcess], current: u32) {
+        let mut related: BTreeSet<_> = self
             .visible
             .values()
             .copied()
-            .filter(|it| it.is_alive())
-            .chain(found)
+            .filter(|process| process.is_alive())
+            .chain(identified)
             .collect();
-        let masters: Vec<_> = family
+
+        let masters: Vec<_> = related
             .iter()
             .filter_map(|process| process.parent())
+            .filter(|parent| same_name.contains(parent))
             .collect();
-        family.extend(
-            masters
-                .into_iter()
-                .filter(|master| namesakes.contains(master)),
-        );
+        related.extend(masters);
+
         // Without a master, only their command lines tie the generations together.
-        let worker = family.iter().find(|process| process.id == current).copied();
-        let replaced = worker.map(predecessors).unwrap_or_default();
-        let lone_worker =
-            worker.filter(|it| !it.parent().is_some_and(|parent| family.contains(&parent)));
-        for &process in namesakes {
-            let is_child = process
-                .parent()
-                .is_some_and(|parent| family.contains(&parent));
+        let worker = related
+            .iter()
+            .find(|process| process.id == current)
+            .copied();
+        let replaced_ids = worker.map(predecessors).unwrap_or_default();
+        let lone_worker = worker.filter(|worker| !has_parent_in(*worker, &related));
+
+        for &process in same_name {
+            let is_child = has_parent_in(process, &related);
             let is_successor = worker.is_some() && predecessors(process).contains(&current);
             let is_earlier = lone_worker.is_some_and(|worker| is_earlier_run(process, worker));
-            if is_child || is_successor || is_earlier || replaced.contains(&process.id) {
-                family.insert(process);
+            if is_child || is_successor || is_earlier || replaced_ids.contains(&process.id) {
+                related.insert(process);
             }
         }
-        self.visible = family
+
+        self.visible = related
             .into_iter()
             .map(|process| (process.own_id(), process))
             .collect();
@@ -180,16 +190,19 @@ impl HaProxyProcesses {
         let Some((name, paths)) = &self.program else {
             return false;
         };
+
         if self.visible.values().any(|process| process.is_alive()) {
             return false;
         }
-        !in_any_listing(
+
+        let is_starting = in_any_listing(
             |other| other == name,
-            |listed| listed.iter().any(|it| paths_of(*it) == *paths),
-        )
+            |listed| listed.iter().any(|process| paths_of(*process) == *paths),
+        );
+        !is_starting
     }
 
-    /// Looks at the processes beside the worker whose `state` has just been read.
+    /// Takes a snapshot of the processes beside the worker whose `state` has just been read.
     pub(super) async fn census(&mut self, state: &RuntimeState) -> Census {
         let mut snapshot = Census::default();
         snapshot.fault = self.count(state, &mut snapshot).await.err();
@@ -200,6 +213,7 @@ impl HaProxyProcesses {
         let current = state.process.unwrap_or_default();
         snapshot.current.insert(current);
         let was_visible = self.visible.contains_key(&current);
+
         // The new worker may have read the state file before it had the order.
         let mut is_reloading = self.search_for_successor(state);
         if was_visible && !self.visible.contains_key(&current) {
@@ -207,47 +221,54 @@ impl HaProxyProcesses {
                 "the worker {current} has just exited, as after a reload"
             ));
         }
+
         let master = self.parent_of(current);
         let mut old = self.visible.clone();
         old.retain(|id, process| *id != current && Some(*process) != master);
-        // Only a master can tell of the old workers that the agent cannot see.
+
+        // Only a master can report the old workers that the agent cannot see.
         let mut hidden = BTreeSet::new();
         if let Some(socket) = &self.master {
-            let silent = || {
-                format!(
+            let Some([serving, old_ids]) = listed_workers(socket).await else {
+                return Err(format!(
                     "its master does not answer at {}, as during a reload",
                     socket.display()
-                )
+                ));
             };
-            let [serving, listed] = listed_workers(socket).await.ok_or_else(silent)?;
+
             is_reloading |= serving.iter().any(|id| *id != current);
-            hidden.extend(
-                listed
-                    .into_iter()
-                    .filter(|id| *id != current && !old.contains_key(id)),
-            );
+            hidden = old_ids;
+            hidden.retain(|id| *id != current && !old.contains_key(id));
         } else if !self.visible.contains_key(&current) {
             snapshot.unseen = Some(UNSEEN.into());
         }
+
         if is_reloading {
             return Err("a reload is under way".into());
         }
+
         snapshot.old = old.keys().chain(&hidden).copied().collect();
         self.answers.retain(|id, _| snapshot.old.contains(id));
-        if hidden.is_empty()
-            && let Ok(open) = connections_of(&old.into_values().collect::<Vec<_>>())
-        {
-            snapshot.open = open;
-            return Ok(());
-        }
-        for id in &snapshot.old {
-            for (_, remote, open) in self.busy_servers(*id).await? {
-                let first = snapshot.open.len() as u64;
-                snapshot
-                    .open
-                    .extend((first..first + open).map(|id| UpstreamConnection { remote, id }));
+
+        if hidden.is_empty() {
+            let old_workers: Vec<_> = old.into_values().collect();
+            if let Ok(open) = connections_of(&old_workers) {
+                snapshot.open = open;
+                return Ok(());
             }
         }
+
+        // The kernel does not show all connections, so the workers count their own.
+        for worker in &snapshot.old {
+            let servers = self.busy_servers(*worker).await?;
+            for (_, remote, count) in servers {
+                let first_id = snapshot.open.len() as u64;
+                for id in first_id..first_id + count {
+                    snapshot.open.insert(UpstreamConnection { remote, id });
+                }
+            }
+        }
+
         Ok(())
     }
 
@@ -256,54 +277,56 @@ impl HaProxyProcesses {
     fn search_for_successor(&mut self, state: &RuntimeState) -> bool {
         let current = state.process.unwrap_or_default();
         let name = self.name(&[]);
+
         in_any_listing(
             |other| name.as_deref() == Some(other),
-            |namesakes| {
-                self.search(Vec::new(), namesakes, current);
-                // A master that parses nothing keeps its `-sf` after a reload has failed.
-                let ignored = if state.parses_in_master {
-                    None
-                } else {
-                    self.parent_of(current)
-                };
-                self.visible
-                    .values()
-                    .any(|it| Some(*it) != ignored && predecessors(*it).contains(&current))
+            |same_name| {
+                self.search(Vec::new(), same_name, current);
+                self.has_successor(current, state)
             },
         )
+    }
+
+    /// Whether a visible process was started to replace the `current` worker, which has this
+    /// `state`.
+    fn has_successor(&self, current: u32, state: &RuntimeState) -> bool {
+        // A master that parses nothing keeps its `-sf` after a reload has failed.
+        let ignored = if state.parses_in_master {
+            None
+        } else {
+            self.parent_of(current)
+        };
+
+        self.visible
+            .values()
+            .filter(|process| Some(**process) != ignored)
+            .any(|process| predecessors(*process).contains(&current))
     }
 
     fn parent_of(&self, worker: u32) -> Option<HostProcess> {
         self.visible.get(&worker)?.parent()
     }
 
-    /// Asks an old worker through the master, unless its last answer is recent.
+    /// Queries an old worker through the master, unless its last reply is recent.
     async fn busy_servers(&mut self, worker: u32) -> Result<BusyServers, String> {
         let Some(master) = &self.master else {
             return Err(format!(
                 "the old worker {worker} may still run, and only a `master` socket could count it"
             ));
         };
-        if self
-            .answers
-            .get(&worker)
-            .is_none_or(WorkerAnswer::is_outdated)
-        {
-            let answer = ask(master, &format!("@!{worker} show stat -1 5 -1")).await;
-            let is_stuck = answer
-                .as_ref()
-                .is_err_and(|error| error.kind() == ErrorKind::TimedOut);
-            let ask_again_at = (!is_stuck).then(|| clock::now() + ASKED_APART);
-            let busy = busy_in(&answer.unwrap_or_default());
-            self.answers
-                .insert(worker, WorkerAnswer { busy, ask_again_at });
+
+        let last_reply = self.answers.get(&worker);
+        if last_reply.is_none_or(WorkerAnswer::is_outdated) {
+            let reply = query_old_worker(master, worker).await;
+            self.answers.insert(worker, reply);
         }
-        let busy = self.answers[&worker].busy.clone();
-        busy.ok_or_else(|| format!("the old worker {worker} does not answer through the master"))
+
+        let servers = self.answers[&worker].busy.clone();
+        servers.ok_or_else(|| format!("the old worker {worker} does not answer through the master"))
     }
 
-    /// Ends the connections of the old workers' servers that `is_closing`, one by one: they refuse
-    /// `shutdown sessions`.
+    /// Ends the connections of the old workers' servers that `is_closing`, one by one: old workers
+    /// refuse `shutdown sessions`.
     pub(super) async fn close(
         &mut self,
         workers: &BTreeSet<u32>,
@@ -312,29 +335,52 @@ impl HaProxyProcesses {
         let Some(master) = self.master.clone() else {
             return;
         };
+
         for worker in workers {
             let servers = self.busy_servers(*worker).await.unwrap_or_default();
-            let closing = servers
+            let patterns: Vec<_> = servers
                 .iter()
-                .filter(|(place, address, _)| is_closing(place, *address));
-            let marks: Vec<_> = closing
+                .filter(|(server_id, address, _)| is_closing(server_id, *address))
                 .map(|((pool, name), ..)| format!(" be={pool} srv={name} "))
                 .collect();
-            if marks.is_empty() {
-                continue;
+
+            if !patterns.is_empty() {
+                shut_down_sessions(&master, *worker, &patterns).await;
             }
-            let sessions = ask(&master, &format!("@!{worker} show sess"))
-                .await
-                .unwrap_or_default();
-            let lines = sessions
-                .lines()
-                .filter(|line| marks.iter().any(|mark| line.contains(mark)));
-            for (id, _) in lines.filter_map(|line| line.split_once(':')) {
-                if id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
-                    // The next census tells.
-                    let _ = ask(&master, &format!("@!{worker} shutdown session {id}")).await;
-                }
-            }
+        }
+    }
+}
+
+async fn query_old_worker(master: &Path, worker: u32) -> WorkerAnswer {
+    let reply = ask(master, &format!("@!{worker} show stat -1 5 -1")).await;
+
+    let next_query_at = match &reply {
+        Err(error) if error.kind() == ErrorKind::TimedOut => None,
+        _ => Some(clock::now() + ASKED_APART),
+    };
+
+    WorkerAnswer {
+        busy: busy_in(&reply.unwrap_or_default()),
+        ask_again_at: next_query_at,
+    }
+}
+
+/// Ends each session of an old worker whose line of `show sess` contains one of the `patterns`.
+async fn shut_down_sessions(master: &Path, worker: u32, patterns: &[String]) {
+    let reply = ask(master, &format!("@!{worker} show sess")).await;
+    let sessions = reply.unwrap_or_default();
+
+    for line in sessions.lines() {
+        if !patterns.iter().any(|pattern| line.contains(pattern)) {
+            continue;
+        }
+        let Some((id, _)) = line.split_once(':') else {
+            continue;
+        };
+
+        if id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+            // The next snapshot shows whether the session has ended.
+            let _ = ask(master, &format!("@!{worker} shutdown session {id}")).await;
         }
     }
 }
@@ -342,20 +388,23 @@ impl HaProxyProcesses {
 /// Reads the statistics of a worker's frontends and servers. A master that is reloading answers
 /// with nothing.
 fn busy_in(reply: &str) -> Option<BusyServers> {
-    let all = RuntimeState::read(reply).traffic;
-    if all.is_empty() {
+    let servers = RuntimeState::read(reply).traffic;
+    if servers.is_empty() {
         return None;
     }
-    let busy = all.into_iter().filter(|(_, traffic)| traffic.open > 0);
-    Some(
-        busy.filter_map(|(place, traffic)| Some((place, traffic.address?, traffic.open)))
-            .collect(),
-    )
+
+    let busy_servers = servers
+        .into_iter()
+        .filter(|(_, traffic)| traffic.open > 0)
+        .filter_map(|(id, traffic)| Some((id, traffic.address?, traffic.open)))
+        .collect();
+    Some(busy_servers)
 }
 
-/// Asks a master for its current workers and its old ones; `None` if none answers.
+/// Queries a master for its current workers and its old ones; `None` if none answers.
 pub(super) async fn listed_workers(master: &Path) -> Option<[BTreeSet<u32>; 2]> {
-    workers_in(&ask(master, "show proc").await.ok()?)
+    let reply = ask(master, "show proc").await.ok()?;
+    workers_in(&reply)
 }
 
 /// Parses the output of `show proc`; `None` if it is not that of a master.
@@ -363,6 +412,7 @@ fn workers_in(output: &str) -> Option<[BTreeSet<u32>; 2]> {
     if !output.contains("# workers") {
         return None;
     }
+
     Some([
         ids_under(output, "# workers"),
         ids_under(output, "# old workers"),
@@ -371,12 +421,11 @@ fn workers_in(output: &str) -> Option<[BTreeSet<u32>; 2]> {
 
 /// The process ids between a title of `show proc` and the next.
 fn ids_under(output: &str, title: &str) -> BTreeSet<u32> {
-    let lines = output
+    output
         .lines()
         .skip_while(|line| !line.starts_with(title))
-        .skip(1);
-    let lines = lines.take_while(|line| !line.starts_with('#'));
-    lines
+        .skip(1)
+        .take_while(|line| !line.starts_with('#'))
         .filter_map(|line| line.split_whitespace().next()?.parse().ok())
         .collect()
 }
@@ -387,13 +436,12 @@ mod tests {
 
     #[test]
     fn a_master_that_is_executing_itself_is_recognised_and_a_relay_is_not() {
-        assert!(
-            is_own_listener(&[])
-                && is_own_listener(&["lb", "-W", "-f", "lb.cfg"].map(String::from))
-        );
-        assert!(!is_own_listener(
-            &["socat", "unix-listen:lb.sock"].map(String::from)
-        ));
+        let master = ["lb", "-W", "-f", "lb.cfg"].map(String::from);
+        let relay = ["socat", "unix-listen:lb.sock"].map(String::from);
+
+        assert!(is_own_listener(&[]));
+        assert!(is_own_listener(&master));
+        assert!(!is_own_listener(&relay));
     }
 
     #[test]
@@ -405,6 +453,7 @@ mod tests {
              # old workers\n\
              29139           worker          1               0d00h00m06s     2.6.12-1+deb12u4\n\
              # programs\n\n";
+
         assert_eq!(workers_in(text), Some([[29456].into(), [29139].into()]));
         assert_eq!(workers_in(""), None);
     }

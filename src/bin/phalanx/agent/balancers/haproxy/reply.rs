@@ -27,7 +27,7 @@ const NUMBERS: [&str; 4] = ["scur", "qcur", "stot", "bck"];
 type Columns = ([Option<usize>; 7], [Option<usize>; 4]);
 
 impl RuntimeState {
-    /// Reads the whole answer to a query.
+    /// Parses the complete reply to a query.
     pub(super) fn read(reply: &str) -> Self {
         let mut reader = ReplyReader::default();
         reader.read(reply);
@@ -56,7 +56,7 @@ impl<'a> ReplyReader<'a> {
         reader
     }
 
-    /// Reads the whole lines of a text, and returns the rest.
+    /// Reads the complete lines of `text`, and returns the rest.
     pub(super) fn read<'t>(&mut self, mut text: &'t str) -> &'t str {
         while self.columns.is_none()
             && let Some((line, rest)) = text.split_once('\n')
@@ -64,80 +64,92 @@ impl<'a> ReplyReader<'a> {
             self.read_head(line);
             text = rest;
         }
-        let mut line = Vec::new();
+
         let Some(columns) = &self.columns else {
             return text;
         };
+
+        let mut line = Vec::new();
         while let Some(rest) = read_csv_line(text, &mut line) {
             text = rest;
+
             let (name, traffic) = traffic(&line, columns);
-            let RuntimeState {
-                rows, traffic: all, ..
-            } = &mut self.state;
-            all.insert(shared_id(rows.get(all.len()), line[0], name), traffic);
+            let template = self.state.rows.get(self.state.traffic.len());
+            let server_id = shared_id(template, line[0], name);
+            self.state.traffic.insert(server_id, traffic);
         }
+
         text
     }
 
     /// Marks the servers that a busy one tracks, directly or through others.
     pub(super) fn finish(mut self) -> RuntimeState {
-        let all = &mut self.state.traffic;
-        let mut tracked: Vec<_> = all
+        let servers = &mut self.state.traffic;
+        let mut tracked: Vec<_> = servers
             .values()
-            .filter(|it| it.open > 0)
-            .filter_map(|it| it.tracks.clone())
+            .filter(|traffic| traffic.open > 0)
+            .filter_map(|traffic| traffic.tracks.clone())
             .collect();
-        while let Some(place) = tracked.pop() {
-            if let Some(traffic) = all
-                .get_mut(&place)
-                .filter(|traffic| !traffic.has_busy_tracker)
+
+        while let Some(server_id) = tracked.pop() {
+            if let Some(traffic) = servers.get_mut(&server_id)
+                && !traffic.has_busy_tracker
             {
                 traffic.has_busy_tracker = true;
                 tracked.extend(traffic.tracks.clone());
             }
         }
+
         self.state
     }
 
+    /// Reads one of the lines up to the title of the statistics.
     fn read_head(&mut self, line: &str) {
         let state = &mut self.state;
-        let number = |title| line.strip_prefix(title)?.trim().parse::<u32>().ok();
+
         if line.starts_with(STATISTICS_TITLE) {
-            let column = |title| line.split(',').position(|found| found == title);
-            self.columns = Some((TEXTS.map(column), NUMBERS.map(column)));
+            let position = |title| line.split(',').position(|column| column == title);
+            self.columns = Some((TEXTS.map(position), NUMBERS.map(position)));
             state.traffic.reserve(state.rows.len());
         } else if !self.has_rows {
             self.has_rows = line.starts_with(ROWS_TITLE);
-            if state.process.is_none() {
-                state.process = number("Pid: ");
-            }
-            if let Some(seconds) = number("Uptime_sec: ") {
-                state.uptime = Duration::from_secs(seconds.into());
-            }
-            state.parses_in_master |=
-                line.starts_with("Version: 2.") || line.starts_with("Version: 3.0");
-            if state.low_level.is_none() {
-                state.low_level = ["operator", "user"]
-                    .into_iter()
-                    .find(|level| *level == line);
-            }
+            read_info_line(state, line);
         } else if let Some(mut row) = Row::read(line) {
-            let model = self.known.get(state.rows.len()).or(state.rows.last());
-            row.id = shared_id(model, row.pool(), row.name());
+            let template = self.known.get(state.rows.len()).or(state.rows.last());
+            row.id = shared_id(template, row.pool(), row.name());
             state.rows.push(row);
         }
     }
 }
 
-/// Makes an id, from the texts of a row where they are equal.
+/// Reads a line of `show cli level` or `show info` into `state`.
+fn read_info_line(state: &mut RuntimeState, line: &str) {
+    let number_after = |title| line.strip_prefix(title)?.trim().parse::<u32>().ok();
+
+    if state.process.is_none() {
+        state.process = number_after("Pid: ");
+    }
+    if let Some(seconds) = number_after("Uptime_sec: ") {
+        state.uptime = Duration::from_secs(seconds.into());
+    }
+    if line.starts_with("Version: 2.") || line.starts_with("Version: 3.0") {
+        state.parses_in_master = true;
+    }
+    if state.low_level.is_none() {
+        let mut low_levels = ["operator", "user"].into_iter();
+        state.low_level = low_levels.find(|level| *level == line);
+    }
+}
+
+/// Builds a server's id, and reuses the strings of the `template` row where they are equal.
 fn shared_id(template: Option<&Row>, pool: &str, name: &str) -> ServerId {
     let Some(template) = template else {
         return (pool.into(), name.into());
     };
-    (
-        shared_text(&template.id.0, pool),
-        shared_text(&template.id.1, name),
-    )
+
+    let pool = shared_text(&template.id.0, pool);
+    let name = shared_text(&template.id.1, name);
+    (pool, name)
 }
 
 fn shared_text(existing: &Arc<str>, text: &str) -> Arc<str> {
@@ -148,45 +160,65 @@ fn shared_text(existing: &Arc<str>, text: &str) -> Arc<str> {
     }
 }
 
-/// Reads a line of `show stat`, with the server's name.
+/// Parses a line of `show stat` into the server's name and its statistics.
 fn traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, Traffic) {
-    let text = |column: Option<usize>| {
-        column
-            .and_then(|column| line.get(column).copied())
-            .unwrap_or_default()
-    };
-    let [name, status, checked, last_check, address, cookie, tracked] = texts.map(text);
-    let [active, queued, total, backup] =
-        numbers.map(|column| text(column).parse::<u64>().unwrap_or_default());
-    let checked = checked.trim_start_matches("* "); // a check is under way
+    let text = |column| value_in(line, column);
+    let number = |column| text(column).parse::<u64>().unwrap_or_default();
+    let [
+        name,
+        status,
+        check_status,
+        check_detail,
+        address,
+        cookie,
+        tracked,
+    ] = texts.map(text);
+    let [active, queued, total, backup] = numbers.map(number);
+
+    // The prefix marks a check that is in progress.
+    let check_status = check_status.trim_start_matches("* ");
+
     // A server that has left maintenance shows its previous result until the next check ends
     // `NOLB`.
-    let is_checked = !matches!(checked, "" | "INI")
+    let is_checked = !matches!(check_status, "" | "INI")
         && !status.starts_with("MAINT")
         && !status.starts_with("NOLB");
-    // Only the status tells: after a start, HAProxy 3.4 counts `check_health` up from 0 while the
-    // server is up.
-    let is_down = status.starts_with("DOWN");
-    let is_open = status.starts_with("UP") || status == "no check";
-    let reason = || match last_check {
-        "" => checked.into(),
-        _ => format!("{checked}: {}", last_check.replace("\"\"", "\"")),
+    let last_check = match check_detail {
+        _ if !is_checked => None,
+        "" => Some(check_status.into()),
+        _ => Some(format!(
+            "{check_status}: {}",
+            check_detail.replace("\"\"", "\"")
+        )),
     };
+
+    // Only the status is reliable: after a start, HAProxy 3.4 counts `check_health` up from 0 while
+    // the server is up.
+    let is_down = status.starts_with("DOWN");
+    let accepts_requests = status.starts_with("UP") || status == "no check";
+
     let traffic = Traffic {
         open: active + queued,
         total,
         address: address.parse().ok(),
         has_cookie: !cookie.is_empty(),
         is_backup: backup > 0,
-        is_open,
+        is_open: accepts_requests,
         is_down,
         tracks: tracked
             .split_once('/')
             .map(|(pool, name)| (pool.into(), name.into())),
         has_busy_tracker: false,
-        checked: is_checked.then(reason),
+        checked: last_check,
     };
     (name, traffic)
+}
+
+/// The value in a `column` of a line; empty if there is no such column.
+fn value_in<'t>(line: &[&'t str], column: Option<usize>) -> &'t str {
+    column
+        .and_then(|column| line.get(column).copied())
+        .unwrap_or_default()
 }
 
 /// Reads the next line of several comma-separated values into `line`, and returns the rest of the
@@ -195,18 +227,13 @@ fn read_csv_line<'a>(text: &'a str, line: &mut Vec<&'a str>) -> Option<&'a str> 
     let mut start = 0;
     let mut is_quoted = false;
     line.clear();
+
     for (offset, byte) in text.bytes().enumerate() {
         match byte {
             b'"' => is_quoted = !is_quoted,
             b'\n' if !is_quoted && line.is_empty() => start = offset + 1,
             b',' | b'\n' if !is_quoted => {
-                let value = &text[start..offset];
-                line.push(
-                    value
-                        .strip_prefix('"')
-                        .and_then(|value| value.strip_suffix('"'))
-                        .unwrap_or(value),
-                );
+                line.push(unquote(&text[start..offset]));
                 start = offset + 1;
                 if byte == b'\n' {
                     return Some(&text[start..]);
@@ -215,7 +242,15 @@ fn read_csv_line<'a>(text: &'a str, line: &mut Vec<&'a str>) -> Option<&'a str> 
             _ => {}
         }
     }
+
     None
+}
+
+fn unquote(value: &str) -> &str {
+    value
+        .strip_prefix('"')
+        .and_then(|value| value.strip_suffix('"'))
+        .unwrap_or(value)
 }
 
 #[cfg(test)]
@@ -225,10 +260,12 @@ mod tests {
     #[test]
     fn a_reply_reads_the_same_wherever_it_is_split() {
         let expected = RuntimeState::read(ANSWER);
+
         for (first, second) in (0..ANSWER.len()).map(|offset| ANSWER.split_at(offset)) {
             let mut reader = ReplyReader::after(&expected.rows[1..]);
             let rest = reader.read(first).to_owned() + second;
             reader.read(&rest);
+
             assert_eq!(reader.finish(), expected, "{first}");
         }
     }

@@ -77,13 +77,16 @@ impl Row {
         if line.starts_with('#') {
             return None;
         }
+
         let mut words = line.split_ascii_whitespace();
         let mut fields = [""; FIELDS];
         for field in &mut fields {
             *field = words.next()?;
         }
+
         let number = |index: usize| fields[index].parse::<u32>().unwrap_or_default();
-        let text = |at: usize| (fields[at] != "-").then(|| fields[at].into());
+        let text = |index: usize| optional_field(fields[index]);
+
         Some(Self {
             id: (fields[1].into(), fields[3].into()),
             numbers: [number(0), number(2)],
@@ -153,10 +156,13 @@ impl Row {
     }
 
     /// Whether the server is one of a DNS template, whose servers DNS fills in another order at
-    /// each balancer. `hosts` counts the servers by section and host name.
+    /// each balancer. `host_counts` counts the servers by section and host name.
     pub(super) fn is_dynamic(&self, host_counts: &BTreeMap<(&str, Option<&str>), u64>) -> bool {
-        self.srv_record.is_some()
-            || (self.host_name().is_some() && host_counts[&(self.pool(), self.host_name())] > 1)
+        if self.srv_record.is_some() {
+            return true;
+        }
+
+        self.host_name().is_some() && host_counts[&(self.pool(), self.host_name())] > 1
     }
 
     /// Whether checks are enabled, even if maintenance has paused them.
@@ -204,10 +210,11 @@ impl Row {
             port,
             ..
         } = self;
-        let [host, record] =
-            [&self.host_name, &self.srv_record].map(|text| text.as_deref().unwrap_or("-"));
+        let host = self.host_name.as_deref().unwrap_or("-");
+        let record = self.srv_record.as_deref().unwrap_or("-");
         let [forced_section, forced_server] = self.forced_numbers;
         let ip = self.ip.map_or_else(|| "-".into(), |ip| ip.to_string());
+
         format!(
             "{section} {pool} {server} {name} {ip} {running} {admin} {weight} {initial_weight} 0 1 0 0 {check} {agent} \
              {forced_section} {forced_server} {host} {port} {record}"
@@ -228,20 +235,25 @@ impl Row {
         row.admin = self.admin & admin::CONFIGURED_MAINT;
         row.set_order(state);
         row.weight = weight.unwrap_or(self.initial_weight);
+
         // Only its host and its record tie a server of an SRV template to the machine that the
         // state is meant for.
         if self.srv_record.is_none() {
             row.ip = ip;
             row.host_name = None;
         }
+
         if let Some(port) = port {
             row.port = port.into();
         }
+
         // An `agent-check` that is off stays off while the server is out, or it would end the
         // order.
         let is_paused =
             self.has_agent_check() && !self.is_agent_check_on() && state != AdminState::Ready;
-        row.unchecked_line(is_down, 0, if is_paused { CONFIGURED } else { 0 })
+        let agent = if is_paused { CONFIGURED } else { 0 };
+
+        row.unchecked_line(is_down, 0, agent)
     }
 
     pub(super) fn set_order(&mut self, state: AdminState) {
@@ -257,6 +269,15 @@ impl Row {
     pub(super) fn set_address(&mut self, address: SocketAddr) {
         self.ip = Some(address.ip());
         self.port = address.port().into();
+    }
+}
+
+/// Parses a field in which HAProxy writes `-` for no value.
+fn optional_field(field: &str) -> Option<Box<str>> {
+    if field == "-" {
+        None
+    } else {
+        Some(field.into())
     }
 }
 
@@ -282,18 +303,21 @@ pub(super) struct Traffic {
     pub(super) tracks: Option<ServerId>,
     /// A server that tracks this one has connections.
     pub(super) has_busy_tracker: bool,
-    /// The words for the last check; `None` without checks, before the first, and in maintenance.
+    /// The description of the last check; `None` without checks, before the first, and in
+    /// maintenance.
     pub(super) checked: Option<String>,
 }
 
 impl Traffic {
     pub(super) fn finding(&self) -> Option<Finding> {
         let reason = self.checked.clone()?;
+
         // HAProxy's codes for a connection that has failed or timed out.
         let is_unreachable = self.is_down
             && ["L4CON", "L4TOUT"]
                 .iter()
                 .any(|code| reason.starts_with(code));
+
         Some(Finding {
             is_up: !self.is_down,
             reason,
@@ -308,7 +332,7 @@ impl Traffic {
         self.open > 0 || self.has_busy_tracker
     }
 
-    /// Whether HAProxy judges the server's health itself: by its checks, an `agent-check`, or
+    /// Whether HAProxy monitors the server's health itself: by its checks, an `agent-check`, or
     /// `track`.
     pub(super) fn is_judged(&self, row: &Row) -> bool {
         row.has_checks() || row.is_agent_check_on() || self.tracks.is_some()
@@ -334,22 +358,28 @@ impl RuntimeState {
     /// Whether a plan would find nothing new in this state, which follows `earlier`. The load of
     /// ready servers decides nothing.
     pub(super) fn repeats(&self, earlier: &Self) -> bool {
-        let decisive = |state: &Self, row: &Row| {
-            let it = state.traffic_of(row);
-            (
-                it.is_open,
-                it.is_down,
-                it.checked.is_some(),
-                it.is_busy() && row.order() != AdminState::Ready,
-            )
-        };
-        self.continues(earlier)
-            && self.low_level == earlier.low_level
-            && self.rows == earlier.rows
+        if !self.continues(earlier) || self.low_level != earlier.low_level {
+            return false;
+        }
+
+        self.rows == earlier.rows
             && self
                 .rows
                 .iter()
-                .all(|row| decisive(self, row) == decisive(earlier, row))
+                .all(|row| self.planning_flags(row) == earlier.planning_flags(row))
+    }
+
+    /// The parts of a server's statistics on which a plan depends.
+    fn planning_flags(&self, row: &Row) -> [bool; 4] {
+        let traffic = self.traffic_of(row);
+        let is_busy_while_out = traffic.is_busy() && row.order() != AdminState::Ready;
+
+        [
+            traffic.is_open,
+            traffic.is_down,
+            traffic.checked.is_some(),
+            is_busy_while_out,
+        ]
     }
 
     /// Whether this state is of the same process as an earlier one. In a container, a restarted
@@ -358,7 +388,7 @@ impl RuntimeState {
         self.process == earlier.process && self.uptime >= earlier.uptime
     }
 
-    /// Says that the socket's level is too low for any order, if it is.
+    /// An error message if the socket's level is too low for any order.
     pub(super) fn refusal(&self) -> Option<String> {
         self.low_level
             .map(|level| format!("its stats socket has level {level}, and orders need level admin"))
@@ -416,10 +446,10 @@ web,slot2,0,0,0,MAINT,,,,,,
     #[test]
     fn the_answer_of_haproxy_is_read() {
         let report = RuntimeState::read(ANSWER);
-        assert_eq!(
-            (report.process, report.rows.len(), report.traffic.len()),
-            (Some(29139), 4, 4)
-        );
+        assert_eq!(report.process, Some(29139));
+        assert_eq!(report.rows.len(), 4);
+        assert_eq!(report.traffic.len(), 4);
+
         let states: Vec<_> = report.rows.iter().map(Row::order).collect();
         assert_eq!(
             states,
@@ -430,57 +460,53 @@ web,slot2,0,0,0,MAINT,,,,,,
                 AdminState::Maint
             ]
         );
-        assert_eq!(
-            (report.rows[0].weight, report.rows[0].initial_weight),
-            (7, 1)
-        );
+
+        assert_eq!(report.rows[0].weight, 7);
+        assert_eq!(report.rows[0].initial_weight, 1);
         assert_eq!(
             report.rows[2].address(),
             Some("[::1]:42003".parse().unwrap())
         );
+
         let web = |server: &str| report.traffic[&place(server)].clone();
-        let checked = Some("L7OK".into());
-        assert_eq!(
-            web("web-1"),
-            Traffic {
-                open: 4,
-                checked,
-                ..Traffic::default()
-            }
-        );
-        assert_eq!(
-            web("web-2"),
-            Traffic {
-                is_open: true,
-                ..Traffic::default()
-            }
-        );
-        let reason = "L7STS: 503, \"busy\"\n\n# pxname".into();
-        assert_eq!(
-            web("slot1").finding(),
-            Some(Finding {
-                is_up: false,
-                reason,
-                ..Finding::default()
-            })
-        );
+        let draining = Traffic {
+            open: 4,
+            checked: Some("L7OK".into()),
+            ..Traffic::default()
+        };
+        assert_eq!(web("web-1"), draining);
+
+        let unchecked = Traffic {
+            is_open: true,
+            ..Traffic::default()
+        };
+        assert_eq!(web("web-2"), unchecked);
+
+        let failure = Finding {
+            is_up: false,
+            reason: "L7STS: 503, \"busy\"\n\n# pxname".into(),
+            ..Finding::default()
+        };
+        assert_eq!(web("slot1").finding(), Some(failure));
+    }
+
+    /// For each server of a reply: whether its last check passed, and whether HAProxy monitors it.
+    fn check_states(reply: &str) -> Vec<(Option<bool>, bool)> {
+        let report = RuntimeState::read(reply);
+
+        let mut states = Vec::new();
+        for row in &report.rows {
+            let traffic = report.traffic_of(row);
+            let is_up = traffic.finding().map(|result| result.is_up);
+            states.push((is_up, traffic.is_judged(row)));
+        }
+        states
     }
 
     #[test]
     fn a_server_that_haproxy_3_4_has_just_started_with_is_not_failing() {
-        let found = |answer| {
-            let report = RuntimeState::read(answer);
-            let found = |row: &Row| {
-                let traffic = report.traffic_of(row);
-                (
-                    traffic.finding().map(|finding| finding.is_up),
-                    traffic.is_judged(row),
-                )
-            };
-            report.rows.iter().map(found).collect::<Vec<_>>()
-        };
         assert_eq!(
-            found(STARTED_3_4),
+            check_states(STARTED_3_4),
             [
                 (Some(true), true),
                 (None, true),
@@ -490,7 +516,7 @@ web,slot2,0,0,0,MAINT,,,,,,
             ]
         );
         assert_eq!(
-            found(CHECKED_3_4)[..2],
+            check_states(CHECKED_3_4)[..2],
             [(Some(true), true), (Some(false), true)]
         );
     }
@@ -498,10 +524,9 @@ web,slot2,0,0,0,MAINT,,,,,,
     #[test]
     fn a_check_does_not_change_the_lasting_part_of_a_row() {
         let stable_line = |reply: &str| RuntimeState::read(reply).rows[0].lasting();
-        assert_eq!(
-            stable_line(ANSWER),
-            stable_line(&ANSWER.replace("2 8 7 1 9 15 3 4 6", "0 8 7 1 19 8 2 3 7"))
-        );
+        let after_check = ANSWER.replace("2 8 7 1 9 15 3 4 6", "0 8 7 1 19 8 2 3 7");
+
+        assert_eq!(stable_line(ANSWER), stable_line(&after_check));
         assert!(Row::read(&stable_line(ANSWER)).unwrap().has_checks());
     }
 }

@@ -6,8 +6,8 @@ use serde::Deserialize;
 
 use crate::agent::setting_values::GivenDuration;
 
-/// Longer than the pause between the requests of one page or one script; a deploy waits this long
-/// for each backend.
+/// The default for `sticky-timeout`. It is longer than the gap between the requests of one page or
+/// one script; a deploy waits for it at each backend.
 const STICKY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -30,7 +30,8 @@ pub(in crate::agent) struct HaProxySettings {
     /// The name prefix of the spare servers that listed backends are assigned to.
     #[serde(default = "slots")]
     slots: String,
-    /// A draining server with sticky clients goes to maintenance once none has come for this long.
+    /// A draining server with sticky clients goes to maintenance once none has come within this
+    /// timeout.
     sticky_timeout: Option<GivenDuration>,
 }
 

@@ -2,7 +2,7 @@
 //! choose by slot, so they would otherwise send a key to another backend at each balancer.
 //!
 //! A section's table is a shared record: the names of the backends, in the order of the slots. Any
-//! agent enters a backend that it lacks. Of two such writes one wins, and the other agent's
+//! agent adds a backend that is missing from it. Of two such writes one wins, and the other agent's
 //! backends move.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,12 +19,13 @@ pub(super) struct SlotTables {
 }
 
 impl SlotTables {
-    /// Takes over the fleet's tables, and returns whether they have changed.
+    /// Loads the fleet's tables, and returns whether they have changed.
     pub(super) fn refresh(&mut self, cluster: &Cluster) -> bool {
         let records = cluster.states(&BuiltIn::Slots.state_type());
         if records == self.records {
             return false;
         }
+
         self.sections = records
             .iter()
             .filter_map(|record| Some((record.key.clone(), record.value.decode().ok()?)))
@@ -35,8 +36,9 @@ impl SlotTables {
 
     pub(super) fn publish(&mut self, cluster: &Cluster) {
         for pool in std::mem::take(&mut self.edited) {
-            // It still serves here.
-            let _ = cluster.broadcast(BuiltIn::Slots.state_type(), &pool, &self.sections[&pool]);
+            // After a failed write, the table still applies on this node.
+            let table = &self.sections[&pool];
+            let _ = cluster.broadcast(BuiltIn::Slots.state_type(), &pool, table);
         }
     }
 }

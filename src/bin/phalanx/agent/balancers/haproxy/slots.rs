@@ -1,7 +1,7 @@
 //! Assigns listed backends to spare servers. Does no I/O.
 //!
-//! A backend belongs in the slot that the fleet's table gives it. It gets there, and to a new
-//! address, by moving to a free slot: HAProxy 2.6 reuses the busy connections of a server whose
+//! A backend belongs in the slot that the fleet's table gives it. The backend gets there, and to a
+//! new address, by moving to a free slot: HAProxy 2.6 reuses the busy connections of a server whose
 //! address has changed.
 //!
 //! A server counts as a slot only if it has the prefix, and its line says `disabled` or its host
@@ -42,7 +42,8 @@ struct Slot<'a> {
 }
 
 impl<'a> Slot<'a> {
-    /// An agent without notes recognises the assignments of its previous run `by_address`.
+    /// An agent without an applied state recognises the assignments of its previous run
+    /// `by_address`.
     fn new(
         row: &'a Row,
         traffic: &'a Traffic,
@@ -55,11 +56,14 @@ impl<'a> Slot<'a> {
             None if is_closed => None,
             None => row.address(),
         };
+
         let tenant = applied
             .and_then(|applied| applied.tenant.as_ref())
             .or(by_address.get(&applied_address).copied());
+
         // Until the slot is closed, a request may have begun since the report was read.
         let is_released = applied_address.is_none() && is_closed && traffic.open == 0;
+
         Self {
             row,
             traffic,
@@ -92,6 +96,12 @@ impl<'a> Slot<'a> {
         self.tenant.as_ref() == Some(&target.name)
             && self.given.or(self.row.address()) == target.address
     }
+
+    /// The slot's backend, if it is one of the `names`.
+    fn tenant_among<'n>(&self, names: &BTreeSet<&'n String>) -> Option<&'n String> {
+        let tenant = self.tenant.as_ref()?;
+        names.get(tenant).copied()
+    }
 }
 
 impl SpareServers {
@@ -101,9 +111,10 @@ impl SpareServers {
 
     /// The name of the backend at a server; `None` for a free slot.
     pub(super) fn backend_at<'a>(&'a self, server_id: &'a ServerId) -> Option<&'a str> {
-        self.tenants
-            .get(server_id)
-            .map_or(Some(&server_id.1), Option::as_deref)
+        match self.tenants.get(server_id) {
+            Some(tenant) => tenant.as_deref(),
+            None => Some(&server_id.1),
+        }
     }
 
     /// The address that a server is to have, if its backend is `listed` at that one.
@@ -135,12 +146,14 @@ impl SpareServers {
         let is_slot = |row: &&Row| Self::is_spare(row, applied(&row.id), settings);
         let mut sections = report.sections(settings);
         sections.retain(|_, rows| rows.iter().any(is_slot));
+
         // A backend without a pool is placed only if the choice is unambiguous.
         let only_pool = if sections.len() == 1 {
             sections.keys().next().copied()
         } else {
             None
         };
+
         let mut listed: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         for target in targets.values().filter(|target| target.address.is_some()) {
             let implied = if target.pool.is_none() {
@@ -152,86 +165,93 @@ impl SpareServers {
                 listed.entry(pool).or_default().push(target.as_ref());
             }
         }
+
         let mut unplaced = BTreeMap::new();
         self.tenants.clear();
         self.left.clear();
+
         for (pool, rows) in sections {
-            let (slots, named): (Vec<_>, Vec<_>) = rows.into_iter().partition(is_slot);
-            let named: BTreeSet<_> = named.into_iter().map(Row::name).collect();
-            let mut wanted = listed.remove(pool).unwrap_or_default();
-            wanted.retain(|target| !named.contains(target.name.as_str()));
-            let by_address: BTreeMap<_, _> =
-                wanted.iter().map(|it| (it.address, &it.name)).collect();
-            let mut slots: Vec<_> = slots
+            let (slot_rows, other_rows): (Vec<_>, Vec<_>) = rows.into_iter().partition(is_slot);
+            let server_names: BTreeSet<_> = other_rows.into_iter().map(Row::name).collect();
+            let mut desired = listed.remove(pool).unwrap_or_default();
+            desired.retain(|target| !server_names.contains(target.name.as_str()));
+
+            let by_address: BTreeMap<_, _> = desired
+                .iter()
+                .map(|target| (target.address, &target.name))
+                .collect();
+            let mut slots: Vec<_> = slot_rows
                 .into_iter()
                 .map(|row| Slot::new(row, report.traffic_of(row), applied(&row.id), &by_address))
                 .collect();
-            let usable = slots.iter().filter(|slot| slot.is_usable()).count();
+            let usable_count = slots.iter().filter(|slot| slot.is_usable()).count();
+
             // An entry that only the floor keeps gives way to a replacement.
-            wanted.cold_sort_by_key(|target| target.is_leaving);
-            wanted.truncate(
-                wanted
-                    .partition_point(|target| !target.is_leaving)
-                    .max(usable),
-            );
-            let homes = self.homes(pool, &slots, &wanted, targets);
-            release_for_exchange(&mut slots, &homes);
-            let why = if usable == 0 {
+            desired.cold_sort_by_key(|target| target.is_leaving);
+            let staying_count = desired.partition_point(|target| !target.is_leaving);
+            desired.truncate(staying_count.max(usable_count));
+
+            let assigned_slots = self.homes(pool, &slots, &desired, targets);
+            release_for_exchange(&mut slots, &assigned_slots);
+
+            let reason = if usable_count == 0 {
                 UNRESOLVED
             } else {
                 "has no free slot for it"
             };
-            for name in self.place(slots, &wanted, &homes) {
-                unplaced.insert(name, format!("{pool} {why}"));
+            let without_slot = self.place(slots, &desired, &assigned_slots);
+            for name in without_slot {
+                unplaced.insert(name, format!("{pool} {reason}"));
             }
         }
+
         unplaced
     }
 
-    /// Enters the backends that the section's table lacks, and returns the position of each that
-    /// has one among the slots.
+    /// Adds the backends that are missing from the section's table, and returns the slot index of
+    /// each backend that has one.
     fn homes(
         &mut self,
         pool: &str,
         slots: &[Slot<'_>],
-        wanted: &[&DesiredBackend],
+        desired: &[&DesiredBackend],
         targets: &DesiredBackends,
     ) -> BTreeMap<String, usize> {
         let table = self.tables.sections.entry(pool.into()).or_default();
         table.resize(table.len().max(slots.len()), String::new());
-        let names: BTreeSet<_> = wanted.iter().map(|target| &target.name).collect();
+
+        let names: BTreeSet<_> = desired.iter().map(|target| &target.name).collect();
         let mut missing = names.clone();
         for name in &*table {
             missing.remove(name);
         }
+
         // The shared list decides, and not this HAProxy's needs. Otherwise two agents could
-        // overwrite each other for ever.
-        let is_vacant = |name| {
-            targets
-                .get(name)
-                .is_none_or(|it| !it.is_listed || !it.applies_in(pool))
-        };
+        // overwrite each other indefinitely.
         let mut vacant: Vec<_> = (0..slots.len())
-            .filter(|at| is_vacant(&table[*at]))
+            .filter(|index| !is_listed_in(targets, &table[*index], pool))
             .collect();
+
         // A backend stays where it is. The others get unused slots first, which have no connection
         // left.
-        let stays = |at: usize| {
-            slots[at]
-                .tenant
-                .as_ref()
-                .is_some_and(|name| missing.contains(name))
-        };
-        vacant.cold_sort_by_key(|at| (!stays(*at), !slots[*at].is_free(), !table[*at].is_empty()));
-        for at in vacant {
-            let tenant = slots[at].tenant.as_ref().and_then(|name| missing.get(name));
-            let Some(name) = tenant.or(missing.first()).copied() else {
+        vacant.cold_sort_by_key(|&index| {
+            let slot = &slots[index];
+            let keeps_tenant = slot.tenant_among(&missing).is_some();
+            let was_used = !table[index].is_empty();
+            (!keeps_tenant, !slot.is_free(), was_used)
+        });
+
+        for index in vacant {
+            let tenant = slots[index].tenant_among(&missing);
+            let Some(name) = tenant.or(missing.first().copied()) else {
                 break;
             };
+
             missing.remove(name);
-            table[at].clone_from(name);
+            table[index].clone_from(name);
             self.tables.edited.insert(pool.into());
         }
+
         table
             .iter()
             .cloned()
@@ -250,22 +270,23 @@ impl SpareServers {
     ) -> Vec<String> {
         let mut slots_by_tenant = BTreeMap::<_, Vec<_>>::new();
         for (index, slot) in slots.iter().enumerate() {
-            slots_by_tenant
-                .entry(slot.tenant.clone())
-                .or_default()
-                .push(index);
+            let indexes = slots_by_tenant.entry(slot.tenant.clone()).or_default();
+            indexes.push(index);
             self.left.insert(slot.row.place(), None);
         }
+
         let mut choice = SlotChoice::new(&slots, assigned_slots);
         let mut unplaced = Vec::new();
         for target in desired {
-            let mut occupied = slots_by_tenant
-                .remove(&Some(target.name.clone()))
-                .unwrap_or_default();
+            let tenant = Some(target.name.clone());
+            let mut occupied = slots_by_tenant.remove(&tenant).unwrap_or_default();
+
             // Slots that still serve come first, and among them those with the right address.
-            occupied.cold_sort_by_key(|index| {
-                (slots[*index].given.is_none(), !slots[*index].fits(target))
+            occupied.cold_sort_by_key(|&index| {
+                let slot = &slots[index];
+                (slot.given.is_none(), !slot.fits(target))
             });
+
             // A move would end a state that was set by hand, and gains nothing for a backend that
             // is out.
             if let Some(&current) = occupied.first()
@@ -274,34 +295,42 @@ impl SpareServers {
                 self.left.remove(&slots[current].row.id);
                 continue;
             }
+
             let Some(best) = choice.take_best(&slots, target, &occupied) else {
                 unplaced.push(target.name.clone());
                 continue;
             };
+
             if slots[best].awaits_check() {
                 // The old slots serve the backend meanwhile.
                 for index in occupied {
-                    self.left
-                        .insert(slots[index].row.place(), slots[index].given);
+                    let slot = &slots[index];
+                    self.left.insert(slot.row.place(), slot.given);
                 }
             }
+
             self.left.remove(&slots[best].row.id);
             slots[best].tenant = Some(target.name.clone());
         }
-        self.tenants.extend(
-            slots
-                .into_iter()
-                .map(|slot| (slot.row.place(), slot.tenant)),
-        );
+
+        for slot in slots {
+            self.tenants.insert(slot.row.place(), slot.tenant);
+        }
         unplaced
     }
 }
 
-/// Chooses among the slots of one section. A backend's *home* is the slot that the fleet's table
-/// gives it.
+fn is_listed_in(targets: &DesiredBackends, name: &str, pool: &str) -> bool {
+    targets
+        .get(name)
+        .is_some_and(|target| target.is_listed && target.applies_in(pool))
+}
+
+/// Chooses among the slots of one section. A backend's *assigned* slot is the one that the fleet's
+/// table gives it.
 struct SlotChoice<'a> {
     homes: &'a BTreeMap<String, usize>,
-    /// The slots that are some backend's home.
+    /// The slots that are assigned to some backend.
     reserved: BTreeSet<usize>,
     /// The free slots that are not reserved.
     spare: Vec<usize>,
@@ -313,6 +342,7 @@ impl<'a> SlotChoice<'a> {
         let spare = (0..slots.len())
             .filter(|index| slots[*index].is_free() && !reserved.contains(index))
             .collect();
+
         Self {
             homes: assigned_slots,
             reserved,
@@ -320,7 +350,7 @@ impl<'a> SlotChoice<'a> {
         }
     }
 
-    /// Takes the best slot for a backend that holds the slots `own` now.
+    /// Takes the best slot for a backend that is in the `occupied` slots now.
     fn take_best(
         &mut self,
         slots: &[Slot<'_>],
@@ -332,34 +362,48 @@ impl<'a> SlotChoice<'a> {
         {
             return Some(assigned);
         }
-        // Until its home is free, the backend stays where it is in no other's way.
+
+        // Until its assigned slot is free, the backend stays in one that no other backend needs.
         for &index in occupied {
             if slots[index].fits(target) && !self.reserved.contains(&index) {
                 return Some(index);
             }
         }
+
         if let Some(spare) = self.spare.pop() {
             return Some(spare);
         }
+
         // The section is full, so the backend keeps its slot, even if that must change its address.
         occupied.first().copied()
     }
 }
 
-/// Lets the backends of a full section change places, at a moment when none of them has a
+/// Lets the backends of a full section swap slots, at a moment when none of them has a
 /// connection or fails.
 fn release_for_exchange(slots: &mut [Slot<'_>], assigned_slots: &BTreeMap<String, usize>) {
-    let home = |at: usize| Some((at, *assigned_slots.get(slots[at].tenant.as_ref()?)?));
-    let moves: BTreeMap<_, _> = (0..slots.len())
-        .filter_map(home)
-        .filter(|(at, home)| at != home)
-        .collect();
-    let can_go = |(at, home): (&usize, _)| {
-        slots[*at].traffic.is_open && slots[*at].traffic.open == 0 && moves.contains_key(home)
-    };
-    if !slots.iter().any(Slot::is_free) && moves.iter().all(can_go) {
-        for at in moves.into_keys() {
-            slots[at].tenant = None;
+    // The assigned slot of each backend that is in another one, by the index of that one.
+    let mut moves = BTreeMap::new();
+    for (index, slot) in slots.iter().enumerate() {
+        if let Some(tenant) = &slot.tenant
+            && let Some(&assigned) = assigned_slots.get(tenant)
+            && assigned != index
+        {
+            moves.insert(index, assigned);
+        }
+    }
+
+    if slots.iter().any(Slot::is_free) {
+        return;
+    }
+
+    let can_all_move = moves.iter().all(|(&index, assigned)| {
+        let traffic = slots[index].traffic;
+        traffic.is_open && traffic.open == 0 && moves.contains_key(assigned)
+    });
+    if can_all_move {
+        for index in moves.into_keys() {
+            slots[index].tenant = None;
         }
     }
 }

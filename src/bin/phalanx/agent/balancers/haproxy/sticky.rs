@@ -24,7 +24,7 @@ pub(super) struct StickyClients {
     pub(super) sections: BTreeMap<String, Section>,
     /// The process has a stick table, which any section could use.
     pub(super) has_tables: bool,
-    /// The total of each draining server's requests, and since when it has had that.
+    /// The request total of each draining server, and the time since which it has not changed.
     quiet: BTreeMap<ServerId, (u64, Instant)>,
 }
 
@@ -38,60 +38,63 @@ impl StickyClients {
 
     /// Whether maintenance may end connections, as it does with `on-marked-down shutdown-sessions`.
     pub(super) fn may_maintenance_cut(&self) -> bool {
-        self.sections.is_empty()
-            || self
-                .sections
-                .values()
-                .any(|section| section.shuts_sessions_down)
+        let mut sections = self.sections.values();
+        self.sections.is_empty() || sections.any(|section| section.shuts_sessions_down)
     }
 
-    /// Notes which draining servers have had requests, and returns those for which a drain now
-    /// means maintenance. `is_ours` tells whether phalanx has put a server into maintenance.
+    /// Tracks which draining servers have had requests, and returns those for which a drain now
+    /// means maintenance. `is_ordered_to_maint` returns whether phalanx has put a server into
+    /// maintenance.
     pub(super) fn update_sealed(
         &mut self,
         report: &RuntimeState,
         timeout: Duration,
         is_ordered_to_maint: impl Fn(&ServerId) -> bool,
     ) -> BTreeSet<ServerId> {
-        let before = std::mem::take(&mut self.quiet);
-        let mut sealed = BTreeSet::new();
-        for row in report
-            .rows
-            .iter()
-            .filter(|row| row.order() != AdminState::Ready)
-        {
-            let place = row.place();
-            if self.persistence(row.pool()) == Persistence::None {
+        let previous = std::mem::take(&mut self.quiet);
+        let mut cut_off = BTreeSet::new();
+
+        for row in &report.rows {
+            let is_ready = row.order() == AdminState::Ready;
+            if is_ready || self.persistence(row.pool()) == Persistence::None {
                 continue;
             }
+
+            let server_id = row.place();
             if row.order() == AdminState::Maint {
-                if is_ordered_to_maint(&place) {
-                    sealed.insert(place);
+                if is_ordered_to_maint(&server_id) {
+                    cut_off.insert(server_id);
                 }
                 continue;
             }
-            let Some(traffic) = report.traffic.get(&place) else {
+
+            let Some(traffic) = report.traffic.get(&server_id) else {
                 continue;
             };
-            let known = before
-                .get(&place)
-                .copied()
-                .filter(|(total, _)| *total == traffic.total);
-            let (total, since) = known.unwrap_or((traffic.total, clock::now()));
-            // Without the configuration and without any sign of persistence, nobody is waited for.
-            let is_likely =
+            let idle_since = match previous.get(&server_id) {
+                Some(&(total, since)) if total == traffic.total => since,
+                _ => clock::now(),
+            };
+
+            // Without the configuration and without any sign of persistence, the timeout does not
+            // apply.
+            let expects_clients =
                 self.sections.contains_key(row.pool()) || traffic.has_cookie || self.has_tables;
-            if !traffic.is_busy() && (!is_likely || since.elapsed() >= timeout) {
-                sealed.insert(place.clone());
+            let have_clients_left = !expects_clients || idle_since.elapsed() >= timeout;
+            if have_clients_left && !traffic.is_busy() {
+                cut_off.insert(server_id.clone());
             }
-            self.quiet.insert(place, (total, since));
+
+            self.quiet.insert(server_id, (traffic.total, idle_since));
         }
-        sealed
+
+        cut_off
     }
 
     pub(super) fn gate(&self, row: &Row, traffic: &Traffic, timeout: Duration) -> Gate {
         let pool = row.pool();
         let name = row.name();
+
         match row.order() {
             AdminState::Ready => Gate::Open(None),
             _ if self.persistence(pool) == Persistence::Forced => Gate::Unknown(format!(

@@ -1,4 +1,4 @@
-//! Says why HAProxy sends a server no requests, where no order is the reason.
+//! Explains why HAProxy sends a server no requests, where no order is the reason.
 
 use std::collections::BTreeSet;
 
@@ -12,64 +12,75 @@ use crate::agent::balancers::report::BalancerReport;
 
 impl HaProxy {
     pub(super) fn add_unused(&self, report: &mut BalancerReport) {
-        let is_active = |row: &&Row| {
-            let traffic = self.last.traffic_of(row);
-            traffic.is_open && !traffic.is_backup && row.weight > 0
-        };
-        let served: BTreeSet<_> = self
+        let active_sections: BTreeSet<_> = self
             .last
             .rows
             .iter()
-            .filter(is_active)
+            .filter(|row| is_active_primary(row, self.last.traffic_of(row)))
             .map(Row::pool)
             .collect();
+
+        // The pools in which HAProxy uses a backend that is unusable in others.
         let mut used = BTreeSet::new();
         for (row, (pool, name)) in self.backends() {
             if self.reconciler.wanted(&row.id).is_some() {
                 continue;
             }
+
             let traffic = self.last.traffic_of(row);
-            let found = if self.reconciler.has_verdict(&row.id) {
+            let explanation = if self.reconciler.has_verdict(&row.id) {
                 Some((UnusedCause::Failing, "the fleet's checks fail".into()))
             } else if self.reconciler.ordered(&row.id).is_some() {
                 Some((UnusedCause::Pending, "an order keeps it out".into()))
             } else {
-                own_reason(row, traffic, served.contains(row.pool()))
+                own_reason(row, traffic, active_sections.contains(row.pool()))
             };
-            if let Some((cause, why)) = found {
-                report.add_unused(&name, Unused::new(pool, cause, why));
+
+            if let Some((cause, reason)) = explanation {
+                report.add_unused(&name, Unused::new(pool, cause, reason));
             } else if let Some((name, _)) = self.plan.unusable.get_key_value(&name) {
                 used.insert((row.pool(), name.as_str()));
             }
         }
-        for (name, why) in &self.plan.unusable {
-            let Some(target) = self
-                .bridge
-                .targets()
-                .get(name)
-                .filter(|target| !target.is_ordered())
-            else {
+
+        self.add_unusable(report, &used);
+    }
+
+    /// Marks each backend that the plan found unusable as unused in its pools, except where it is
+    /// `used`.
+    fn add_unusable(&self, report: &mut BalancerReport, used: &BTreeSet<(&str, &str)>) {
+        for (name, reason) in &self.plan.unusable {
+            let Some(target) = self.bridge.targets().get(name) else {
                 continue;
             };
+            if target.is_ordered() {
+                continue;
+            }
+
             report.view.unused.remove(name);
-            for pool in target
-                .pools()
-                .filter(|pool| !used.contains(&(pool, name.as_str())))
-            {
-                report.add_unused(name, Unused::new(pool, UnusedCause::Failing, why));
+            for pool in target.pools() {
+                if !used.contains(&(pool, name.as_str())) {
+                    report.add_unused(name, Unused::new(pool, UnusedCause::Failing, reason));
+                }
             }
         }
     }
 }
 
-/// The reason that lies in HAProxy's own state. `is_served` if a server of the section that is no
-/// backup takes requests.
+/// Whether a server takes requests, and is not a backup.
+fn is_active_primary(row: &Row, traffic: &Traffic) -> bool {
+    traffic.is_open && !traffic.is_backup && row.weight > 0
+}
+
+/// The reason that lies in HAProxy's own state. `has_active_primary` means that a server of the
+/// section that is not a backup takes requests.
 fn own_reason(
     row: &Row,
     traffic: &Traffic,
     has_active_primary: bool,
 ) -> Option<(UnusedCause, String)> {
     let excluded = |reason: &str| Some((UnusedCause::SetAside, reason.into()));
+
     match row.order() {
         _ if row.is_unresolved() => excluded("DNS has no address for it"),
         AdminState::Maint if row.is_disabled() => excluded("its line says `disabled`"),

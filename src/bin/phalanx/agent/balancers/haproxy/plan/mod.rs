@@ -1,5 +1,5 @@
-//! Computes the commands that reconcile an HAProxy with the fleet: the desired state of each server
-//! here, and the way to it in `server`.
+//! Computes the commands that reconcile an HAProxy with the fleet. This module decides the desired
+//! state of each server, and `server` the commands that lead to it.
 
 mod server;
 #[cfg(test)]
@@ -19,7 +19,7 @@ use super::{
     config::{ConfigFiles, ServerLine},
     files::Notes,
     health::SectionServer,
-    report::{AdminState, Row, RuntimeState, ServerId},
+    report::{AdminState, Row, RuntimeState, ServerId, Traffic},
     settings::HaProxySettings,
     slots::{SpareServers, UNRESOLVED},
 };
@@ -66,31 +66,34 @@ pub(super) struct Inputs<'a> {
 }
 
 impl Reconciler {
-    pub(super) fn new(notes: BTreeMap<ServerId, Notes>) -> Self {
-        let servers = notes
+    pub(super) fn new(applied: BTreeMap<ServerId, Notes>) -> Self {
+        let servers = applied
             .into_iter()
-            .map(|(place, gave)| (place, Box::new(ManagedServer::new(gave))));
+            .map(|(id, state)| (id, Box::new(ManagedServer::new(state))))
+            .collect();
+
         Self {
-            servers: servers.collect(),
+            servers,
             ..Self::default()
         }
     }
 
-    /// The notes to save for the next start of HAProxy or the agent.
+    /// The applied state to save for the next start of HAProxy or the agent.
     pub(super) fn notes(&self) -> impl Iterator<Item = (&ServerId, &Notes)> {
-        let noted = self
-            .servers
+        self.servers
             .iter()
-            .filter(|(_, server)| server.gave != Notes::default());
-        noted.map(|(place, server)| (place, &server.gave))
+            .map(|(id, server)| (id, &server.gave))
+            .filter(|(_, applied)| **applied != Notes::default())
     }
 
     /// The state that an order has given a server.
     pub(super) fn ordered(&self, server_id: &ServerId) -> Option<AdminState> {
         let applied = &self.servers.get(server_id)?.gave;
-        applied
-            .order
-            .filter(|order| *order != AdminState::Ready && !applied.is_verdict)
+        if applied.is_verdict {
+            return None;
+        }
+
+        applied.order.filter(|order| *order != AdminState::Ready)
     }
 
     /// Whether the fleet's checks have taken a server out.
@@ -100,18 +103,15 @@ impl Reconciler {
             .is_some_and(|server| server.gave.is_verdict)
     }
 
-    /// The state that an order asks of a server, and whether its connections are to be ended.
+    /// The state that an order requires of a server, and whether its connections are to be ended.
     pub(super) fn wanted(&self, server_id: &ServerId) -> Option<(AdminState, bool)> {
-        let wish = self
-            .servers
-            .get(server_id)?
-            .wish
-            .as_ref()
-            .filter(|wish| !wish.is_verdict)?;
-        Some((
-            wish.order.filter(|order| *order != AdminState::Ready)?,
-            wish.is_closing,
-        ))
+        let desired = self.servers.get(server_id)?.wish.as_ref()?;
+        if desired.is_verdict {
+            return None;
+        }
+
+        let state = desired.order.filter(|order| *order != AdminState::Ready)?;
+        Some((state, desired.is_closing))
     }
 
     /// The managed servers that have a backend, under its name.
@@ -122,14 +122,15 @@ impl Reconciler {
     ) -> Vec<PoolServer> {
         let host_counts = tally(report.rows.iter().map(|row| (row.pool(), row.host_name())));
         let mut servers = Vec::with_capacity(report.rows.len());
-        for row in report
-            .rows
-            .iter()
-            .filter(|row| settings.has_pool(row.pool()))
-        {
+
+        for row in &report.rows {
+            if !settings.has_pool(row.pool()) {
+                continue;
+            }
             let Some(name) = self.slots.backend_at(&row.id) else {
                 continue;
             };
+
             let mut server = PoolServer::default();
             server.pool = row.pool().into();
             server.name = name.into();
@@ -139,6 +140,7 @@ impl Reconciler {
                 row.address()
             };
             server.weight = Some(row.weight);
+
             if !self.slots.has(&row.id) {
                 server.is_dynamic = row.is_dynamic(&host_counts);
                 server.host = if server.is_dynamic {
@@ -147,8 +149,10 @@ impl Reconciler {
                     row.host_name().map(Into::into)
                 };
             }
+
             servers.push(server);
         }
+
         servers
     }
 
@@ -159,19 +163,16 @@ impl Reconciler {
         targets: &DesiredBackends,
         settings: &HaProxySettings,
     ) {
-        let notes = |place: &ServerId| self.servers.get(place).map(|server| &server.gave);
-        self.unplaced = self.slots.fill(report, targets, settings, notes);
+        let applied = |id: &ServerId| self.servers.get(id).map(|server| &server.gave);
+        self.unplaced = self.slots.fill(report, targets, settings, applied);
     }
 
     pub(super) fn is_slot(&self, row: &Row, settings: &HaProxySettings) -> bool {
-        SpareServers::is_spare(
-            row,
-            self.servers.get(&row.id).map(|server| &server.gave),
-            settings,
-        )
+        let applied = self.servers.get(&row.id).map(|server| &server.gave);
+        SpareServers::is_spare(row, applied, settings)
     }
 
-    /// Takes note of the line from which a server has started. If the server `is_pinned` by a row
+    /// Records the line from which a server has started. If the server `is_pinned` by a row
     /// of the state file to another port than the line's, returns the command that corrects it.
     pub(super) fn on_start(
         &mut self,
@@ -181,18 +182,22 @@ impl Reconciler {
     ) -> Option<SetServer> {
         let current = row.address()?;
         let applied = &mut self.servers.entry(row.place()).or_default().gave;
+
         if applied.address.is_some() {
-            applied.configured = Some(line.address(applied.configured.unwrap_or(current)));
+            let resolved = applied.configured.unwrap_or(current);
+            applied.configured = Some(line.address(resolved));
             return None;
         }
+
         let address = SocketAddr::new(current.ip(), line.port);
         if !is_pinned || current == address || !line.has_host_of(row) {
             return None;
         }
+
         Some(ServerChange::Address(address).apply_to(row))
     }
 
-    /// Takes back the states that were set for reasons of health.
+    /// Reverts the states that were set for reasons of health.
     pub(super) fn lift_verdicts(&mut self, report: &mut RuntimeState) -> Vec<SetServer> {
         let mut commands = Vec::new();
         for row in &mut report.rows {
@@ -202,6 +207,7 @@ impl Reconciler {
             if !server.gave.is_verdict {
                 continue;
             }
+
             if server.gave.order == Some(row.order()) {
                 commands.push(ServerChange::State(AdminState::Ready).apply_to(row));
             }
@@ -209,6 +215,7 @@ impl Reconciler {
             server.gave.is_verdict = false;
             server.wish = None;
         }
+
         commands
     }
 
@@ -218,81 +225,95 @@ impl Reconciler {
         report: &mut RuntimeState,
         inputs: &Inputs<'_>,
     ) -> ServerChanges {
-        let mut wishes = self.wishes(report, inputs);
+        let mut desired_servers = self.wishes(report, inputs);
         let mut plan = ServerChanges {
             unusable: std::mem::take(&mut self.unplaced),
             ..ServerChanges::default()
         };
-        self.servers.retain(|place, _| wishes.contains_key(place));
+        self.servers
+            .retain(|id, _| desired_servers.contains_key(id));
+
         for row in &mut report.rows {
-            let place = row.place();
-            let Some(wish) = wishes.remove(&place) else {
-                continue;
-            };
-            let server = self.servers.entry(place.clone()).or_default();
-            // A server from `add server` may have been deleted and added again, which looks like a
-            // manual `ready`.
-            if inputs.config.lacks(&place) && wish.order > Some(row.order()) {
-                server.wish = None;
-            }
-            let traffic = report.traffic.get(&place);
-            let total = traffic.map_or(0, |it| it.total);
-            let differences = server.settle(row, total, &wish, inputs.is_new, &mut plan.commands);
-            let has = row.order();
-            server.gave.avoids_warning =
-                server.gave.order == Some(has) && inputs.config.start_for(row, has) != has;
-            let backend = self.slots.backend_at(&place);
-            server.gave.tenant = if wish.is_slot {
-                backend.map(Into::into)
-            } else {
-                None
-            };
-            if wish.is_closing && traffic.is_some_and(|traffic| traffic.open > 0) {
-                plan.commands.push(ServerChange::Close.apply_to(row));
-            }
-            let Some(name) = backend else { continue };
-            let (pool, server) = &place;
-            if wish.is_slot && row.is_unresolved() {
-                note(&mut plan.unusable, name, &format!("{pool} {UNRESOLVED}"));
-            } else if !differences.is_empty() {
-                note(
-                    &mut plan.differences,
-                    name,
-                    &format!("{pool}/{server} {}", differences.join(" and ")),
-                );
+            if let Some(desired) = desired_servers.remove(&row.id) {
+                let traffic = report.traffic.get(&row.id);
+                self.reconcile_row(row, traffic, &desired, inputs, &mut plan);
             }
         }
+
         plan
+    }
+
+    /// Adds the commands and the differences of one server to the `plan`.
+    fn reconcile_row(
+        &mut self,
+        row: &mut Row,
+        traffic: Option<&Traffic>,
+        desired: &DesiredServer,
+        inputs: &Inputs<'_>,
+        plan: &mut ServerChanges,
+    ) {
+        let server_id = row.place();
+        let server = self.servers.entry(server_id.clone()).or_default();
+
+        // A server from `add server` may have been deleted and added again, which looks like a
+        // manual `ready`.
+        if inputs.config.lacks(&server_id) && desired.order > Some(row.order()) {
+            server.wish = None;
+        }
+
+        let total = traffic.map_or(0, |traffic| traffic.total);
+        let differences = server.settle(row, total, desired, inputs.is_new, &mut plan.commands);
+
+        let state = row.order();
+        let applied = &mut server.gave;
+        applied.avoids_warning =
+            applied.order == Some(state) && inputs.config.start_for(row, state) != state;
+
+        let backend = self.slots.backend_at(&server_id);
+        applied.tenant = if desired.is_slot {
+            backend.map(Into::into)
+        } else {
+            None
+        };
+
+        if desired.is_closing && traffic.is_some_and(|traffic| traffic.open > 0) {
+            plan.commands.push(ServerChange::Close.apply_to(row));
+        }
+
+        let Some(name) = backend else { return };
+        let (pool, server) = &server_id;
+        if desired.is_slot && row.is_unresolved() {
+            note(&mut plan.unusable, name, &format!("{pool} {UNRESOLVED}"));
+        } else if !differences.is_empty() {
+            let message = format!("{pool}/{server} {}", differences.join(" and "));
+            note(&mut plan.differences, name, &message);
+        }
     }
 
     /// Plans as an agent that has just started would, and returns the commands as differences.
     /// Changes no server.
     pub(super) fn rehearse(&mut self, report: &RuntimeState, inputs: &Inputs<'_>) -> ServerChanges {
-        let mut trial = Self::new(
-            self.notes()
-                .map(|(place, notes)| (place.clone(), notes.clone()))
-                .collect(),
-        );
+        let applied = self
+            .notes()
+            .map(|(id, state)| (id.clone(), state.clone()))
+            .collect();
+        let mut trial = Self::new(applied);
         trial.slots.tables = std::mem::take(&mut self.slots.tables);
         trial.fill_slots(report, inputs.targets, inputs.settings);
-        let mut plan = trial.settle(
-            &mut report.clone(),
-            &Inputs {
-                is_new: true,
-                ..*inputs
-            },
-        );
+
+        let trial_inputs = Inputs {
+            is_new: true,
+            ..*inputs
+        };
+        let mut plan = trial.settle(&mut report.clone(), &trial_inputs);
+
         for command in plan.commands.drain(..) {
-            let name = trial
-                .slots
-                .backend_at(&command.place)
-                .unwrap_or(&command.place.1);
-            note(
-                &mut plan.differences,
-                name,
-                &format!("the agent would send `{command}`"),
-            );
+            let backend = trial.slots.backend_at(&command.place);
+            let name = backend.unwrap_or(&command.place.1);
+            let message = format!("the agent would send `{command}`");
+            note(&mut plan.differences, name, &message);
         }
+
         self.slots = trial.slots;
         plan
     }
@@ -303,8 +324,9 @@ impl Reconciler {
         report: &RuntimeState,
         inputs: &Inputs<'_>,
     ) -> BTreeMap<ServerId, DesiredServer> {
-        let sections = tally(report.rows.iter().map(Row::name));
-        let mut wishes = BTreeMap::new();
+        let name_counts = tally(report.rows.iter().map(Row::name));
+        let mut desired_servers = BTreeMap::new();
+
         for (pool, rows) in report.sections(inputs.settings) {
             let scoped: Vec<_> = rows.iter().map(|row| self.target_of(row, inputs)).collect();
             let targets: Vec<_> = scoped.iter().map(Option::as_deref).collect();
@@ -312,80 +334,100 @@ impl Reconciler {
                 .iter()
                 .flatten()
                 .filter_map(|target| weight_in(pool, target));
-            let scaled = weights_up_to(WEIGHT_MAX, weights);
+            let scale_weight = weights_up_to(WEIGHT_MAX, weights);
+
             let mut services = Vec::new();
             for (row, target) in rows.iter().copied().zip(targets.iter().copied()) {
-                let place = row.place();
-                // An order applies in every section that has the backend's name, its address and
-                // weight only in its pool.
-                let listed = target.filter(|target| target.applies_in(pool));
-                let is_slot = self.slots.has(&place);
-                let address = self
-                    .slots
-                    .address_for(&place, listed.and_then(|target| target.address));
-                let is_closing = target.is_some_and(|target| target.is_closing);
-                let is_sealed =
-                    target.is_some_and(|target| target.is_sealed) || inputs.sealed.contains(&place);
-                let order = target.and_then(|target| order_for(target.state, is_sealed));
-                // A slot without a backend is off, and one with a backend is on.
-                let is_free = is_slot && address.is_none();
-                let order = if is_free {
-                    Some(AdminState::Maint)
-                } else if is_slot {
-                    order.or(Some(AdminState::Ready))
+                let mut desired = self.desired_by_orders(row, target, inputs);
+                desired.weight = desired.weight.map(&scale_weight);
+
+                let is_in_pool = if desired.is_slot {
+                    desired.address.is_some()
                 } else {
-                    order
+                    !row.is_dormant()
                 };
-                let gave = self
-                    .servers
-                    .get(&place)
-                    .and_then(|server| server.gave.order);
-                let is_by_hand =
-                    !is_slot && row.order() != AdminState::Ready && gave != Some(row.order());
-                let is_ordered = is_by_hand
-                    || order.is_some_and(|order| order != AdminState::Ready)
-                    || row.weight == 0;
-                if !is_free && (is_slot || !row.is_dormant()) {
-                    let is_unique = is_slot || sections[row.name()] == 1;
+                if is_in_pool {
                     services.push(SectionServer {
                         row,
                         traffic: report.traffic_of(row),
                         target,
-                        is_unique,
-                        is_ordered,
+                        is_unique: desired.is_slot || name_counts[row.name()] == 1,
+                        is_ordered: self.is_taken_out(row, &desired),
                     });
                 }
-                let weight = target
-                    .and_then(|target| weight_in(pool, target))
-                    .map(&scaled);
-                wishes.insert(
-                    place,
-                    DesiredServer {
-                        is_slot,
-                        order,
-                        is_verdict: false,
-                        is_closing,
-                        weight,
-                        address,
-                    },
-                );
+
+                desired_servers.insert(row.place(), desired);
             }
+
             let excluded = (inputs.judge)(&services);
-            apply_health(&services, &excluded, &mut wishes);
+            apply_health(&services, &excluded, &mut desired_servers);
             if inputs.may_cut {
-                spare_connections(report, &rows, &mut wishes);
+                spare_connections(report, &rows, &mut desired_servers);
             }
         }
-        wishes
+
+        desired_servers
+    }
+
+    /// The desired state of one server, before health is applied and its weight is scaled.
+    fn desired_by_orders(
+        &self,
+        row: &Row,
+        target: Option<&DesiredBackend>,
+        inputs: &Inputs<'_>,
+    ) -> DesiredServer {
+        // An order applies in every section that has the backend's name, its address and weight
+        // only in its pool.
+        let listed = target.filter(|target| target.applies_in(row.pool()));
+        let listed_address = listed.and_then(|target| target.address);
+        let address = self.slots.address_for(&row.id, listed_address);
+
+        let is_sticky_cut_off =
+            target.is_some_and(|target| target.is_sealed) || inputs.sealed.contains(&row.id);
+        let order = target.and_then(|target| order_for(target.state, is_sticky_cut_off));
+
+        // A slot without a backend is off, and one with a backend is on.
+        let is_slot = self.slots.has(&row.id);
+        let order = if is_slot && address.is_none() {
+            Some(AdminState::Maint)
+        } else if is_slot {
+            order.or(Some(AdminState::Ready))
+        } else {
+            order
+        };
+
+        DesiredServer {
+            is_slot,
+            order,
+            is_verdict: false,
+            is_closing: target.is_some_and(|target| target.is_closing),
+            weight: target.and_then(|target| weight_in(row.pool(), target)),
+            address,
+        }
+    }
+
+    /// Whether an operator, an order or a weight of 0 takes a server out.
+    fn is_taken_out(&self, row: &Row, desired: &DesiredServer) -> bool {
+        let state = row.order();
+        let server = self.servers.get(&row.id);
+        let applied_state = server.and_then(|server| server.gave.order);
+
+        let is_manual =
+            !desired.is_slot && state != AdminState::Ready && applied_state != Some(state);
+        let is_ordered = desired
+            .order
+            .is_some_and(|order| order != AdminState::Ready);
+
+        is_manual || is_ordered || row.weight == 0
     }
 
     /// The backend at a server, with the orders on its scopes applied.
     fn target_of<'a>(&self, row: &Row, inputs: &Inputs<'a>) -> Option<Cow<'a, DesiredBackend>> {
         let name = self.slots.backend_at(&row.id)?;
         let target = inputs.targets.get(name).map(|target| &**target);
-        let scoped = inputs
-            .scopes
-            .applied(&(row.pool().into(), name.into()), target);
+
+        let key = (row.pool().into(), name.into());
+        let scoped = inputs.scopes.applied(&key, target);
         scoped.map(Cow::Owned).or(target.map(Cow::Borrowed))
     }
 }
@@ -438,13 +480,14 @@ fn spare_connections(
         let Some(desired) = desired_servers.get_mut(&row.id) else {
             continue;
         };
+
         if may_have_connections && desired.order == Some(AdminState::Maint) && !desired.is_closing {
             desired.order = Some(AdminState::Drain);
         }
     }
 }
 
-/// The server state that an order asks for; `None` if there is no order.
+/// The server state that an order requires; `None` if there is no order.
 const fn order_for(state: BackendState, is_sticky_cut_off: bool) -> Option<AdminState> {
     match state {
         BackendState::Draining | BackendState::Drained if !is_sticky_cut_off => {

@@ -4,8 +4,8 @@
 //! shown as a difference: see [`StateOwner`].
 //!
 //! If the fleet wants the state of a manual change at a restart, the agent treats that change as
-//! its own from then on. A server from `add server` gets its order back at once. Removing an entry
-//! from the shared list restores the configured weight and address.
+//! its own from then on. A server from `add server` gets its order back immediately. Removing an
+//! entry from the shared list restores the configured weight and address.
 
 use std::{
     fmt,
@@ -24,7 +24,8 @@ use crate::agent::{
     clock,
 };
 
-/// For this long after a state command, a reload may still come up with the state from before it.
+/// The time after a state command during which a reload may still come up with the state from
+/// before it.
 const RELOAD_MAX: Duration = Duration::from_secs(60);
 
 /// The desired state of a server. `None` leaves a property to HAProxy.
@@ -60,8 +61,8 @@ enum StateOwner {
     Line,
     /// An operator is at least as strict as the fleet. Once that ends, the fleet's state applies.
     StrictOperator,
-    /// An operator has undone the agent's state. That stays until the fleet has news of the
-    /// backend.
+    /// An operator has undone the agent's state. That stays until the backend's desired state
+    /// changes.
     LaxOperator,
 }
 
@@ -71,8 +72,8 @@ enum Step<T> {
     Differ,
 }
 
-/// Decides on one property: `has` is its value, `gave` the last value phalanx set, `own` the
-/// configured value.
+/// Decides on one property of a server. `applied` is the last value that phalanx set, and is
+/// updated. `has_changed` means that there is a new reason to set the `desired` value.
 fn step<T: Copy + PartialEq + fmt::Debug>(
     current: T,
     desired: Option<T>,
@@ -89,13 +90,16 @@ fn step<T: Copy + PartialEq + fmt::Debug>(
             Step::Keep
         };
     };
+
     if desired == current {
         *applied = Some(desired);
         return Step::Keep;
     }
+
     if !has_changed {
         return Step::Differ;
     }
+
     if applied.is_some_and(|applied| applied != current) {
         tracing::info!(
             has = ?current,
@@ -103,6 +107,7 @@ fn step<T: Copy + PartialEq + fmt::Debug>(
             "replacing a value in HAProxy that phalanx did not set"
         );
     }
+
     *applied = Some(desired);
     Step::Give(desired)
 }
@@ -115,8 +120,8 @@ impl ManagedServer {
         }
     }
 
-    /// Appends the commands for one server and returns its differences. `is_new` after a start of
-    /// HAProxy or the agent.
+    /// Appends the commands for one server and returns its differences. `is_new` is true after a
+    /// start of HAProxy or the agent.
     pub(super) fn settle(
         &mut self,
         row: &mut Row,
@@ -126,22 +131,27 @@ impl ManagedServer {
         commands: &mut Vec<SetServer>,
     ) -> Vec<String> {
         let is_added_again = total < self.total;
-        let has_new_desired = self.wish.as_ref() != Some(desired);
-        let has_changed = has_new_desired || is_new || is_added_again;
+        let is_desired_state_new = self.wish.as_ref() != Some(desired);
+        let has_changed = is_desired_state_new || is_new || is_added_again;
         self.total = total;
         self.wish = Some(desired.clone());
 
-        // Both questions are about the server as it was found, before any command.
+        // Both values describe the server as it was found, before any command.
         let owner = self.owner(row, desired, is_new);
         let is_restored = is_new && self.was_in_service();
 
         let mut differences = Vec::new();
-        // The address before the state, so that no request goes to the old one.
-        differences.extend(self.settle_address(row, desired, has_changed, commands));
-        // A check that was under way may still undo the order. That is no operator's wish, so the
-        // order is repeated.
+        // The address is set before the state, so that no request goes to the old one.
+        let address_difference = self.settle_address(row, desired, has_changed, commands);
+        differences.extend(address_difference);
+
+        // A check that was in progress may still undo the order. No operator has intended that, so
+        // the order is repeated.
         let is_repeated = self.settle_agent_check(row, desired, commands);
-        differences.extend(self.settle_weight(row, desired, has_changed, commands));
+
+        let weight_difference = self.settle_weight(row, desired, has_changed, commands);
+        differences.extend(weight_difference);
+
         match owner {
             StateOwner::Line => {}
             StateOwner::StrictOperator => {
@@ -155,6 +165,7 @@ impl ManagedServer {
                 self.give_state(row, desired.order, is_restored, commands);
             }
         }
+
         self.note_for_next_start(row, desired);
         differences
     }
@@ -176,37 +187,40 @@ impl ManagedServer {
     ) -> Option<String> {
         let current = row.address()?;
         let applied = &mut self.gave;
+
         // After a restart, a server without a host name has its configured IP address and the saved
         // port.
-        if desired.address.is_none()
-            && applied.is_held
-            && applied
-                .address
-                .is_some_and(|gave| gave.port() == current.port())
-        {
+        let has_applied_port = applied
+            .address
+            .is_some_and(|address| address.port() == current.port());
+        if desired.address.is_none() && applied.is_held && has_applied_port {
             applied.address = Some(current);
         }
+
         // A free slot is in maintenance, wherever it points.
         let configured = if desired.is_slot {
             current
         } else {
             applied.configured.unwrap_or(current)
         };
-        let difference = match step(
+
+        let action = step(
             current,
             desired.address,
             configured,
             &mut applied.address,
             has_changed,
-        ) {
+        );
+        let difference = match action {
             Step::Keep => None,
             Step::Give(address) => {
                 commands.push(ServerChange::Address(address).apply_to(row));
-                applied.configured.get_or_insert(current);
+                applied.configured = applied.configured.or(Some(current));
                 None
             }
             Step::Differ => Some(format!("is at {current}")),
         };
+
         if desired.is_slot && applied.address.is_some() && row.host_name().is_some() {
             // A slot needs its row, wherever it pointed before.
             applied.configured = Some((Ipv4Addr::UNSPECIFIED, 0).into());
@@ -214,6 +228,7 @@ impl ManagedServer {
         if applied.address.is_none() && !desired.is_slot {
             applied.configured = None;
         }
+
         difference
     }
 
@@ -225,18 +240,20 @@ impl ManagedServer {
         desired: &DesiredServer,
         commands: &mut Vec<SetServer>,
     ) -> bool {
-        let is_paused = row.has_agent_check()
-            && !desired.is_verdict
-            && desired
-                .order
-                .is_some_and(|order| order != AdminState::Ready);
-        let is_on = row.is_agent_check_on();
+        let is_out = desired.order.unwrap_or_default() != AdminState::Ready;
+        let is_ordered_out = is_out && !desired.is_verdict;
+        let should_pause = row.has_agent_check() && is_ordered_out;
         let was_paused = self.gave.pauses_agent_check;
-        if (is_paused && is_on) || (!is_paused && was_paused && !is_on && row.has_agent_check()) {
-            commands.push(ServerChange::AgentCheck(!is_paused).apply_to(row));
+        let is_on = row.is_agent_check_on();
+
+        let must_disable = should_pause && is_on;
+        let must_enable = !should_pause && was_paused && !is_on && row.has_agent_check();
+        if must_disable || must_enable {
+            commands.push(ServerChange::AgentCheck(must_enable).apply_to(row));
         }
-        self.gave.pauses_agent_check = is_paused && (is_on || was_paused);
-        is_paused
+
+        self.gave.pauses_agent_check = should_pause && (is_on || was_paused);
+        should_pause
     }
 
     /// Appends the command for a server's weight, and returns the difference if there is one.
@@ -247,13 +264,15 @@ impl ManagedServer {
         has_changed: bool,
         commands: &mut Vec<SetServer>,
     ) -> Option<String> {
-        match step(
+        let action = step(
             row.weight,
             desired.weight,
             row.initial_weight,
             &mut self.gave.weight,
             has_changed,
-        ) {
+        );
+
+        match action {
             Step::Keep => None,
             Step::Give(weight) => {
                 commands.push(ServerChange::Weight(weight).apply_to(row));
@@ -272,8 +291,8 @@ impl ManagedServer {
         self.replaced = None;
     }
 
-    /// Notes whether the server's state is for reasons of health, and whether the state file must
-    /// hold it in maintenance.
+    /// Records whether the server's state is for reasons of health, and whether the state file must
+    /// keep it in maintenance.
     fn note_for_next_start(&mut self, row: &Row, desired: &DesiredServer) {
         self.gave.is_verdict = desired.is_verdict && self.gave.order == desired.order;
         let starts_in_maintenance = row.order() == AdminState::Maint && !self.gave.is_verdict;
@@ -285,9 +304,11 @@ impl ManagedServer {
         let Some(applied_address) = self.gave.address else {
             return false;
         };
+
         let Some(configured) = self.gave.configured else {
             return self.gave.is_held;
         };
+
         applied_address.ip() != configured.ip() && row.host_name().is_none()
     }
 
@@ -296,28 +317,30 @@ impl ManagedServer {
         let applied = &self.gave;
         let desired_state = desired.order.unwrap_or_default();
         let is_maint = current == AdminState::Maint;
+
         if is_maint && row.is_disabled() && !desired.is_slot && applied.order.is_none() {
             return StateOwner::Line;
         }
+
         if applied.order.unwrap_or_default() == current {
             return StateOwner::Agent;
         }
-        // After a start, the state may be from the state file, or from a command whose note was
-        // lost.
-        let is_back = self
-            .replaced
-            .is_some_and(|(state, at)| state == current && at.elapsed() < RELOAD_MAX);
-        if is_new
-            && (is_back
-                || current == desired_state
-                || (is_maint && (applied.is_held || applied.avoids_warning)))
-        {
+
+        // After a start, the state may be from the state file, or from a command that was never
+        // recorded.
+        let is_replaced_state = self.replaced.is_some_and(|(state, replaced_at)| {
+            state == current && replaced_at.elapsed() < RELOAD_MAX
+        });
+        let is_from_state_file = is_maint && (applied.is_held || applied.avoids_warning);
+        if is_new && (is_replaced_state || current == desired_state || is_from_state_file) {
             return StateOwner::Agent;
         }
+
         // The state of a slot's previous backend, or of none, does not bind the next.
-        let is_placed = !desired.is_slot
-            || (applied.address == desired.address && row.address() == desired.address);
-        if is_placed && current != AdminState::Ready && current >= desired_state {
+        let has_desired_address =
+            applied.address == desired.address && row.address() == desired.address;
+        let is_same_backend = !desired.is_slot || has_desired_address;
+        if is_same_backend && current != AdminState::Ready && current >= desired_state {
             StateOwner::StrictOperator
         } else {
             StateOwner::LaxOperator
@@ -336,13 +359,16 @@ impl ManagedServer {
         if row.order() == desired_state {
             return;
         }
+
         self.replaced = Some((row.order(), clock::now()));
+
         // HAProxy takes a server that leaves maintenance for healthy, even a replica in a section
         // of primaries.
         if row.order() == AdminState::Maint && row.has_checks() && !is_restored {
             commands.push(ServerChange::State(AdminState::Drain).apply_to(row));
             commands.push(ServerChange::Unchecked.apply_to(row));
         }
+
         if row.order() != desired_state {
             commands.push(ServerChange::State(desired_state).apply_to(row));
         }

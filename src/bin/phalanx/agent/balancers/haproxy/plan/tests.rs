@@ -39,6 +39,7 @@ impl Model {
         report.rows[0].set_order(AdminState::Ready);
         report.rows[0].weight = 1;
         report.traffic.clear();
+
         Self {
             report,
             reconciler: Reconciler::default(),
@@ -48,6 +49,7 @@ impl Model {
         }
     }
 
+    /// Plans once, and returns the commands and the differences.
     fn settle(&mut self, targets: &[DesiredBackend]) -> (Vec<String>, Vec<String>) {
         let is_new = std::mem::take(&mut self.is_new);
         let targets = &targets
@@ -56,32 +58,27 @@ impl Model {
             .collect();
         self.reconciler
             .fill_slots(&self.report, targets, &settings());
-        let is_excluded = |service: &SectionServer<'_>| {
-            !service.is_ordered && service.target.is_some_and(DesiredBackend::is_unhealthy)
+
+        let inputs = Inputs {
+            targets,
+            scopes: &Scopes::default(),
+            sealed: &BTreeSet::new(),
+            settings: &settings(),
+            config: &self.config,
+            may_cut: self.may_cut,
+            is_new,
+            judge: &exclude_unhealthy,
         };
-        let judge = |services: &[SectionServer<'_>]| services.iter().map(is_excluded).collect();
-        let plan = self.reconciler.settle(
-            &mut self.report,
-            &Inputs {
-                targets,
-                scopes: &Scopes::default(),
-                sealed: &BTreeSet::new(),
-                settings: &settings(),
-                config: &self.config,
-                may_cut: self.may_cut,
-                is_new,
-                judge: &judge,
-            },
-        );
+        let plan = self.reconciler.settle(&mut self.report, &inputs);
+
+        let commands = plan.commands.iter().map(ToString::to_string).collect();
         let differences = plan
             .differences
             .into_iter()
             .chain(plan.unusable)
-            .map(|(name, text)| format!("{name}: {text}"));
-        (
-            plan.commands.iter().map(ToString::to_string).collect(),
-            differences.collect(),
-        )
+            .map(|(name, text)| format!("{name}: {text}"))
+            .collect();
+        (commands, differences)
     }
 
     fn traffic(&mut self, server: &str) -> &mut report::Traffic {
@@ -94,22 +91,31 @@ impl Model {
     }
 }
 
+/// Replaces the fleet's verdicts: excludes each unhealthy server that is not taken out already.
+fn exclude_unhealthy(services: &[SectionServer<'_>]) -> Vec<bool> {
+    services
+        .iter()
+        .map(|service| {
+            !service.is_ordered && service.target.is_some_and(DesiredBackend::is_unhealthy)
+        })
+        .collect()
+}
+
 const NOTHING: (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
 
 fn commands(commands: &[&str]) -> (Vec<String>, Vec<String>) {
-    (
-        commands
-            .iter()
-            .map(|command| format!("set server web/{command}"))
-            .collect(),
-        Vec::new(),
-    )
+    let commands = commands
+        .iter()
+        .map(|command| format!("set server web/{command}"))
+        .collect();
+    (commands, Vec::new())
 }
 
 #[test]
 fn an_order_is_given_once_and_taken_back_when_it_has_ended() {
     let mut haproxy = Model::new();
-    haproxy.settle(&[]); // slots
+    haproxy.settle(&[]); // brings the slots into their desired state
+
     for (state, checked, unchecked) in [
         (BackendState::Draining, "drain", "drain"),
         (BackendState::Disabled, "maint", "maint"),
@@ -117,28 +123,27 @@ fn an_order_is_given_once_and_taken_back_when_it_has_ended() {
         (BackendState::Broken, "drain", "maint"),
     ] {
         let targets = [target("web-1", state), target("web-2", state)];
-        let text = [
-            format!("web-1 state {checked}"),
-            format!("web-2 state {unchecked}"),
-        ];
-        assert_eq!(
-            haproxy.settle(&targets),
-            commands(&text.each_ref().map(String::as_str)),
-            "{state}"
-        );
+        let checked_command = format!("web-1 state {checked}");
+        let unchecked_command = format!("web-2 state {unchecked}");
+        let expected = commands(&[&checked_command, &unchecked_command]);
+        assert_eq!(haproxy.settle(&targets), expected, "{state}");
         assert_eq!(haproxy.settle(&targets), NOTHING, "{state}");
-        let back = [
+
+        // Only a checked server that leaves maintenance needs the first two commands.
+        let reverting = [
             "web-1 state drain",
             "web-1 health stopping",
             "web-1 state ready",
             "web-2 state ready",
         ];
+        let first = if checked == "maint" { 0 } else { 2 };
         assert_eq!(
             haproxy.settle(&[]),
-            commands(&back[if checked == "maint" { 0 } else { 2 }..]),
+            commands(&reverting[first..]),
             "{state}"
         );
     }
+
     assert_eq!(haproxy.settle(&[]), NOTHING);
 }
 
@@ -147,6 +152,7 @@ fn a_sealed_server_goes_to_maintenance_and_keeps_its_connections() {
     let mut haproxy = Model::new();
     haproxy.settle(&[]);
     haproxy.traffic("web-2").open = 1;
+
     let cut_off = DesiredBackend {
         is_sealed: true,
         ..target("web-2", BackendState::Draining)
@@ -155,10 +161,12 @@ fn a_sealed_server_goes_to_maintenance_and_keeps_its_connections() {
         haproxy.settle(std::slice::from_ref(&cut_off)),
         commands(&["web-2 state maint"])
     );
-    let (sent, _) = haproxy.settle(&[DesiredBackend {
+
+    let closing = DesiredBackend {
         is_closing: true,
         ..cut_off
-    }]);
+    };
+    let (sent, _) = haproxy.settle(&[closing]);
     assert_eq!(sent, ["shutdown sessions server web/web-2"]);
 }
 
@@ -166,9 +174,11 @@ fn a_sealed_server_goes_to_maintenance_and_keeps_its_connections() {
 fn what_an_operator_sets_by_hand_is_shown_and_stays() {
     let mut haproxy = Model::new();
     haproxy.settle(&[]);
+
     haproxy.set("web-1", AdminState::Maint);
     let difference = |text: &str| (Vec::new(), vec![format!("web-1: web/web-1 {text}")]);
     assert_eq!(haproxy.settle(&[]), difference("is in maintenance by hand"));
+
     haproxy.is_new = true; // HAProxy restarts, and keeps it
     let draining = [target("web-1", BackendState::Draining)];
     assert_eq!(
@@ -180,9 +190,11 @@ fn what_an_operator_sets_by_hand_is_shown_and_stays() {
 
     haproxy.set("web-1", AdminState::Ready);
     assert_eq!(haproxy.settle(&draining), commands(&["web-1 state drain"]));
+
     haproxy.set("web-1", AdminState::Ready);
     assert_eq!(haproxy.settle(&draining), difference("takes requests"));
     assert_eq!(haproxy.settle(&[]), NOTHING);
+
     assert_eq!(
         haproxy.settle(&draining),
         commands(&["web-1 state drain"]),
@@ -196,15 +208,18 @@ fn an_order_applies_again_to_a_server_that_was_deleted_and_added() {
     let draining = [target("web-2", BackendState::Draining)];
     haproxy.traffic("web-2").total = 9;
     haproxy.settle(&draining);
+
     for is_maintenance_seen in [false, true] {
         if is_maintenance_seen {
             haproxy.set("web-2", AdminState::Maint);
             haproxy.settle(&draining);
         }
+
         haproxy.traffic("web-2").total = 0;
         haproxy.set("web-2", AdminState::Ready);
         assert_eq!(haproxy.settle(&draining), commands(&["web-2 state drain"]));
     }
+
     // Without a line in the configuration, it need not have had a request.
     haproxy.config = ConfigFiles::of("backend web");
     haproxy.set("web-2", AdminState::Ready);
@@ -216,8 +231,10 @@ fn a_server_goes_to_maintenance_only_once_that_can_cut_nothing() {
     let mut haproxy = Model::new();
     haproxy.settle(&[]);
     haproxy.may_cut = true;
+
     let disabled = [target("web-1", BackendState::Disabled)];
     assert_eq!(haproxy.settle(&disabled), commands(&["web-1 state drain"]));
+
     for (open, has_busy_tracker) in [(1, false), (0, true)] {
         *haproxy.traffic("web-1") = report::Traffic {
             open,
@@ -226,6 +243,7 @@ fn a_server_goes_to_maintenance_only_once_that_can_cut_nothing() {
         };
         assert_eq!(haproxy.settle(&disabled), NOTHING);
     }
+
     haproxy.report.traffic.clear();
     assert_eq!(haproxy.settle(&disabled), commands(&["web-1 state maint"]));
 }
@@ -236,6 +254,7 @@ fn a_drain_that_starts_as_maintenance_under_zero_warning_is_the_agents() {
     haproxy.config = ConfigFiles::of("zero-warning\nbackend web");
     let draining = [target("web-2", BackendState::Draining)];
     haproxy.settle(&draining);
+
     haproxy.set("web-2", AdminState::Maint);
     haproxy.is_new = true;
     assert_eq!(haproxy.settle(&draining), commands(&["web-2 state drain"]));
@@ -251,6 +270,7 @@ fn a_restarted_agent_reverts_only_its_own_orders() {
         ..Notes::default()
     };
     haproxy.reconciler = Reconciler::new([(place("web-1"), applied)].into());
+
     let (commands, differences) = haproxy.settle(&[]);
     assert_eq!(commands[0], "set server web/web-1 state ready");
     assert_eq!(differences, ["web-2: web/web-2 is drained by hand"]);
@@ -261,6 +281,7 @@ fn orders_are_repeated_after_a_restart_without_a_state_file() {
     let mut haproxy = Model::new();
     let draining = [target("web-1", BackendState::Drained)];
     haproxy.settle(&draining);
+
     haproxy.set("web-1", AdminState::Ready);
     haproxy.is_new = true;
     assert_eq!(haproxy.settle(&draining), commands(&["web-1 state drain"]));
@@ -270,16 +291,19 @@ fn orders_are_repeated_after_a_restart_without_a_state_file() {
 fn weights_and_addresses_of_the_shared_list_are_given() {
     let mut haproxy = Model::new();
     haproxy.settle(&[]);
+
     let mut listed = target("web-1", BackendState::Ready);
     listed.weight = Some(50);
     listed.address = "10.0.0.1:80".parse().ok();
     let expected = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 weight 50"]);
     assert_eq!(haproxy.settle(std::slice::from_ref(&listed)), expected);
+
     listed.weight = None;
     assert_eq!(
         haproxy.settle(std::slice::from_ref(&listed)),
         commands(&["web-1 weight 1"])
     );
+
     listed.pool = Some("mail".into());
     listed.weight = Some(7);
     assert_eq!(
@@ -293,6 +317,7 @@ fn weights_and_addresses_of_the_shared_list_are_given() {
 fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
     let mut haproxy = Model::new();
     haproxy.settle(&[]);
+
     let unmoved = DesiredBackend {
         address: haproxy.report.rows[1].address(),
         ..target("web-2", BackendState::Ready)
@@ -302,23 +327,25 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
         ..target("web-1", BackendState::Ready)
     };
     let targets = [moved, unmoved];
+
     haproxy.settle(&targets);
     let applied: BTreeMap<_, _> = haproxy
         .reconciler
         .notes()
         .map(|(id, state)| (id.clone(), state.clone()))
         .collect();
-    assert!(applied[&place("web-1")].is_held && !applied[&place("web-2")].is_held);
+    assert!(applied[&place("web-1")].is_held);
+    assert!(!applied[&place("web-2")].is_held);
 
-    // HAProxy starts with that, and then the agent as well.
-    for reconciler in [
-        std::mem::take(&mut haproxy.reconciler),
-        Reconciler::new(applied),
-    ] {
+    // HAProxy restarts from that state: first alone, and then together with the agent.
+    let running = std::mem::take(&mut haproxy.reconciler);
+    let restarted = Reconciler::new(applied);
+    for reconciler in [running, restarted] {
         haproxy.reconciler = reconciler;
         haproxy.report.rows[0].set_address("127.0.0.1:42001".parse().unwrap());
         haproxy.set("web-1", AdminState::Maint);
         haproxy.is_new = true;
+
         let expected = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 state ready"]);
         assert_eq!(haproxy.settle(&targets), expected);
     }
@@ -329,6 +356,7 @@ fn an_undrain_that_races_with_a_reload_is_repeated() {
     let mut haproxy = Model::new();
     haproxy.settle(&[target("web-1", BackendState::Drained)]);
     haproxy.settle(&[]);
+
     haproxy.set("web-1", AdminState::Drain);
     haproxy.is_new = true;
     assert_eq!(haproxy.settle(&[]), commands(&["web-1 state ready"]));
@@ -338,8 +366,10 @@ fn an_undrain_that_races_with_a_reload_is_repeated() {
 fn a_manual_drain_outlasts_an_outage_of_the_backend() {
     let mut haproxy = Model::new();
     haproxy.settle(&[]);
+
     haproxy.set("web-1", AdminState::Drain);
     haproxy.settle(&[target("web-1", BackendState::Down)]);
+
     assert_eq!(
         haproxy.settle(&[]).1,
         ["web-1: web/web-1 is drained by hand"]

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::*;
 
-/// An HAProxy with only this many slots, which have checks.
+/// An HAProxy with only `count` slots, which have checks.
 fn with_slots(count: usize) -> Model {
     let mut reply = "# be_id \n".to_owned();
     for number in 1..=count {
@@ -14,6 +14,7 @@ fn with_slots(count: usize) -> Model {
         )
         .unwrap();
     }
+
     Model {
         report: RuntimeState::read(&reply),
         ..Model::new()
@@ -21,12 +22,34 @@ fn with_slots(count: usize) -> Model {
 }
 
 fn listed(backends: &[(&str, u16)]) -> Vec<DesiredBackend> {
-    let backend = |(name, port): &(&str, u16)| DesiredBackend {
-        is_listed: true,
-        address: Some(([10, 0, 0, 9], *port).into()),
-        ..target(name, BackendState::Ready)
-    };
-    backends.iter().map(backend).collect()
+    backends
+        .iter()
+        .map(|(name, port)| DesiredBackend {
+            is_listed: true,
+            address: Some(([10, 0, 0, 9], *port).into()),
+            ..target(name, BackendState::Ready)
+        })
+        .collect()
+}
+
+/// The commands that put the first slot into service at `port`.
+fn opening_commands(port: u16) -> (Vec<String>, Vec<String>) {
+    let address = format!("slot1 addr 10.0.0.9 port {port}");
+    commands(&[
+        &address,
+        "slot1 state drain",
+        "slot1 health stopping",
+        "slot1 state ready",
+    ])
+}
+
+/// The port that a slot serves, or 0.
+fn served_port(row: &Row) -> u16 {
+    if row.order() == AdminState::Ready {
+        row.address().unwrap().port()
+    } else {
+        0
+    }
 }
 
 impl Model {
@@ -36,50 +59,34 @@ impl Model {
         for row in self.report.rows.clone() {
             self.traffic(row.name()).is_open = row.order() == AdminState::Ready;
         }
+
         self.settle(targets);
-        let port = |row: &Row| {
-            if row.order() == AdminState::Ready {
-                row.address().unwrap().port()
-            } else {
-                0
-            }
-        };
-        self.report.rows.iter().map(port).collect()
+        self.report.rows.iter().map(served_port).collect()
     }
 
     fn table(&mut self) -> &mut Vec<String> {
-        self.reconciler
-            .slots
-            .tables
-            .sections
-            .entry("web".into())
-            .or_default()
+        let sections = &mut self.reconciler.slots.tables.sections;
+        sections.entry("web".into()).or_default()
     }
 }
 
 #[test]
 fn a_backend_gets_a_free_slot_through_drain_and_gives_it_back_once_nothing_is_open() {
     let mut haproxy = with_slots(1);
-    let opening = |port| {
-        let address = format!("slot1 addr 10.0.0.9 port {port}");
-        commands(&[
-            &address,
-            "slot1 state drain",
-            "slot1 health stopping",
-            "slot1 state ready",
-        ])
-    };
-    assert_eq!(haproxy.settle(&listed(&[("a", 1)])), opening(1));
+    assert_eq!(haproxy.settle(&listed(&[("a", 1)])), opening_commands(1));
+
     let next = listed(&[("b\n", 2)]);
     // The report shows no request, but one may have begun since it was read. So the slot is closed
     // before it is used again.
     let (closing, differences) = haproxy.settle(&next);
     assert_eq!(closing, commands(&["slot1 state maint"]).0);
     assert_eq!(differences, ["b\n: web has no free slot for it"]);
+
     haproxy.traffic("slot1").open = 1;
     assert_eq!(haproxy.settle(&next).0, NOTHING.0);
+
     haproxy.traffic("slot1").open = 0;
-    assert_eq!(haproxy.settle(&next), opening(2));
+    assert_eq!(haproxy.settle(&next), opening_commands(2));
 }
 
 #[test]
@@ -87,6 +94,7 @@ fn a_backend_that_is_in_a_slot_when_the_agent_starts_stays_there() {
     let mut haproxy = with_slots(3);
     haproxy.report.rows[2].set_address(([10, 0, 0, 9], 1).into());
     haproxy.set("slot3", AdminState::Ready);
+
     assert_eq!(haproxy.step(&listed(&[("a", 1), ("b", 2)])), [2, 0, 1]);
     assert_eq!(*haproxy.table(), ["b", "", "a"]);
 }
@@ -95,9 +103,11 @@ fn a_backend_that_is_in_a_slot_when_the_agent_starts_stays_there() {
 fn a_later_balancer_gives_each_backend_the_slot_that_it_has_at_the_first() {
     let mut first = with_slots(4);
     first.step(&listed(&[("c", 3), ("d", 4)]));
+
     let backends = listed(&[("a", 1), ("b", 2), ("d", 4)]);
     let slots = first.step(&backends);
     assert_eq!(slots, [0, 4, 1, 2]);
+
     let mut second = with_slots(4);
     second.table().clone_from(first.table());
     assert_eq!(second.step(&backends), slots);
@@ -107,27 +117,28 @@ fn a_later_balancer_gives_each_backend_the_slot_that_it_has_at_the_first() {
 fn a_backend_gets_to_a_new_address_through_another_slot_and_serves_all_the_way() {
     let mut haproxy = with_slots(2);
     haproxy.step(&listed(&[("a", 1)]));
+
     let moved = listed(&[("a", 2)]);
-    assert_eq!(
-        [(); 4].map(|()| haproxy.step(&moved)),
-        [[1, 2], [0, 2], [2, 2], [2, 0]]
-    );
+    let steps = [(); 4].map(|()| haproxy.step(&moved));
+
+    assert_eq!(steps, [[1, 2], [0, 2], [2, 2], [2, 0]]);
 }
 
 #[test]
 fn after_a_lost_write_of_the_table_the_backends_change_places_and_none_is_ever_out() {
     let backends = listed(&[("a", 1), ("b", 2), ("c", 3)]);
+
     for spare in 0..3 {
         let mut haproxy = with_slots(3 + spare);
         haproxy.step(&backends);
+
         haproxy.table()[..3].rotate_left(1);
         let steps = [(); 9].map(|()| haproxy.step(&backends));
-        assert!(
-            steps
-                .iter()
-                .all(|ports| (1..=3).all(|port| ports.contains(&port))),
-            "{steps:?}"
-        );
+
+        for ports in &steps {
+            let serves_all = (1..=3).all(|port| ports.contains(&port));
+            assert!(serves_all, "{steps:?}");
+        }
         assert_eq!(steps[8], [2, 3, 1, 0, 0][..3 + spare], "{steps:?}");
     }
 }
@@ -137,7 +148,9 @@ fn a_slot_in_maintenance_by_hand_keeps_its_backend() {
     let mut haproxy = with_slots(2);
     let backends = listed(&[("a", 1)]);
     haproxy.step(&backends);
+
     haproxy.set("slot1", AdminState::Maint);
     haproxy.table().reverse();
+
     assert_eq!(haproxy.step(&backends), [0, 0]);
 }
