@@ -31,15 +31,15 @@ pub(super) struct SilenceDetector {
 impl SilenceDetector {
     /// Takes the connection's counts, and returns whether the peer has been silent for too long.
     /// quinn retransmits, so a frame sent just before the last received packet is not overlooked.
-    fn sample(&mut self, came: u64, asked: u64, now: Instant) -> bool {
-        if came != self.came {
+    fn sample(&mut self, packets_received: u64, frames_sent: u64, now: Instant) -> bool {
+        if packets_received != self.came {
             *self = Self {
-                came,
-                asked,
+                came: packets_received,
+                asked: frames_sent,
                 since: None,
             };
-        } else if asked != self.asked {
-            self.asked = asked;
+        } else if frames_sent != self.asked {
+            self.asked = frames_sent;
             self.since.get_or_insert(now);
         }
         self.since
@@ -56,13 +56,13 @@ fn asked(stats: &ConnectionStats) -> u64 {
 /// Closes silent connections, and forgets the budgets of former peers. For new connections, it
 /// extends the NAT entry and reports the round trip.
 pub(super) async fn watch(shared: Arc<Shared>) {
-    let mut last = clock::monotonic();
+    let mut last_check = clock::monotonic();
     loop {
         tokio::time::sleep(CHECK).await;
         let now = clock::monotonic();
         // If this process was suspended, answers may be waiting unread.
-        let was_suspended = now.saturating_duration_since(last) > 2 * CHECK;
-        last = now;
+        let was_suspended = now.saturating_duration_since(last_check) > 2 * CHECK;
+        last_check = now;
         lock(&shared.peers).sweep(now);
         lock(&shared.penalties).sweep(now);
         lock(&shared.gate).sweep(now);
@@ -99,8 +99,13 @@ mod tests {
     fn only_an_unanswered_question_makes_silence() {
         let mut silence = SilenceDetector::default();
         let begun = clock::monotonic();
-        let mut is_over =
-            |came, asked, s| silence.sample(came, asked, begun + Duration::from_secs(s));
+        let mut is_over = |packets_received, frames_sent, s| {
+            silence.sample(
+                packets_received,
+                frames_sent,
+                begun + Duration::from_secs(s),
+            )
+        };
         assert!(!is_over(5, 3, 0));
         assert!(!is_over(5, 3, 3_600), "nobody has asked");
         assert!(!is_over(5, 4, 3_605));

@@ -49,11 +49,11 @@ impl Bucket {
 
     pub(crate) fn take(&mut self, now: Instant) -> bool {
         self.refill(now);
-        let may = self.left >= 1.0;
-        if may {
+        let has_token = self.left >= 1.0;
+        if has_token {
             self.left -= 1.0;
         }
-        may
+        has_token
     }
 
     /// Takes tokens on credit, since a message's cost is only known afterwards. Returns when the
@@ -113,15 +113,15 @@ impl Budget {
     }
 
     pub(crate) fn spend(&mut self, amount: usize, now: Instant) -> Spent {
-        let pause = self.bucket.owe(amount, now);
+        let resume_at = self.bucket.owe(amount, now);
         if self.bucket.left >= self.bucket.burst / 2.0 {
             self.dry = None;
         }
-        let Some(until) = pause else {
+        let Some(until) = resume_at else {
             return Spent::Fine;
         };
-        let dry_since = *self.dry.get_or_insert(now);
-        if now - dry_since > limits::OVER_BUDGET {
+        let empty_since = *self.dry.get_or_insert(now);
+        if now - empty_since > limits::OVER_BUDGET {
             Spent::Over
         } else {
             Spent::Wait(until)
@@ -173,7 +173,7 @@ impl Budgets {
             datagrams_sent,
             directs_sent,
         } = self;
-        let all = [
+        let buckets = [
             &datagrams.bucket,
             records,
             streams,
@@ -181,7 +181,7 @@ impl Budgets {
             datagrams_sent,
             directs_sent,
         ];
-        all.into_iter().all(|bucket| bucket.is_full(now))
+        buckets.into_iter().all(|bucket| bucket.is_full(now))
     }
 }
 
@@ -243,7 +243,7 @@ impl Penalties {
         let (_, until) = self.0.get(peer)?;
         until
             .checked_duration_since(now)
-            .filter(|left| !left.is_zero())
+            .filter(|remaining| !remaining.is_zero())
     }
 }
 
@@ -315,8 +315,8 @@ impl HandshakeGate {
         if self.addresses.len() >= ADDRESSES_MAX && !self.addresses.contains_key(&address) {
             return None;
         }
-        let new = || Bucket::new(self.per_second * share, self.burst * share, now);
-        Some(self.addresses.entry(address).or_insert_with(new))
+        let new_bucket = || Bucket::new(self.per_second * share, self.burst * share, now);
+        Some(self.addresses.entry(address).or_insert_with(new_bucket))
     }
 }
 
@@ -373,13 +373,13 @@ mod tests {
     fn a_debt_of_records_is_paid_however_long_it_goes_on() {
         let (mut now, begun) = (clock::monotonic(), clock::monotonic());
         let mut budgets = Budgets::new(now);
-        let mut taken = 0;
+        let mut charged = 0;
         while now < begun + Duration::from_secs(60) {
             now = budgets.take_records(50_000, now).unwrap_or(now);
-            taken += 50_000;
+            charged += 50_000;
         }
         let RateBudget { per_second, burst } = limits::RECORDS;
-        assert!(taken <= 60 * per_second + burst + 50_000, "{taken}");
+        assert!(charged <= 60 * per_second + burst + 50_000, "{charged}");
     }
 
     #[test]
@@ -387,7 +387,7 @@ mod tests {
         let now = clock::monotonic();
         let peer = |number: usize| NodeId::new(format!("n{number}")).unwrap();
         let mut peers = PeerBudgets::default();
-        let held = peers.budgets(&peer(0), now);
+        let connected_budgets = peers.budgets(&peer(0), now);
         lock(&peers.budgets(&peer(1), now)).take_records(300_000, now);
         for number in 2..PEERS_MAX {
             peers.budgets(&peer(number), now);
@@ -398,7 +398,10 @@ mod tests {
             3,
             "one has a connection, one a debt, one has come"
         );
-        assert!(Arc::ptr_eq(&held, &peers.budgets(&peer(0), now)));
+        assert!(Arc::ptr_eq(
+            &connected_budgets,
+            &peers.budgets(&peer(0), now)
+        ));
         assert!(
             lock(&peers.budgets(&peer(1), now))
                 .take_records(1, now)
@@ -456,27 +459,27 @@ mod tests {
         fn bans_double_up_to_a_minute() {
             let now = clock::monotonic();
             let (a, b) = (NodeId::new("a").unwrap(), NodeId::new("b").unwrap());
-            let mut penalties = Penalties::default();
-            let mut waits = Vec::new();
+            let mut bans = Penalties::default();
+            let mut durations = Vec::new();
             for _ in 0..8 {
-                penalties.ban(&a, now);
-                waits.push(penalties.left(&a, now).unwrap().as_secs());
+                bans.ban(&a, now);
+                durations.push(bans.left(&a, now).unwrap().as_secs());
             }
-            assert_eq!(waits, [1, 2, 4, 8, 16, 32, 60, 60]);
-            assert_eq!(penalties.left(&b, now), None);
-            assert_eq!(penalties.left(&a, now + Duration::from_secs(60)), None);
-            penalties.ban(&a, now + Duration::from_secs(120));
+            assert_eq!(durations, [1, 2, 4, 8, 16, 32, 60, 60]);
+            assert_eq!(bans.left(&b, now), None);
+            assert_eq!(bans.left(&a, now + Duration::from_secs(60)), None);
+            bans.ban(&a, now + Duration::from_secs(120));
             assert_eq!(
-                penalties.left(&a, now + Duration::from_secs(120)),
+                bans.left(&a, now + Duration::from_secs(120)),
                 Some(Duration::from_secs(1))
             );
             for number in 0..5_000 {
-                penalties.ban(
+                bans.ban(
                     &NodeId::new(format!("n{number}")).unwrap(),
                     now + Duration::from_secs(120),
                 );
             }
-            assert!(penalties.0.len() <= PENALTIES_MAX);
+            assert!(bans.0.len() <= PENALTIES_MAX);
         }
 
         #[test]

@@ -26,13 +26,13 @@ impl ChannelLanes {
     }
 
     fn lane(&self, head: &Bytes) -> Arc<Semaphore> {
-        let mut lanes = lock(&self.0);
-        if let Some(lane) = lanes.get(head).and_then(Weak::upgrade) {
-            return lane;
+        let mut semaphores = lock(&self.0);
+        if let Some(semaphore) = semaphores.get(head).and_then(Weak::upgrade) {
+            return semaphore;
         }
-        lanes.retain(|_, lane| lane.strong_count() > 0);
-        let lane = Arc::new(Semaphore::new(DIRECT_OPEN_MAX as usize));
-        lanes.insert(head.clone(), Arc::downgrade(&lane));
-        lane
+        semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = Arc::new(Semaphore::new(DIRECT_OPEN_MAX as usize));
+        semaphores.insert(head.clone(), Arc::downgrade(&semaphore));
+        semaphore
     }
 }

@@ -112,7 +112,7 @@ impl Session for GatedSession {
             if !gate.is_open.load(SeqCst) || self.withheld.is_empty() {
                 return None;
             }
-            let _turn = gate.device.try_turn()?;
+            let _key_permit = gate.device.try_turn()?;
             let hello = std::mem::take(&mut self.withheld);
             if let Err(error) = self.tls.read_handshake(&hello) {
                 gate.is_open.store(false, SeqCst);

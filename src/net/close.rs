@@ -115,7 +115,7 @@ impl Closed {
     }
 
     pub(crate) fn from_quinn(error: &ConnectionError) -> Self {
-        let (code, told, by_peer) = match error {
+        let (code, detail, by_peer) = match error {
             ConnectionError::ApplicationClosed(close) => {
                 return Self {
                     cause: CloseCause::Node(CloseCode(close.error_code.into_inner())),
@@ -134,14 +134,14 @@ impl Closed {
             other => return Self::lost(other.to_string()),
         };
         let cause = CloseCause::of_quic(code.into());
-        let what = match cause {
+        let label = match cause {
             CloseCause::Tls(alert) => format!("TLS alert {}", alert_name(alert)),
             _ => format!("QUIC: {code}"),
         };
-        let reason = one_line(&if told.is_empty() {
-            what
+        let reason = one_line(&if detail.is_empty() {
+            label
         } else {
-            format!("{what}: {told}")
+            format!("{label}: {detail}")
         });
         Self {
             cause,

@@ -112,8 +112,8 @@ impl Conn {
     /// Waits while the peer opens streams too fast.
     pub(crate) async fn pace_stream(&self, shared: &Shared) {
         loop {
-            let pause = lock(&self.budgets).exchanges.pause(clock::monotonic());
-            let Some(until) = pause else { return };
+            let retry_at = lock(&self.budgets).exchanges.pause(clock::monotonic());
+            let Some(until) = retry_at else { return };
             shared.counters.streams_paused.one();
             sleep_until(until).await;
         }
@@ -121,9 +121,9 @@ impl Conn {
 
     /// Whether either node has renewed its certificate between the handshakes of the two.
     pub(super) fn has_other_certificates(&self, other: &Self) -> bool {
-        let peer_end = *lock(&self.not_after);
-        let other_peer_end = *lock(&other.not_after);
-        !self.own_certificate.is_same(other.own_certificate) || peer_end != other_peer_end
+        let peer_expiry = *lock(&self.not_after);
+        let other_peer_expiry = *lock(&other.not_after);
+        !self.own_certificate.is_same(other.own_certificate) || peer_expiry != other_peer_expiry
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -139,8 +139,8 @@ impl Conn {
             .downcast::<Congestion>()
             .ok()?;
         let stats = self.connection.stats();
-        let arrived = lock(&self.arrivals).sample(&stats.frame_rx, now);
-        Some(controller.history.report(arrived, stats.path.rtt, now))
+        let arrived_at = lock(&self.arrivals).sample(&stats.frame_rx, now);
+        Some(controller.history.report(arrived_at, stats.path.rtt, now))
     }
 
     pub(super) fn link(&self) -> ConnectionInfo {

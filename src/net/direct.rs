@@ -58,8 +58,8 @@ pub(super) const LOST: DirectFault = DirectFault::Lost {
 /// exchanges.
 async fn pace(conn: &Conn) {
     loop {
-        let pause = lock(&conn.budgets).directs_sent.pause(clock::monotonic());
-        let Some(until) = pause else { return };
+        let retry_at = lock(&conn.budgets).directs_sent.pause(clock::monotonic());
+        let Some(until) = retry_at else { return };
         sleep_until(until).await;
     }
 }
@@ -71,12 +71,12 @@ pub(crate) async fn ask(
     peer: &NodeId,
     address: SocketAddr,
     message: (Bytes, Bytes),
-    sent: &AtomicBool,
+    is_sent: &AtomicBool,
 ) -> Result<Reply, DirectFault> {
     let mut reply = Err(LOST);
     for _ in 0..CONNECTIONS {
-        reply = ask_once(shared, peer, address, message.clone(), sent).await;
-        if reply != Err(LOST) || sent.load(Relaxed) {
+        reply = ask_once(shared, peer, address, message.clone(), is_sent).await;
+        if reply != Err(LOST) || is_sent.load(Relaxed) {
             break;
         }
     }
@@ -88,16 +88,16 @@ async fn ask_once(
     peer: &NodeId,
     address: SocketAddr,
     (head, body): (Bytes, Bytes),
-    sent: &AtomicBool,
+    is_sent: &AtomicBool,
 ) -> Result<Reply, DirectFault> {
     let conn = connection(shared, peer, address).await?;
     let directs = &conn.directs;
     directs.chosen.store(true, Relaxed);
-    let _running = directs.run();
+    let _in_progress = directs.run();
     let _sending = InFlight::begin(&directs.sending);
     shared.counters.directs_waiting.note(directs.sending());
-    let _lane = directs.lanes.enter(&head).await;
-    let _place = directs.places.acquire().await.map_err(|_| LOST)?;
+    let _channel_permit = directs.lanes.enter(&head).await;
+    let _stream_permit = directs.places.acquire().await.map_err(|_| LOST)?;
     if directs.places.available_permits() == 0 && !directs.has_asked_to_widen.swap(true, Relaxed) {
         shared.spawn(ask_to_widen(Arc::clone(&conn)));
     }
@@ -105,20 +105,20 @@ async fn ask_once(
         return Err(DirectFault::Unsupported);
     }
     pace(&conn).await;
-    let room = directs.room(body.len()).await;
-    let (mut stream, mut recv) = conn.connection.open_bi().await.map_err(|_| LOST)?;
+    let window_permit = directs.room(body.len()).await;
+    let (mut send, mut recv) = conn.connection.open_bi().await.map_err(|_| LOST)?;
     // Before lowering the priority: the peer expects the stream's kind promptly.
-    write_kind(&mut stream, DIRECT).await.map_err(|_| LOST)?;
-    yield_if_long(&stream, &body);
+    write_kind(&mut send, DIRECT).await.map_err(|_| LOST)?;
+    yield_if_long(&send, &body);
     shared.counters.directs_sent.one();
     let write = async {
-        write_long(shared, &conn, DIRECT_COMES, &mut stream, head).await?;
+        write_long(shared, &conn, DIRECT_COMES, &mut send, head).await?;
         shared.expect_frame(body.len());
-        write_long(shared, &conn, DIRECT_COMES, &mut stream, body).await?;
-        sent.store(true, Relaxed);
-        let _ = stream.finish();
-        let _ = stream.stopped().await;
-        drop(room);
+        write_long(shared, &conn, DIRECT_COMES, &mut send, body).await?;
+        is_sent.store(true, Relaxed);
+        let _ = send.finish();
+        let _ = send.stopped().await;
+        drop(window_permit);
         Ok::<(), FrameFault>(())
     };
     tokio::select! {
@@ -203,16 +203,19 @@ async fn connection(
     peer: &NodeId,
     address: SocketAddr,
 ) -> Result<Arc<Conn>, DirectFault> {
-    let (dials, arrival) = match lock(&shared.pool).arrival(peer) {
+    let (must_dial, receiver) = match lock(&shared.pool).arrival(peer) {
         Arrival::Is(conn) => return Ok(conn),
-        Arrival::Comes { dials, arrival } => (dials, arrival),
+        Arrival::Comes {
+            dials: must_dial,
+            arrival: receiver,
+        } => (must_dial, receiver),
         Arrival::Never => return Err(LOST),
     };
-    if dials {
+    if must_dial {
         shared.dial(peer, address);
     }
-    match arrival.await {
-        Ok(arrived) => arrived.map_err(|reason| DirectFault::Unreachable { reason }),
+    match receiver.await {
+        Ok(result) => result.map_err(|reason| DirectFault::Unreachable { reason }),
         Err(_) => Err(LOST), // the transport has stopped
     }
 }
@@ -224,11 +227,11 @@ pub(crate) async fn answer(
     mut send: SendStream,
     mut recv: RecvStream,
 ) {
-    let _running = conn.directs.run();
+    let _in_progress = conn.directs.run();
     grant_streams(conn, STREAMS_WITH_DIRECT);
     shared.counters.directs_received.one();
-    if let Err(fault) = take(shared, conn, &mut send, &mut recv).await {
-        shared.count_fault(&fault);
+    if let Err(error) = take(shared, conn, &mut send, &mut recv).await {
+        shared.count_fault(&error);
         shared.counters.streams_lost.one();
         close::reset(&mut send, &mut recv, CloseCode::UNSPECIFIED);
     }
@@ -244,8 +247,8 @@ async fn take(
     let head = read_slow(recv, size).await?;
     let size = read_size(recv, DIRECT_LEN_MAX).await?;
     let (outcome, bytes) = match shared.host.direct(&conn.peer, &head, size) {
-        Ok(taker) => {
-            let reply = taker(read_slow(recv, size).await?);
+        Ok(handler) => {
+            let reply = handler(read_slow(recv, size).await?);
             tokio::select! {
                 biased;
                 reply = reply => reply.map_err(|_| FrameFault::Lost)?,
@@ -260,9 +263,9 @@ async fn take(
         }
     };
     // Bounds the replies buffered for a peer that does not read them.
-    let _room = tokio::select! {
+    let _window_permit = tokio::select! {
         biased;
-        room = timeout(ROOM_WITHIN, conn.directs.room(bytes.len())) => room.map_err(|_| FrameFault::TooSlow)?,
+        window_permit = timeout(ROOM_WITHIN, conn.directs.room(bytes.len())) => window_permit.map_err(|_| FrameFault::TooSlow)?,
         _ = send.stopped() => return Err(FrameFault::Lost),
     };
     yield_if_long(send, &bytes);

@@ -73,12 +73,12 @@ const FIRST_RTT_OF_FAR: Duration = Duration::from_millis(333);
 const LOST_AFTER_PACKETS: u32 = 128;
 const LOST_AFTER_RTTS: f32 = 1.5;
 
-fn transport(dialled: bool, first_rtt: Duration) -> Arc<TransportConfig> {
+fn transport(dialled: bool, initial_rtt: Duration) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     config
         .max_idle_timeout(IdleTimeout::try_from(IDLE).ok())
         .keep_alive_interval(dialled.then_some(KEEP_ALIVE))
-        .initial_rtt(first_rtt)
+        .initial_rtt(initial_rtt)
         .packet_threshold(LOST_AFTER_PACKETS)
         .time_threshold(LOST_AFTER_RTTS)
         .congestion_controller_factory(Arc::new(CongestionFactory::default()))
@@ -151,12 +151,12 @@ pub(crate) fn for_far_clients(server: &ServerConfig) -> ServerConfig {
 /// crash the next process can reset its predecessor's connections. Without the second key no reset
 /// is ever sent.
 pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
-    let mut reset = [0; 32];
-    let mut ids = [0; 8];
-    derive(identity, b"phalanx stateless reset", &mut reset);
-    derive(identity, b"phalanx connection ids", &mut ids);
-    let mut config = EndpointConfig::new(Arc::new(ResetKey(OkmBlock::new(&reset))));
-    let key = u64::from_be_bytes(ids);
+    let mut reset_key = [0; 32];
+    let mut id_key = [0; 8];
+    derive(identity, b"phalanx stateless reset", &mut reset_key);
+    derive(identity, b"phalanx connection ids", &mut id_key);
+    let mut config = EndpointConfig::new(Arc::new(ResetKey(OkmBlock::new(&reset_key))));
+    let key = u64::from_be_bytes(id_key);
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(key)));
     // 20 ms, the default, would leave the last of 100 peers waiting for its time-out.
     config.min_reset_interval(Duration::from_millis(1));
@@ -191,12 +191,12 @@ fn hkdf() -> &'static dyn Hkdf {
 
 fn derive(identity: &Identity, label: &[u8], output: &mut [u8]) {
     // Nothing can be derived from a key in a hardware device, so each process then has random keys.
-    let chance = [clock::entropy(), clock::entropy()]
+    let random_secret = [clock::entropy(), clock::entropy()]
         .map(u64::to_be_bytes)
         .concat();
     let secret = identity
         .secret()
-        .map_or(&chance[..], |secret| secret.secret_der());
+        .map_or(&random_secret[..], |secret| secret.secret_der());
     hkdf()
         .extract_from_secret(Some(b"phalanx v1"), secret)
         .expand_slice(&[label], output)
@@ -218,11 +218,11 @@ impl HmacKey for ResetKey {
         let expected = hkdf().hmac_sign(&self.0, data);
         let expected = expected.as_ref();
         // Compare in constant time.
-        let differ = expected
+        let difference = expected
             .iter()
             .zip(signature)
-            .fold(0, |differ, (a, b)| differ | (a ^ b));
-        if differ == 0 && expected.len() == signature.len() {
+            .fold(0, |difference, (a, b)| difference | (a ^ b));
+        if difference == 0 && expected.len() == signature.len() {
             Ok(())
         } else {
             Err(CryptoError)

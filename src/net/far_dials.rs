@@ -98,7 +98,7 @@ impl FarDials {
     pub(super) fn note_connected(
         &self,
         address: SocketAddr,
-        least_rtt: Duration,
+        min_rtt: Duration,
         smoothed_rtt: Duration,
     ) {
         let mut hosts = lock(&self.hosts);
@@ -106,7 +106,7 @@ impl FarDials {
             hosts.clear();
         }
         let ip = canonical(address).ip();
-        let is_far = least_rtt >= FAR || smoothed_rtt >= CONGESTED;
+        let is_far = min_rtt >= FAR || smoothed_rtt >= CONGESTED;
         hosts.insert(ip, is_far && !ip.is_loopback());
     }
 
@@ -130,10 +130,10 @@ impl FarDials {
 
     /// Notes an incoming handshake that has failed. If it stalled, and dials to its address fail
     /// too, the link is full rather than cut.
-    pub(super) fn note_failed_accept(&self, address: SocketAddr, took: Duration) {
+    pub(super) fn note_failed_accept(&self, address: SocketAddr, elapsed: Duration) {
         // The dialler may give up first, after its second call.
         let is_mutual = lock(&self.unanswered).contains_key(&canonical(address));
-        if took > ANSWER_FAR / 2 && is_mutual {
+        if elapsed > ANSWER_FAR / 2 && is_mutual {
             self.note_stalled(address);
         }
     }
@@ -150,16 +150,16 @@ impl FarDials {
     }
 
     /// The time that a dial waits for its answer, given the time that suits a near host.
-    pub(super) fn patience(&self, address: SocketAddr, near: Duration) -> Duration {
-        if self.is_slow(address, near) {
-            near.max(ANSWER_FAR)
+    pub(super) fn patience(&self, address: SocketAddr, near_timeout: Duration) -> Duration {
+        if self.is_slow(address, near_timeout) {
+            near_timeout.max(ANSWER_FAR)
         } else {
-            near
+            near_timeout
         }
     }
 
     /// Whether a handshake must allow for a long round trip.
-    pub(super) fn is_slow(&self, address: SocketAddr, patience: Duration) -> bool {
+    pub(super) fn is_slow(&self, address: SocketAddr, timeout: Duration) -> bool {
         let is_silent = lock(&self.unanswered)
             .get(&canonical(address))
             .is_some_and(UnansweredDials::is_silent);
@@ -170,7 +170,7 @@ impl FarDials {
         // Zones may be close together, so a zone alone does not slow the search for a node that is
         // starting.
         self.is_far(address).unwrap_or_else(|| {
-            self.has_zone && !is_brief(patience) || self.end_of_pause(address).is_some()
+            self.has_zone && !is_brief(timeout) || self.end_of_pause(address).is_some()
         })
     }
 
@@ -196,14 +196,14 @@ impl FarDials {
         address: SocketAddr,
     ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         self.end_of_pause(address)?;
-        let turn = self.turn.lock().await;
-        let latest = clock::monotonic() + PAUSE_MAX;
+        let permit = self.turn.lock().await;
+        let deadline = clock::monotonic() + PAUSE_MAX;
         while let Some(end) = self.end_of_pause(address)
-            && clock::monotonic() < end.min(latest)
+            && clock::monotonic() < end.min(deadline)
         {
-            sleep_until(end.min(latest)).await;
+            sleep_until(end.min(deadline)).await;
         }
-        Some(turn)
+        Some(permit)
     }
 
     /// `None` unless dials to the address take turns.
@@ -224,8 +224,8 @@ impl FarDials {
 }
 
 /// Whether a dial is one of a series, each of which gives up early.
-pub(super) fn is_brief(patience: Duration) -> bool {
-    patience < HANDSHAKE
+pub(super) fn is_brief(timeout: Duration) -> bool {
+    timeout < HANDSHAKE
 }
 
 /// A socket of both families reports IPv4 addresses in the form of IPv6.
@@ -267,7 +267,7 @@ mod tests {
         assert_eq!(waits(), [false; 3]);
         dials.note_failed_accept(at(4), HANDSHAKE);
         assert_eq!(waits(), [false, true, true]);
-        let begun = clock::monotonic();
+        let started_at = clock::monotonic();
         let stalling = async {
             loop {
                 dials.note_failed_accept(at(3), HANDSHAKE);
@@ -280,7 +280,7 @@ mod tests {
             () = stalling => {}
             _ = dials.turn(at(3)) => {}
         }
-        assert_eq!(begun.elapsed(), PAUSE_MAX);
+        assert_eq!(started_at.elapsed(), PAUSE_MAX);
     }
 
     #[tokio::test(start_paused = true)]

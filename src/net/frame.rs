@@ -37,10 +37,10 @@ pub(crate) enum FrameFault {
 /// the stream.
 pub(crate) async fn read_frame(
     recv: &mut (impl AsyncRead + Unpin),
-    patience: Duration,
+    start_timeout: Duration,
     max: usize,
 ) -> Result<Option<Bytes>, FrameFault> {
-    match read_len(recv, patience, || HEADER, max).await? {
+    match read_len(recv, start_timeout, || HEADER, max).await? {
         None => Ok(None),
         Some(size) => read_body(recv, size, FRAME, |_| Ok(())).await.map(Some),
     }
@@ -49,19 +49,19 @@ pub(crate) async fn read_frame(
 /// Reads a frame's header, which must begin within `patience` and then end within `rest`.
 pub(crate) async fn read_len(
     recv: &mut (impl AsyncRead + Unpin),
-    patience: Duration,
-    rest: impl FnOnce() -> Duration,
+    start_timeout: Duration,
+    rest_timeout: impl FnOnce() -> Duration,
     max: usize,
 ) -> Result<Option<usize>, FrameFault> {
     let mut header = [0; 4];
-    let begun = timeout(patience, recv.read(&mut header))
+    let first_read = timeout(start_timeout, recv.read(&mut header))
         .await
         .map_err(|_| FrameFault::Silent)?;
-    match begun.map_err(|_| FrameFault::Lost)? {
+    match first_read.map_err(|_| FrameFault::Lost)? {
         0 => return Ok(None),
         4 => {}
-        read => {
-            within(rest(), recv.read_exact(&mut header[read..])).await?;
+        read_len => {
+            within(rest_timeout(), recv.read_exact(&mut header[read_len..])).await?;
         }
     }
     let size = u32::from_be_bytes(header) as usize;
@@ -77,7 +77,7 @@ pub(crate) async fn read_len(
 pub(crate) async fn read_body(
     recv: &mut (impl AsyncRead + Unpin),
     size: usize,
-    limit: Duration,
+    step_timeout: Duration,
     mut on_step: impl FnMut(usize) -> Result<(), FrameFault>,
 ) -> Result<Bytes, FrameFault> {
     let mut body = BytesMut::new();
@@ -85,7 +85,7 @@ pub(crate) async fn read_body(
         if !body.is_empty() {
             on_step(body.len())?;
         }
-        timeout(limit, read_step(recv, &mut body, size))
+        timeout(step_timeout, read_step(recv, &mut body, size))
             .await
             .map_err(|_| FrameFault::TooSlow)??;
     }
@@ -100,11 +100,11 @@ async fn read_step(
 ) -> Result<(), FrameFault> {
     let end = size.min(body.len() + FRAME_STEP);
     while body.len() < end {
-        let left = size - body.len();
+        let remaining = size - body.len();
         if body.len() == body.capacity() {
-            body.reserve(left.min(READ_MIN.max(3 * body.len())));
+            body.reserve(remaining.min(READ_MIN.max(3 * body.len())));
         }
-        match recv.read_buf(&mut (&mut *body).limit(left)).await {
+        match recv.read_buf(&mut (&mut *body).limit(remaining)).await {
             Ok(0) | Err(_) => return Err(FrameFault::Lost),
             Ok(_) => {}
         }
@@ -133,18 +133,21 @@ pub(crate) async fn write_kind(send: &mut SendStream, kind: u8) -> Result<(), Fr
 }
 
 /// The first byte of a stream that the peer opened.
-pub(crate) async fn read_kind(recv: &mut RecvStream, limit: Duration) -> Result<u8, FrameFault> {
+pub(crate) async fn read_kind(
+    recv: &mut RecvStream,
+    time_limit: Duration,
+) -> Result<u8, FrameFault> {
     let mut kind = [0];
-    within(limit, recv.read_exact(&mut kind)).await?;
+    within(time_limit, recv.read_exact(&mut kind)).await?;
     Ok(kind[0])
 }
 
 /// Awaits a stream operation with a deadline.
 pub(super) async fn within<T, E>(
-    limit: Duration,
+    time_limit: Duration,
     io: impl Future<Output = Result<T, E>>,
 ) -> Result<T, FrameFault> {
-    timeout(limit, io)
+    timeout(time_limit, io)
         .await
         .map_err(|_| FrameFault::TooSlow)?
         .map_err(|_| FrameFault::Lost)

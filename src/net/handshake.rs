@@ -73,12 +73,12 @@ pub(super) fn connect(
     shared: &Shared,
     endpoint: &Endpoint,
     address: SocketAddr,
-    patience: Duration,
+    answer_timeout: Duration,
 ) -> Result<impl Future<Output = Ended> + use<>, ConnectError> {
     let configs = shared.sessions.configs();
-    let config = if shared.far_dials.is_slow(address, patience) {
+    let config = if shared.far_dials.is_slow(address, answer_timeout) {
         &configs.far
-    } else if is_brief(patience) {
+    } else if is_brief(answer_timeout) {
         &configs.caller
     } else {
         &configs.client
@@ -97,7 +97,7 @@ pub(super) fn connect(
     };
     let mut connecting = connecting?;
     Ok(complete(driver, async move {
-        timeout(patience, connecting.handshake_data())
+        timeout(answer_timeout, connecting.handshake_data())
             .await
             .map(drop)?;
         timeout(HANDSHAKE, connecting).await
@@ -117,28 +117,28 @@ async fn complete(
     let Some(driver) = driver else {
         return handshake.await;
     };
-    let (mut report, ended) = oneshot::channel();
+    let (mut sender, receiver) = oneshot::channel();
     let handshake = Box::pin(async move {
         tokio::select! {
             biased;
-            ended = handshake => {
-                let _ = report.send(ended); // the caller may be gone
+            receiver = handshake => {
+                let _ = sender.send(receiver); // the caller may be gone
             }
-            () = report.closed() => {} // dropping the handshake closes the connection
+            () = sender.closed() => {} // dropping the handshake closes the connection
         }
     });
     // Like quinn's own task, it ends when the connection has drained.
     TokioRuntime.spawn(Box::pin(drive(driver, handshake)));
-    ended
+    receiver
         .await
         .unwrap_or(Ok(Err(ConnectionError::LocallyClosed)))
 }
 
 /// Drives a connection: on the blocking pool during its handshake, then as an ordinary task.
 async fn drive(mut driver: BoxedTask, mut handshake: BoxedTask) {
-    let woken = Arc::new(Woken::default());
+    let wake_signal = Arc::new(Woken::default());
     loop {
-        let waker = Waker::from(Arc::clone(&woken));
+        let waker = Waker::from(Arc::clone(&wake_signal));
         let polled = spawn_blocking(move || {
             let mut cx = Context::from_waker(&waker);
             // The driver first, so that time spent signing does not count as the peer's silence.
@@ -156,7 +156,7 @@ async fn drive(mut driver: BoxedTask, mut handshake: BoxedTask) {
             }
             Ok([None, None]) | Err(_) => return,
         }
-        woken.0.notified().await;
+        wake_signal.0.notified().await;
     }
 }
 
@@ -182,8 +182,8 @@ impl Runtime for InterceptingRuntime {
         }
     }
 
-    fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
-        Box::pin(super::timer::ConnectionTimer::new(at))
+    fn new_timer(&self, deadline: Instant) -> Pin<Box<dyn AsyncTimer>> {
+        Box::pin(super::timer::ConnectionTimer::new(deadline))
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {

@@ -56,19 +56,21 @@ const ECHOES_MAX: usize = 4;
 pub(crate) async fn accept(
     shared: Arc<Shared>,
     incoming: Incoming,
-    unvalidated: Option<OwnedSemaphorePermit>,
+    unvalidated_permit: Option<OwnedSemaphorePermit>,
 ) {
     let remote = incoming.remote_address();
-    let begun = clock::monotonic();
+    let started_at = clock::monotonic();
     let span = span(&shared, remote, false);
-    let ended = admit(&shared, incoming, unvalidated).await;
-    close_span(&shared, &span, &ended);
+    let outcome = admit(&shared, incoming, unvalidated_permit).await;
+    close_span(&shared, &span, &outcome);
     #[cfg(feature = "metrics")]
     shared
         .host
-        .handshake(false, result(&ended), begun.elapsed());
-    if let Err(closed) = ended {
-        shared.far_dials.note_failed_accept(remote, begun.elapsed());
+        .handshake(false, result(&outcome), started_at.elapsed());
+    if let Err(closed) = outcome {
+        shared
+            .far_dials
+            .note_failed_accept(remote, started_at.elapsed());
         shared.refused(remote, &closed);
     } else {
         shared.far_dials.note_answer(remote);
@@ -78,17 +80,17 @@ pub(crate) async fn accept(
 async fn admit(
     shared: &Arc<Shared>,
     incoming: Incoming,
-    unvalidated: Option<OwnedSemaphorePermit>,
+    unvalidated_permit: Option<OwnedSemaphorePermit>,
 ) -> Result<NodeId, Closed> {
     let own_certificate = OwnCertificate::in_force(shared);
     let connection = handshake::accept(shared, incoming)
         .await
         .map_err(|_| Closed::ours(CloseCode::TOO_SLOW, "the handshake did not end within 5 s"))?
         .map_err(|error| Closed::from_quinn(&error))?;
-    if unvalidated.is_some() {
+    if unvalidated_permit.is_some() {
         lock(&shared.gate).prove(connection.remote_address().ip(), clock::monotonic());
     }
-    drop(unvalidated);
+    drop(unvalidated_permit);
     let welcomed = welcome(shared, &connection, own_certificate).await;
     if let Err(closed) = &welcomed {
         close::close(&connection, closed);
@@ -106,21 +108,21 @@ fn span(shared: &Shared, remote: SocketAddr, dialled: bool) -> Span {
     )
 }
 
-fn close_span(shared: &Shared, span: &Span, ended: &Result<NodeId, Closed>) {
+fn close_span(shared: &Shared, span: &Span, outcome: &Result<NodeId, Closed>) {
     if span.is_disabled() {
         return;
     }
-    if let Ok(peer) = ended {
+    if let Ok(peer) = outcome {
         span.record("peer", display(peer));
         let conn = lock(&shared.pool).current(peer);
         span.record("zone", conn.and_then(|conn| conn.zone.clone()));
     }
-    span.record("result", result(ended));
+    span.record("result", result(outcome));
 }
 
 /// How a handshake ended, as one of a fixed set of names.
-fn result<T>(ended: &Result<T, Closed>) -> &'static str {
-    ended
+fn result<T>(outcome: &Result<T, Closed>) -> &'static str {
+    outcome
         .as_ref()
         .map_or_else(|closed| closed.cause.label(), |_| "admitted")
 }
@@ -168,12 +170,12 @@ async fn welcome(
 /// Whether the peer sent anything but its hello before the welcome. None of that may reach the
 /// core.
 async fn is_early(connection: &Connection) -> bool {
-    let streams = tokio::select! {
+    let has_opened_stream = tokio::select! {
         biased;
         stream = connection.accept_bi() => stream.is_ok(),
         () = std::future::ready(()) => false,
     };
-    streams || connection.stats().frame_rx.datagram > 0
+    has_opened_stream || connection.stats().frame_rx.datagram > 0
 }
 
 /// Reads the hello, answering a few echo requests first: a peer may only be checking that this node
@@ -204,7 +206,7 @@ async fn read_hello(
                     "the first stream is no hello",
                 ));
             }
-            Err(fault) => return Err(failed(connection, &fault, "hello")),
+            Err(error) => return Err(failed(connection, &error, "hello")),
         }
     }
 }
@@ -219,23 +221,24 @@ async fn read_introduction(
             CloseCode::PROTOCOL_VIOLATION,
             "an empty hello",
         )),
-        Err(fault) => Err(failed(connection, &fault, "hello or welcome")),
+        Err(error) => Err(failed(connection, &error, "hello or welcome")),
     }
 }
 
-fn failed(connection: &Connection, fault: &FrameFault, what: &str) -> Closed {
-    match (fault, connection.close_reason()) {
+fn failed(connection: &Connection, error: &FrameFault, label: &str) -> Closed {
+    match (error, connection.close_reason()) {
         (FrameFault::Lost, Some(error)) => Closed::from_quinn(&error),
-        (FrameFault::Lost, None) => {
-            Closed::ours(CloseCode::PROTOCOL_VIOLATION, format!("the {what} was cut"))
-        }
+        (FrameFault::Lost, None) => Closed::ours(
+            CloseCode::PROTOCOL_VIOLATION,
+            format!("the {label} was cut"),
+        ),
         (FrameFault::TooLarge(size), _) => {
-            let reason = format!("a {what} of {size} bytes; the limit is {HELLO_LEN_MAX}");
+            let reason = format!("a {label} of {size} bytes; the limit is {HELLO_LEN_MAX}");
             Closed::ours(CloseCode::TOO_LARGE, reason)
         }
         (FrameFault::TooSlow | FrameFault::Silent, _) => Closed::ours(
             CloseCode::TOO_SLOW,
-            format!("the {what} was not complete in time"),
+            format!("the {label} was not complete in time"),
         ),
     }
 }
@@ -258,10 +261,10 @@ fn encode(introduction: &Introduction) -> Result<Bytes, Closed> {
 }
 
 pub(crate) fn decode(bytes: &[u8]) -> Result<Introduction, Closed> {
-    codec::decode(bytes).map_err(|Malformed(fault)| {
+    codec::decode(bytes).map_err(|Malformed(error)| {
         Closed::ours(
             CloseCode::PROTOCOL_VIOLATION,
-            format!("a malformed hello: {fault}"),
+            format!("a malformed hello: {error}"),
         )
     })
 }
@@ -426,35 +429,37 @@ pub(crate) async fn dial(
     shared: &Arc<Shared>,
     address: SocketAddr,
     expected: Option<&NodeId>,
-    patience: Duration,
+    answer_timeout: Duration,
 ) -> Result<NodeId, Error> {
-    let asked = clock::monotonic();
+    let requested_at = clock::monotonic();
     let start = shared.far_dials.reserve_start(address);
     if let Some(start) = start {
         sleep_until(start).await;
     }
-    let turn = shared.far_dials.turn(address).await;
+    let permit = shared.far_dials.turn(address).await;
 
-    let has_waited = start.is_some() || turn.is_some();
+    let has_waited = start.is_some() || permit.is_some();
     if has_waited
         && let Some(peer) = expected
-        && shared.has_acknowledged(peer, asked.elapsed())
+        && shared.has_acknowledged(peer, requested_at.elapsed())
     {
         return Ok(peer.clone()); // it has answered during the wait
     }
     shared.counters.dials.one();
     #[cfg(feature = "metrics")]
-    let begun = clock::monotonic();
+    let started_at = clock::monotonic();
     let span = span(shared, address, true);
     shared.far_dials.note_dial(address);
-    let ended = dial_once(shared, address, expected, patience).await;
-    if ended.as_ref().err().is_none_or(Closed::is_refusal) {
+    let outcome = dial_once(shared, address, expected, answer_timeout).await;
+    if outcome.as_ref().err().is_none_or(Closed::is_refusal) {
         shared.far_dials.note_answer(address);
     }
-    close_span(shared, &span, &ended);
+    close_span(shared, &span, &outcome);
     #[cfg(feature = "metrics")]
-    shared.host.handshake(true, result(&ended), begun.elapsed());
-    match ended {
+    shared
+        .host
+        .handshake(true, result(&outcome), started_at.elapsed());
+    match outcome {
         Ok(peer) => {
             if peer != shared.config.node_id {
                 shared.counters.dials_admitted.one();
@@ -475,19 +480,19 @@ async fn dial_once(
     shared: &Arc<Shared>,
     address: SocketAddr,
     expected: Option<&NodeId>,
-    patience: Duration,
+    answer_timeout: Duration,
 ) -> Result<NodeId, Closed> {
     let endpoint = shared
         .endpoint()
         .ok_or_else(|| Closed::lost("the node is stopping"))?;
-    if let Some(obstacle) = reachability::wrong_family(shared.local.ip(), address) {
-        return Err(Closed::lost(obstacle.text));
+    if let Some(blocker) = reachability::wrong_family(shared.local.ip(), address) {
+        return Err(Closed::lost(blocker.text));
     }
-    let patience = shared.far_dials.patience(address, patience);
+    let answer_timeout = shared.far_dials.patience(address, answer_timeout);
     let own_certificate = OwnCertificate::in_force(shared);
-    let handshake = handshake::connect(shared, &endpoint, address, patience)
+    let handshake = handshake::connect(shared, &endpoint, address, answer_timeout)
         .map_err(|error| Closed::lost(error.to_string()))?;
-    let connection = answer(shared, address, patience, handshake)
+    let connection = answer(shared, address, answer_timeout, handshake)
         .await
         .map_err(Closed::lost)?
         .map_err(|error| Closed::from_quinn(&error))?;
@@ -496,21 +501,21 @@ async fn dial_once(
     } else {
         None
     };
-    let entered = enter(shared, &connection, own_certificate, expected).await;
+    let joined = enter(shared, &connection, own_certificate, expected).await;
     if own_dial.is_some_and(|dial| dial.came_in()) {
         return Ok(shared.config.node_id.clone());
     }
-    if let Err(closed) = &entered {
+    if let Err(closed) = &joined {
         close::close(&connection, closed);
     }
-    entered
+    joined
 }
 
 /// Awaits a dial. On a timeout, returns the diagnosed obstacle if there is one.
 async fn answer<R>(
     shared: &Shared,
     address: SocketAddr,
-    patience: Duration,
+    answer_timeout: Duration,
     dialling: impl Future<Output = Result<R, Elapsed>>,
 ) -> Result<R, String> {
     let mut obstacle = None;
@@ -527,7 +532,7 @@ async fn answer<R>(
         tokio::select! {
             biased;
             dialled = &mut dialling => return dialled.map_err(|_| {
-                obstacle.map_or_else(|| format!("no handshake within {patience:?}"), |obstacle: reachability::Obstacle| obstacle.text)
+                obstacle.map_or_else(|| format!("no handshake within {answer_timeout:?}"), |obstacle: reachability::Obstacle| obstacle.text)
             }),
             found = &mut looking, if obstacle.is_none() => obstacle = Some(found),
         }
@@ -543,10 +548,10 @@ async fn enter(
 ) -> Result<NodeId, Closed> {
     let (certificate, admission) = identify(shared, connection, Role::Dialled)?;
     if let Some(expected) = expected
-        && let Some(proved) = &certificate.node
-        && expected != proved
+        && let Some(certified) = &certificate.node
+        && expected != certified
     {
-        return Err(wrong_peer(expected, proved));
+        return Err(wrong_peer(expected, certified));
     }
     // If the seed is already connected, its certificate is all that is needed.
     if expected.is_none()
@@ -604,11 +609,13 @@ async fn exchange_hello(
         .open_bi()
         .await
         .map_err(|error| Closed::from_quinn(&error))?;
-    let lost = |fault| failed(connection, &fault, "hello");
+    let to_closed = |error| failed(connection, &error, "hello");
     frame::write_kind(&mut send, frame::HELLO)
         .await
-        .map_err(lost)?;
-    frame::write_frame(&mut send, hello).await.map_err(lost)?;
+        .map_err(to_closed)?;
+    frame::write_frame(&mut send, hello)
+        .await
+        .map_err(to_closed)?;
     let _ = send.finish();
     read_introduction(connection, &mut recv).await
 }
@@ -627,8 +634,8 @@ impl Shared {
         let code = closed.cause.number();
         let by_peer = closed.by_peer;
         // If one peer refuses this node, all will: log that as one fault.
-        let refused = (!by_peer).then(|| remote.ip().to_canonical());
-        let times = lock(&self.refusals).note((name, refused), clock::monotonic());
+        let refused_ip = (!by_peer).then(|| remote.ip().to_canonical());
+        let times = lock(&self.refusals).note((name, refused_ip), clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(
                 %remote,

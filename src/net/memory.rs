@@ -117,7 +117,7 @@ struct Inbox {
 }
 
 impl Network {
-    pub(crate) fn new(seed: u64, weather: Weather) -> Arc<Self> {
+    pub(crate) fn new(seed: u64, conditions: Weather) -> Arc<Self> {
         Arc::new(Self(Mutex::new(State {
             rng: fastrand::Rng::with_seed(seed),
             sockets: BTreeMap::new(),
@@ -129,7 +129,7 @@ impl Network {
             names: BTreeMap::new(),
             #[cfg(test)]
             trace: None,
-            weather,
+            weather: conditions,
             sent: 0,
             lost: 0,
         })))
@@ -230,34 +230,35 @@ impl Network {
             trace.push((clock::wall_now(), from, to, bytes.len()));
         }
 
-        let weather = &state.weather;
+        let conditions = &state.weather;
         let group = |address| state.groups.get(&address).copied().unwrap_or(0);
-        let cut = group(from) != group(to) || bytes.len() + HEADERS > weather.mtu;
-        if cut || state.rng.f64() < weather.loss {
+        let cut = group(from) != group(to) || bytes.len() + HEADERS > conditions.mtu;
+        if cut || state.rng.f64() < conditions.loss {
             state.lost += 1;
             return;
         }
-        let mut leaves = clock::monotonic();
+        let mut leaves_at = clock::monotonic();
         for bottleneck in &mut state.bottlenecks {
-            let Some(passed) = bottleneck.pass(from, to, bytes.len() + HEADERS, leaves) else {
+            let Some(passed_at) = bottleneck.pass(from, to, bytes.len() + HEADERS, leaves_at)
+            else {
                 state.lost += 1;
                 return;
             };
-            leaves = passed;
+            leaves_at = passed_at;
         }
-        let copies = 1 + u32::from(state.rng.f64() < weather.duplication);
+        let copies = 1 + u32::from(state.rng.f64() < conditions.duplication);
         let Some(inbox) = state.sockets.get(&to) else {
             return;
         };
         let (latency, jitter) = match state.latencies.get(&(from, to)) {
-            Some(latency) => (*latency, weather.jitter + state.far_jitter),
-            None => (weather.latency, weather.jitter),
+            Some(latency) => (*latency, conditions.jitter + state.far_jitter),
+            None => (conditions.latency, conditions.jitter),
         };
         for copy in 0..copies {
-            let due = leaves + latency + jitter.mul_f64(state.rng.f64());
+            let arrives_at = leaves_at + latency + jitter.mul_f64(state.rng.f64());
             let mut inbox = lock(inbox);
             inbox.packets.push(Reverse((
-                due,
+                arrives_at,
                 state.sent * 2 + u64::from(copy),
                 from,
                 bytes.to_vec(),
@@ -318,7 +319,7 @@ impl AsyncUdpSocket for MemorySocket {
         let mut count = 0;
         while count < bufs.len().min(meta.len()) {
             match inbox.packets.peek() {
-                Some(Reverse((due, ..))) if *due <= now => {}
+                Some(Reverse((arrives_at, ..))) if *arrives_at <= now => {}
                 _ => break,
             }
             let Some(Reverse((_, _, from, bytes))) = inbox.packets.pop() else {
@@ -342,7 +343,7 @@ impl AsyncUdpSocket for MemorySocket {
         *timer = inbox
             .packets
             .peek()
-            .map(|Reverse((due, ..))| Box::pin(tokio::time::sleep_until(*due)));
+            .map(|Reverse((arrives_at, ..))| Box::pin(tokio::time::sleep_until(*arrives_at)));
         if let Some(timer) = timer.as_mut()
             && timer.as_mut().poll(cx).is_ready()
         {

@@ -251,10 +251,10 @@ impl Drop for Last {
 }
 
 pub(crate) fn unix_now() -> UnixTime {
-    let since = clock::wall_now()
+    let since_epoch = clock::wall_now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
-    UnixTime::since_unix_epoch(since)
+    UnixTime::since_unix_epoch(since_epoch)
 }
 
 impl Transport {
@@ -435,9 +435,9 @@ impl Transport {
     pub(crate) async fn dial_seed_within(
         &self,
         address: SocketAddr,
-        patience: Duration,
+        answer_timeout: Duration,
     ) -> Result<NodeId, Error> {
-        hello::dial(&self.shared, address, None, patience).await
+        hello::dial(&self.shared, address, None, answer_timeout).await
     }
 
     /// Sends a message, as a datagram if the path takes it. Never blocks; `false`: dropped and
@@ -491,10 +491,10 @@ impl Transport {
         peer: NodeId,
         address: SocketAddr,
         message: (Bytes, Bytes),
-        sent: Arc<AtomicBool>,
+        is_sent: Arc<AtomicBool>,
     ) -> impl Future<Output = Result<Reply, DirectFault>> + Send + use<> {
         let shared = Arc::clone(&self.shared);
-        async move { direct::ask(&shared, &peer, address, message, &sent).await }
+        async move { direct::ask(&shared, &peer, address, message, &is_sent).await }
     }
 
     /// Opens a stream for an exchange. On failure `StreamEvent::Lost` follows.
@@ -548,14 +548,14 @@ impl Transport {
         let shared = &self.shared;
         shared.generation.fetch_add(1, Relaxed);
         let conns = lock(&shared.pool).all();
-        let mut closed = 0;
+        let mut closed_count = 0;
         for conn in &conns {
             let is_trusted = shared.verify_or_close(conn);
             if !is_trusted {
-                closed += 1;
+                closed_count += 1;
             }
         }
-        closed
+        closed_count
     }
 
     pub(crate) fn link(&self, peer: &NodeId) -> Option<ConnectionInfo> {

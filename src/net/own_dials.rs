@@ -40,14 +40,14 @@ impl OwnDials {
 
     /// Whether an incoming connection is one of our own dials, which is then marked as arrived.
     pub(super) fn meet(&self, connection: &Connection) -> bool {
-        let mut all = lock(&self.0);
+        let mut dials = lock(&self.0);
         let Some(secret) = secret(connection) else {
             return false;
         };
-        let Some(came_in) = all.get_mut(&secret) else {
+        let Some(has_arrived) = dials.get_mut(&secret) else {
             return false;
         };
-        *came_in = true;
+        *has_arrived = true;
         true
     }
 }

@@ -40,14 +40,14 @@ impl AckHistory {
         }
     }
 
-    pub(super) fn note_ack(&mut self, now: Instant, sent: Instant, bytes: u64) {
+    pub(super) fn note_ack(&mut self, now: Instant, sent_at: Instant, bytes: u64) {
         self.acked = now;
         if bytes >= FULL {
             self.delivered = now;
         }
-        if sent >= self.newest {
-            self.newest = sent;
-            self.latest_rtt = now.saturating_duration_since(sent);
+        if sent_at >= self.newest {
+            self.newest = sent_at;
+            self.latest_rtt = now.saturating_duration_since(sent_at);
             self.least_rtt = self.least_rtt.min(self.latest_rtt);
         }
     }
@@ -61,12 +61,17 @@ impl AckHistory {
     }
 
     /// Reports the path, given the latest arrival of a frame and the smoothed round trip.
-    pub(super) fn report(&self, arrived: Instant, smoothed: Duration, now: Instant) -> PathReport {
+    pub(super) fn report(
+        &self,
+        arrived_at: Instant,
+        smoothed_rtt: Duration,
+        now: Instant,
+    ) -> PathReport {
         PathReport {
-            since_arrival: now.saturating_duration_since(arrived.max(self.acked)),
+            since_arrival: now.saturating_duration_since(arrived_at.max(self.acked)),
             since_ack: now.saturating_duration_since(self.acked),
             since_delivery: now.saturating_duration_since(self.delivered),
-            answer_within: self.answer_within(smoothed, now).min(ANSWER_MAX),
+            answer_within: self.answer_within(smoothed_rtt, now).min(ANSWER_MAX),
             is_queued: self.is_queued(now),
         }
     }
@@ -76,13 +81,13 @@ impl AckHistory {
             && now < self.acked + QUEUE_KNOWN_FOR
     }
 
-    fn answer_within(&self, smoothed: Duration, now: Instant) -> Duration {
+    fn answer_within(&self, smoothed_rtt: Duration, now: Instant) -> Duration {
         if self.is_queued(now) {
             return self.latest_rtt * 2; // slow start doubles a queue in each round trip
         }
         // The latest round trip includes the delay of its ack, and the smoothed one remembers old
         // queues.
-        let rtt = smoothed.min(self.latest_rtt);
+        let rtt = smoothed_rtt.min(self.latest_rtt);
         rtt + rtt.min(QUEUED + rtt / 8)
     }
 }

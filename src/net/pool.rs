@@ -96,7 +96,7 @@ impl ConnectionPool {
     pub(super) fn insert(
         &mut self,
         conn: &Arc<Conn>,
-        we_keep_ours: bool,
+        keeps_own_dial: bool,
     ) -> Result<Inserted, Closed> {
         if self.stopped {
             return Err(Closed::ours(CloseCode::LEFT, "the node is stopping"));
@@ -104,7 +104,7 @@ impl ConnectionPool {
         self.uses += 1;
         conn.used.store(self.uses, Relaxed);
         let new = Arc::clone(conn);
-        let (stays, inserted) = match self.current(&conn.peer) {
+        let (current, outcome) = match self.current(&conn.peer) {
             None => (new, Inserted::First),
             // From the same address a lower epoch is a restart with the clock set back: the old
             // process is gone.
@@ -126,7 +126,7 @@ impl ConnectionPool {
                 let newer_stays = !old.is_open()
                     || old.dialled == conn.dialled
                     || conn.since.duration_since(old.since) > DIAL_MAX
-                    || conn.dialled == we_keep_ours;
+                    || conn.dialled == keeps_own_dial;
                 if newer_stays {
                     (new, Inserted::Duplicate(old))
                 } else {
@@ -134,9 +134,9 @@ impl ConnectionPool {
                 }
             }
         };
-        self.slots.entry(conn.peer.clone()).or_default().current = Some(stays);
+        self.slots.entry(conn.peer.clone()).or_default().current = Some(current);
         self.all.insert(conn.id, Arc::clone(conn));
-        Ok(inserted)
+        Ok(outcome)
     }
 
     /// Removes a closed connection. Returns whether it was the peer's last, or `None` if it is
@@ -186,12 +186,15 @@ impl ConnectionPool {
         if self.stopped {
             return Arrival::Never;
         }
-        let dials = self.begin_dial(peer);
-        let (arrived, arrival) = oneshot::channel();
+        let must_dial = self.begin_dial(peer);
+        let (sender, receiver) = oneshot::channel();
         let waiting = &mut self.slots.entry(peer.clone()).or_default().waiting.callers;
         waiting.retain(|caller| !caller.is_closed());
-        waiting.push(arrived);
-        Arrival::Comes { dials, arrival }
+        waiting.push(sender);
+        Arrival::Comes {
+            dials: must_dial,
+            arrival: receiver,
+        }
     }
 
     pub(crate) fn route(&mut self, peer: &NodeId) -> Route<'_> {

@@ -36,8 +36,8 @@ const REPAIR_TRIPS: u32 = 8;
 const REPAIR_MAX: Duration = Duration::from_secs(4);
 
 /// Extends a deadline for a few bytes by the time that the path takes to repair losses.
-pub(super) fn on_path(limit: Duration, connection: &Connection) -> Duration {
-    limit + REPAIR_MAX.min(connection.rtt() * REPAIR_TRIPS)
+pub(super) fn on_path(base_timeout: Duration, connection: &Connection) -> Duration {
+    base_timeout + REPAIR_MAX.min(connection.rtt() * REPAIR_TRIPS)
 }
 
 /// Reads the frames of one stream, and measures those that take long.
@@ -58,23 +58,23 @@ impl Inflow {
         shared: &Shared,
         conn: &Conn,
         recv: &mut RecvStream,
-        patience: Duration,
+        start_timeout: Duration,
         mut report: impl FnMut(usize) -> Result<(), FrameFault>,
     ) -> Result<Option<Bytes>, FrameFault> {
-        let header = || on_path(HEADER, &conn.connection);
-        let Some(size) = read_len(recv, patience, header, FRAME_LEN_MAX).await? else {
+        let header_timeout = || on_path(HEADER, &conn.connection);
+        let Some(size) = read_len(recv, start_timeout, header_timeout, FRAME_LEN_MAX).await? else {
             return Ok(None);
         };
-        let mut last = None;
+        let mut last_report = None;
         let on_step = |len: usize| {
             let now = clock::monotonic();
-            let (since, before) = *last.get_or_insert((now, len));
-            let took = now.saturating_duration_since(since);
-            if took < PROGRESS {
+            let (since, len_before) = *last_report.get_or_insert((now, len));
+            let elapsed = now.saturating_duration_since(since);
+            if elapsed < PROGRESS {
                 return Ok(());
             }
-            last = Some((now, len));
-            if let Some(rate) = self.note(len - before, took, now) {
+            last_report = Some((now, len));
+            if let Some(rate) = self.note(len - len_before, elapsed, now) {
                 shared.log_slow_link(conn, rate);
             }
             report(len)
@@ -83,7 +83,7 @@ impl Inflow {
     }
 
     /// Adds a report. Returns the bytes per second if enough reports in a row show a slow link.
-    fn note(&mut self, bytes: usize, took: Duration, now: Instant) -> Option<u128> {
+    fn note(&mut self, bytes: usize, elapsed: Duration, now: Instant) -> Option<u128> {
         if self
             .reported
             .is_some_and(|reported| now.saturating_duration_since(reported) > FRAME)
@@ -92,14 +92,18 @@ impl Inflow {
         }
         self.reports += 1;
         self.bytes += bytes;
-        self.took += took;
+        self.took += elapsed;
         self.reported = Some(now);
         if self.reports < SLOW_REPORTS {
             return None;
         }
-        let Self { bytes, took, .. } = std::mem::take(self);
+        let Self {
+            bytes,
+            took: elapsed,
+            ..
+        } = std::mem::take(self);
         (bytes as u128 * 1_000)
-            .checked_div(took.as_millis())
+            .checked_div(elapsed.as_millis())
             .filter(|rate| *rate < SLOW_RATE)
     }
 }
@@ -165,7 +169,7 @@ impl Outflow {
 pub(super) async fn write_long(
     shared: &Shared,
     conn: &Conn,
-    limit: Duration,
+    step_timeout: Duration,
     send: &mut SendStream,
     bytes: Bytes,
 ) -> Result<(), FrameFault> {
@@ -179,7 +183,7 @@ pub(super) async fn write_long(
     }
     while_delivering(
         &conn.connection,
-        limit,
+        step_timeout,
         FRAME_LEN_MAX as u64,
         write_unlimited(send, bytes),
     )
@@ -191,8 +195,8 @@ pub(super) async fn write_long(
 /// lowest rate.
 pub(super) async fn while_delivering<T>(
     connection: &Connection,
-    limit: Duration,
-    ahead: u64,
+    step_timeout: Duration,
+    bytes_ahead: u64,
     write: impl Future<Output = Result<T, FrameFault>>,
 ) -> Result<T, FrameFault> {
     let mut write = pin!(write);
@@ -200,12 +204,12 @@ pub(super) async fn while_delivering<T>(
     if let Ok(result) = timeout(PROGRESS, &mut write).await {
         return result;
     }
-    let mut outflow = Outflow::of(connection);
-    for _ in 0..=ahead / EXCHANGE_RATE / limit.as_secs().max(1) {
-        if let Ok(result) = timeout(limit, &mut write).await {
+    let mut progress = Outflow::of(connection);
+    for _ in 0..=bytes_ahead / EXCHANGE_RATE / step_timeout.as_secs().max(1) {
+        if let Ok(result) = timeout(step_timeout, &mut write).await {
             return result;
         }
-        if !outflow.take_step(connection) {
+        if !progress.take_step(connection) {
             break;
         }
     }

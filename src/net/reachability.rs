@@ -86,11 +86,11 @@ pub(crate) fn wrong_family(bound: IpAddr, address: SocketAddr) -> Option<Obstacl
 }
 
 pub(super) fn connect(bound: IpAddr, address: SocketAddr) -> io::Result<UdpSocket> {
-    let any = match address {
+    let local_ip = match address {
         SocketAddr::V4(_) if bound.is_unspecified() => IpAddr::from([0; 4]),
         _ => bound,
     };
-    let socket = UdpSocket::bind((any, 0))?;
+    let socket = UdpSocket::bind((local_ip, 0))?;
     socket.connect(address)?;
     socket.set_nonblocking(true)?;
     Ok(socket)
@@ -115,11 +115,11 @@ pub(super) fn question() -> [u8; FIRST_LEN] {
 
 /// Probes an address. Completes only if an obstacle is found.
 pub(crate) async fn obstacle(bound: IpAddr, address: SocketAddr) -> Obstacle {
-    let asked = async {
+    let probe = async {
         let socket = tokio::net::UdpSocket::from_std(send(bound, address)?)?;
         socket.recv(&mut [0; 64]).await
     };
-    match asked.await {
+    match probe.await {
         Err(error) => Obstacle::of(&error, address),
         Ok(_) => std::future::pending().await, // reachable
     }
@@ -127,8 +127,8 @@ pub(crate) async fn obstacle(bound: IpAddr, address: SocketAddr) -> Obstacle {
 
 /// A blocking `obstacle`; `None` if nothing is found within `ANSWER`.
 pub(crate) fn obstacle_now(bound: IpAddr, address: SocketAddr) -> Option<Obstacle> {
-    if let Some(obstacle) = wrong_family(bound, address) {
-        return Some(obstacle);
+    if let Some(reason) = wrong_family(bound, address) {
+        return Some(reason);
     }
     let error = await_answer(bound, address).err()?;
     let is_silence = matches!(

@@ -30,11 +30,11 @@ const ADMISSION_GAP: Duration = Duration::from_secs(1);
 
 /// Starts to replace those connections that show an earlier certificate of this node.
 pub(super) fn replace_outdated(shared: &Arc<Shared>, conns: &[Arc<Conn>]) {
-    let in_force = OwnCertificate::in_force(shared);
+    let current = OwnCertificate::in_force(shared);
     let spread = SPACING.saturating_mul(u32::try_from(conns.len()).unwrap_or(u32::MAX));
 
     for conn in conns {
-        if !conn.own_certificate.is_same(in_force) && !conn.is_outdated.swap(true, Relaxed) {
+        if !conn.own_certificate.is_same(current) && !conn.is_outdated.swap(true, Relaxed) {
             shared.spawn(replace(Arc::clone(shared), Arc::clone(conn), spread));
         }
     }
@@ -49,10 +49,10 @@ async fn replace(shared: Arc<Shared>, conn: Arc<Conn>, spread: Duration) {
     }
 
     let mut rng = fastrand::Rng::with_seed(clock::entropy());
-    let mut wait = FIRST_WAIT;
+    let mut backoff = FIRST_WAIT;
     loop {
         let limit = wait_limit(conn.own_certificate);
-        let delay = wait.min(limit) + spread.min(limit).mul_f64(rng.f64());
+        let delay = backoff.min(limit) + spread.min(limit).mul_f64(rng.f64());
         tokio::select! {
             biased;
             _ = conn.connection.closed() => return,
@@ -60,7 +60,7 @@ async fn replace(shared: Arc<Shared>, conn: Arc<Conn>, spread: Duration) {
         }
 
         dial_if_in_use(&shared, &conn).await;
-        wait = WAIT_MAX.min(wait * 2);
+        backoff = WAIT_MAX.min(backoff * 2);
     }
 }
 
@@ -83,8 +83,8 @@ async fn dial_if_in_use(shared: &Arc<Shared>, conn: &Conn) {
 
 /// The longest wait that leaves time for more dials before a certificate ends.
 fn wait_limit(certificate: OwnCertificate) -> Duration {
-    let left = certificate.end.duration_since(clock::wall_now());
-    match left.map(|left| left / 4) {
+    let remaining = certificate.end.duration_since(clock::wall_now());
+    match remaining.map(|remaining| remaining / 4) {
         Ok(limit) if limit >= WAIT_MIN => limit,
         _ => Duration::MAX,
     }

@@ -179,10 +179,10 @@ impl Shared {
                 }
             }
 
-            let needed = lock(&shared.pool)
+            let is_needed = lock(&shared.pool)
                 .current(&conn.peer)
                 .is_some_and(|current| current.id == conn.id);
-            if !needed {
+            if !is_needed {
                 conn.close(closed);
             }
         });
@@ -267,8 +267,8 @@ impl Shared {
     }
 
     fn gone(self: &Arc<Self>, conn: &Arc<Conn>, error: &ConnectionError) {
-        let ours = lock(&conn.closing).clone();
-        let closed = match (error, ours) {
+        let local_close = lock(&conn.closing).clone();
+        let closed = match (error, local_close) {
             (ConnectionError::LocallyClosed, Some(closed)) => closed,
             _ => Closed::from_quinn(error),
         };
@@ -313,25 +313,25 @@ enum ConnectionInput {
 
 /// Reads a connection to its end.
 async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
-    let pause = || lock(&conn.budgets).streams.pause(clock::monotonic());
-    let mut unread = None;
-    let mut paused = None;
-    let mut read = 0;
-    let mut was_over = false;
+    let charge_stream = || lock(&conn.budgets).streams.pause(clock::monotonic());
+    let mut datagrams_resume_at = None;
+    let mut streams_resume_at = None;
+    let mut datagrams_read = 0;
+    let mut was_over_budget = false;
     let mut rng = fastrand::Rng::with_seed(clock::entropy());
     // Kept across iterations, so that each datagram does not register the waiter again.
     let mut accepting = std::pin::pin!(conn.connection.accept_bi());
 
     let error = loop {
-        let datagram = next_datagram(&conn, unread);
-        let stream = next_stream(accepting.as_mut(), paused);
+        let datagram = next_datagram(&conn, datagrams_resume_at);
+        let stream = next_stream(accepting.as_mut(), streams_resume_at);
         match race(&mut rng, datagram, stream).await {
-            ConnectionInput::DatagramsResumed => unread = None,
-            ConnectionInput::StreamsResumed => paused = pause(),
+            ConnectionInput::DatagramsResumed => datagrams_resume_at = None,
+            ConnectionInput::StreamsResumed => streams_resume_at = charge_stream(),
             ConnectionInput::Datagram(Ok(bytes)) => {
-                read += 1;
-                unread = take_datagram(&shared, &conn, bytes).await;
-                was_over |= unread.is_some();
+                datagrams_read += 1;
+                datagrams_resume_at = take_datagram(&shared, &conn, bytes).await;
+                was_over_budget |= datagrams_resume_at.is_some();
             }
             ConnectionInput::Stream(Ok((send, recv))) => {
                 accepting.set(conn.connection.accept_bi());
@@ -342,8 +342,8 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
                     send,
                     recv,
                 ));
-                paused = pause();
-                if paused.is_some() {
+                streams_resume_at = charge_stream();
+                if streams_resume_at.is_some() {
                     shared.counters.streams_paused.one();
                 }
             }
@@ -355,11 +355,11 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
 
     // quinn silently drops the oldest unread datagrams.
     let came = usize::try_from(conn.connection.stats().frame_rx.datagram).unwrap_or(usize::MAX);
-    if was_over {
+    if was_over_budget {
         shared
             .counters
             .datagrams_over_budget
-            .add(came.saturating_sub(read));
+            .add(came.saturating_sub(datagrams_read));
     }
     shared.gone(&conn, &error);
 }
@@ -395,17 +395,17 @@ async fn take_datagram(shared: &Shared, conn: &Conn, bytes: Bytes) -> Option<Ins
     let records = shared.host.message(&conn.peer, bytes, Way::Datagram).await;
     let mut budgets = lock(&conn.budgets);
     let now = clock::monotonic();
-    let spent = budgets.take_datagram(now);
-    let pause = budgets.take_records(records, now);
+    let status = budgets.take_datagram(now);
+    let resume_at = budgets.take_records(records, now);
     drop(budgets);
-    if pause.is_some() {
+    if resume_at.is_some() {
         shared.counters.records_paused.one();
     }
-    match spent {
-        Spent::Fine => pause,
+    match status {
+        Spent::Fine => resume_at,
         Spent::Wait(until) => {
             shared.counters.reads_paused.one();
-            pause.max(Some(until))
+            resume_at.max(Some(until))
         }
         Spent::Over => {
             let rate = limits::DATAGRAMS.per_second;

@@ -64,14 +64,17 @@ impl Sessions {
     }
 }
 
-fn configure(tls: &Arc<Tls>, before: Option<&ServerConfig>) -> Result<Arc<SessionConfigs>, Error> {
+fn configure(
+    tls: &Arc<Tls>,
+    previous: Option<&ServerConfig>,
+) -> Result<Arc<SessionConfigs>, Error> {
     let credentials = Arc::clone(&tls.in_force().get());
-    let [client, caller, far] = endpoint::client_configs(tls)?;
+    let [client, brief_client, far_client] = endpoint::client_configs(tls)?;
     let mut server = endpoint::server_config(tls)?;
-    if let Some(before) = before {
+    if let Some(previous) = previous {
         // Keeps the key with which the endpoint validates address tokens.
         let crypto = server.crypto;
-        server = before.clone();
+        server = previous.clone();
         server.crypto = crypto;
     }
     let far_server = Arc::new(endpoint::for_far_clients(&server));
@@ -79,8 +82,8 @@ fn configure(tls: &Arc<Tls>, before: Option<&ServerConfig>) -> Result<Arc<Sessio
         credentials,
         server: Arc::new(server),
         client,
-        caller,
-        far,
+        caller: brief_client,
+        far: far_client,
         far_server,
     }))
 }

@@ -109,26 +109,36 @@ struct Estimate {
 
 impl Estimate {
     /// Takes the bytes sent and lost in a sample, and returns the rate to shape to, if any.
-    fn sample(&mut self, sent: u64, lost: u64, took: Duration, has_queue: bool) -> Option<u64> {
-        let percent = lost * 100 / sent.max(1);
-        let millis = u64::try_from(took.as_millis()).unwrap_or(u64::MAX).max(1);
-        let arrived = sent.saturating_sub(lost) * 1_000 / millis;
+    fn sample(&mut self, sent: u64, lost: u64, elapsed: Duration, has_queue: bool) -> Option<u64> {
+        let loss_percent = lost * 100 / sent.max(1);
+        let millis = u64::try_from(elapsed.as_millis())
+            .unwrap_or(u64::MAX)
+            .max(1);
+        let arrival_rate = sent.saturating_sub(lost) * 1_000 / millis;
         // The first sample includes the policer's burst.
-        let is_policed = self.was_policed && percent >= POLICED;
-        self.was_policed = percent >= POLICED;
+        let is_policed = self.was_policed && loss_percent >= POLICED;
+        self.was_policed = loss_percent >= POLICED;
         self.shaped = match self.shaped {
-            None => (is_policed && !has_queue)
-                .then(|| (arrived.max(RATES.start), RATES.start.max(arrived / 4))),
+            None => (is_policed && !has_queue).then(|| {
+                (
+                    arrival_rate.max(RATES.start),
+                    RATES.start.max(arrival_rate / 4),
+                )
+            }),
             // Loss that does not fall with the rate is not a policer's.
-            Some((rate, least)) if rate == least && least > RATES.start && percent >= LOSSY => None,
-            Some((rate, least)) if percent >= LOSSY => {
-                Some((arrived.min(rate).max(rate / 2).max(least), least))
+            Some((rate, min_rate))
+                if rate == min_rate && min_rate > RATES.start && loss_percent >= LOSSY =>
+            {
+                None
             }
-            Some((rate, least)) => {
+            Some((rate, min_rate)) if loss_percent >= LOSSY => {
+                Some((arrival_rate.min(rate).max(rate / 2).max(min_rate), min_rate))
+            }
+            Some((rate, min_rate)) => {
                 let percent_per_second = if lost == 0 { 25 } else { 5 };
                 Some((
                     rate + rate * percent_per_second * millis.min(2_000) / 100_000,
-                    least,
+                    min_rate,
                 ))
             }
         };
@@ -144,33 +154,41 @@ pub(super) async fn watch(
     connection: Connection,
     is_watched: Arc<AtomicBool>,
 ) {
-    let mut estimate = Estimate::default();
-    let mut shaped = None;
-    let mut since = clock::monotonic();
-    let mut before = connection.stats();
-    let mut busy_at = since;
+    let mut estimator = Estimate::default();
+    let mut shaped_peer = None;
+    let mut sampled_at = clock::monotonic();
+    let mut previous = connection.stats();
+    let mut busy_at = sampled_at;
     while timeout(SAMPLE_SPAN, connection.closed()).await.is_err()
         && clock::monotonic() < busy_at + FRAME
     {
         let now = clock::monotonic();
         let stats = connection.stats();
-        let sent = stats.udp_tx.bytes - before.udp_tx.bytes;
-        let packets = stats.udp_tx.datagrams - before.udp_tx.datagrams;
+        let sent = stats.udp_tx.bytes - previous.udp_tx.bytes;
+        let packets = stats.udp_tx.datagrams - previous.udp_tx.datagrams;
         if packets < SAMPLE_PACKETS {
             continue;
         }
         if sent / packets >= SHORT as u64 {
-            let lost = stats.path.lost_bytes.saturating_sub(before.path.lost_bytes);
+            let lost = stats
+                .path
+                .lost_bytes
+                .saturating_sub(previous.path.lost_bytes);
             let has_queue = stats.path.rtt > stats.path.min_rtt * 2 + QUEUED;
-            let rate = estimate.sample(sent, lost, now.saturating_duration_since(since), has_queue);
-            let peer = *shaped.get_or_insert_with(|| connection.remote_address());
+            let rate = estimator.sample(
+                sent,
+                lost,
+                now.saturating_duration_since(sampled_at),
+                has_queue,
+            );
+            let peer = *shaped_peer.get_or_insert_with(|| connection.remote_address());
             shapers.set(peer, rate);
             busy_at = now;
         }
-        since = now;
-        before = stats;
+        sampled_at = now;
+        previous = stats;
     }
-    if let Some(peer) = shaped {
+    if let Some(peer) = shaped_peer {
         shapers.set(peer, None);
     }
     is_watched.store(false, Relaxed);
@@ -182,10 +200,11 @@ mod tests {
 
     /// The rates of a sender that offers 100 kB/s, on a path that lets `passes` of an offered rate
     /// through.
-    fn rates(passes: impl Fn(u64) -> u64) -> Vec<u64> {
-        let (mut estimate, mut rate) = (Estimate::default(), 100_000);
+    fn rates(delivered: impl Fn(u64) -> u64) -> Vec<u64> {
+        let (mut estimator, mut rate) = (Estimate::default(), 100_000);
         let sample = |_| {
-            let shaped = estimate.sample(rate, rate - passes(rate), Duration::from_secs(1), false);
+            let shaped =
+                estimator.sample(rate, rate - delivered(rate), Duration::from_secs(1), false);
             rate = shaped.unwrap_or(100_000).min(100_000);
             rate
         };
@@ -219,8 +238,12 @@ mod tests {
 
     #[test]
     fn an_overflowing_queue_is_not_taken_for_a_policer() {
-        let mut estimate = Estimate::default();
-        assert!((0..5).all(|_| estimate.sample(20_000, 15_000, SAMPLE_SPAN, true).is_none()));
+        let mut estimator = Estimate::default();
+        assert!((0..5).all(|_| {
+            estimator
+                .sample(20_000, 15_000, SAMPLE_SPAN, true)
+                .is_none()
+        }));
     }
 
     #[tokio::test(start_paused = true)]

@@ -125,9 +125,9 @@ impl ClosableSocket {
         let state = UdpSocketState::new((&socket).into())?;
         let address = socket.local_addr()?;
         let io = tokio::net::UdpSocket::from_std(socket)?;
-        let live = RwLock::new(Some(Live { io, state }));
+        let socket = RwLock::new(Some(Live { io, state }));
         Ok(Self {
-            live,
+            live: socket,
             writers: Arc::default(),
             address,
             pause: Mutex::default(),
@@ -147,7 +147,7 @@ impl ClosableSocket {
     /// Turns segmentation offload on for a large frame, with a margin for packet headers.
     pub(crate) fn expect_frame(&self, len: usize) {
         if len >= OFFLOAD_FROM {
-            let add = |bulk: usize| Some((bulk + len + len / 16).min(SOCKET_BUFFER));
+            let add = |bytes: usize| Some((bytes + len + len / 16).min(SOCKET_BUFFER));
             let _ = self.bulk.fetch_update(Relaxed, Relaxed, add); // never fails
         }
     }
@@ -165,10 +165,10 @@ impl ClosableSocket {
         meta: &mut [RecvMeta],
         mut receive: impl FnMut(&Live, &mut [IoSliceMut<'_>], &mut [RecvMeta]) -> io::Result<usize>,
     ) -> Poll<io::Result<usize>> {
-        let mut pause = lock(&self.pause);
-        if let Some(sleep) = pause.as_mut() {
+        let mut retry_timer = lock(&self.pause);
+        if let Some(sleep) = retry_timer.as_mut() {
             ready!(sleep.as_mut().poll(cx));
-            *pause = None;
+            *retry_timer = None;
         }
         let full_batches = self.full_batches.swap(0, Relaxed);
         let used = bufs
@@ -177,24 +177,24 @@ impl ClosableSocket {
         let bufs = &mut bufs[..used];
         let meta = &mut meta[..used];
         loop {
-            let open = read(&self.live);
-            let Some(live) = &*open else {
+            let guard = read(&self.live);
+            let Some(socket) = &*guard else {
                 return Poll::Pending;
             };
-            ready!(live.io.poll_recv_ready(cx))?;
+            ready!(socket.io.poll_recv_ready(cx))?;
             // A partial batch means that the socket is drained, which saves a system call.
-            let mut taken = None;
-            let result = live.io.try_io(Interest::READABLE, || {
-                let count = receive(live, bufs, meta)?;
-                taken = Some(count);
+            let mut received = None;
+            let result = socket.io.try_io(Interest::READABLE, || {
+                let count = receive(socket, bufs, meta)?;
+                received = Some(count);
                 if ALL_AT_ONCE && count < bufs.len() {
                     Err(io::ErrorKind::WouldBlock.into())
                 } else {
                     Ok(())
                 }
             });
-            drop(open); // a log subscriber may stop the node
-            if let Some(count) = taken {
+            drop(guard); // a log subscriber may stop the node
+            if let Some(count) = received {
                 if count == used {
                     self.full_batches
                         .store(full_batches.saturating_add(1), Relaxed);
@@ -218,7 +218,7 @@ impl ClosableSocket {
                     }
                     let mut sleep = Box::pin(tokio::time::sleep(Duration::from_millis(10)));
                     if sleep.as_mut().poll(cx).is_pending() {
-                        *pause = Some(sleep);
+                        *retry_timer = Some(sleep);
                         return Poll::Pending;
                     }
                 }
@@ -242,7 +242,7 @@ impl AsyncUdpSocket for ClosableSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let Some(live) = &*read(&self.live) else {
+        let Some(socket) = &*read(&self.live) else {
             return Ok(());
         };
         if !self
@@ -251,7 +251,8 @@ impl AsyncUdpSocket for ClosableSocket {
         {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let spend = |bulk: usize| (bulk > 0).then(|| bulk.saturating_sub(transmit.contents.len()));
+        let spend =
+            |bytes: usize| (bytes > 0).then(|| bytes.saturating_sub(transmit.contents.len()));
         let _ = self.bulk.fetch_update(Relaxed, Relaxed, spend); // usually there is none
         // Some paths drop packets with ECN marks, and quinn stops marking only after an ack (RFC
         // 9000 §13.4.2).
@@ -259,8 +260,8 @@ impl AsyncUdpSocket for ClosableSocket {
             ecn: None,
             ..*transmit
         };
-        live.io.try_io(Interest::WRITABLE, || {
-            live.state.send((&live.io).into(), &unmarked)
+        socket.io.try_io(Interest::WRITABLE, || {
+            socket.state.send((&socket.io).into(), &unmarked)
         })
     }
 
@@ -284,19 +285,19 @@ impl AsyncUdpSocket for ClosableSocket {
         }
         read(&self.live)
             .as_ref()
-            .map_or(1, |live| live.state.max_gso_segments())
+            .map_or(1, |socket| socket.state.max_gso_segments())
     }
 
     fn max_receive_segments(&self) -> usize {
         read(&self.live)
             .as_ref()
-            .map_or(1, |live| live.state.gro_segments())
+            .map_or(1, |socket| socket.state.gro_segments())
     }
 
     fn may_fragment(&self) -> bool {
         read(&self.live)
             .as_ref()
-            .is_none_or(|live| live.state.may_fragment())
+            .is_none_or(|socket| socket.state.may_fragment())
     }
 }
 
@@ -337,19 +338,19 @@ impl UdpPoller for Poller {
         if let Some(until) = shaper::held_until() {
             self.held = Some(Box::pin(tokio::time::sleep_until(until)));
         }
-        if let Some(held) = &mut self.held {
-            ready!(held.as_mut().poll(cx));
+        if let Some(delay) = &mut self.held {
+            ready!(delay.as_mut().poll(cx));
             self.held = None;
         }
-        let Some(live) = &*read(&self.socket.live) else {
+        let Some(socket) = &*read(&self.socket.live) else {
             return Poll::Ready(Ok(()));
         };
         // Fast path, which registers no waker.
-        if live.io.try_io(Interest::WRITABLE, || Ok(())).is_ok() {
+        if socket.io.try_io(Interest::WRITABLE, || Ok(())).is_ok() {
             return Poll::Ready(Ok(()));
         }
         self.socket.writers.add(cx.waker());
-        live.io.poll_send_ready(&mut Context::from_waker(
+        socket.io.poll_send_ready(&mut Context::from_waker(
             &Arc::clone(&self.socket.writers).into(),
         ))
     }
@@ -409,22 +410,24 @@ mod tests {
         let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let sender = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)).unwrap();
         sender.send_to(b"packet", socket.address).unwrap();
-        let mut room = [0; 6];
+        let mut buffer = [0; 6];
         let mut errors = std::iter::repeat_n(kind, 3);
-        let begun = crate::util::clock::monotonic();
-        let received =
-            std::future::poll_fn(|cx| {
-                let bufs = &mut [IoSliceMut::new(&mut room)];
-                socket.poll_batch(cx, bufs, &mut [RecvMeta::default()], |live, bufs, meta| {
-                    match errors.next() {
-                        Some(kind) => Err(kind.into()),
-                        None => live.receive(bufs, meta),
-                    }
-                })
-            });
+        let started_at = crate::util::clock::monotonic();
+        let received = std::future::poll_fn(|cx| {
+            let bufs = &mut [IoSliceMut::new(&mut buffer)];
+            socket.poll_batch(
+                cx,
+                bufs,
+                &mut [RecvMeta::default()],
+                |socket, bufs, meta| match errors.next() {
+                    Some(kind) => Err(kind.into()),
+                    None => socket.receive(bufs, meta),
+                },
+            )
+        });
         assert_eq!(received.await.unwrap(), 1);
-        assert_eq!(&room, b"packet");
-        (socket.errors(), begun.elapsed())
+        assert_eq!(&buffer, b"packet");
+        (socket.errors(), started_at.elapsed())
     }
 
     #[tokio::test(start_paused = true)]

@@ -150,8 +150,8 @@ counters! {
 pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
-    pub(crate) fn add(&self, by: usize) {
-        self.0.fetch_add(by as u64, Relaxed);
+    pub(crate) fn add(&self, amount: usize) {
+        self.0.fetch_add(amount as u64, Relaxed);
     }
 
     pub(crate) fn one(&self) {

@@ -102,12 +102,12 @@ fn queue_message(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes, bytes_max
         sender
     });
     queue.bytes.fetch_add(size, Relaxed);
-    let queued = sender.try_send(bytes).is_ok();
-    if !queued {
+    let is_queued = sender.try_send(bytes).is_ok();
+    if !is_queued {
         queue.bytes.fetch_sub(size, Relaxed);
     }
     shared.counters.messages_waiting.note(queue.len());
-    queued
+    is_queued
 }
 
 async fn write_messages(shared: Arc<Shared>, conn: Arc<Conn>, mut messages: mpsc::Receiver<Bytes>) {
@@ -153,15 +153,15 @@ async fn read_messages(shared: &Arc<Shared>, conn: &Conn, mut recv: RecvStream) 
         ));
         return;
     }
-    let mut turn = Turn::begin();
-    let mut inflow = Inflow::default();
+    let mut yield_timer = Turn::begin();
+    let mut progress = Inflow::default();
     let report = |_| {
         shared.host.part_of_message(&conn.peer);
         Ok(())
     };
     loop {
         // It may be silent for as long as the connection lives; quinn's idle time-out bounds it.
-        match inflow
+        match progress
             .read_frame(shared, conn, &mut recv, Duration::MAX, report)
             .await
         {
@@ -173,12 +173,12 @@ async fn read_messages(shared: &Arc<Shared>, conn: &Conn, mut recv: RecvStream) 
                     shared.counters.records_paused.one();
                     tokio::time::sleep_until(until).await;
                 }
-                turn.end_if_long().await;
+                yield_timer.end_if_long().await;
             }
             Ok(None) | Err(FrameFault::Lost) => break,
-            Err(fault) => {
-                shared.count_fault(&fault);
-                conn.close(closed_for(&fault));
+            Err(error) => {
+                shared.count_fault(&error);
+                conn.close(closed_for(&error));
                 break;
             }
         }
@@ -186,8 +186,8 @@ async fn read_messages(shared: &Arc<Shared>, conn: &Conn, mut recv: RecvStream) 
     conn.messages.receiving.store(false, Relaxed);
 }
 
-fn closed_for(fault: &FrameFault) -> Closed {
-    match fault {
+fn closed_for(error: &FrameFault) -> Closed {
+    match error {
         FrameFault::TooLarge(size) => Closed::ours(
             CloseCode::TOO_LARGE,
             format!("a frame of {size} bytes; the limit is {FRAME_LEN_MAX}"),
@@ -242,12 +242,12 @@ impl Streams {
     }
 
     /// Queues a frame, or with `None` the end of the stream.
-    pub(crate) fn order(&self, stream: StreamId, order: Option<Bytes>) {
+    pub(crate) fn order(&self, stream: StreamId, frame: Option<Bytes>) {
         if let Some(handle) = lock(&self.0).get(&stream) {
-            let fits = order
+            let fits = frame
                 .as_ref()
                 .is_none_or(|bytes| bytes.len() <= FRAME_LEN_MAX);
-            if !fits || handle.frames.try_send(order).is_err() {
+            if !fits || handle.frames.try_send(frame).is_err() {
                 handle.overrun.store(true, Relaxed);
             }
         }
@@ -267,7 +267,7 @@ impl Streams {
 /// Opens an exchange stream, or reports `StreamEvent::Lost`.
 pub(crate) fn open(shared: &Arc<Shared>, peer: &NodeId, stream: StreamId) {
     let conn = lock(&shared.pool).current(peer);
-    let orders = shared.streams.begin(stream);
+    let commands = shared.streams.begin(stream);
     let shared = Arc::clone(shared);
     let peer = peer.clone();
     shared.clone().spawn(async move {
@@ -279,7 +279,7 @@ pub(crate) fn open(shared: &Arc<Shared>, peer: &NodeId, stream: StreamId) {
             Ok((send, recv)) => {
                 shared.counters.streams_opened.one();
                 Exchange::new(&shared, &conn, stream)
-                    .run(send, recv, orders)
+                    .run(send, recv, commands)
                     .await;
             }
             Err(_) => lost(&shared, &peer, stream),
@@ -307,8 +307,8 @@ impl Shared {
         }
     }
 
-    pub(crate) fn count_fault(&self, fault: &FrameFault) {
-        match fault {
+    pub(crate) fn count_fault(&self, error: &FrameFault) {
+        match error {
             FrameFault::Silent | FrameFault::TooSlow => self.counters.streams_too_slow.one(),
             FrameFault::TooLarge(_) => self.counters.frames_too_large.one(),
             FrameFault::Lost => {}
@@ -340,7 +340,7 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    async fn run(&self, mut send: SendStream, mut recv: RecvStream, orders: Orders) {
+    async fn run(&self, mut send: SendStream, mut recv: RecvStream, commands: Orders) {
         let Self {
             shared,
             conn,
@@ -351,34 +351,34 @@ impl<'a> Exchange<'a> {
             mut frames,
             mut dropped,
             overrun,
-        } = orders;
-        let _running = conn.directs.run(); // delays the close if the connection is replaced
+        } = commands;
+        let _in_progress = conn.directs.run(); // delays the close if the connection is replaced
         let span = tracing::debug_span!(
             target: "phalanx::net",
             "exchange", node = %shared.config.node_id, peer = %conn.peer, zone = conn.zone, bytes = Empty
         );
-        let both = async {
+        let transfer = async {
             tokio::try_join!(
                 self.write(&mut send, &mut frames, &overrun),
                 self.read(&mut recv)
             )
         };
-        let ended = tokio::select! {
+        let outcome = tokio::select! {
             biased;
             _ = &mut dropped => None,
-            result = both.instrument(span.clone()) => Some(result),
+            result = transfer.instrument(span.clone()) => Some(result),
             never = self.report_sending() => match never {},
         };
         span.record("bytes", self.moved.load(Relaxed));
-        match ended {
+        match outcome {
             Some(Ok(_)) => {
                 shared.streams.forget(stream);
             }
-            Some(Err(fault)) => {
-                shared.count_fault(&fault);
-                let closed = closed_for(&fault);
+            Some(Err(error)) => {
+                shared.count_fault(&error);
+                let closed = closed_for(&error);
                 close::reset(&mut send, &mut recv, closed.cause.code());
-                if matches!(fault, FrameFault::TooLarge(_)) {
+                if matches!(error, FrameFault::TooLarge(_)) {
                     conn.close(closed);
                 }
                 lost(shared, &conn.peer, stream);
@@ -397,13 +397,13 @@ impl<'a> Exchange<'a> {
         overrun: &AtomicBool,
     ) -> Result<(), FrameFault> {
         let Self { shared, conn, .. } = *self;
-        let mut turn = Turn::begin();
-        while let Some(order) = frames.recv().await {
+        let mut yield_timer = Turn::begin();
+        while let Some(frame) = frames.recv().await {
             if overrun.load(Relaxed) {
                 tracing::error!(peer = %conn.peer, "the frame queue overflowed; resetting the stream");
                 return Err(FrameFault::Lost);
             }
-            let Some(bytes) = order else {
+            let Some(bytes) = frame else {
                 return finish(conn, send, self.written.load(Relaxed)).await;
             };
             let size = bytes.len();
@@ -416,7 +416,7 @@ impl<'a> Exchange<'a> {
             shared.counters.frames_sent.one();
             shared.counters.frame_bytes_sent.add(size);
             self.report(StreamEvent::Sent);
-            turn.end_if_long().await;
+            yield_timer.end_if_long().await;
         }
         Err(FrameFault::Lost)
     }
@@ -424,15 +424,15 @@ impl<'a> Exchange<'a> {
     /// Reports that written frames are still being delivered: QUIC accepts a window of them long
     /// before the peer has them.
     async fn report_sending(&self) -> Infallible {
-        let begun = clock::monotonic();
+        let started_at = clock::monotonic();
         tokio::time::sleep(PROGRESS).await;
-        let mut outflow = Outflow::of(&self.conn.connection);
+        let mut progress = Outflow::of(&self.conn.connection);
         loop {
             tokio::time::sleep(PROGRESS).await;
             // The progress may be another stream's, so it counts only for as long as these bytes
             // can take.
-            let age = clock::monotonic().saturating_duration_since(begun);
-            if outflow.take_step(&self.conn.connection)
+            let age = clock::monotonic().saturating_duration_since(started_at);
+            if progress.take_step(&self.conn.connection)
                 && self.written.load(Relaxed) > EXCHANGE_RATE * (age.as_secs() + 1)
             {
                 self.is_active.store(true, Relaxed);
@@ -443,12 +443,12 @@ impl<'a> Exchange<'a> {
 
     async fn read(&self, recv: &mut RecvStream) -> Result<(), FrameFault> {
         let Self { shared, conn, .. } = *self;
-        let begun = clock::monotonic();
-        let mut turn = Turn::begin();
-        let mut inflow = Inflow::default();
+        let started_at = clock::monotonic();
+        let mut yield_timer = Turn::begin();
+        let mut progress = Inflow::default();
         // An exchange that trickles would block other peers' exchanges.
         let check_rate = |partial: usize| {
-            let age = clock::monotonic().saturating_duration_since(begun);
+            let age = clock::monotonic().saturating_duration_since(started_at);
             let moved = self.moved.load(Relaxed) + partial as u64;
             let is_slow = age > EXCHANGE_AGE && moved < EXCHANGE_RATE * age.as_secs();
             if is_slow {
@@ -462,7 +462,7 @@ impl<'a> Exchange<'a> {
             check_rate(partial)
         };
         loop {
-            let read = inflow.read_frame(shared, conn, recv, STILL, report).await;
+            let read = progress.read_frame(shared, conn, recv, STILL, report).await;
             let frame_len = if let Ok(Some(frame)) = &read {
                 frame.len()
             } else {
@@ -484,13 +484,13 @@ impl<'a> Exchange<'a> {
                     shared.host.frame(&conn.peer, self.stream, bytes).await;
                     // A whole window of frames may have come: pings are answered between two of
                     // them.
-                    turn.end_if_long().await;
+                    yield_timer.end_if_long().await;
                 }
                 Ok(None) => {
                     self.report(StreamEvent::Finished);
                     return Ok(());
                 }
-                Err(fault) => return Err(fault),
+                Err(error) => return Err(error),
             }
         }
     }
@@ -537,7 +537,7 @@ pub(crate) async fn serve(
         return;
     }
     // All other kinds have tighter concurrency and rate limits.
-    let Ok(_place) = conn.streams.acquire().await else {
+    let Ok(_permit) = conn.streams.acquire().await else {
         return;
     };
     conn.pace_stream(&shared).await;
@@ -548,10 +548,10 @@ pub(crate) async fn serve(
         }
         Ok(EXCHANGE) => {
             let stream = shared.host.stream_id();
-            let orders = shared.streams.begin(stream);
+            let commands = shared.streams.begin(stream);
             shared.host.stream(&conn.peer, stream, StreamEvent::Opened);
             Exchange::new(&shared, &conn, stream)
-                .run(send, recv, orders)
+                .run(send, recv, commands)
                 .await;
         }
         Ok(ECHO) => answer_echo(&shared, Some(&conn.peer), &mut send).await,

@@ -11,14 +11,14 @@ use crate::util::clock;
 pub(super) struct ConnectionTimer(Pin<Box<Sleep>>);
 
 impl ConnectionTimer {
-    pub(super) fn new(at: Instant) -> Self {
-        Self(Box::pin(sleep_until(at.into())))
+    pub(super) fn new(deadline: Instant) -> Self {
+        Self(Box::pin(sleep_until(deadline.into())))
     }
 }
 
 impl quinn::AsyncTimer for ConnectionTimer {
-    fn reset(mut self: Pin<&mut Self>, at: Instant) {
-        clock::move_timer(self.0.as_mut(), at.into());
+    fn reset(mut self: Pin<&mut Self>, deadline: Instant) {
+        clock::move_timer(self.0.as_mut(), deadline.into());
     }
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {

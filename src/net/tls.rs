@@ -50,9 +50,9 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    pub(crate) fn new(in_force: InForce) -> Arc<Self> {
+    pub(crate) fn new(credentials: InForce) -> Arc<Self> {
         Arc::new(Self {
-            in_force,
+            in_force: credentials,
             refusals: Mutex::default(),
             hasher: RandomState::new(),
             #[cfg(test)]
@@ -229,11 +229,14 @@ impl Verifier {
     fn judge(
         &self,
         leaf: &CertificateDer<'_>,
-        rest: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         role: Role,
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        let chain: Vec<_> = std::iter::once(leaf).chain(rest).cloned().collect();
+        let chain: Vec<_> = std::iter::once(leaf)
+            .chain(intermediates)
+            .cloned()
+            .collect();
         self.0.check(&chain, role, now)
     }
 
@@ -268,12 +271,12 @@ impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        rest: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         _dialled: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.judge(leaf, rest, Role::Dialled, now)
+        self.judge(leaf, intermediates, Role::Dialled, now)
             .map(|()| ServerCertVerified::assertion())
     }
 
@@ -313,10 +316,10 @@ impl ClientCertVerifier for Verifier {
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        rest: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.judge(leaf, rest, Role::Dialler, now)
+        self.judge(leaf, intermediates, Role::Dialler, now)
             .map(|()| ClientCertVerified::assertion())
     }
 
@@ -400,22 +403,22 @@ mod tests {
             dialler.zero_rtt_keys().is_none(),
             "nothing is sent before the handshake"
         );
-        let mut door =
+        let mut acceptor =
             quic::ServerConnection::new(Arc::clone(server), quic::Version::V1, vec![2]).unwrap();
-        let mut after = 0;
+        let mut late_messages = 0;
         loop {
-            let to_door = said(&mut |bytes| dialler.write_hs(bytes).is_some());
-            for part in &to_door {
-                door.read_hs(part).unwrap();
+            let to_acceptor = said(&mut |bytes| dialler.write_hs(bytes).is_some());
+            for part in &to_acceptor {
+                acceptor.read_hs(part).unwrap();
             }
-            let over = !dialler.is_handshaking() && !door.is_handshaking();
-            let to_dialler = said(&mut |bytes| door.write_hs(bytes).is_some());
-            after += if over { to_dialler.len() } else { 0 };
+            let is_finished = !dialler.is_handshaking() && !acceptor.is_handshaking();
+            let to_dialler = said(&mut |bytes| acceptor.write_hs(bytes).is_some());
+            late_messages += if is_finished { to_dialler.len() } else { 0 };
             for part in &to_dialler {
                 dialler.read_hs(part).unwrap();
             }
-            if to_door.is_empty() && to_dialler.is_empty() {
-                return (dialler, door, after);
+            if to_acceptor.is_empty() && to_dialler.is_empty() {
+                return (dialler, acceptor, late_messages);
             }
         }
     }
@@ -430,10 +433,10 @@ mod tests {
             HandshakeKind::Resumed,
             HandshakeKind::Resumed,
         ] {
-            let (dialler, door, after) = shake(&client, &server);
+            let (dialler, acceptor, late_messages) = shake(&client, &server);
             assert_eq!(dialler.handshake_kind(), Some(kind));
-            assert_eq!(door.handshake_kind(), Some(kind));
-            assert_eq!(after, 1, "one ticket follows the handshake");
+            assert_eq!(acceptor.handshake_kind(), Some(kind));
+            assert_eq!(late_messages, 1, "one ticket follows the handshake");
             assert_eq!(
                 (
                     dialler.tls13_tickets_received(),
@@ -449,9 +452,12 @@ mod tests {
         let authority = Authority::generate("edge").unwrap();
         let client = Arc::new(tls(&authority, "a").client(&[ALPN]).unwrap());
         let server = Arc::new(tls(&authority, "b").server().unwrap());
-        let (dialler, door, _) = shake(&client, &server);
+        let (dialler, acceptor, _) = shake(&client, &server);
         let group = dialler.negotiated_key_exchange_group().unwrap().name();
-        assert_eq!(door.negotiated_key_exchange_group().unwrap().name(), group);
+        assert_eq!(
+            acceptor.negotiated_key_exchange_group().unwrap().name(),
+            group
+        );
         let best = if cfg!(feature = "aws-lc-rs") {
             NamedGroup::X25519MLKEM768
         } else {

@@ -78,7 +78,7 @@ impl Round {
         let is_claimed = self
             .misses
             .iter()
-            .any(|(_, miss)| matches!(miss, Miss::Revoked(_)));
+            .any(|(_, failure)| matches!(failure, Miss::Revoked(_)));
         self.proof.is_some() || is_claimed && self.granted.is_empty()
     }
 }
@@ -89,37 +89,37 @@ pub(crate) async fn ask_all(
     applicant: &Arc<Applicant>,
     issuers: &[String],
     request: &EnrolRequest,
-    patience: Duration,
+    grace_period: Duration,
 ) -> Round {
-    let mut asking = JoinSet::new();
+    let mut requests = JoinSet::new();
     for address in issuers.iter().cloned() {
         let applicant = Arc::clone(applicant);
         let request = request.clone();
-        asking.spawn(async move {
+        requests.spawn(async move {
             let answer = match dial_in_time(applicant, &address).await {
                 Ok(dialled) => ask_once(dialled, &request).await,
-                Err(miss) => Err(miss),
+                Err(failure) => Err(failure),
             };
             (address, answer)
         });
     }
-    let mut round = Round::default();
+    let mut answers = Round::default();
     let mut deadline: Instant = clock::monotonic() + 2 * (HANDSHAKE + REQUEST);
-    while let Ok(Some(Ok((address, answer)))) = timeout_at(deadline, asking.join_next()).await {
+    while let Ok(Some(Ok((address, answer)))) = timeout_at(deadline, requests.join_next()).await {
         if let Err(Miss::Revoked(lists)) = &answer
             && let Some(proof) = applicant.proof_of_revocation(lists, clock::wall_now())
         {
-            round.proof = Some(proof);
+            answers.proof = Some(proof);
         }
         match answer {
-            Ok(answer) => round.granted.push((address, answer)),
-            Err(miss) => round.misses.push((address, miss)),
+            Ok(answer) => answers.granted.push((address, answer)),
+            Err(failure) => answers.misses.push((address, failure)),
         }
-        if !round.granted.is_empty() || round.proof.is_some() {
-            deadline = deadline.min(clock::monotonic() + patience);
+        if !answers.granted.is_empty() || answers.proof.is_some() {
+            deadline = deadline.min(clock::monotonic() + grace_period);
         }
     }
-    round
+    answers
 }
 
 /// Asks each issuer once, until `take` accepts a certificate. `Err` has each address with its
@@ -128,14 +128,14 @@ pub(crate) async fn ask<T>(
     applicant: &Arc<Applicant>,
     issuers: &[String],
     request: &EnrolRequest,
-    take: impl Fn(&EnrolAnswer) -> Result<T, Error>,
+    validate: impl Fn(&EnrolAnswer) -> Result<T, Error>,
 ) -> Result<T, Vec<(String, Miss)>> {
     let mut dials = JoinSet::new();
-    let mut misses = Vec::new();
-    for (turn, address) in (0..).zip(issuers.iter().cloned()) {
+    let mut failures = Vec::new();
+    for (index, address) in (0..).zip(issuers.iter().cloned()) {
         let applicant = Arc::clone(applicant);
         dials.spawn(async move {
-            sleep(STAGGER * turn).await;
+            sleep(STAGGER * index).await;
             let dialled = dial_in_time(applicant, &address).await;
             (address, dialled)
         });
@@ -143,14 +143,14 @@ pub(crate) async fn ask<T>(
     while let Some(Ok((address, dialled))) = dials.join_next().await {
         let answer = match dialled {
             Ok(dialled) => ask_once(dialled, request).await,
-            Err(miss) => Err(miss),
+            Err(failure) => Err(failure),
         };
-        match answer.and_then(|answer| take(&answer).map_err(Miss::Unusable)) {
-            Ok(taken) => return Ok(taken),
-            Err(miss) => misses.push((address, miss)),
+        match answer.and_then(|answer| validate(&answer).map_err(Miss::Unusable)) {
+            Ok(accepted) => return Ok(accepted),
+            Err(failure) => failures.push((address, failure)),
         }
     }
-    Err(misses)
+    Err(failures)
 }
 
 async fn ask_once(
@@ -177,22 +177,22 @@ async fn dial_in_time(
 
 /// Dials all addresses of a name at once, and returns the first connection.
 async fn dial(applicant: Arc<Applicant>, address: &str) -> Result<(Endpoint, Connection), Miss> {
-    let found = lookup_host(address)
+    let resolved = lookup_host(address)
         .await
         .map_err(|error| Miss::Unavailable(format!("its name cannot be resolved ({error})")))?;
-    let mut dials: JoinSet<_> = found
+    let mut dials: JoinSet<_> = resolved
         .take(ADDRESSES_MAX)
         .map(|ip| dial_one(Arc::clone(&applicant), ip))
         .collect();
-    let mut miss = Miss::Unavailable("its name has no address".into());
+    let mut failure = Miss::Unavailable("its name has no address".into());
     while let Some(Ok(dialled)) = dials.join_next().await {
         match dialled {
             Ok(dialled) => return Ok(dialled),
-            Err(stranger @ Miss::Stranger(_)) => return Err(stranger),
-            Err(other) => miss = other,
+            Err(untrusted @ Miss::Stranger(_)) => return Err(untrusted),
+            Err(other) => failure = other,
         }
     }
-    Err(miss)
+    Err(failure)
 }
 
 async fn dial_one(
@@ -208,12 +208,12 @@ async fn dial_one(
         QuicClientConfig::try_from(tls).map_err(unavailable)?,
     ));
     config.transport_config(super::transport(0, 1 << 20));
-    let any: SocketAddr = if address.is_ipv4() {
+    let bind_address: SocketAddr = if address.is_ipv4() {
         (Ipv4Addr::UNSPECIFIED, 0).into()
     } else {
         (Ipv6Addr::UNSPECIFIED, 0).into()
     };
-    let socket = std::net::UdpSocket::bind(any).map_err(unavailable)?;
+    let socket = std::net::UdpSocket::bind(bind_address).map_err(unavailable)?;
     let endpoint = super::endpoint(socket, None).map_err(unavailable)?;
     let connecting = endpoint
         .connect_with(config, address, "phalanx.issuer")

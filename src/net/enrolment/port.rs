@@ -57,9 +57,15 @@ impl IssuerPort {
     pub(crate) fn new(
         socket: UdpSocket,
         key: Arc<CertifiedKey>,
-        in_force: InForce,
+        credentials: InForce,
     ) -> Result<Self, Error> {
-        let tls = tls::server_of(Arc::new(IssuerSide { key, in_force }), ALPN)?;
+        let tls = tls::server_of(
+            Arc::new(IssuerSide {
+                key,
+                in_force: credentials,
+            }),
+            ALPN,
+        )?;
         let tls = Arc::new(QuicServerConfig::try_from(tls).map_err(tls::unusable)?);
         let mut config = ServerConfig::with_crypto(Arc::new(InitialFilter(tls)));
         config
@@ -114,8 +120,8 @@ async fn serve_one(
         let (mut send, mut recv) = connection.accept_bi().await.ok()?;
         let request: EnrolRequest =
             codec::decode(&recv.read_to_end(REQUEST_LEN_MAX).await.ok()?).ok()?;
-        let may_ask = lock(&clients).take(decision::client_name(&chain), clock::monotonic());
-        let answer = if may_ask {
+        let is_allowed = lock(&clients).take(decision::client_name(&chain), clock::monotonic());
+        let answer = if is_allowed {
             spawn_blocking(move || decide(remote, &chain, &request))
                 .await
                 .ok()?
@@ -143,8 +149,8 @@ impl ClientBudgets {
         if self.0.len() >= CLIENTS_MAX && !self.0.contains_key(&client) {
             return false;
         }
-        let full = || Bucket::new(REQUESTS.per_second, REQUESTS.burst, now);
-        self.0.entry(client).or_insert_with(full).take(now)
+        let new_bucket = || Bucket::new(REQUESTS.per_second, REQUESTS.burst, now);
+        self.0.entry(client).or_insert_with(new_bucket).take(now)
     }
 }
 

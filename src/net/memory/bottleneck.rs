@@ -48,8 +48,11 @@ impl Bottleneck {
 
     /// Lets another program keep packets for this time in each queue.
     #[cfg(test)]
-    pub(crate) fn shared_with(self, foreign: Duration) -> Self {
-        Self { foreign, ..self }
+    pub(crate) fn shared_with(self, foreign_delay: Duration) -> Self {
+        Self {
+            foreign: foreign_delay,
+            ..self
+        }
     }
 
     /// Queues a packet. Returns when its last bit leaves, or `None` if it is dropped.
@@ -65,26 +68,29 @@ impl Bottleneck {
             return Some(now);
         }
         let queue = self.queues.entry([from, to]).or_default();
-        while let Some(&(left, work)) = queue.packets.front()
-            && left <= now
+        while let Some(&(left_at, transmit_time)) = queue.packets.front()
+            && left_at <= now
         {
             queue.packets.pop_front();
-            queue.work -= work;
+            queue.work -= transmit_time;
         }
         if queue.packets.len() >= self.queue_max {
             return None;
         }
-        let work =
+        let transmit_time =
             Duration::from_nanos((len as u64 * 8_000_000_000).checked_div(self.bits_per_second)?);
-        let mut begins = queue.packets.back().map_or(now, |(leaves, _)| *leaves);
+        let mut starts_at = queue
+            .packets
+            .back()
+            .map_or(now, |(leaves_at, _)| *leaves_at);
         if !self.foreign.is_zero() {
-            begins = begins.max(now + self.foreign + queue.work);
+            starts_at = starts_at.max(now + self.foreign + queue.work);
         }
-        let leaves = begins + work;
-        queue.packets.push_back((leaves, work));
-        queue.work += work;
+        let leaves_at = starts_at + transmit_time;
+        queue.packets.push_back((leaves_at, transmit_time));
+        queue.work += transmit_time;
         *self.carried.entry(to).or_default() += len;
-        Some(leaves)
+        Some(leaves_at)
     }
 
     #[cfg(test)]
@@ -106,7 +112,7 @@ mod tests {
         let waits = [(a, far), (b, far), (a, far), (far, a), (a, b)].map(|(from, to)| {
             links
                 .pass(from, to, 100, now)
-                .map(|leaves| (leaves - now).as_millis())
+                .map(|leaves_at| (leaves_at - now).as_millis())
         });
         assert_eq!(waits, [Some(100), Some(200), None, Some(100), Some(0)]);
         assert_eq!(links.bytes_into(0), 200);

@@ -216,8 +216,8 @@ async fn a_hello_of_another_zone_than_the_certificate_pins_is_refused() {
     let server = world.node("server");
     world.authority.pin_zone(&id("bad"), Some("fra")).unwrap();
     let bad = world.node("bad");
-    let says = "bad is said to be in zone none, its certificate is for fra (code 0x11)";
-    world.refused(&server, &bad, says).await;
+    let expected = "bad is said to be in zone none, its certificate is for fra (code 0x11)";
+    world.refused(&server, &bad, expected).await;
     lock(&bad.host.introduction).zone = Some("fra".into());
     assert_eq!(
         bad.transport.dial_seed(server.address()).await.unwrap(),
@@ -314,7 +314,7 @@ async fn a_peer_that_says_this_node_has_dialled_itself_has_refused_it() {
 async fn bad_hellos_are_refused() {
     let world = world(Weather::default());
     let server = world.node("server");
-    for (hello, says) in [
+    for (hello, expected) in [
         (&b""[..], "no hello within 2 s"),
         (b"\0\xff\xff\xff\xff", "the limit is 32768"),
         (b"\0\0\0\0\x03abc", "a malformed hello"),
@@ -323,7 +323,7 @@ async fn bad_hellos_are_refused() {
     ] {
         let bad = world.node("bad");
         let closed = say(&bad, &server, hello).await;
-        assert!(closed.reason.contains(says), "{closed:?}");
+        assert!(closed.reason.contains(expected), "{closed:?}");
         assert!(closed.by_peer);
     }
     let bad = world.node("bad");
@@ -400,7 +400,7 @@ async fn packets_that_bear_an_address_take_nothing_from_its_owner() {
         ..Weather::default()
     });
     let (server, forger) = (world.node("server"), world.node("forger"));
-    let knocks: Vec<_> = (0..100).map(|_| knock(&forger, &server)).collect();
+    let handshakes: Vec<_> = (0..100).map(|_| knock(&forger, &server)).collect();
     sleep(Duration::from_millis(5)).await;
     world.network.group(forger.address(), 1); // replies never reach the spoofed sources
     until(|| server.transport.counters().handshakes_seen >= 100).await;
@@ -413,7 +413,7 @@ async fn packets_that_bear_an_address_take_nothing_from_its_owner() {
         left(&mut lock(&server.transport.shared.gate)),
         limits::HANDSHAKES.burst as usize
     );
-    drop(knocks);
+    drop(handshakes);
 }
 
 #[tokio::test(start_paused = true)]

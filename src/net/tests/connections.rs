@@ -83,12 +83,12 @@ async fn a_newcomer_at_the_incumbents_address_is_admitted_at_once() {
         epoch: 1,
         address: address(99),
     };
-    let begun = clock::monotonic();
+    let started_at = clock::monotonic();
     newer.transport.dial_seed(server.address()).await.unwrap();
     assert!(
-        begun.elapsed() < Duration::from_millis(100),
+        started_at.elapsed() < Duration::from_millis(100),
         "{:?}",
-        begun.elapsed()
+        started_at.elapsed()
     );
 }
 
@@ -170,18 +170,18 @@ async fn the_least_recently_used_connection_goes() {
 async fn a_peer_that_connects_over_and_over_holds_two_connections_at_most() {
     let world = world(Weather::default());
     let (server, greedy) = (world.node("server"), world.node("greedy"));
-    let mut most = 0;
+    let mut max_connections = 0;
     for dials in 1..=8 {
         greedy
             .transport
             .dial_missing(&id("server"), server.address());
         until(|| {
-            most = most.max(server.admitted());
+            max_connections = max_connections.max(server.admitted());
             server.transport.counters().accepted == dials
         })
         .await;
     }
-    assert_eq!(most, 2);
+    assert_eq!(max_connections, 2);
     assert!(
         greedy
             .transport
@@ -204,15 +204,18 @@ async fn a_reload_closes_whom_it_no_longer_trusts() {
         reload(&a.transport, &world.authority.issue(&id("a")).unwrap()),
         0
     );
-    let other = Authority::generate("edge").unwrap();
-    assert_eq!(reload(&a.transport, &other.issue(&id("a")).unwrap()), 1);
+    let other_authority = Authority::generate("edge").unwrap();
+    assert_eq!(
+        reload(&a.transport, &other_authority.issue(&id("a")).unwrap()),
+        1
+    );
     until(|| a.host.said("disconnected b 0x12") == 1 && b.host.said("disconnected a 0x12") == 1)
         .await;
     assert!(a.transport.dial_seed(b.address()).await.is_err());
     let c = world.node_as(
         introduction("c", 1),
         config("c", "edge"),
-        &other.issue(&id("c")).unwrap(),
+        &other_authority.issue(&id("c")).unwrap(),
     );
     c.transport.dial_seed(a.address()).await.unwrap();
 }
@@ -254,7 +257,7 @@ async fn a_seed_that_is_connected_is_not_connected_twice() {
 async fn an_abandoned_handshake_is_soon_forgotten() {
     let world = world(Weather::default());
     let (server, client) = (world.node("server"), world.node("client"));
-    for patience in 0..6 {
+    for timeout_ms in 0..6 {
         for _ in 0..10 {
             let (endpoint, config) = (
                 client.transport.shared.endpoint().unwrap(),
@@ -263,7 +266,7 @@ async fn an_abandoned_handshake_is_soon_forgotten() {
             let connecting = endpoint
                 .connect_with(config, server.address(), "phalanx.cluster")
                 .unwrap();
-            let _ = timeout(Duration::from_millis(patience), connecting).await;
+            let _ = timeout(Duration::from_millis(timeout_ms), connecting).await;
         }
         // Long before the idle time-out.
         sleep(Duration::from_secs(8)).await;
@@ -273,7 +276,7 @@ async fn an_abandoned_handshake_is_soon_forgotten() {
             .endpoint()
             .unwrap()
             .open_connections();
-        assert_eq!(kept, 0, "after {patience} ms");
+        assert_eq!(kept, 0, "after {timeout_ms} ms");
     }
     world.serves(&server).await;
 }
@@ -281,13 +284,13 @@ async fn an_abandoned_handshake_is_soon_forgotten() {
 #[tokio::test(start_paused = true)]
 async fn either_side_can_replace_a_silent_connection() {
     for (dialler, other) in [("a", "b"), ("b", "a")] {
-        for noticed_by_dialler in [true, false] {
+        for is_replaced_by_dialler in [true, false] {
             let world = world(Weather::default());
             let (first, second) = (world.node(dialler), world.node(other));
             first.transport.dial_seed(second.address()).await.unwrap();
             sleep(Duration::from_secs(10)).await;
             // The moved node has a new socket; the old one stays silent.
-            let (from, to) = if noticed_by_dialler {
+            let (from, to) = if is_replaced_by_dialler {
                 (&first, &second)
             } else {
                 (&second, &first)
@@ -297,7 +300,7 @@ async fn either_side_can_replace_a_silent_connection() {
                 .unwrap()
                 .id;
             from.transport.redial(&to.id(), to.address());
-            until(|| from.transport.counters().dials_admitted > u64::from(noticed_by_dialler))
+            until(|| from.transport.counters().dials_admitted > u64::from(is_replaced_by_dialler))
                 .await;
             sleep(Duration::from_secs(10)).await;
             let after = lock(&to.transport.shared.pool)
@@ -338,9 +341,10 @@ async fn a_dialler_whose_address_changes_stays_connected() {
 async fn a_restart_with_the_clock_set_back_replaces_the_old_connection() {
     let world = world(Weather::default());
     let identity = world.authority.issue(&id("x")).unwrap();
-    let its_epoch = |epoch| world.node_as(introduction("x", epoch), config("x", "edge"), &identity);
+    let node_with_epoch =
+        |epoch| world.node_as(introduction("x", epoch), config("x", "edge"), &identity);
     let server = world.node("server");
-    let old = its_epoch(5);
+    let old = node_with_epoch(5);
     old.transport.dial_seed(server.address()).await.unwrap();
     world.network.group(old.address(), 1);
     old.transport.halt();
@@ -348,7 +352,7 @@ async fn a_restart_with_the_clock_set_back_replaces_the_old_connection() {
     assert_eq!(server.admitted(), 1, "it has not noticed");
     world.network.group(old.address(), 0);
     // From elsewhere it may be another process.
-    let elsewhere = its_epoch(3)
+    let elsewhere = node_with_epoch(3)
         .transport
         .dial_seed(server.address())
         .await
@@ -359,7 +363,7 @@ async fn a_restart_with_the_clock_set_back_replaces_the_old_connection() {
         "{elsewhere}"
     );
     world.next.set(old.address().port());
-    its_epoch(3)
+    node_with_epoch(3)
         .transport
         .dial_seed(server.address())
         .await
@@ -379,54 +383,54 @@ async fn a_new_connection_has_packets_both_ways_once_firewalls_count_them_and_th
     sleep(Duration::from_secs(2)).await;
     let early = sent();
     sleep(Duration::from_secs(8)).await; // well before a NAT drops a new flow
-    let kept = sent();
+    let established = sent();
     assert!(
-        kept[0] > early[0] && kept[1] > early[1],
-        "{early:?} {kept:?}"
+        established[0] > early[0] && established[1] > early[1],
+        "{early:?} {established:?}"
     );
     sleep(Duration::from_secs(60)).await;
-    assert_eq!(sent(), kept);
+    assert_eq!(sent(), established);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_is_called_is_found_as_soon_as_it_serves_and_its_absence_is_no_news() {
     let world = world(Weather::default());
-    let caller = world.node("a");
-    let (peer, at) = (id("x"), address(2));
+    let dialler = world.node("a");
+    let (peer, peer_address) = (id("x"), address(2));
     for _ in 0..3 {
-        caller.transport.dial_missing(&peer, at);
-        caller.transport.dial_missing(&peer, at); // one is enough
+        dialler.transport.dial_missing(&peer, peer_address);
+        dialler.transport.dial_missing(&peer, peer_address); // one is enough
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    assert_eq!(caller.transport.counters().dials, 3);
-    caller.transport.dial_missing(&peer, at);
+    assert_eq!(dialler.transport.counters().dials, 3);
+    dialler.transport.dial_missing(&peer, peer_address);
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let back = world.node("x");
-    assert_eq!(back.address(), at);
-    let begun = clock::monotonic();
-    until(|| caller.host.said("connected x") == 1).await;
+    let returned = world.node("x");
+    assert_eq!(returned.address(), peer_address);
+    let started_at = clock::monotonic();
+    until(|| dialler.host.said("connected x") == 1).await;
     assert!(
-        begun.elapsed() < Duration::from_millis(400),
+        started_at.elapsed() < Duration::from_millis(400),
         "{:?}",
-        begun.elapsed()
+        started_at.elapsed()
     );
-    assert_eq!(caller.host.said("dial-failed"), 0);
+    assert_eq!(dialler.host.said("dial-failed"), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_on_its_way_out_is_called_until_the_next_process_serves() {
     let world = world(Weather::default());
-    let (caller, old) = (world.node("a"), world.node("x"));
+    let (dialler, old) = (world.node("a"), world.node("x"));
     *lock(&old.host.judgement) = Judgement::Refuse(CloseCode::LEFT, "it stops".into());
-    caller.transport.dial_missing(&old.id(), old.address());
+    dialler.transport.dial_missing(&old.id(), old.address());
     tokio::time::sleep(Duration::from_millis(300)).await;
     *lock(&old.host.judgement) = Judgement::Admit;
-    until(|| caller.host.said("connected x") == 1).await;
-    assert_eq!(caller.host.said("dial-failed"), 0);
+    until(|| dialler.host.said("connected x") == 1).await;
+    assert_eq!(dialler.host.said("dial-failed"), 0);
     // Another says so at once.
     let other = world.node("y");
-    caller.transport.dial_missing(&id("z"), other.address());
-    until(|| caller.host.said("dial-failed z") == 1).await;
+    dialler.transport.dial_missing(&id("z"), other.address());
+    until(|| dialler.host.said("dial-failed z") == 1).await;
 }
 
 mod slow {

@@ -9,14 +9,14 @@ async fn ask(
     head: &'static str,
     body: Vec<u8>,
 ) -> Result<Reply, DirectFault> {
-    let sent = Arc::new(AtomicBool::new(false));
+    let is_sent = Arc::new(AtomicBool::new(false));
     let message = (Bytes::from_static(head.as_bytes()), body.into());
     from.transport
         .direct(
             to.transport.shared.config.node_id.clone(),
             to.address(),
             message,
-            sent,
+            is_sent,
         )
         .await
 }
@@ -61,9 +61,9 @@ async fn messages_that_nobody_answers_hold_up_no_exchange() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.transport.dial_seed(b.address()).await.unwrap();
-    let asks = async {
-        let asks = (0..200).map(|_| ask(&a, &b, "silence", vec![0; 100_000]));
-        futures_util::future::join_all(asks).await
+    let requests = async {
+        let requests = (0..200).map(|_| ask(&a, &b, "silence", vec![0; 100_000]));
+        futures_util::future::join_all(requests).await
     };
     let exchanges = async {
         until(|| b.host.said("direct a") == DIRECT_OPEN_MAX as usize).await;
@@ -73,13 +73,13 @@ async fn messages_that_nobody_answers_hold_up_no_exchange() {
             a.transport
                 .send_frame(stream, Bytes::from(vec![0; 500_000]));
             a.transport.finish(stream);
-            let theirs = StreamId(2 + 2 * number);
-            until(|| lock(&b.host.events).contains(&(theirs, StreamEvent::Finished))).await;
-            b.transport.finish(theirs);
+            let remote_stream = StreamId(2 + 2 * number);
+            until(|| lock(&b.host.events).contains(&(remote_stream, StreamEvent::Finished))).await;
+            b.transport.finish(remote_stream);
         }
     };
     tokio::select! {
-        _ = asks => panic!("nobody answers"),
+        _ = requests => panic!("nobody answers"),
         () = exchanges => {}
     }
     assert_eq!(
@@ -94,9 +94,12 @@ async fn a_cancelled_message_frees_its_slot() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
     for round in 1..=3 {
-        let asks = (0..DIRECT_OPEN_MAX).map(|_| ask(&a, &b, "silence", vec![0; 10]));
-        let asks = timeout(Duration::from_secs(1), futures_util::future::join_all(asks));
-        assert!(asks.await.is_err());
+        let requests = (0..DIRECT_OPEN_MAX).map(|_| ask(&a, &b, "silence", vec![0; 10]));
+        let requests = timeout(
+            Duration::from_secs(1),
+            futures_util::future::join_all(requests),
+        );
+        assert!(requests.await.is_err());
         assert_eq!(b.host.said("direct a"), round * DIRECT_OPEN_MAX as usize);
     }
     assert_eq!(
@@ -128,7 +131,10 @@ async fn the_loser_of_two_connections_ends_after_what_runs_on_it() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
     // Both dial at once, and one of the connections gives way.
-    let (one, other) = tokio::join!(ask(&a, &b, "x", vec![]), ask(&b, &a, "x", vec![]));
-    assert!(one.is_ok() && other.is_ok(), "{one:?} {other:?}");
+    let (reply_to_a, reply_to_b) = tokio::join!(ask(&a, &b, "x", vec![]), ask(&b, &a, "x", vec![]));
+    assert!(
+        reply_to_a.is_ok() && reply_to_b.is_ok(),
+        "{reply_to_a:?} {reply_to_b:?}"
+    );
     until(|| a.admitted() == 1 && b.admitted() == 1).await;
 }

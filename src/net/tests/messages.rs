@@ -44,23 +44,27 @@ async fn exchanges_run_both_ways_to_their_end() {
     });
     let (a, b) = (world.node("a"), world.node("b"));
     a.transport.dial_seed(b.address()).await.unwrap();
-    let (ours, theirs) = (StreamId(1), StreamId(2));
-    a.transport.open_stream(&id("b"), ours);
-    for n in 0..5 {
-        a.transport.send_frame(ours, Bytes::from(vec![n; 100_000]));
+    let (local_stream, remote_stream) = (StreamId(1), StreamId(2));
+    a.transport.open_stream(&id("b"), local_stream);
+    for index in 0..5 {
+        a.transport
+            .send_frame(local_stream, Bytes::from(vec![index; 100_000]));
     }
-    a.transport.finish(ours);
-    until(|| lock(&b.host.events).contains(&(theirs, StreamEvent::Finished))).await;
+    a.transport.finish(local_stream);
+    until(|| lock(&b.host.events).contains(&(remote_stream, StreamEvent::Finished))).await;
     b.transport
-        .send_frame(theirs, Bytes::from_static(b"answer"));
-    b.transport.finish(theirs);
-    until(|| lock(&a.host.events).contains(&(ours, StreamEvent::Finished))).await;
-    let seen = lock(&b.host.events).clone();
-    assert_eq!(seen[0], (theirs, StreamEvent::Opened));
-    for n in 0..5 {
+        .send_frame(remote_stream, Bytes::from_static(b"answer"));
+    b.transport.finish(remote_stream);
+    until(|| lock(&a.host.events).contains(&(local_stream, StreamEvent::Finished))).await;
+    let events = lock(&b.host.events).clone();
+    assert_eq!(events[0], (remote_stream, StreamEvent::Opened));
+    for index in 0..5 {
         assert_eq!(
-            seen[1 + usize::from(n)],
-            (theirs, StreamEvent::Frame(Bytes::from(vec![n; 100_000])))
+            events[1 + usize::from(index)],
+            (
+                remote_stream,
+                StreamEvent::Frame(Bytes::from(vec![index; 100_000]))
+            )
         );
     }
     let sent = lock(&a.host.events)
@@ -70,7 +74,7 @@ async fn exchanges_run_both_ways_to_their_end() {
     assert_eq!(sent, 5);
     assert!(world.network.lost() > 0);
     sleep(Duration::from_secs(60)).await;
-    assert!(!lock(&a.host.events).contains(&(ours, StreamEvent::Lost)));
+    assert!(!lock(&a.host.events).contains(&(local_stream, StreamEvent::Lost)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -136,8 +140,8 @@ async fn the_ninth_stream_waits() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.transport.dial_seed(b.address()).await.unwrap();
-    for n in 0..20 {
-        a.transport.open_stream(&id("b"), StreamId(1 + 2 * n));
+    for index in 0..20 {
+        a.transport.open_stream(&id("b"), StreamId(1 + 2 * index));
     }
     let opened = || {
         lock(&b.host.events)
@@ -149,9 +153,9 @@ async fn the_ninth_stream_waits() {
     until(|| opened() >= 7).await;
     sleep(Duration::from_secs(5)).await;
     assert!(opened() <= 8);
-    for n in 0..20 {
-        a.transport.finish(StreamId(1 + 2 * n));
-        b.transport.finish(StreamId(2 + 2 * n));
+    for index in 0..20 {
+        a.transport.finish(StreamId(1 + 2 * index));
+        b.transport.finish(StreamId(2 + 2 * index));
     }
     until(|| opened() >= 14).await;
 }
@@ -167,10 +171,10 @@ async fn loss_and_a_small_path_stop_nobody() {
     });
     let (a, b) = (world.node("a"), world.node("b"));
     a.transport.dial_seed(b.address()).await.unwrap();
-    for n in 0..20 {
+    for index in 0..20 {
         assert!(a.transport.send(
             &id("b"),
-            Bytes::from(vec![n; 1_400 + usize::from(n) * 1_000])
+            Bytes::from(vec![index; 1_400 + usize::from(index) * 1_000])
         ));
     }
     until(|| lock(&b.host.messages).len() == 20).await;
@@ -186,16 +190,16 @@ async fn an_exchange_that_drips_is_ended() {
         .unwrap();
     let (mut send, _recv) = conn.connection.open_bi().await.unwrap();
     send.write_all(&[frame::EXCHANGE]).await.unwrap();
-    let begun = clock::monotonic();
+    let started_at = clock::monotonic();
     // Each frame is whole and in time, and all of them bring nothing.
     while send.write_all(b"\0\0\0\x01x").await.is_ok() {
         sleep(Duration::from_secs(5)).await;
         assert!(
-            begun.elapsed() < Duration::from_secs(120),
+            started_at.elapsed() < Duration::from_secs(120),
             "it goes on for ever"
         );
     }
-    assert!(begun.elapsed() >= crate::wire::limits::EXCHANGE_AGE);
+    assert!(started_at.elapsed() >= crate::wire::limits::EXCHANGE_AGE);
     assert_eq!(
         send.stopped().await.unwrap(),
         Some(close::varint(CloseCode::TOO_SLOW))
@@ -228,15 +232,15 @@ async fn a_frame_may_take_minutes_while_its_bytes_arrive_but_may_not_trickle() {
             sleep(Duration::from_secs(1)).await;
         }
         let counters = b.transport.counters();
-        let whole = counters.frames_received + counters.stream_messages_received;
+        let received = counters.frames_received + counters.stream_messages_received;
         assert_eq!(
-            (whole, counters.streams_too_slow),
+            (received, counters.streams_too_slow),
             (arrives.into(), (!arrives).into()),
             "{kind}, {step}"
         );
         let is_reported = lock(&b.host.events)
             .iter()
-            .any(|(_, it)| matches!(it, StreamEvent::Receiving(_)));
+            .any(|(_, event)| matches!(event, StreamEvent::Receiving(_)));
         assert_eq!(is_reported, kind == frame::EXCHANGE);
     }
 }
@@ -250,16 +254,16 @@ async fn a_finished_exchange_reports_its_progress_and_ends_when_the_peer_resets_
     });
     let (a, b) = (world.node("a"), world.node("b"));
     while a.transport.dial_seed(b.address()).await.is_err() {}
-    let (ours, theirs) = (StreamId(1), StreamId(2));
-    a.transport.open_stream(&id("b"), ours);
+    let (local_stream, remote_stream) = (StreamId(1), StreamId(2));
+    a.transport.open_stream(&id("b"), local_stream);
     a.transport
-        .send_frame(ours, Bytes::from(vec![0; 1_000_000]));
-    a.transport.finish(ours);
+        .send_frame(local_stream, Bytes::from(vec![0; 1_000_000]));
+    a.transport.finish(local_stream);
     until(|| !lock(&b.host.events).is_empty()).await;
-    b.transport.finish(theirs);
+    b.transport.finish(remote_stream);
     sleep(Duration::from_secs(12)).await;
-    assert!(lock(&a.host.events).contains(&(ours, StreamEvent::Sending)));
-    b.transport.reset(theirs);
+    assert!(lock(&a.host.events).contains(&(local_stream, StreamEvent::Sending)));
+    b.transport.reset(remote_stream);
     sleep(Duration::from_secs(100)).await;
     let sent = a.transport.link(&id("b")).unwrap().bytes_sent;
     assert!(sent < 700_000, "{sent} bytes");
@@ -343,8 +347,8 @@ async fn a_peer_over_its_record_budget_is_only_paused() {
         assert!(a.transport.send(&id("b"), Bytes::from(vec![0; 2_000])));
         sleep(Duration::from_millis(50)).await;
     }
-    let read = lock(&b.host.messages).len();
-    assert!((30..=45).contains(&read), "{read} in 20 s");
+    let received = lock(&b.host.messages).len();
+    assert!((30..=45).contains(&received), "{received} in 20 s");
     let paused = || {
         (
             b.transport.counters().reads_paused,
@@ -364,16 +368,16 @@ async fn reconnecting_does_not_refill_a_budget() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
     b.host.records.store(150_000, Relaxed);
-    let read = || lock(&b.host.messages).len();
+    let received = || lock(&b.host.messages).len();
     for connection in 0..2 {
         a.transport.dial_seed(b.address()).await.unwrap();
         for _ in 0..2 {
             assert!(a.transport.send(&id("b"), Bytes::from_static(b"x")));
         }
-        until(|| read() > 2 * connection).await;
+        until(|| received() > 2 * connection).await;
         sleep(Duration::from_millis(100)).await;
         assert_eq!(
-            read(),
+            received(),
             2 + connection,
             "the second connection waits after its first"
         );
@@ -393,12 +397,12 @@ async fn messages_that_wait_when_their_connection_ends_are_counted_as_dropped() 
     let (a, b) = (world.node("a"), world.node("b"));
     a.transport.dial_seed(b.address()).await.unwrap();
     world.network.group(b.address(), 1);
-    let mut taken = 0;
+    let mut accepted = 0;
     while a.transport.send(&id("b"), Bytes::from(vec![0; 100_000])) {
-        taken += 1;
+        accepted += 1;
         sleep(Duration::from_millis(1)).await;
     }
-    let waiting = taken - a.transport.counters().stream_messages_sent;
+    let waiting = accepted - a.transport.counters().stream_messages_sent;
     assert!(waiting > 1, "one is being written");
     a.transport.close(&id("b"), CloseCode::UNSPECIFIED, "test");
     until(|| a.transport.counters().messages_dropped > 1).await;

@@ -34,10 +34,10 @@ struct TestHost {
 }
 
 impl TestHost {
-    fn said(&self, what: &str) -> usize {
+    fn said(&self, text: &str) -> usize {
         lock(&self.log)
             .iter()
-            .filter(|line| line.contains(what))
+            .filter(|line| line.contains(text))
             .count()
     }
 
@@ -67,15 +67,15 @@ impl TransportHost for TestHost {
         ));
     }
 
-    fn dial_failed(&self, peer: &NodeId, _address: SocketAddr, why: &Error) {
-        self.note(format!("dial-failed {peer} {why}"));
+    fn dial_failed(&self, peer: &NodeId, _address: SocketAddr, error: &Error) {
+        self.note(format!("dial-failed {peer} {error}"));
     }
 
     fn message<'a>(
         &'a self,
         from: &'a NodeId,
         bytes: Bytes,
-        _way: Way,
+        _mode: Way,
     ) -> super::HostWork<'a, usize> {
         lock(&self.messages).push((from.clone(), bytes));
         Box::pin(async { self.records.load(Relaxed) })
@@ -102,13 +102,13 @@ impl TransportHost for TestHost {
             return Err((3, Bytes::new()));
         }
         Ok(Box::new(move |body| {
-            let (reply, replied) = tokio::sync::oneshot::channel();
+            let (sender, receiver) = tokio::sync::oneshot::channel();
             if head == "silence" {
-                std::mem::forget(reply);
+                std::mem::forget(sender);
             } else {
-                let _ = reply.send((1, [head.as_bytes(), &body].concat().into()));
+                let _ = sender.send((1, [head.as_bytes(), &body].concat().into()));
             }
-            replied
+            receiver
         }))
     }
 
@@ -164,10 +164,10 @@ struct World {
     next: std::cell::Cell<u16>,
 }
 
-fn world(weather: Weather) -> World {
+fn world(conditions: Weather) -> World {
     let authority = Authority::generate("edge").unwrap();
     World {
-        network: Network::new(7, weather),
+        network: Network::new(7, conditions),
         authority,
         next: std::cell::Cell::new(1),
     }
@@ -195,11 +195,11 @@ fn in_force(identity: &Identity) -> InForce {
 
 /// Reloads the identity as the driver does. Returns the number of connections closed.
 fn reload(transport: &Transport, identity: &Identity) -> usize {
-    let in_force = transport.shared.tls.in_force();
-    let successor = in_force
+    let current = transport.shared.tls.in_force();
+    let successor = current
         .successor(identity, Policy::default(), clock::wall_now())
         .unwrap();
-    in_force.replace(successor);
+    current.replace(successor);
     transport.judge_again()
 }
 
@@ -222,9 +222,9 @@ impl World {
         )
     }
 
-    fn node_as(&self, says: Introduction, config: NetConfig, identity: &Identity) -> Node {
+    fn node_as(&self, introduction: Introduction, config: NetConfig, identity: &Identity) -> Node {
         let port = self.next.replace(self.next.get() + 1);
-        let host = host(says);
+        let host = host(introduction);
         let socket = self.network.socket(address(port));
         let transport =
             Transport::bind_on(socket, config, in_force(identity), Arc::clone(&host) as _).unwrap();
@@ -232,14 +232,17 @@ impl World {
     }
 
     /// The refused peer's view, and proof that the refusing node goes on serving others.
-    async fn refused(&self, server: &Node, bad: &Node, says: &str) {
+    async fn refused(&self, server: &Node, bad: &Node, expected: &str) {
         let error = bad
             .transport
             .dial_seed(server.address())
             .await
             .unwrap_err()
             .to_string();
-        assert!(error.contains(says), "{error:?} does not say {says:?}");
+        assert!(
+            error.contains(expected),
+            "{error:?} does not say {expected:?}"
+        );
         assert_eq!(
             server.host.said(&format!(
                 "connected {}",

@@ -20,8 +20,11 @@ fn real(name: &str, authority: &Authority, bind: SocketAddr) -> Node {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn real_sockets_carry_it_and_are_freed() {
     let authority = Authority::generate("edge").unwrap();
-    let any = (Ipv4Addr::LOCALHOST, 0).into();
-    let (a, b) = (real("a", &authority, any), real("b", &authority, any));
+    let any_port = (Ipv4Addr::LOCALHOST, 0).into();
+    let (a, b) = (
+        real("a", &authority, any_port),
+        real("b", &authority, any_port),
+    );
     a.transport.dial_seed(b.address()).await.unwrap();
     assert!(a.transport.send(&id("b"), Bytes::from_static(b"small")));
     assert!(a.transport.send(&id("b"), Bytes::from(vec![0; 500_000])));
@@ -37,8 +40,8 @@ async fn real_sockets_carry_it_and_are_freed() {
     assert!(matches!(taken, Err(Error::Bind { .. })));
     b.transport.shutdown(CloseCode::LEFT, "bye").await;
     until(|| a.host.said("disconnected b 0x1 bye") == 1).await;
-    let again = real("b", &authority, b.address());
-    a.transport.dial(&id("b"), again.address());
+    let restarted = real("b", &authority, b.address());
+    a.transport.dial(&id("b"), restarted.address());
     until(|| a.host.said("connected b 1") == 2).await;
 }
 
@@ -80,10 +83,10 @@ async fn a_crash_is_known_as_soon_as_the_next_process_has_the_port() {
     // A killed process sends no close, so drop the runtime that would send it first.
     tokio::task::spawn_blocking(|| drop(process)).await.unwrap();
     drop(b);
-    let mut next = None;
+    let mut successor = None;
     until(|| {
-        next = begin(address).ok();
-        next.is_some()
+        successor = begin(address).ok();
+        successor.is_some()
     })
     .await;
     until(|| {
@@ -112,11 +115,11 @@ mod slow {
             not_before: now - Duration::from_secs(60),
             not_after: now + Duration::from_secs(5),
         };
-        let short = authority.issue_for(&id("b"), validity).unwrap();
+        let short_lived = authority.issue_for(&id("b"), validity).unwrap();
         let host = host(introduction("b", 1));
         let transport = Transport::bind(
             config("b", "edge"),
-            in_force(&short),
+            in_force(&short_lived),
             Arc::clone(&host) as _,
         )
         .unwrap();
