@@ -7,7 +7,7 @@ use quinn::ConnectionStats;
 use tokio::time::Instant;
 
 use crate::{
-    net::{Closed, Shared, endpoint},
+    net::{Closed, Shared, conn::Conn, endpoint},
     util::{clock, sync::lock},
     wire::CloseCode,
 };
@@ -21,15 +21,16 @@ const FLOW: std::ops::Range<Duration> = Duration::from_secs(3)..Duration::from_s
 
 #[derive(Debug, Default)]
 pub(super) struct SilenceDetector {
+    /// UDP datagrams received.
     came: u64,
     /// Ack-eliciting frames sent.
     asked: u64,
-    /// Since when frames have been sent without any packet arriving.
+    /// The time since which frames have been sent without any packet arriving.
     since: Option<Instant>,
 }
 
 impl SilenceDetector {
-    /// Takes the connection's counts, and returns whether the peer has been silent for too long.
+    /// Stores the connection's counts, and returns whether the peer has been silent for too long.
     /// quinn retransmits, so a frame sent just before the last received packet is not overlooked.
     fn sample(&mut self, packets_received: u64, frames_sent: u64, now: Instant) -> bool {
         if packets_received != self.came {
@@ -42,6 +43,7 @@ impl SilenceDetector {
             self.asked = frames_sent;
             self.since.get_or_insert(now);
         }
+
         self.since
             .is_some_and(|since| now.saturating_duration_since(since) >= SILENCE_MAX)
     }
@@ -59,35 +61,47 @@ pub(super) async fn watch(shared: Arc<Shared>) {
     let mut last_check = clock::monotonic();
     loop {
         tokio::time::sleep(CHECK).await;
+
         let now = clock::monotonic();
         // If this process was suspended, answers may be waiting unread.
         let was_suspended = now.saturating_duration_since(last_check) > 2 * CHECK;
         last_check = now;
+
         lock(&shared.peers).sweep(now);
         lock(&shared.penalties).sweep(now);
         lock(&shared.gate).sweep(now);
+
         let conns = lock(&shared.pool).all();
         for conn in conns {
-            let age = now.saturating_duration_since(conn.since);
-            if conn.dialled && FLOW.contains(&age) {
-                endpoint::establish_flow(&conn.connection); // nothing happens the second time
-            }
-            let stats = conn.connection.stats();
-            shared.far_dials.note_connected(
-                conn.connection.remote_address(),
-                stats.path.min_rtt,
-                stats.path.rtt,
-            );
-            if age < FLOW.end {
-                shared.host.round_trip(&conn.peer, stats.path.min_rtt);
-            }
-            if was_suspended {
-                lock(&conn.silence).since = None;
-            } else if lock(&conn.silence).sample(stats.udp_rx.datagrams, asked(&stats), now) {
-                let reason = format!("no answer for {} s", SILENCE_MAX.as_secs());
-                conn.close(Closed::ours(CloseCode::UNSPECIFIED, reason));
-            }
+            check_connection(&shared, &conn, now, was_suspended);
         }
+    }
+}
+
+fn check_connection(shared: &Shared, conn: &Conn, now: Instant, was_suspended: bool) {
+    let age = now.saturating_duration_since(conn.since);
+    if conn.dialled && FLOW.contains(&age) {
+        endpoint::establish_flow(&conn.connection); // nothing happens the second time
+    }
+
+    let stats = conn.connection.stats();
+    let remote = conn.connection.remote_address();
+    shared
+        .far_dials
+        .note_connected(remote, stats.path.min_rtt, stats.path.rtt);
+    if age < FLOW.end {
+        shared.host.round_trip(&conn.peer, stats.path.min_rtt);
+    }
+
+    if was_suspended {
+        lock(&conn.silence).since = None;
+        return;
+    }
+
+    let is_silent = lock(&conn.silence).sample(stats.udp_rx.datagrams, asked(&stats), now);
+    if is_silent {
+        let reason = format!("no answer for {} s", SILENCE_MAX.as_secs());
+        conn.close(Closed::ours(CloseCode::UNSPECIFIED, reason));
     }
 }
 
@@ -98,20 +112,20 @@ mod tests {
     #[test]
     fn only_an_unanswered_question_makes_silence() {
         let mut silence = SilenceDetector::default();
-        let begun = clock::monotonic();
-        let mut is_over = |packets_received, frames_sent, s| {
-            silence.sample(
-                packets_received,
-                frames_sent,
-                begun + Duration::from_secs(s),
-            )
-        };
-        assert!(!is_over(5, 3, 0));
-        assert!(!is_over(5, 3, 3_600), "nobody has asked");
-        assert!(!is_over(5, 4, 3_605));
-        assert!(!is_over(6, 4, 3_629), "answered");
-        assert!(!is_over(6, 5, 3_634));
-        assert!(!is_over(6, 7, 3_658));
-        assert!(is_over(6, 7, 3_659), "asking again does not begin anew");
+        let started_at = clock::monotonic();
+        let after = |seconds| started_at + Duration::from_secs(seconds);
+
+        assert!(!silence.sample(5, 3, after(0)));
+        assert!(!silence.sample(5, 3, after(3_600)), "nobody has asked");
+
+        assert!(!silence.sample(5, 4, after(3_605)));
+        assert!(!silence.sample(6, 4, after(3_629)), "answered");
+
+        assert!(!silence.sample(6, 5, after(3_634)));
+        assert!(!silence.sample(6, 7, after(3_658)));
+        assert!(
+            silence.sample(6, 7, after(3_659)),
+            "asking again does not begin anew"
+        );
     }
 }

@@ -16,14 +16,15 @@ use crate::{
     wire::limits::{self, RateBudget},
 };
 
-/// The most addresses tracked. At the limit, those with a full bucket are forgotten.
+/// The maximum number of addresses tracked. At the limit, those with a full bucket are forgotten.
 const ADDRESSES_MAX: usize = 4_096;
-/// An IPv6 /64 gets the budget of this many addresses: it may belong to one host, or to a whole
+/// The number of addresses whose budget an IPv6 /64 gets: it may belong to one host, or to a whole
 /// cluster.
 const NETWORK: u32 = 5;
-/// The most peers tracked. At the limit, disconnected peers with full buckets are forgotten.
+/// The maximum number of peers tracked. At the limit, disconnected peers with full buckets are
+/// forgotten.
 const PEERS_MAX: usize = 4_096;
-/// The most bans remembered. At the limit, the one that ends first is forgotten.
+/// The maximum number of bans remembered. At the limit, the one that ends first is forgotten.
 const PENALTIES_MAX: usize = 4_096;
 /// The shortest pause in reading from a peer, so that there is not one timer per datagram.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -49,10 +50,12 @@ impl Bucket {
 
     pub(crate) fn take(&mut self, now: Instant) -> bool {
         self.refill(now);
+
         let has_token = self.left >= 1.0;
         if has_token {
             self.left -= 1.0;
         }
+
         has_token
     }
 
@@ -60,9 +63,15 @@ impl Bucket {
     /// debt is paid.
     pub(crate) fn owe(&mut self, amount: usize, now: Instant) -> Option<Instant> {
         self.refill(now);
+
         self.left -= u32::try_from(amount).map_or(f64::from(u32::MAX), f64::from);
+
         let debt = Duration::from_secs_f64((-self.left).max(0.0) / self.per_second);
-        (!debt.is_zero()).then(|| now + debt.max(PAUSE_MIN))
+        if debt.is_zero() {
+            return None;
+        }
+
+        Some(now + debt.max(PAUSE_MIN))
     }
 
     pub(super) fn is_full(&self, now: Instant) -> bool {
@@ -71,9 +80,11 @@ impl Bucket {
 
     /// Takes a token, or returns when to try again.
     pub(crate) fn pause(&mut self, now: Instant) -> Option<Instant> {
-        if self.take(now) {
+        let has_token = self.take(now);
+        if has_token {
             return None;
         }
+
         Some(now + Duration::from_secs_f64(1.0 / self.per_second))
     }
 
@@ -88,6 +99,7 @@ impl Bucket {
     }
 }
 
+/// The result of charging a `Budget`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Spent {
     Fine,
@@ -105,9 +117,9 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    pub(crate) fn new(RateBudget { per_second, burst }: RateBudget, now: Instant) -> Self {
+    pub(crate) fn new(rate: RateBudget, now: Instant) -> Self {
         Self {
-            bucket: Bucket::new(per_second, burst, now),
+            bucket: Bucket::new(rate.per_second, rate.burst, now),
             dry: None,
         }
     }
@@ -117,9 +129,11 @@ impl Budget {
         if self.bucket.left >= self.bucket.burst / 2.0 {
             self.dry = None;
         }
+
         let Some(until) = resume_at else {
             return Spent::Fine;
         };
+
         let empty_since = *self.dry.get_or_insert(now);
         if now - empty_since > limits::OVER_BUDGET {
             Spent::Over
@@ -173,6 +187,7 @@ impl Budgets {
             datagrams_sent,
             directs_sent,
         } = self;
+
         let buckets = [
             &datagrams.bucket,
             records,
@@ -192,21 +207,26 @@ pub(crate) struct PeerBudgets(SmallMap<NodeId, Arc<Mutex<Budgets>>>);
 impl PeerBudgets {
     /// Forgets the full budgets of peers without a connection.
     pub(crate) fn sweep(&mut self, now: Instant) {
-        self.0
-            .retain(|_, budgets| Arc::strong_count(budgets) > 1 || !lock(budgets).are_full(now));
+        self.0.retain(|_, budgets| {
+            let has_connection = Arc::strong_count(budgets) > 1;
+            has_connection || !lock(budgets).are_full(now)
+        });
     }
 
     pub(crate) fn budgets(&mut self, peer: &NodeId, now: Instant) -> Arc<Mutex<Budgets>> {
         if let Some(budgets) = self.0.get(peer) {
             return Arc::clone(budgets);
         }
+
         if self.0.len() >= PEERS_MAX {
             self.sweep(now);
         }
+
         let budgets = Arc::new(Mutex::new(Budgets::new(now)));
         if self.0.len() < PEERS_MAX {
             self.0.insert(peer.clone(), Arc::clone(&budgets));
         }
+
         budgets
     }
 }
@@ -225,17 +245,20 @@ impl Penalties {
     pub(crate) fn ban(&mut self, peer: &NodeId, now: Instant) {
         self.sweep(now);
         if self.0.len() >= PENALTIES_MAX
-            && let Some(first) = self
-                .0
-                .iter()
-                .min_by_key(|(_, (_, until))| *until)
-                .map(|(id, _)| id.clone())
+            && let Some(evicted) = self.first_to_end()
         {
-            self.0.remove(&first);
+            self.0.remove(&evicted);
         }
-        let (times, until) = self.0.entry(peer.clone()).or_insert((0, now));
-        *until = now + backoff::after(*times, limits::BAN_MIN, limits::BAN_MAX);
-        *times += 1;
+
+        let (count, until) = self.0.entry(peer.clone()).or_insert((0, now));
+        *until = now + backoff::after(*count, limits::BAN_MIN, limits::BAN_MAX);
+        *count += 1;
+    }
+
+    /// The peer whose ban ends first.
+    fn first_to_end(&self) -> Option<NodeId> {
+        let (peer, _) = self.0.iter().min_by_key(|(_, (_, until))| *until)?;
+        Some(peer.clone())
     }
 
     /// The remaining time of the peer's ban.
@@ -258,18 +281,13 @@ pub(crate) struct HandshakeGate {
 }
 
 impl HandshakeGate {
-    pub(crate) fn new(
-        RateBudget { per_second, burst }: RateBudget,
-        all: u32,
-        now: Instant,
-    ) -> Self {
-        let all = Bucket::new(all, all, now);
-        let unproven = Bucket::new(per_second, burst, now);
+    pub(crate) fn new(per_address: RateBudget, total_per_second: u32, now: Instant) -> Self {
+        let RateBudget { per_second, burst } = per_address;
         Self {
             per_second,
             burst,
-            all,
-            unproven,
+            all: Bucket::new(total_per_second, total_per_second, now),
+            unproven: Bucket::new(per_second, burst, now),
             addresses: BTreeMap::new(),
         }
     }
@@ -292,6 +310,7 @@ impl HandshakeGate {
         let Some(bucket) = self.bucket(address, now) else {
             return false;
         };
+
         bucket.take(now) && self.all.take(now)
     }
 
@@ -300,21 +319,23 @@ impl HandshakeGate {
         self.addresses.retain(|_, bucket| !bucket.is_full(now));
     }
 
-    /// `None` if too many addresses are tracked.
+    /// The bucket of an address, or `None` if too many addresses are tracked.
     fn bucket(&mut self, address: IpAddr, now: Instant) -> Option<&mut Bucket> {
         let (address, share) = match address.to_canonical() {
-            IpAddr::V6(ip) => (
-                Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
-                NETWORK,
-            ),
+            IpAddr::V6(ip) => {
+                let network = Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64);
+                (network.into(), NETWORK)
+            }
             ip @ IpAddr::V4(_) => (ip, 1),
         };
+
         if self.addresses.len() >= ADDRESSES_MAX {
             self.sweep(now);
         }
         if self.addresses.len() >= ADDRESSES_MAX && !self.addresses.contains_key(&address) {
             return None;
         }
+
         let new_bucket = || Bucket::new(self.per_second * share, self.burst * share, now);
         Some(self.addresses.entry(address).or_insert_with(new_bucket))
     }
@@ -327,17 +348,23 @@ mod tests {
     use super::*;
     use crate::util::clock;
 
+    const HANDSHAKE_RATE: RateBudget = RateBudget {
+        per_second: 20,
+        burst: 20,
+    };
+
     #[test]
     fn a_bucket_gives_its_burst_and_then_its_rate() {
         let now = clock::monotonic();
         let mut bucket = Bucket::new(10, 3, now);
-        assert_eq!((0..9).filter(|_| bucket.take(now)).count(), 3);
-        assert_eq!(
-            (0..9)
-                .filter(|_| bucket.take(now + Duration::from_millis(201)))
-                .count(),
-            2
-        );
+
+        let granted = (0..9).filter(|_| bucket.take(now)).count();
+        assert_eq!(granted, 3);
+
+        let later = now + Duration::from_millis(201);
+        let granted = (0..9).filter(|_| bucket.take(later)).count();
+        assert_eq!(granted, 2);
+
         assert!(!bucket.take(now), "a clock that goes back gives nothing");
     }
 
@@ -345,13 +372,12 @@ mod tests {
     fn a_peer_over_budget_is_paused_and_then_closed() {
         let now = clock::monotonic();
         let after = |ms| now + Duration::from_millis(ms);
-        let mut budget = Budget::new(
-            RateBudget {
-                per_second: 100,
-                burst: 200,
-            },
-            now,
-        );
+        let rate = RateBudget {
+            per_second: 100,
+            burst: 200,
+        };
+        let mut budget = Budget::new(rate, now);
+
         assert_eq!(budget.spend(200, now), Spent::Fine);
         assert_eq!(budget.spend(1, now), Spent::Wait(after(50)));
         assert_eq!(
@@ -360,6 +386,7 @@ mod tests {
             "one over, for a second"
         );
         assert_eq!(budget.spend(300, after(2_001)), Spent::Over);
+
         // A long idle time resets the budget.
         assert_eq!(budget.spend(1, after(9_000)), Spent::Fine);
         assert_eq!(
@@ -371,13 +398,16 @@ mod tests {
 
     #[test]
     fn a_debt_of_records_is_paid_however_long_it_goes_on() {
-        let (mut now, begun) = (clock::monotonic(), clock::monotonic());
+        let mut now = clock::monotonic();
+        let started_at = clock::monotonic();
         let mut budgets = Budgets::new(now);
+
         let mut charged = 0;
-        while now < begun + Duration::from_secs(60) {
+        while now < started_at + Duration::from_secs(60) {
             now = budgets.take_records(50_000, now).unwrap_or(now);
             charged += 50_000;
         }
+
         let RateBudget { per_second, burst } = limits::RECORDS;
         assert!(charged <= 60 * per_second + burst + 50_000, "{charged}");
     }
@@ -392,41 +422,33 @@ mod tests {
         for number in 2..PEERS_MAX {
             peers.budgets(&peer(number), now);
         }
+
         peers.budgets(&peer(PEERS_MAX), now);
         assert_eq!(
             peers.0.len(),
             3,
             "one has a connection, one a debt, one has come"
         );
+
         assert!(Arc::ptr_eq(
             &connected_budgets,
             &peers.budgets(&peer(0), now)
         ));
-        assert!(
-            lock(&peers.budgets(&peer(1), now))
-                .take_records(1, now)
-                .is_some(),
-            "it is not forgiven"
-        );
+
+        let resume_at = lock(&peers.budgets(&peer(1), now)).take_records(1, now);
+        assert!(resume_at.is_some(), "it is not forgiven");
     }
 
     #[test]
     fn a_host_with_a_network_of_addresses_has_no_more_than_the_share_of_one_network() {
         let now = clock::monotonic();
-        let mut gate = HandshakeGate::new(
-            RateBudget {
-                per_second: 20,
-                burst: 20,
-            },
-            500,
-            now,
-        );
-        let address =
-            |network: u16, n: u16| IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, network, 0, 0, 0, n));
-        assert_eq!(
-            (0..999).filter(|n| gate.take(address(1, *n), now)).count(),
-            100
-        );
+        let mut gate = HandshakeGate::new(HANDSHAKE_RATE, 500, now);
+        let address = |network, host| IpAddr::from([0x2001, 0xdb8, 0, network, 0, 0, 0, host]);
+
+        let granted = (0..999)
+            .filter(|host| gate.take(address(1, *host), now))
+            .count();
+        assert_eq!(granted, 100);
         assert!(gate.take(address(2, 1), now));
     }
 
@@ -434,17 +456,14 @@ mod tests {
     fn an_address_has_its_share_once_whether_it_was_proved_before_or_by_the_handshake() {
         let now = clock::monotonic();
         let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        let mut gate = HandshakeGate::new(
-            RateBudget {
-                per_second: 20,
-                burst: 20,
-            },
-            500,
-            now,
-        );
+        let mut gate = HandshakeGate::new(HANDSHAKE_RATE, 500, now);
+
         assert_eq!((0..99).filter(|_| gate.take_unproven(now)).count(), 20);
         assert!(gate.take(address, now), "whoever they were");
-        (0..20).for_each(|_| gate.prove(address, now));
+
+        for _ in 0..20 {
+            gate.prove(address, now);
+        }
         assert!(
             !gate.take(address, now + Duration::from_millis(90)),
             "it owes for one"
@@ -458,26 +477,27 @@ mod tests {
         #[test]
         fn bans_double_up_to_a_minute() {
             let now = clock::monotonic();
-            let (a, b) = (NodeId::new("a").unwrap(), NodeId::new("b").unwrap());
+            let banned = NodeId::new("a").unwrap();
+            let other = NodeId::new("b").unwrap();
             let mut bans = Penalties::default();
+
             let mut durations = Vec::new();
             for _ in 0..8 {
-                bans.ban(&a, now);
-                durations.push(bans.left(&a, now).unwrap().as_secs());
+                bans.ban(&banned, now);
+                durations.push(bans.left(&banned, now).unwrap().as_secs());
             }
+
             assert_eq!(durations, [1, 2, 4, 8, 16, 32, 60, 60]);
-            assert_eq!(bans.left(&b, now), None);
-            assert_eq!(bans.left(&a, now + Duration::from_secs(60)), None);
-            bans.ban(&a, now + Duration::from_secs(120));
-            assert_eq!(
-                bans.left(&a, now + Duration::from_secs(120)),
-                Some(Duration::from_secs(1))
-            );
+            assert_eq!(bans.left(&other, now), None);
+            assert_eq!(bans.left(&banned, now + Duration::from_secs(60)), None);
+
+            let later = now + Duration::from_secs(120);
+            bans.ban(&banned, later);
+            assert_eq!(bans.left(&banned, later), Some(Duration::from_secs(1)));
+
             for number in 0..5_000 {
-                bans.ban(
-                    &NodeId::new(format!("n{number}")).unwrap(),
-                    now + Duration::from_secs(120),
-                );
+                let peer = NodeId::new(format!("n{number}")).unwrap();
+                bans.ban(&peer, later);
             }
             assert!(bans.0.len() <= PENALTIES_MAX);
         }
@@ -485,21 +505,16 @@ mod tests {
         #[test]
         fn one_address_does_not_use_up_anothers_share() {
             let now = clock::monotonic();
-            let mut gate = HandshakeGate::new(
-                RateBudget {
-                    per_second: 20,
-                    burst: 20,
-                },
-                500,
-                now,
-            );
-            let address = |n: u32| IpAddr::V4(Ipv4Addr::from(n));
+            let mut gate = HandshakeGate::new(HANDSHAKE_RATE, 500, now);
+            let address = |host: u32| IpAddr::V4(Ipv4Addr::from(host));
+
             assert_eq!((0..99).filter(|_| gate.take(address(1), now)).count(), 20);
             assert!(gate.take(address(2), now));
-            assert_eq!(
-                (10..10_000).filter(|n| gate.take(address(*n), now)).count(),
-                479
-            );
+
+            let granted = (10..10_000)
+                .filter(|host| gate.take(address(*host), now))
+                .count();
+            assert_eq!(granted, 479);
             assert!(gate.addresses.len() <= ADDRESSES_MAX);
         }
     }

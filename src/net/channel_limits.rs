@@ -11,13 +11,13 @@ use crate::{
     wire::limits::DIRECT_OPEN_MAX,
 };
 
-/// The places for messages to one node, by header. So a `send`, which waits only for its receipt,
-/// does not queue behind the requests of its channel.
+/// The permits for messages to one node, in one semaphore for each header. So a `send`, which waits
+/// only for its receipt, does not queue behind the requests of its channel.
 #[derive(Default)]
 pub(crate) struct ChannelLanes(Mutex<SmallMap<Bytes, Weak<Semaphore>>>);
 
 impl ChannelLanes {
-    /// Waits for a place, which is free again when the result is dropped.
+    /// Waits for a permit of the channel with this header.
     pub(crate) async fn enter(&self, head: &Bytes) -> OwnedSemaphorePermit {
         self.lane(head)
             .acquire_owned()
@@ -30,7 +30,10 @@ impl ChannelLanes {
         if let Some(semaphore) = semaphores.get(head).and_then(Weak::upgrade) {
             return semaphore;
         }
+
+        // Forget the channels that have no message in flight.
         semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
+
         let semaphore = Arc::new(Semaphore::new(DIRECT_OPEN_MAX as usize));
         semaphores.insert(head.clone(), Arc::downgrade(&semaphore));
         semaphore

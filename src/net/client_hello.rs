@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 
 use crate::identity::Device;
 
-/// The most bytes withheld: ten times a hello with a post-quantum key share.
+/// The maximum number of bytes withheld: ten times a hello with a post-quantum key share.
 const WITHHELD_MAX: usize = 16 * 1024;
 
 /// The TLS configuration of one incoming handshake.
@@ -42,16 +42,15 @@ impl HelloGate {
         tls: Arc<dyn ServerConfig>,
         device: Device,
     ) -> (Arc<Self>, mpsc::Receiver<TransportError>) {
-        let (refusals, refused) = mpsc::channel(1);
-        (
-            Arc::new(Self {
-                tls,
-                device,
-                is_open: AtomicBool::new(false),
-                refusals,
-            }),
-            refused,
-        )
+        let (sender, receiver) = mpsc::channel(1);
+        let gate = Arc::new(Self {
+            tls,
+            device,
+            is_open: AtomicBool::new(false),
+            refusals: sender,
+        });
+
+        (gate, receiver)
     }
 
     /// Lets later packets block their thread.
@@ -99,9 +98,11 @@ impl Session for GatedSession {
         if self.gate.is_none() {
             return self.tls.read_handshake(bytes);
         }
+
         if self.withheld.len() + bytes.len() > WITHHELD_MAX {
             return Err(TransportErrorCode::CRYPTO_BUFFER_EXCEEDED.into());
         }
+
         self.withheld.extend_from_slice(bytes);
         Ok(false)
     }
@@ -112,6 +113,7 @@ impl Session for GatedSession {
             if !gate.is_open.load(SeqCst) || self.withheld.is_empty() {
                 return None;
             }
+
             let _key_permit = gate.device.try_turn()?;
             let hello = std::mem::take(&mut self.withheld);
             if let Err(error) = self.tls.read_handshake(&hello) {
@@ -120,6 +122,7 @@ impl Session for GatedSession {
                 return None;
             }
         }
+
         let keys = self.tls.write_handshake(bytes)?;
         self.gate = None;
         Some(keys)

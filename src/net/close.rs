@@ -103,6 +103,7 @@ impl Closed {
     pub(crate) fn refusal(self, address: SocketAddr) -> Error {
         let address = address.to_string();
         let reason = self.reason.clone();
+
         if self.is_refusal() {
             Error::Refused {
                 address,
@@ -133,25 +134,27 @@ impl Closed {
             }
             other => return Self::lost(other.to_string()),
         };
+
         let cause = CloseCause::of_quic(code.into());
         let label = match cause {
             CloseCause::Tls(alert) => format!("TLS alert {}", alert_name(alert)),
             _ => format!("QUIC: {code}"),
         };
-        let reason = one_line(&if detail.is_empty() {
+        let reason = if detail.is_empty() {
             label
         } else {
             format!("{label}: {detail}")
-        });
+        };
+
         Self {
             cause,
-            reason,
+            reason: one_line(&reason),
             by_peer,
         }
     }
 }
 
-/// Whether the number of a close says that a certificate was refused, by TLS or after the
+/// Whether the number of a close means that a certificate was refused, by TLS or after the
 /// handshake.
 #[cfg(feature = "authority")]
 pub(crate) fn is_of_certificate(number: u64) -> bool {
@@ -159,7 +162,7 @@ pub(crate) fn is_of_certificate(number: u64) -> bool {
         || matches!(CloseCause::of_quic(number), CloseCause::Tls(_))
 }
 
-/// The code as QUIC's variable-length integer; all of ours fit.
+/// The code as QUIC's variable-length integer; all of phalanx's codes fit.
 pub(crate) fn varint(code: CloseCode) -> VarInt {
     VarInt::from_u64(code.0).unwrap_or(VarInt::MAX)
 }
@@ -216,37 +219,31 @@ mod tests {
     fn a_code_of_quic_is_never_taken_for_one_of_phalanx() {
         for code in 0..0x400 {
             let cause = CloseCause::of_quic(code);
+            let is_tls_alert = (0x100..0x200).contains(&code);
+            let expected_number = if is_tls_alert { code } else { 0 };
+
             assert_eq!(cause.code(), CloseCode::UNSPECIFIED, "{code:#x}");
-            assert_eq!(
-                cause.number(),
-                if (0x100..0x200).contains(&code) {
-                    code
-                } else {
-                    0
-                }
-            );
+            assert_eq!(cause.number(), expected_number);
         }
+
         // An application code is never read as a TLS alert.
         assert_eq!(CloseCause::Node(CloseCode(0x130)).label(), "unknown");
     }
 
     #[test]
     fn causes_have_names() {
-        for (cause, name, label) in [
-            (CloseCause::of_quic(0x130), "tls-alert", "unknown_ca"),
-            (
-                CloseCause::of_quic(0x174),
-                "tls-alert",
-                "certificate_required",
-            ),
+        let unknown_ca = CloseCause::of_quic(0x130);
+        let certificate_required = CloseCause::of_quic(0x174);
+        let duplicate_id = CloseCause::Node(CloseCode::DUPLICATE_ID);
+        let cases = [
+            (unknown_ca, "tls-alert", "unknown_ca"),
+            (certificate_required, "tls-alert", "certificate_required"),
             (CloseCause::of_quic(0x0c), "unspecified", "unspecified"),
-            (
-                CloseCause::Node(CloseCode::DUPLICATE_ID),
-                "duplicate-id",
-                "duplicate-id",
-            ),
+            (duplicate_id, "duplicate-id", "duplicate-id"),
             (CloseCause::Node(CloseCode(77_777)), "unknown", "unknown"),
-        ] {
+        ];
+
+        for (cause, name, label) in cases {
             assert_eq!((cause.name(), cause.label()), (name, label), "{cause:?}");
         }
     }

@@ -12,13 +12,14 @@ use quinn_proto::RttEstimator;
 
 use crate::{net::path::AckHistory, util::clock};
 
-/// A connection is idle once it has neither filled its window nor lost a packet for this many
-/// pauses.
+/// The number of probe delays after which a connection is idle, if it has neither filled its window
+/// nor lost a packet.
 const IDLE_PAUSES: u32 = 2;
-/// A packet with a longer round trip does not widen the window. The queue of a thin link can hold
-/// most of a minute without any loss, and pings would wait in it until nodes are suspected.
+/// A packet with a longer round trip does not widen the window. The queue of a low-bandwidth link
+/// can hold most of a minute without any loss, and pings would wait in it until nodes are
+/// suspected.
 const GROWS_UP_TO: Duration = Duration::from_millis(1_500);
-/// The shortest pause after which one packet may exceed the window.
+/// The shortest delay after which one packet may exceed the window.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
@@ -47,8 +48,8 @@ pub(super) struct Congestion {
     mtu: u16,
     /// When the window was last full, or a packet lost.
     last_busy: Instant,
-    /// At least the bytes in flight: it includes the bare acks that were sent since the peer's last
-    /// one.
+    /// At least the bytes in flight: it includes the ack-only packets that were sent since the
+    /// peer's last one.
     in_flight: u64,
     last_sent: Instant,
     /// The round trips of the last two acks.
@@ -56,13 +57,13 @@ pub(super) struct Congestion {
 }
 
 impl Congestion {
-    /// Whether the window has room for one more packet.
+    /// Whether the window has capacity for one more packet.
     fn has_room(&self) -> bool {
         self.in_flight + u64::from(self.mtu) < self.cubic.window()
     }
 
-    /// Two round trips. The first ack after an outage may measure the outage, so the lesser of two
-    /// samples counts.
+    /// The delay after which one packet may exceed the window: two round trips. The first ack after
+    /// an outage may measure the outage, so the lesser of two samples counts.
     fn pause(&self) -> Duration {
         let [latest, previous] = self.recent_rtts;
         PAUSE_MIN.max(latest.min(previous) * 2)
@@ -76,6 +77,7 @@ impl Controller for Congestion {
         if is_idle && self.cubic.window() < self.cubic.initial_window() {
             self.cubic = Cubic::new(Arc::clone(&self.config), now, self.mtu);
         }
+
         self.in_flight += bytes;
         self.last_sent = now;
         if !self.has_room() {
@@ -91,13 +93,9 @@ impl Controller for Congestion {
         app_limited: bool,
         rtt: &RttEstimator,
     ) {
-        self.cubic.on_ack(
-            now,
-            sent,
-            bytes,
-            app_limited || now > sent + GROWS_UP_TO,
-            rtt,
-        );
+        // Cubic does not widen the window for a packet that counts as application-limited.
+        let must_not_grow = app_limited || now > sent + GROWS_UP_TO;
+        self.cubic.on_ack(now, sent, bytes, must_not_grow, rtt);
         self.history.note_ack(now, sent, bytes);
     }
 
@@ -112,6 +110,7 @@ impl Controller for Congestion {
         if self.history.acked_at() == now {
             self.recent_rtts = [self.history.latest_rtt(), self.recent_rtts[0]];
         }
+
         self.in_flight = in_flight;
     }
 
@@ -133,13 +132,14 @@ impl Controller for Congestion {
         self.mtu = mtu;
     }
 
-    /// A full window admits one more packet after a pause. quinn would send neither pings nor acks
-    /// until its next probe, whose back-off doubles: after an outage of ten seconds, a connection
-    /// could stay silent for ten more.
+    /// A full window admits one more packet after the probe delay. quinn would send neither pings
+    /// nor acks until its next probe, whose back-off doubles: after an outage of ten seconds, a
+    /// connection could stay silent for ten more.
     fn window(&self) -> u64 {
         if self.has_room() || clock::monotonic().into_std() < self.last_sent + self.pause() {
             return self.cubic.window();
         }
+
         self.in_flight + u64::from(self.mtu) + 1
     }
 
@@ -164,12 +164,15 @@ mod tests {
     fn losses_shrink_the_window_until_the_connection_has_been_idle() {
         let mut now = clock::monotonic().into_std();
         let mut controller = Arc::new(CongestionFactory::default()).build(now, 1_200);
+
         for _ in 0..20 {
             now += PAUSE_MIN;
             controller.on_sent(now, 100, 0);
             controller.on_congestion_event(now, now, false, 100);
         }
+
         assert_eq!(controller.window(), 2_400);
+
         controller.on_sent(now + PAUSE_MIN * IDLE_PAUSES, 100, 0);
         assert_eq!(controller.window(), controller.initial_window());
     }

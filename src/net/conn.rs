@@ -44,7 +44,7 @@ pub(crate) struct Conn {
     pub(super) not_after: Mutex<SystemTime>,
     /// The identity generation under which it was verified.
     pub(crate) generation: u64,
-    /// The certificate in force when the handshake began.
+    /// The certificate that was current when the handshake began.
     pub(super) own_certificate: OwnCertificate,
     /// This node has a newer certificate, and `renewal` is replacing the connection.
     pub(super) is_outdated: AtomicBool,
@@ -54,6 +54,7 @@ pub(crate) struct Conn {
     pub(crate) streams: Semaphore,
     /// Shared by all connections of the peer.
     pub(crate) budgets: Arc<Mutex<Budgets>>,
+    /// The pool's use count when the connection was last used, which decides the order of eviction.
     pub(super) used: AtomicU64,
     pub(super) silence: Mutex<SilenceDetector>,
     arrivals: Mutex<FrameArrivals>,
@@ -72,10 +73,11 @@ impl Conn {
         dialled: bool,
         connection: quinn::Connection,
     ) -> Arc<Self> {
-        static NEXT: AtomicU64 = AtomicU64::new(1);
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         let now = clock::monotonic();
+
         Arc::new(Self {
-            id: NEXT.fetch_add(1, Relaxed),
+            id: NEXT_ID.fetch_add(1, Relaxed),
             budgets: lock(&shared.peers).budgets(&introduction.node_id, now),
             peer: introduction.node_id.clone(),
             zone: introduction.zone.clone(),
@@ -114,12 +116,14 @@ impl Conn {
         loop {
             let retry_at = lock(&self.budgets).exchanges.pause(clock::monotonic());
             let Some(until) = retry_at else { return };
+
             shared.counters.streams_paused.one();
             sleep_until(until).await;
         }
     }
 
-    /// Whether either node has renewed its certificate between the handshakes of the two.
+    /// Whether either node has renewed its certificate between the handshakes of the two
+    /// connections.
     pub(super) fn has_other_certificates(&self, other: &Self) -> bool {
         let peer_expiry = *lock(&self.not_after);
         let other_peer_expiry = *lock(&other.not_after);
@@ -132,15 +136,13 @@ impl Conn {
 
     pub(super) fn path(&self) -> Option<PathReport> {
         let now = clock::monotonic().into_std();
-        let controller = self
-            .connection
-            .congestion_state()
-            .into_any()
-            .downcast::<Congestion>()
-            .ok()?;
+        let controller = self.connection.congestion_state().into_any();
+        let congestion = controller.downcast::<Congestion>().ok()?;
+
         let stats = self.connection.stats();
+
         let arrived_at = lock(&self.arrivals).sample(&stats.frame_rx, now);
-        Some(controller.history.report(arrived_at, stats.path.rtt, now))
+        Some(congestion.history.report(arrived_at, stats.path.rtt, now))
     }
 
     pub(super) fn link(&self) -> ConnectionInfo {
@@ -160,11 +162,8 @@ impl Conn {
 
 /// The peer's certificate chain. TLS keeps it for as long as the connection, so no copy is stored.
 pub(super) fn peer_chain(connection: &quinn::Connection) -> Option<Vec<CertificateDer<'static>>> {
-    connection
-        .peer_identity()?
-        .downcast()
-        .ok()
-        .map(|chain| *chain)
+    let chain = connection.peer_identity()?.downcast().ok()?;
+    Some(*chain)
 }
 
 /// The result of verifying a peer's certificate chain.
@@ -194,10 +193,10 @@ impl MessageQueue {
 /// The direct-message state of one connection.
 pub(crate) struct Directs {
     pub(super) lanes: ChannelLanes,
-    /// Limits the outgoing messages of all channels, so that the peer's stream limit leaves room
-    /// for exchanges.
+    /// Limits the outgoing messages of all channels, so that the peer's stream limit leaves
+    /// capacity for exchanges.
     pub(super) places: Semaphore,
-    /// This node has asked the peer for more places.
+    /// This node has requested a higher stream limit from the peer.
     pub(super) has_asked_to_widen: AtomicBool,
     /// Limits unacknowledged bytes, which would otherwise fill the connection's send window.
     room: Semaphore,
@@ -236,6 +235,7 @@ impl Directs {
         self.is_idle() && !self.chosen.load(Relaxed) && *lock(&self.granted) == 0
     }
 
+    /// Counts a message or an exchange as in progress until the result is dropped.
     pub(super) fn run(&self) -> InFlight<'_> {
         InFlight::begin(&self.running)
     }
@@ -251,6 +251,7 @@ impl Directs {
     }
 }
 
+/// Adds one to a counter until it is dropped.
 pub(super) struct InFlight<'a>(&'a AtomicUsize);
 
 impl<'a> InFlight<'a> {

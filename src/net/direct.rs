@@ -34,13 +34,17 @@ use crate::{
     },
 };
 
-/// A longer body yields to all other streams. A shorter one takes turns with them, or the questions
-/// of a command and of a rate limit would wait for the end of a bulk transfer.
+/// A longer body yields to all other streams. A shorter one shares the connection with them, or the
+/// requests of a command and of a rate limit would wait for the end of a bulk transfer.
 const SHORT: usize = 16 * 1024;
 /// Below all other streams, which have priority 0.
 const LOW_PRIORITY: i32 = -1;
 /// Connections tried per message: one may be replaced or evicted before the message is written.
 const CONNECTIONS: usize = 4;
+/// How long a reply may wait for send window.
+const ROOM_WITHIN: Duration = Duration::from_secs(60);
+/// How long an unacknowledged reply keeps its reservation.
+const ACKNOWLEDGED: Duration = FRAME;
 
 /// An outcome byte and its payload.
 pub(crate) type Reply = (u8, Bytes);
@@ -48,7 +52,7 @@ pub(crate) type Reply = (u8, Bytes);
 /// the request.
 pub(crate) type Taker = Box<dyn FnOnce(Bytes) -> oneshot::Receiver<Reply> + Send>;
 
-/// The connection ended before the reply. The caller learns from `sent` whether the message can
+/// The connection ended before the reply. The caller learns from `is_sent` whether the message can
 /// have arrived.
 pub(super) const LOST: DirectFault = DirectFault::Lost {
     may_have_arrived: true,
@@ -64,7 +68,7 @@ async fn pace(conn: &Conn) {
     }
 }
 
-/// Sends a message, dialling if needed, and awaits the reply. Sets `sent` once the peer may have
+/// Sends a message, dialling if needed, and awaits the reply. Sets `is_sent` once the peer may have
 /// all of it.
 pub(crate) async fn ask(
     shared: &Arc<Shared>,
@@ -80,6 +84,7 @@ pub(crate) async fn ask(
             break;
         }
     }
+
     reply
 }
 
@@ -91,19 +96,26 @@ async fn ask_once(
     is_sent: &AtomicBool,
 ) -> Result<Reply, DirectFault> {
     let conn = connection(shared, peer, address).await?;
+
     let directs = &conn.directs;
     directs.chosen.store(true, Relaxed);
     let _in_progress = directs.run();
     let _sending = InFlight::begin(&directs.sending);
     shared.counters.directs_waiting.note(directs.sending());
+
     let _channel_permit = directs.lanes.enter(&head).await;
     let _stream_permit = directs.places.acquire().await.map_err(|_| LOST)?;
-    if directs.places.available_permits() == 0 && !directs.has_asked_to_widen.swap(true, Relaxed) {
-        shared.spawn(ask_to_widen(Arc::clone(&conn)));
+    if directs.places.available_permits() == 0 {
+        let was_requested = directs.has_asked_to_widen.swap(true, Relaxed);
+        if !was_requested {
+            shared.spawn(ask_to_widen(Arc::clone(&conn)));
+        }
     }
+
     if directs.unsupported.load(Relaxed) {
         return Err(DirectFault::Unsupported);
     }
+
     pace(&conn).await;
     let window_permit = directs.room(body.len()).await;
     let (mut send, mut recv) = conn.connection.open_bi().await.map_err(|_| LOST)?;
@@ -111,6 +123,7 @@ async fn ask_once(
     write_kind(&mut send, DIRECT).await.map_err(|_| LOST)?;
     yield_if_long(&send, &body);
     shared.counters.directs_sent.one();
+
     let write = async {
         write_long(shared, &conn, DIRECT_COMES, &mut send, head).await?;
         shared.expect_frame(body.len());
@@ -121,6 +134,12 @@ async fn ask_once(
         drop(window_permit);
         Ok::<(), FrameFault>(())
     };
+    // A refusal can arrive mid-write and fail the write. Any other failure also fails the read.
+    let write_then_wait = async {
+        let _ = write.await;
+        std::future::pending::<()>().await;
+    };
+
     tokio::select! {
         biased;
         reply = read_reply(&mut recv) => {
@@ -129,23 +148,24 @@ async fn ask_once(
             }
             reply
         }
-        // A refusal can arrive mid-write and fail the write. Any other failure also fails the read.
-        () = async { let _ = write.await; std::future::pending().await } => Err(LOST),
+        () = write_then_wait => Err(LOST),
     }
 }
 
-/// Asks the peer for the streams of more than one full channel. Releases up to 0.1.2 reset the
-/// stream.
+/// Requests enough streams from the peer for more than one full channel. Releases up to 0.1.2 reset
+/// the stream.
 async fn ask_to_widen(conn: Arc<Conn>) {
     let Ok((mut send, mut recv)) = conn.connection.open_bi().await else {
         return;
     };
+
     let _ = write_kind(&mut send, WIDEN).await; // a failure also fails the read
     let _ = send.finish();
-    if recv.read_to_end(0).await.is_ok() {
-        conn.directs
-            .places
-            .add_permits((DIRECT_WIDE_MAX - DIRECT_OPEN_MAX) as usize);
+
+    let is_granted = recv.read_to_end(0).await.is_ok();
+    if is_granted {
+        let extra_streams = (DIRECT_WIDE_MAX - DIRECT_OPEN_MAX) as usize;
+        conn.directs.places.add_permits(extra_streams);
     }
 }
 
@@ -174,15 +194,16 @@ fn yield_if_long(stream: &SendStream, body: &Bytes) {
 pub(super) async fn read_reply(recv: &mut RecvStream) -> Result<Reply, DirectFault> {
     let mut outcome = [0];
     if let Err(error) = recv.read_exact(&mut outcome).await {
-        let unknown = close::varint(CloseCode::PROTOCOL_VIOLATION);
-        let is_unknown =
-            matches!(error, ReadExactError::ReadError(ReadError::Reset(code)) if code == unknown);
-        return Err(if is_unknown {
-            DirectFault::Unsupported
-        } else {
-            LOST
-        });
+        // A peer that does not know this kind of stream resets it with this code.
+        let unknown_kind = close::varint(CloseCode::PROTOCOL_VIOLATION);
+        return match error {
+            ReadExactError::ReadError(ReadError::Reset(code)) if code == unknown_kind => {
+                Err(DirectFault::Unsupported)
+            }
+            _ => Err(LOST),
+        };
     }
+
     let size = read_size(recv, DIRECT_LEN_MAX).await.map_err(|_| LOST)?;
     let bytes = read_slow(recv, size).await.map_err(|_| LOST)?;
     Ok((outcome[0], bytes))
@@ -198,6 +219,7 @@ async fn read_slow(recv: &mut RecvStream, size: usize) -> Result<Bytes, FrameFau
     read_body(recv, size, DIRECT_COMES, |_| Ok(())).await
 }
 
+/// Returns the peer's connection, after a dial if it has none.
 async fn connection(
     shared: &Arc<Shared>,
     peer: &NodeId,
@@ -211,9 +233,11 @@ async fn connection(
         } => (must_dial, receiver),
         Arrival::Never => return Err(LOST),
     };
+
     if must_dial {
         shared.dial(peer, address);
     }
+
     match receiver.await {
         Ok(result) => result.map_err(|reason| DirectFault::Unreachable { reason }),
         Err(_) => Err(LOST), // the transport has stopped
@@ -230,6 +254,7 @@ pub(crate) async fn answer(
     let _in_progress = conn.directs.run();
     grant_streams(conn, STREAMS_WITH_DIRECT);
     shared.counters.directs_received.one();
+
     if let Err(error) = take(shared, conn, &mut send, &mut recv).await {
         shared.count_fault(&error);
         shared.counters.streams_lost.one();
@@ -246,9 +271,11 @@ async fn take(
     let size = read_size(recv, HEAD_LEN_MAX).await?;
     let head = read_slow(recv, size).await?;
     let size = read_size(recv, DIRECT_LEN_MAX).await?;
+
     let (outcome, bytes) = match shared.host.direct(&conn.peer, &head, size) {
         Ok(handler) => {
-            let reply = handler(read_slow(recv, size).await?);
+            let body = read_slow(recv, size).await?;
+            let reply = handler(body);
             tokio::select! {
                 biased;
                 reply = reply => reply.map_err(|_| FrameFault::Lost)?,
@@ -262,22 +289,21 @@ async fn take(
             refusal
         }
     };
+
     // Bounds the replies buffered for a peer that does not read them.
+    let reservation = timeout(ROOM_WITHIN, conn.directs.room(bytes.len()));
     let _window_permit = tokio::select! {
         biased;
-        window_permit = timeout(ROOM_WITHIN, conn.directs.room(bytes.len())) => window_permit.map_err(|_| FrameFault::TooSlow)?,
+        result = reservation => result.map_err(|_| FrameFault::TooSlow)?,
         _ = send.stopped() => return Err(FrameFault::Lost),
     };
+
     yield_if_long(send, &bytes);
     within(DIRECT_COMES, send.write_all(&[outcome])).await?;
     shared.expect_frame(bytes.len());
     write_long(shared, conn, DIRECT_COMES, send, bytes).await?;
+
     let _ = send.finish();
     let _ = timeout(ACKNOWLEDGED, send.stopped()).await;
     Ok(())
 }
-
-/// How long a reply may wait for send window.
-const ROOM_WITHIN: Duration = Duration::from_secs(60);
-/// How long an unacknowledged reply keeps its reservation.
-const ACKNOWLEDGED: Duration = FRAME;

@@ -24,8 +24,8 @@ use crate::{
     wire::limits::{DIRECT_OPEN_MAX, DIRECT_WIDE_MAX, STREAMS_OPEN_MAX, UNWELCOMED_MAX},
 };
 
-/// Long, so that keep-alives cost little even with many connections. `silence` detects dead peers
-/// sooner.
+/// Long, so that keep-alives cost little even with many connections. `ack_timeout` detects dead
+/// peers sooner.
 const IDLE: Duration = Duration::from_secs(300);
 /// Sent by the dialler only, and only on an idle connection. Below the 120 s after which Linux
 /// drops a NAT entry.
@@ -39,7 +39,7 @@ const WINDOW_UNADMITTED: u32 = 64 * 1024;
 /// allowed stream, which adds up over a thousand idle connections.
 const STREAMS: u32 = places(STREAMS_OPEN_MAX + 1);
 pub(super) const STREAMS_WITH_DIRECT: u32 = places(STREAMS_OPEN_MAX + DIRECT_OPEN_MAX);
-/// The limit of a peer that has used all of those, and asked for more.
+/// The limit of a peer that has used all of those, and requested more.
 pub(super) const STREAMS_WIDE: u32 = places(STREAMS_OPEN_MAX + DIRECT_WIDE_MAX);
 
 /// The limit that keeps `streams` available, given that quinn only returns credit once over an
@@ -60,16 +60,16 @@ pub(super) const INCOMING_BYTES_ALL: u64 = 4 << 20;
 /// A lost first packet is resent after three times this, then with back-off. quinn's 333 ms would
 /// make that a second.
 pub(super) const FIRST_RTT: Duration = Duration::from_millis(100);
-/// The initial RTT when dialling a peer that may start at any moment: with a call each second, it
+/// The initial RTT when dialling a peer that may start at any moment: with a dial each second, it
 /// is found in 0.4 s.
 const FIRST_RTT_OF_MISSING: Duration = Duration::from_millis(33);
-/// The initial RTT towards another site, where needless repeats may fill a thin link (RFC 9002
-/// §6.2.2).
+/// The initial RTT towards another site, where needless repeats may fill a low-bandwidth link (RFC
+/// 9002 §6.2.2).
 const FIRST_RTT_OF_FAR: Duration = Duration::from_millis(333);
 
-/// An overtaken packet counts as lost after this many later ones, or round trips. With quinn's 3
-/// and 1.125, jitter looks like loss and keeps the window small. quinn's receiver drops a packet
-/// that more than 128 have overtaken.
+/// An overtaken packet counts as lost after this number of later packets, or of round trips. With
+/// quinn's 3 and 1.125, jitter looks like loss and keeps the window small. quinn's receiver drops a
+/// packet that more than 128 have overtaken.
 const LOST_AFTER_PACKETS: u32 = 128;
 const LOST_AFTER_RTTS: f32 = 1.5;
 
@@ -109,18 +109,19 @@ pub(crate) fn establish_flow(connection: &Connection) {
 /// The configurations for `Transport::dial`, for `Transport::dial_missing`, and for far hosts.
 pub(crate) fn client_configs(tls: &Arc<Tls>) -> Result<[ClientConfig; 3], Error> {
     let tls = Arc::new(tls.client_config()?);
-    Ok(
-        [FIRST_RTT, FIRST_RTT_OF_MISSING, FIRST_RTT_OF_FAR].map(|first_rtt| {
-            let mut config = ClientConfig::new(Arc::clone(&tls) as _);
-            config.transport_config(transport(true, first_rtt));
-            config
-        }),
-    )
+    let initial_rtts = [FIRST_RTT, FIRST_RTT_OF_MISSING, FIRST_RTT_OF_FAR];
+
+    Ok(initial_rtts.map(|initial_rtt| {
+        let mut config = ClientConfig::new(Arc::clone(&tls) as _);
+        config.transport_config(transport(true, initial_rtt));
+        config
+    }))
 }
 
 pub(crate) fn server_config(tls: &Arc<Tls>) -> Result<ServerConfig, Error> {
-    let mut config =
-        ServerConfig::with_crypto(Arc::new(InitialFilter(Arc::new(tls.server_config()?))));
+    let filter = InitialFilter(Arc::new(tls.server_config()?));
+    let mut config = ServerConfig::with_crypto(Arc::new(filter));
+
     // Allow migration, which quinn validates: a NAT may rebind, or a host change its address.
     config
         .transport_config(transport(false, FIRST_RTT))
@@ -155,6 +156,7 @@ pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
     let mut id_key = [0; 8];
     derive(identity, b"phalanx stateless reset", &mut reset_key);
     derive(identity, b"phalanx connection ids", &mut id_key);
+
     let mut config = EndpointConfig::new(Arc::new(ResetKey(OkmBlock::new(&reset_key))));
     let key = u64::from_be_bytes(id_key);
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(key)));
@@ -177,15 +179,14 @@ fn hkdf() -> &'static dyn Hkdf {
     static HKDF: OnceLock<&'static dyn Hkdf> = OnceLock::new();
     *HKDF.get_or_init(|| {
         let provider = identity::provider();
-        let wanted = CipherSuite::TLS13_AES_128_GCM_SHA256;
         let suite = provider
             .cipher_suites
             .iter()
-            .find(|suite| suite.suite() == wanted);
-        suite
+            .find(|suite| suite.suite() == CipherSuite::TLS13_AES_128_GCM_SHA256)
             .and_then(SupportedCipherSuite::tls13)
-            .expect("every provider of TLS 1.3 has it")
-            .hkdf_provider
+            .expect("every provider of TLS 1.3 has it");
+
+        suite.hkdf_provider
     })
 }
 
@@ -197,6 +198,7 @@ fn derive(identity: &Identity, label: &[u8], output: &mut [u8]) {
     let secret = identity
         .secret()
         .map_or(&random_secret[..], |secret| secret.secret_der());
+
     hkdf()
         .extract_from_secret(Some(b"phalanx v1"), secret)
         .expand_slice(&[label], output)
@@ -217,6 +219,7 @@ impl HmacKey for ResetKey {
     fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
         let expected = hkdf().hmac_sign(&self.0, data);
         let expected = expected.as_ref();
+
         // Compare in constant time.
         let difference = expected
             .iter()
@@ -247,31 +250,30 @@ mod tests {
         for time in [HANDSHAKE, HELLO, HEADER, FRAME, OVER_BUDGET] {
             assert!(time < SILENCE_MAX, "{time:?}");
         }
-        assert!(KEEP_ALIVE * 2 < IDLE && SILENCE_MAX <= STILL && STILL < EXCHANGE_AGE);
-        assert!(HELLO_LEN_MAX < FRAME_LEN_MAX && FRAME_LEN_MAX <= STREAM_WINDOW as usize);
+        assert!(KEEP_ALIVE * 2 < IDLE);
+        assert!(SILENCE_MAX <= STILL);
+        assert!(STILL < EXCHANGE_AGE);
+
+        // Windows and buffers.
         const {
-            assert!(
-                HELLO_LEN_MAX < WINDOW_UNADMITTED as usize && WINDOW_UNADMITTED < STREAM_WINDOW
-            );
-        };
-        const { assert!(STREAM_WINDOW < WINDOW && DATAGRAMS_UNSENT < DATAGRAMS_UNREAD) };
+            assert!(HELLO_LEN_MAX < FRAME_LEN_MAX);
+            assert!(FRAME_LEN_MAX <= STREAM_WINDOW as usize);
+            assert!(HELLO_LEN_MAX < WINDOW_UNADMITTED as usize);
+            assert!(WINDOW_UNADMITTED < STREAM_WINDOW);
+            assert!(STREAM_WINDOW < WINDOW);
+            assert!(DATAGRAMS_UNSENT < DATAGRAMS_UNREAD);
+            assert!(DIRECT_BYTES_SENT <= WINDOW as usize / 2);
+            assert!(DIRECT_LEN_MAX <= DIRECT_BYTES_SENT);
+        }
+
+        // Streams and handshakes.
         const {
-            assert!(
-                DIRECT_BYTES_SENT <= WINDOW as usize / 2 && DIRECT_LEN_MAX <= DIRECT_BYTES_SENT
-            );
-        };
-        const { assert!(STREAMS - STREAMS / 8 > STREAMS_OPEN_MAX) };
-        const {
-            assert!(
-                STREAMS_WITH_DIRECT - STREAMS_WITH_DIRECT / 8 >= STREAMS_OPEN_MAX + DIRECT_OPEN_MAX
-            );
-        };
-        const {
-            assert!(
-                DIRECT_SENT.per_second < STREAMS_ALL.per_second
-                    && DIRECT_SENT.burst < STREAMS_ALL.burst
-            );
-        };
-        const { assert!(UNVALIDATED_MAX < UNWELCOMED_MAX) };
+            let usable_with_direct = STREAMS_WITH_DIRECT - STREAMS_WITH_DIRECT / 8;
+            assert!(STREAMS - STREAMS / 8 > STREAMS_OPEN_MAX);
+            assert!(usable_with_direct >= STREAMS_OPEN_MAX + DIRECT_OPEN_MAX);
+            assert!(DIRECT_SENT.per_second < STREAMS_ALL.per_second);
+            assert!(DIRECT_SENT.burst < STREAMS_ALL.burst);
+            assert!(UNVALIDATED_MAX < UNWELCOMED_MAX);
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps handshakes from filling a thin link to another site, or to a congested host.
+//! Keeps handshakes from filling a low-bandwidth link to another site, or to a congested host.
 //!
 //! A dial whose answer is late sends 10 kB and more, and so does its peer. A few such dials fill
 //! the link's queue, until no handshake ends in time. All are then repeated, so that state would
@@ -6,10 +6,10 @@
 //!
 //! - A handshake with a host that may be far repeats its packets seldom.
 //! - A link is full if two far hosts have *stalled*: their handshakes fail in both directions.
-//!   Dials to far hosts then pause, and take turns afterwards. Neither dead hosts nor one slow host
-//!   cause that.
+//!   Dials to far hosts then pause, and run one at a time afterwards. Neither dead hosts nor one
+//!   slow host cause that.
 //! - Dials to an address that has been silent for a minute are spaced, however many parts of the
-//!   node ask for them. A host behind a full link looks dead to its peers, whose dials keep the
+//!   node request them. A host behind a full link looks dead to its peers, whose dials keep the
 //!   link full.
 
 use std::{
@@ -25,24 +25,25 @@ use crate::{
     wire::{limits::HANDSHAKE, path::FAR},
 };
 
-/// The most hosts, and the most addresses, that are remembered. Beyond it, all are forgotten and
-/// learnt again.
+/// The maximum number of hosts, and of addresses, that are remembered. Beyond it, all are forgotten
+/// and learnt again.
 const KNOWN_MAX: usize = 4_096;
 /// From this smoothed round trip on, a near host counts as far. Quick dials would keep the queue of
-/// its thin link full.
+/// its low-bandwidth link full.
 const CONGESTED: Duration = Duration::from_millis(500);
-/// The patience of a brief dial to a far host. Its first packets go out twice, so a series of such
-/// dials calls each second.
+/// The timeout of a brief dial to a far host. Its first packets go out twice, so a series of such
+/// dials makes one attempt each second.
 const ANSWER_FAR: Duration = Duration::from_millis(1_950);
 /// The time that a full link gets to empty its queue.
 const PAUSE: Duration = Duration::from_secs(8);
-/// The longest pause before one dial. A path that works in one direction only looks like a full
-/// link for ever.
+/// The longest delay before one dial. A path that works in one direction only looks like a full
+/// link indefinitely.
 const PAUSE_MAX: Duration = PAUSE.saturating_mul(3);
-/// Dials take turns for this long after a pause, or they would fill the link again at once.
+/// The time after that delay during which dials run one at a time, or they would fill the link
+/// again immediately.
 const TURNS_FOR: Duration = Duration::from_secs(60);
-/// An address is *silent* once its dials have had no answer for this long. Restarts and short cuts
-/// end sooner, so their dials stay quick.
+/// An address is *silent* once its dials have had no answer within this timeout. Restarts and short
+/// outages end sooner, so their dials stay quick.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -57,6 +58,7 @@ pub(super) struct FarDials {
     stalled: Mutex<Option<(SocketAddr, Instant)>>,
     /// When a link was last found full.
     full_at: Mutex<Option<Instant>>,
+    /// Held by the one dial that may run after a link was full.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -105,6 +107,7 @@ impl FarDials {
         if hosts.len() >= KNOWN_MAX {
             hosts.clear();
         }
+
         let ip = canonical(address).ip();
         let is_far = min_rtt >= FAR || smoothed_rtt >= CONGESTED;
         hosts.insert(ip, is_far && !ip.is_loopback());
@@ -128,12 +131,13 @@ impl FarDials {
         lock(&self.unanswered).remove(&canonical(address));
     }
 
-    /// Notes an incoming handshake that has failed. If it stalled, and dials to its address fail
+    /// Handles an incoming handshake that has failed. If it stalled, and dials to its address fail
     /// too, the link is full rather than cut.
     pub(super) fn note_failed_accept(&self, address: SocketAddr, elapsed: Duration) {
-        // The dialler may give up first, after its second call.
         let is_mutual = lock(&self.unanswered).contains_key(&canonical(address));
-        if elapsed > ANSWER_FAR / 2 && is_mutual {
+        // The dialler may give up first, after its second attempt.
+        let has_stalled = elapsed > ANSWER_FAR / 2;
+        if has_stalled && is_mutual {
             self.note_stalled(address);
         }
     }
@@ -142,9 +146,13 @@ impl FarDials {
         if self.is_far(address) == Some(false) {
             return;
         }
+
         let now = clock::monotonic();
-        let before = lock(&self.stalled).replace((address, now));
-        if before.is_some_and(|(other, at)| other != address && now < at + TURNS_FOR) {
+        let previous_stall = lock(&self.stalled).replace((address, now));
+        if let Some((other, stalled_at)) = previous_stall
+            && other != address
+            && now < stalled_at + TURNS_FOR
+        {
             *lock(&self.full_at) = Some(now);
         }
     }
@@ -167,16 +175,20 @@ impl FarDials {
             return true;
         }
 
+        if let Some(is_far) = self.is_far(address) {
+            return is_far;
+        }
+
         // Zones may be close together, so a zone alone does not slow the search for a node that is
         // starting.
-        self.is_far(address).unwrap_or_else(|| {
-            self.has_zone && !is_brief(timeout) || self.end_of_pause(address).is_some()
-        })
+        let may_be_far = self.has_zone && !is_brief(timeout);
+        may_be_far || self.end_of_pause(address).is_some()
     }
 
     /// Reserves the start of a dial to a silent address. Returns `None` if the dial need not wait.
     ///
-    /// Each dial repeats its first packets after a second, so a series still calls once a second.
+    /// Each dial repeats its first packets after a second, so a series still makes one attempt each
+    /// second.
     pub(super) fn reserve_start(&self, address: SocketAddr) -> Option<Instant> {
         let mut unanswered = lock(&self.unanswered);
         let dials = unanswered.get_mut(&canonical(address))?;
@@ -196,6 +208,7 @@ impl FarDials {
         address: SocketAddr,
     ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         self.end_of_pause(address)?;
+
         let permit = self.turn.lock().await;
         let deadline = clock::monotonic() + PAUSE_MAX;
         while let Some(end) = self.end_of_pause(address)
@@ -203,16 +216,23 @@ impl FarDials {
         {
             sleep_until(end.min(deadline)).await;
         }
+
         Some(permit)
     }
 
-    /// `None` unless dials to the address take turns.
+    /// The end of the delay after a full link, or `None` unless dials to the address run one at a
+    /// time.
     fn end_of_pause(&self, address: SocketAddr) -> Option<Instant> {
         let end = (*lock(&self.full_at))? + PAUSE;
-        (end.elapsed() < TURNS_FOR && self.is_far(address) != Some(false)).then_some(end)
+        if end.elapsed() >= TURNS_FOR {
+            return None;
+        }
+
+        let is_near = self.is_far(address) == Some(false);
+        if is_near { None } else { Some(end) }
     }
 
-    /// `None` for a host that was never connected.
+    /// Whether the host was far when it was last connected, or `None` if it never was.
     fn is_far(&self, address: SocketAddr) -> Option<bool> {
         let ip = canonical(address).ip();
         if ip.is_loopback() {
@@ -260,13 +280,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stalled_handshakes_with_two_far_hosts_pause_the_far_dials_for_a_limited_time() {
         let dials = after_a_cut();
-        let waits = || [1, 2, 6].map(|host| dials.turn(at(host)).now_or_never().is_none());
+        let must_wait = |host| dials.turn(at(host)).now_or_never().is_none();
+
         for host in [1, 3, 3, 6] {
             dials.note_failed_accept(at(host), HANDSHAKE);
         }
-        assert_eq!(waits(), [false; 3]);
+        assert_eq!([1, 2, 6].map(must_wait), [false; 3]);
+
         dials.note_failed_accept(at(4), HANDSHAKE);
-        assert_eq!(waits(), [false, true, true]);
+        assert_eq!([1, 2, 6].map(must_wait), [false, true, true]);
+
         let started_at = clock::monotonic();
         let stalling = async {
             loop {
@@ -287,6 +310,7 @@ mod tests {
     async fn dials_to_a_silent_address_are_slow_and_spaced_until_it_answers() {
         let dials = after_a_cut();
         let starts = || [(); 3].map(|()| dials.reserve_start(at(1)));
+
         tokio::time::sleep(SILENCE_TIMEOUT / 2).await;
         dials.note_dial(at(1));
         assert!(!dials.is_slow(at(1), ANSWER));
@@ -308,6 +332,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_unanswered_dial_of_an_earlier_outage_slows_no_dial_of_the_next() {
         let dials = after_a_cut();
+
         tokio::time::sleep(SILENCE_TIMEOUT).await;
         assert!(!dials.is_slow(at(1), ANSWER));
 
@@ -318,8 +343,10 @@ mod tests {
     #[test]
     fn a_near_host_counts_as_far_until_its_queue_is_short_again() {
         let dials = FarDials::new(false);
+
         dials.note_connected(at(1), FAR / 10, CONGESTED);
         assert!(dials.is_slow(at(1), ANSWER));
+
         dials.note_connected(at(1), FAR / 10, CONGESTED / 2);
         assert!(!dials.is_slow(at(1), ANSWER));
     }
@@ -327,6 +354,7 @@ mod tests {
     #[test]
     fn a_zone_alone_slows_neither_brief_dials_nor_those_to_a_loopback() {
         let dials = FarDials::new(true);
+
         assert!(dials.is_slow(at(1), HANDSHAKE));
         assert!(!dials.is_slow(at(1), ANSWER));
         assert!(!dials.is_slow(([127, 0, 0, 1], 7946).into(), HANDSHAKE));

@@ -22,10 +22,10 @@ pub(crate) const WIDEN: u8 = 5;
 /// The initial size of a frame's buffer.
 const READ_MIN: usize = 16 * 1024;
 
-/// Why a stream cannot go on.
+/// Why a stream cannot continue.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum FrameFault {
-    /// Reset, cut, or the connection is gone.
+    /// The stream was reset or truncated, or the connection is closed.
     Lost,
     /// No frame began in time.
     Silent,
@@ -33,8 +33,8 @@ pub(crate) enum FrameFault {
     TooLarge(usize),
 }
 
-/// Reads a frame of at most `max` bytes, which must begin within `patience`. `None` at the end of
-/// the stream.
+/// Reads a frame of at most `max` bytes, which must begin within `start_timeout`. Returns `None` at
+/// the end of the stream.
 pub(crate) async fn read_frame(
     recv: &mut (impl AsyncRead + Unpin),
     start_timeout: Duration,
@@ -46,7 +46,8 @@ pub(crate) async fn read_frame(
     }
 }
 
-/// Reads a frame's header, which must begin within `patience` and then end within `rest`.
+/// Reads a frame's header, which must begin within `start_timeout` and then end within
+/// `rest_timeout`.
 pub(crate) async fn read_len(
     recv: &mut (impl AsyncRead + Unpin),
     start_timeout: Duration,
@@ -57,6 +58,7 @@ pub(crate) async fn read_len(
     let first_read = timeout(start_timeout, recv.read(&mut header))
         .await
         .map_err(|_| FrameFault::Silent)?;
+
     match first_read.map_err(|_| FrameFault::Lost)? {
         0 => return Ok(None),
         4 => {}
@@ -64,6 +66,7 @@ pub(crate) async fn read_len(
             within(rest_timeout(), recv.read_exact(&mut header[read_len..])).await?;
         }
     }
+
     let size = u32::from_be_bytes(header) as usize;
     if size > max {
         Err(FrameFault::TooLarge(size))
@@ -72,8 +75,8 @@ pub(crate) async fn read_len(
     }
 }
 
-/// Reads a frame's body, each step of which must arrive within `limit`. Passes the length so far to
-/// `on_step`.
+/// Reads a frame's body, each step of which must arrive within `step_timeout`. Passes the length so
+/// far to `on_step`.
 pub(crate) async fn read_body(
     recv: &mut (impl AsyncRead + Unpin),
     size: usize,
@@ -85,10 +88,12 @@ pub(crate) async fn read_body(
         if !body.is_empty() {
             on_step(body.len())?;
         }
+
         timeout(step_timeout, read_step(recv, &mut body, size))
             .await
             .map_err(|_| FrameFault::TooSlow)??;
     }
+
     Ok(body.freeze())
 }
 
@@ -102,13 +107,17 @@ async fn read_step(
     while body.len() < end {
         let remaining = size - body.len();
         if body.len() == body.capacity() {
-            body.reserve(remaining.min(READ_MIN.max(3 * body.len())));
+            let growth = READ_MIN.max(3 * body.len());
+            body.reserve(remaining.min(growth));
         }
-        match recv.read_buf(&mut (&mut *body).limit(remaining)).await {
+
+        let mut unfilled = (&mut *body).limit(remaining);
+        match recv.read_buf(&mut unfilled).await {
             Ok(0) | Err(_) => return Err(FrameFault::Lost),
             Ok(_) => {}
         }
     }
+
     Ok(())
 }
 
@@ -132,7 +141,7 @@ pub(crate) async fn write_kind(send: &mut SendStream, kind: u8) -> Result<(), Fr
     within(FRAME, send.write_all(&[kind])).await
 }
 
-/// The first byte of a stream that the peer opened.
+/// Reads the first byte of a stream that the peer opened.
 pub(crate) async fn read_kind(
     recv: &mut RecvStream,
     time_limit: Duration,

@@ -11,7 +11,7 @@ use std::{
     net::{SocketAddr, UdpSocket},
     pin::Pin,
     sync::Arc,
-    task::{Context, Wake, Waker},
+    task::{Context, Poll, Wake, Waker},
     time::{Duration, Instant},
 };
 
@@ -44,19 +44,22 @@ pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> Ended {
     let is_slow = shared
         .far_dials
         .is_slow(incoming.remote_address(), HANDSHAKE);
-    let config = Arc::clone(if is_slow {
-        &configs.far_server
+    let config = if is_slow {
+        Arc::clone(&configs.far_server)
     } else {
-        &configs.server
-    });
+        Arc::clone(&configs.server)
+    };
+
     let Some(device) = shared.tls.device() else {
         return timeout(HANDSHAKE, async { incoming.accept_with(config)?.await }).await;
     };
+
     let mut config = Arc::unwrap_or_clone(config);
     let (gate, mut refusals) = HelloGate::new(Arc::clone(&config.crypto), device);
     config.crypto = Arc::clone(&gate) as _;
     let (connecting, driver) = intercept(|| incoming.accept_with(Arc::new(config)));
     gate.open();
+
     let handshake = async move {
         let connecting = connecting?;
         tokio::select! {
@@ -68,7 +71,7 @@ pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> Ended {
     complete(driver, timeout(HANDSHAKE, handshake)).await
 }
 
-/// Begins an outgoing handshake, which the peer has to answer within `patience`.
+/// Begins an outgoing handshake, which the peer has to answer within `answer_timeout`.
 pub(super) fn connect(
     shared: &Shared,
     endpoint: &Endpoint,
@@ -76,6 +79,7 @@ pub(super) fn connect(
     answer_timeout: Duration,
 ) -> Result<impl Future<Output = Ended> + use<>, ConnectError> {
     let configs = shared.sessions.configs();
+
     let config = if shared.far_dials.is_slow(address, answer_timeout) {
         &configs.far
     } else if is_brief(answer_timeout) {
@@ -83,30 +87,31 @@ pub(super) fn connect(
     } else {
         &configs.client
     };
-    let begin = || {
-        endpoint.connect_with(
-            config.clone(),
-            address,
-            &shared.sessions.server_name(address),
-        )
-    };
+
+    let server_name = shared.sessions.server_name(address);
+    let start = || endpoint.connect_with(config.clone(), address, &server_name);
     let (connecting, driver) = if shared.tls.device().is_some() {
-        intercept(begin)
+        intercept(start)
     } else {
-        (begin(), None)
+        (start(), None)
     };
+
     let mut connecting = connecting?;
-    Ok(complete(driver, async move {
-        timeout(answer_timeout, connecting.handshake_data())
-            .await
-            .map(drop)?;
+    let handshake = async move {
+        // Only the timeout matters here: the second wait reports any other error.
+        let _ = timeout(answer_timeout, connecting.handshake_data()).await?;
         timeout(HANDSHAKE, connecting).await
-    }))
+    };
+    Ok(complete(driver, handshake))
 }
 
 /// Creates a connection and takes the future that drives it.
 fn intercept<R>(create: impl FnOnce() -> R) -> (R, Option<BoxedTask>) {
-    INTERCEPTED.sync_scope(Cell::new(None), || (create(), INTERCEPTED.with(Cell::take)))
+    INTERCEPTED.sync_scope(Cell::new(None), || {
+        let created = create();
+        let driver = INTERCEPTED.with(Cell::take);
+        (created, driver)
+    })
 }
 
 /// Awaits a handshake; on the blocking pool if its `driver` was intercepted.
@@ -117,16 +122,18 @@ async fn complete(
     let Some(driver) = driver else {
         return handshake.await;
     };
+
     let (mut sender, receiver) = oneshot::channel();
     let handshake = Box::pin(async move {
         tokio::select! {
             biased;
-            receiver = handshake => {
-                let _ = sender.send(receiver); // the caller may be gone
+            result = handshake => {
+                let _ = sender.send(result); // the caller may be gone
             }
             () = sender.closed() => {} // dropping the handshake closes the connection
         }
     });
+
     // Like quinn's own task, it ends when the connection has drained.
     TokioRuntime.spawn(Box::pin(drive(driver, handshake)));
     receiver
@@ -142,21 +149,32 @@ async fn drive(mut driver: BoxedTask, mut handshake: BoxedTask) {
         let polled = spawn_blocking(move || {
             let mut cx = Context::from_waker(&waker);
             // The driver first, so that time spent signing does not count as the peer's silence.
-            [driver, handshake]
-                .map(|mut task| task.as_mut().poll(&mut cx).is_pending().then_some(task))
+            let driver = poll_once(driver, &mut cx);
+            let handshake = poll_once(handshake, &mut cx);
+            (driver, handshake)
         });
+
         match polled.await {
-            Ok([Some(first), Some(second)]) => {
-                driver = first;
-                handshake = second;
+            Ok((Some(pending_driver), Some(pending_handshake))) => {
+                driver = pending_driver;
+                handshake = pending_handshake;
             }
-            Ok([Some(rest), None] | [None, Some(rest)]) => {
-                rest.await;
+            Ok((Some(unfinished), None) | (None, Some(unfinished))) => {
+                unfinished.await;
                 return;
             }
-            Ok([None, None]) | Err(_) => return,
+            Ok((None, None)) | Err(_) => return,
         }
+
         wake_signal.0.notified().await;
+    }
+}
+
+/// Polls a task, and returns it unless it has finished.
+fn poll_once(mut task: BoxedTask, cx: &mut Context<'_>) -> Option<BoxedTask> {
+    match task.as_mut().poll(cx) {
+        Poll::Ready(()) => None,
+        Poll::Pending => Some(task),
     }
 }
 

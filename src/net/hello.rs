@@ -43,13 +43,13 @@ use crate::{
     },
 };
 
-/// A dial unanswered for this long is diagnosed with `reach`.
+/// The time without an answer after which a dial is diagnosed with `reachability`.
 const PROMPT: Duration = Duration::from_secs(1);
 /// How long an earlier process with the newcomer's id has to prove that it is alive.
 const INCUMBENT: Duration = Duration::from_millis(500);
 /// Time limit for the welcome, including the peer's check for an incumbent.
 const WELCOME: Duration = Duration::from_millis(2_000 + 500);
-/// The most echo requests allowed before the hello.
+/// The maximum number of echo requests allowed before the hello.
 const ECHOES_MAX: usize = 4;
 
 /// Serves one handshake to its welcome or refusal.
@@ -61,12 +61,14 @@ pub(crate) async fn accept(
     let remote = incoming.remote_address();
     let started_at = clock::monotonic();
     let span = span(&shared, remote, false);
+
     let outcome = admit(&shared, incoming, unvalidated_permit).await;
     close_span(&shared, &span, &outcome);
     #[cfg(feature = "metrics")]
     shared
         .host
         .handshake(false, result(&outcome), started_at.elapsed());
+
     if let Err(closed) = outcome {
         shared
             .far_dials
@@ -87,10 +89,12 @@ async fn admit(
         .await
         .map_err(|_| Closed::ours(CloseCode::TOO_SLOW, "the handshake did not end within 5 s"))?
         .map_err(|error| Closed::from_quinn(&error))?;
+
     if unvalidated_permit.is_some() {
         lock(&shared.gate).prove(connection.remote_address().ip(), clock::monotonic());
     }
     drop(unvalidated_permit);
+
     let welcomed = welcome(shared, &connection, own_certificate).await;
     if let Err(closed) = &welcomed {
         close::close(&connection, closed);
@@ -112,6 +116,7 @@ fn close_span(shared: &Shared, span: &Span, outcome: &Result<NodeId, Closed>) {
     if span.is_disabled() {
         return;
     }
+
     if let Ok(peer) = outcome {
         span.record("peer", display(peer));
         let conn = lock(&shared.pool).current(peer);
@@ -122,32 +127,34 @@ fn close_span(shared: &Shared, span: &Span, outcome: &Result<NodeId, Closed>) {
 
 /// How a handshake ended, as one of a fixed set of names.
 fn result<T>(outcome: &Result<T, Closed>) -> &'static str {
-    outcome
-        .as_ref()
-        .map_or_else(|closed| closed.cause.label(), |_| "admitted")
+    match outcome {
+        Ok(_) => "admitted",
+        Err(closed) => closed.cause.label(),
+    }
 }
 
+/// Reads the hello of an incoming connection, admits the peer, and sends the welcome.
 async fn welcome(
     shared: &Arc<Shared>,
     connection: &Connection,
     own_certificate: OwnCertificate,
 ) -> Result<NodeId, Closed> {
     let (certificate, admission) = identify(shared, connection, Role::Dialler)?;
-    let (mut send, introduction) =
-        timeout(on_path(HELLO, connection), read_hello(shared, connection))
-            .await
-            .map_err(|_| Closed::ours(CloseCode::TOO_SLOW, "no hello within 2 s"))??;
-    if let Some(closed) = shared.ban_of(certificate.node.as_ref().unwrap_or(&introduction.node_id))
-    {
+    let hello_timeout = on_path(HELLO, connection);
+    let (mut send, introduction) = timeout(hello_timeout, read_hello(shared, connection))
+        .await
+        .map_err(|_| Closed::ours(CloseCode::TOO_SLOW, "no hello within 2 s"))??;
+
+    let node = certificate.node.as_ref().unwrap_or(&introduction.node_id);
+    if let Some(closed) = shared.ban_of(node) {
         return Err(closed);
     }
     vet(shared, &certificate, &introduction, connection).await?;
+
     if is_early(connection).await {
-        return Err(Closed::ours(
-            CloseCode::PROTOCOL_VIOLATION,
-            "it did not wait for the welcome",
-        ));
+        return Err(protocol_violation("it did not wait for the welcome"));
     }
+
     shared.host.before_hello(connection.remote_address());
     let answer = encode(&shared.host.introduce(Some(&introduction.node_id)))?;
     let conn = Conn::new(
@@ -160,6 +167,7 @@ async fn welcome(
     );
     shared.admit(&conn, introduction)?;
     shared.counters.accepted.one();
+
     // A failed write means that the connection is gone, which its task will notice.
     let _ = timeout(HELLO, frame::write_frame(&mut send, answer)).await;
     let _ = send.finish();
@@ -175,6 +183,7 @@ async fn is_early(connection: &Connection) -> bool {
         stream = connection.accept_bi() => stream.is_ok(),
         () = std::future::ready(()) => false,
     };
+
     has_opened_stream || connection.stats().frame_rx.datagram > 0
 }
 
@@ -188,24 +197,20 @@ async fn read_hello(
     loop {
         let stream = connection.accept_bi().await;
         let (mut send, mut recv) = stream.map_err(|error| Closed::from_quinn(&error))?;
+
         match frame::read_kind(&mut recv, on_path(HEADER, connection)).await {
-            Ok(frame::HELLO) => return Ok((send, read_introduction(connection, &mut recv).await?)),
+            Ok(frame::HELLO) => {
+                let introduction = read_introduction(connection, &mut recv).await?;
+                return Ok((send, introduction));
+            }
             Ok(frame::ECHO) if echoes == ECHOES_MAX => {
-                return Err(Closed::ours(
-                    CloseCode::PROTOCOL_VIOLATION,
-                    "it asks and asks, and says no hello",
-                ));
+                return Err(protocol_violation("it asks and asks, and says no hello"));
             }
             Ok(frame::ECHO) => {
                 echoes += 1;
                 stream::answer_echo(shared, None, &mut send).await;
             }
-            Ok(_) => {
-                return Err(Closed::ours(
-                    CloseCode::PROTOCOL_VIOLATION,
-                    "the first stream is no hello",
-                ));
-            }
+            Ok(_) => return Err(protocol_violation("the first stream is no hello")),
             Err(error) => return Err(failed(connection, &error, "hello")),
         }
     }
@@ -217,39 +222,37 @@ async fn read_introduction(
 ) -> Result<Introduction, Closed> {
     match frame::read_frame(recv, on_path(WELCOME, connection), HELLO_LEN_MAX).await {
         Ok(Some(bytes)) => decode(&bytes),
-        Ok(None) => Err(Closed::ours(
-            CloseCode::PROTOCOL_VIOLATION,
-            "an empty hello",
-        )),
+        Ok(None) => Err(protocol_violation("an empty hello")),
         Err(error) => Err(failed(connection, &error, "hello or welcome")),
     }
 }
 
+fn protocol_violation(reason: impl AsRef<str>) -> Closed {
+    Closed::ours(CloseCode::PROTOCOL_VIOLATION, reason)
+}
+
+/// Converts a stream's error to the cause of a close. `label` names the frame.
 fn failed(connection: &Connection, error: &FrameFault, label: &str) -> Closed {
     match (error, connection.close_reason()) {
         (FrameFault::Lost, Some(error)) => Closed::from_quinn(&error),
-        (FrameFault::Lost, None) => Closed::ours(
-            CloseCode::PROTOCOL_VIOLATION,
-            format!("the {label} was cut"),
-        ),
+        (FrameFault::Lost, None) => protocol_violation(format!("the {label} was cut")),
         (FrameFault::TooLarge(size), _) => {
             let reason = format!("a {label} of {size} bytes; the limit is {HELLO_LEN_MAX}");
             Closed::ours(CloseCode::TOO_LARGE, reason)
         }
-        (FrameFault::TooSlow | FrameFault::Silent, _) => Closed::ours(
-            CloseCode::TOO_SLOW,
-            format!("the {label} was not complete in time"),
-        ),
+        (FrameFault::TooSlow | FrameFault::Silent, _) => {
+            let reason = format!("the {label} was not complete in time");
+            Closed::ours(CloseCode::TOO_SLOW, reason)
+        }
     }
 }
 
 fn encode(introduction: &Introduction) -> Result<Bytes, Closed> {
     let bytes = rmp_serde::to_vec(introduction).map_err(|error| {
-        Closed::ours(
-            CloseCode::INTERNAL_ERROR,
-            format!("no introduction: {error}"),
-        )
+        let reason = format!("no introduction: {error}");
+        Closed::ours(CloseCode::INTERNAL_ERROR, reason)
     })?;
+
     if bytes.len() > HELLO_LEN_MAX {
         let reason = format!(
             "our own introduction has {} bytes; the limit is {HELLO_LEN_MAX}",
@@ -257,16 +260,13 @@ fn encode(introduction: &Introduction) -> Result<Bytes, Closed> {
         );
         return Err(Closed::ours(CloseCode::INTERNAL_ERROR, reason));
     }
+
     Ok(bytes.into())
 }
 
 pub(crate) fn decode(bytes: &[u8]) -> Result<Introduction, Closed> {
-    codec::decode(bytes).map_err(|Malformed(error)| {
-        Closed::ours(
-            CloseCode::PROTOCOL_VIOLATION,
-            format!("a malformed hello: {error}"),
-        )
-    })
+    codec::decode(bytes)
+        .map_err(|Malformed(reason)| protocol_violation(format!("a malformed hello: {reason}")))
 }
 
 /// Verifies the peer's chain again: the session may be resumed, or the identity reloaded during the
@@ -279,17 +279,13 @@ fn identify(
     let generation = shared.generation.load(std::sync::atomic::Ordering::Relaxed);
     let chain = peer_chain(connection)
         .ok_or_else(|| Closed::ours(CloseCode::IDENTITY_MISMATCH, "no certificate"))?;
-    if chain
-        .iter()
-        .map(|certificate| certificate.len())
-        .sum::<usize>()
-        > CHAIN_LEN_MAX
-    {
-        return Err(Closed::ours(
-            CloseCode::TOO_LARGE,
-            format!("a certificate chain over {CHAIN_LEN_MAX} bytes"),
-        ));
+
+    let chain_len: usize = chain.iter().map(|certificate| certificate.len()).sum();
+    if chain_len > CHAIN_LEN_MAX {
+        let reason = format!("a certificate chain over {CHAIN_LEN_MAX} bytes");
+        return Err(Closed::ours(CloseCode::TOO_LARGE, reason));
     }
+
     let peer = shared.tls.judge(&chain, role).map_err(|rejection| {
         let code = match rejection.kind {
             RejectionKind::Cluster => CloseCode::WRONG_CLUSTER,
@@ -297,6 +293,7 @@ fn identify(
         };
         Closed::ours(code, rejection.reason)
     })?;
+
     let admission = Admission {
         not_after: peer.not_after,
         generation,
@@ -304,74 +301,118 @@ fn identify(
     Ok((peer, admission))
 }
 
-/// Checks a peer's introduction against its certificate and this node, then asks the host.
+/// Checks a peer's introduction against its certificate and this node, then lets the host decide.
 async fn vet(
     shared: &Arc<Shared>,
     certificate: &identity::Peer,
-    theirs: &Introduction,
+    remote: &Introduction,
     connection: &Connection,
 ) -> Result<(), Closed> {
-    let ours = shared.host.introduce(Some(&theirs.node_id));
-    let (min, max) = theirs.versions;
-    let (our_min, our_max) = ours.versions;
-    if min > max || max < our_min || min > our_max {
+    let node = &remote.node_id;
+    let local = shared.host.introduce(Some(node));
+    check_versions(remote, &local)?;
+    check_against_certificate(remote, certificate)?;
+
+    if *node == shared.config.node_id {
+        let is_own_dial = shared.own_dials.meet(connection);
+        if is_own_dial {
+            let reason = "this node has dialled itself";
+            return Err(Closed::ours(CloseCode::DUPLICATE_CONNECTION, reason));
+        }
+
+        let own_address = local.listen.unwrap_or(shared.local);
+        return Err(report_conflict(shared, node, own_address));
+    }
+
+    match shared.host.judge(remote) {
+        Judgement::Admit => Ok(()),
+        Judgement::Refuse(code, reason) => Err(Closed::ours(code, reason)),
+        Judgement::Incumbent { epoch, address } => {
+            check_incumbent(shared, connection, node, epoch, address).await
+        }
+    }
+}
+
+/// Checks that the two nodes have a wire version in common.
+fn check_versions(remote: &Introduction, local: &Introduction) -> Result<(), Closed> {
+    let (min, max) = remote.versions;
+    let (our_min, our_max) = local.versions;
+
+    let is_empty = min > max;
+    let are_disjoint = max < our_min || min > our_max;
+    if is_empty || are_disjoint {
         let reason =
             format!("wire versions {min} to {max} of the one, {our_min} to {our_max} of the other");
         return Err(Closed::ours(CloseCode::VERSION_UNSUPPORTED, reason));
     }
-    if theirs.cluster != certificate.cluster {
-        let said = &theirs.cluster;
-        let proved = &certificate.cluster;
-        let reason = format!("said to be of cluster {said}, the certificate is of {proved}");
+
+    Ok(())
+}
+
+/// Checks that a peer's certificate allows the cluster, node id and zone that the peer claims.
+fn check_against_certificate(
+    remote: &Introduction,
+    certificate: &identity::Peer,
+) -> Result<(), Closed> {
+    if remote.cluster != certificate.cluster {
+        let claimed = &remote.cluster;
+        let certified = &certificate.cluster;
+        let reason = format!("said to be of cluster {claimed}, the certificate is of {certified}");
         return Err(Closed::ours(CloseCode::WRONG_CLUSTER, reason));
     }
-    let node = &theirs.node_id;
+
     // A certificate without a node name only gets here if shared certificates are allowed.
-    if let Some(proved) = certificate.node.as_ref().filter(|proved| *proved != node) {
-        let reason = format!("said to be {node}, the certificate is of {proved}");
+    let node = &remote.node_id;
+    if let Some(certified) = &certificate.node
+        && certified != node
+    {
+        let reason = format!("said to be {node}, the certificate is of {certified}");
         return Err(Closed::ours(CloseCode::IDENTITY_MISMATCH, reason));
     }
-    if !certificate.may_be_in(theirs.zone.as_deref()) {
-        let said = theirs.zone.as_deref().unwrap_or("none");
+
+    if !certificate.may_be_in(remote.zone.as_deref()) {
+        let claimed = remote.zone.as_deref().unwrap_or("none");
         let pinned = certificate.zone.as_deref().unwrap_or("none");
         let reason =
-            format!("{node} is said to be in zone {said}, its certificate is for {pinned}");
+            format!("{node} is said to be in zone {claimed}, its certificate is for {pinned}");
         return Err(Closed::ours(CloseCode::IDENTITY_MISMATCH, reason));
     }
-    let in_use_at = |at: SocketAddr| {
-        let reason = format!("{node} is in use by a live process at {at}");
-        shared.host.conflict(node, &reason);
-        Closed::ours(CloseCode::DUPLICATE_ID, reason)
+
+    Ok(())
+}
+
+/// Refuses a new connection if the node's earlier process, known by its `epoch` and `address`, is
+/// still alive.
+async fn check_incumbent(
+    shared: &Arc<Shared>,
+    connection: &Connection,
+    node: &NodeId,
+    epoch: u64,
+    address: SocketAddr,
+) -> Result<(), Closed> {
+    let old_conn = lock(&shared.pool).open(node);
+    let last_address = match &old_conn {
+        Some(old) if old.epoch == epoch => old.connection.remote_address(),
+        _ => address,
     };
-    if *node == shared.config.node_id {
-        if shared.own_dials.meet(connection) {
-            return Err(Closed::ours(
-                CloseCode::DUPLICATE_CONNECTION,
-                "this node has dialled itself",
-            ));
-        }
-        return Err(in_use_at(ours.listen.unwrap_or(shared.local)));
+
+    // Two processes cannot share an address, so the earlier one is gone.
+    if canonical(last_address) == canonical(connection.remote_address()) {
+        return Ok(());
     }
-    match shared.host.judge(theirs) {
-        Judgement::Admit => Ok(()),
-        Judgement::Refuse(code, reason) => Err(Closed::ours(code, reason)),
-        Judgement::Incumbent { epoch, address } => {
-            let old = lock(&shared.pool).open(node);
-            let same_epoch = old.as_ref().filter(|old| old.epoch == epoch);
-            let last_at = same_epoch.map_or(address, |old| old.connection.remote_address());
-            // Two processes cannot share an address, so the earlier one is gone.
-            if canonical(last_at) == canonical(connection.remote_address()) {
-                return Ok(());
-            }
-            let answered =
-                timeout(INCUMBENT, ask_incumbent(shared, node, epoch, address, old)).await;
-            if let Ok(Some(at)) = answered {
-                Err(in_use_at(at))
-            } else {
-                Ok(())
-            }
-        }
+
+    let probe = ask_incumbent(shared, node, epoch, address, old_conn);
+    match timeout(INCUMBENT, probe).await {
+        Ok(Some(live_address)) => Err(report_conflict(shared, node, live_address)),
+        Ok(None) | Err(_) => Ok(()),
     }
+}
+
+/// Reports to the host that a live process at `address` has the node's id. Returns the refusal.
+fn report_conflict(shared: &Shared, node: &NodeId, address: SocketAddr) -> Closed {
+    let reason = format!("{node} is in use by a live process at {address}");
+    shared.host.conflict(node, &reason);
+    Closed::ours(CloseCode::DUPLICATE_ID, reason)
 }
 
 /// Makes IPv4 and IPv4-mapped addresses compare equal.
@@ -385,46 +426,57 @@ async fn ask_incumbent(
     node: &NodeId,
     epoch: u64,
     address: SocketAddr,
-    old: Option<Arc<Conn>>,
+    old_conn: Option<Arc<Conn>>,
 ) -> Option<SocketAddr> {
-    let is_it = |answer: Option<(NodeId, u64)>| {
-        answer.is_some_and(|(who, its_epoch)| who == *node && its_epoch == epoch)
-    };
     // The node may have raised its epoch since it connected, or the connection may belong to an
     // older process.
-    let is_sure = old.as_ref().is_some_and(|old| old.epoch == epoch);
-    let on_connection = async {
-        let old = old?;
-        is_it(stream::ask_echo(&old.connection).await).then(|| old.connection.remote_address())
+    let is_incumbents_conn = old_conn.as_ref().is_some_and(|old| old.epoch == epoch);
+
+    let probe_connection = async {
+        let old = old_conn?;
+        let answer = stream::ask_echo(&old.connection).await?;
+        is_answer_from(&answer, node, epoch).then(|| old.connection.remote_address())
     };
-    let at_address = async { is_it(ask_at(shared, node, address).await).then_some(address) };
+    let probe_address = async {
+        let answer = ask_at(shared, node, address).await?;
+        is_answer_from(&answer, node, epoch).then_some(address)
+    };
+
     tokio::select! {
         biased;
-        Some(at) = on_connection => Some(at),
-        Some(at) = at_address, if !is_sure => Some(at),
+        Some(live_address) = probe_connection => Some(live_address),
+        Some(live_address) = probe_address, if !is_incumbents_conn => Some(live_address),
         else => None,
     }
 }
 
-/// Asks the process at `address` for its node id and epoch.
+fn is_answer_from(answer: &(NodeId, u64), node: &NodeId, epoch: u64) -> bool {
+    let (answered_node, answered_epoch) = answer;
+    answered_node == node && *answered_epoch == epoch
+}
+
+/// Queries the process at `address` for its node id and epoch.
 async fn ask_at(shared: &Arc<Shared>, node: &NodeId, address: SocketAddr) -> Option<(NodeId, u64)> {
     let connecting = handshake::connect(shared, &shared.endpoint()?, address, HANDSHAKE);
     let connection = connecting.ok()?.await.ok()?.ok()?;
-    let answer = match identify(shared, &connection, Role::Dialled) {
-        Ok((peer, _)) if peer.node.as_ref().is_none_or(|proved| proved == node) => {
-            stream::ask_echo(&connection).await
-        }
-        _ => None,
+
+    let may_be_node = match identify(shared, &connection, Role::Dialled) {
+        Ok((peer, _)) => peer.node.is_none_or(|certified| certified == *node),
+        Err(_) => false,
     };
-    close::close(
-        &connection,
-        &Closed::ours(CloseCode::DUPLICATE_CONNECTION, "only asked"),
-    );
+    let answer = if may_be_node {
+        stream::ask_echo(&connection).await
+    } else {
+        None
+    };
+
+    let closed = Closed::ours(CloseCode::DUPLICATE_CONNECTION, "only asked");
+    close::close(&connection, &closed);
     answer
 }
 
 /// Dials, and has the peer in the pool once this returns `Ok`. Gives up if nobody answers within
-/// `patience`.
+/// `answer_timeout`.
 pub(crate) async fn dial(
     shared: &Arc<Shared>,
     address: SocketAddr,
@@ -445,20 +497,25 @@ pub(crate) async fn dial(
     {
         return Ok(peer.clone()); // it has answered during the wait
     }
+
     shared.counters.dials.one();
     #[cfg(feature = "metrics")]
     let started_at = clock::monotonic();
     let span = span(shared, address, true);
+
     shared.far_dials.note_dial(address);
     let outcome = dial_once(shared, address, expected, answer_timeout).await;
-    if outcome.as_ref().err().is_none_or(Closed::is_refusal) {
+    let has_answered = outcome.as_ref().err().is_none_or(Closed::is_refusal);
+    if has_answered {
         shared.far_dials.note_answer(address);
     }
+
     close_span(shared, &span, &outcome);
     #[cfg(feature = "metrics")]
     shared
         .host
         .handshake(true, result(&outcome), started_at.elapsed());
+
     match outcome {
         Ok(peer) => {
             if peer != shared.config.node_id {
@@ -488,6 +545,7 @@ async fn dial_once(
     if let Some(blocker) = reachability::wrong_family(shared.local.ip(), address) {
         return Err(Closed::lost(blocker.text));
     }
+
     let answer_timeout = shared.far_dials.patience(address, answer_timeout);
     let own_certificate = OwnCertificate::in_force(shared);
     let handshake = handshake::connect(shared, &endpoint, address, answer_timeout)
@@ -496,50 +554,59 @@ async fn dial_once(
         .await
         .map_err(Closed::lost)?
         .map_err(|error| Closed::from_quinn(&error))?;
+
     let own_dial = if expected.is_none() {
         Some(shared.own_dials.begin(&connection))
     } else {
         None
     };
-    let joined = enter(shared, &connection, own_certificate, expected).await;
+    let outcome = enter(shared, &connection, own_certificate, expected).await;
     if own_dial.is_some_and(|dial| dial.came_in()) {
         return Ok(shared.config.node_id.clone());
     }
-    if let Err(closed) = &joined {
+
+    if let Err(closed) = &outcome {
         close::close(&connection, closed);
     }
-    joined
+    outcome
 }
 
-/// Awaits a dial. On a timeout, returns the diagnosed obstacle if there is one.
+/// Awaits the answer to a dial. On a timeout, returns the diagnosed cause if there is one.
 async fn answer<R>(
     shared: &Shared,
     address: SocketAddr,
     answer_timeout: Duration,
     dialling: impl Future<Output = Result<R, Elapsed>>,
 ) -> Result<R, String> {
-    let mut obstacle = None;
-    let looking = async {
-        sleep(PROMPT).await;
-        match shared.socket {
-            Some(_) => reachability::obstacle(shared.local.ip(), address).await,
-            None => std::future::pending().await, // a network in memory
-        }
-    };
+    let mut blocker: Option<reachability::Obstacle> = None;
     let mut dialling = pin!(dialling);
-    let mut looking = pin!(looking);
-    loop {
+    let mut diagnosis = pin!(diagnose(shared, address));
+
+    let dialled = loop {
         tokio::select! {
             biased;
-            dialled = &mut dialling => return dialled.map_err(|_| {
-                obstacle.map_or_else(|| format!("no handshake within {answer_timeout:?}"), |obstacle: reachability::Obstacle| obstacle.text)
-            }),
-            found = &mut looking, if obstacle.is_none() => obstacle = Some(found),
+            dialled = &mut dialling => break dialled,
+            diagnosed = &mut diagnosis, if blocker.is_none() => blocker = Some(diagnosed),
         }
+    };
+
+    dialled.map_err(|_| match blocker {
+        Some(blocker) => blocker.text,
+        None => format!("no handshake within {answer_timeout:?}"),
+    })
+}
+
+/// Looks for the reason why a dial is unanswered. Completes only if it finds one.
+async fn diagnose(shared: &Shared, address: SocketAddr) -> reachability::Obstacle {
+    sleep(PROMPT).await;
+
+    match shared.socket {
+        Some(_) => reachability::obstacle(shared.local.ip(), address).await,
+        None => std::future::pending().await, // a network in memory
     }
 }
 
-/// Says hello and reads the welcome.
+/// Sends the hello of an outgoing connection, reads the welcome, and admits the peer.
 async fn enter(
     shared: &Arc<Shared>,
     connection: &Connection,
@@ -553,30 +620,32 @@ async fn enter(
     {
         return Err(wrong_peer(expected, certified));
     }
+
     // If the seed is already connected, its certificate is all that is needed.
     if expected.is_none()
         && let Some(node) = &certificate.node
         && *node != shared.config.node_id
         && lock(&shared.pool).open(node).is_some()
     {
-        close::close(
-            connection,
-            &Closed::ours(CloseCode::DUPLICATE_CONNECTION, "connected already"),
-        );
+        let closed = Closed::ours(CloseCode::DUPLICATE_CONNECTION, "connected already");
+        close::close(connection, &closed);
         return Ok(node.clone());
     }
-    let introduction = timeout(
-        on_path(WELCOME, connection),
-        exchange_hello(shared, connection, certificate.node.as_ref().or(expected)),
-    )
-    .await
-    .map_err(|_| Closed::ours(CloseCode::TOO_SLOW, "no welcome within 2.5 s"))??;
+
+    let known_id = certificate.node.as_ref().or(expected);
+    let welcome_timeout = on_path(WELCOME, connection);
+    let exchange = exchange_hello(shared, connection, known_id);
+    let introduction = timeout(welcome_timeout, exchange)
+        .await
+        .map_err(|_| Closed::ours(CloseCode::TOO_SLOW, "no welcome within 2.5 s"))??;
+
     let peer = introduction.node_id.clone();
     if let Some(expected) = expected
         && *expected != peer
     {
         return Err(wrong_peer(expected, &peer));
     }
+
     vet(shared, &certificate, &introduction, connection).await?;
     let conn = Conn::new(
         shared,
@@ -586,16 +655,15 @@ async fn enter(
         true,
         connection.clone(),
     );
+
     shared.admit(&conn, introduction)?;
     shared.notify_host();
     Ok(peer)
 }
 
 fn wrong_peer(expected: &NodeId, answered: &NodeId) -> Closed {
-    Closed::ours(
-        CloseCode::IDENTITY_MISMATCH,
-        format!("{expected} was dialled, {answered} answered"),
-    )
+    let reason = format!("{expected} was dialled, {answered} answered");
+    Closed::ours(CloseCode::IDENTITY_MISMATCH, reason)
 }
 
 async fn exchange_hello(
@@ -605,10 +673,12 @@ async fn exchange_hello(
 ) -> Result<Introduction, Closed> {
     shared.host.before_hello(connection.remote_address());
     let hello = encode(&shared.host.introduce(peer))?;
+
     let (mut send, mut recv) = connection
         .open_bi()
         .await
         .map_err(|error| Closed::from_quinn(&error))?;
+
     let to_closed = |error| failed(connection, &error, "hello");
     frame::write_kind(&mut send, frame::HELLO)
         .await
@@ -617,6 +687,7 @@ async fn exchange_hello(
         .await
         .map_err(to_closed)?;
     let _ = send.finish();
+
     read_introduction(connection, &mut recv).await
 }
 
@@ -626,14 +697,16 @@ impl Shared {
         if closed.cause.code() == CloseCode::DUPLICATE_CONNECTION {
             return; // an echo or a duplicate
         }
+
         let name = closed.cause.label();
         self.counters.refused(name);
         if !closed.is_refusal() {
             return;
         }
+
         let code = closed.cause.number();
         let by_peer = closed.by_peer;
-        // If one peer refuses this node, all will: log that as one fault.
+        // If one peer refuses this node, all will: log that as one problem.
         let refused_ip = (!by_peer).then(|| remote.ip().to_canonical());
         let times = lock(&self.refusals).note((name, refused_ip), clock::monotonic());
         if let Some(times) = times {

@@ -45,6 +45,7 @@ impl ServerConfig for InitialFilter {
     }
 }
 
+/// The key of Initial packets, which fails to decrypt those with a close frame.
 struct FirstPacket(Box<dyn PacketKey>);
 
 impl PacketKey for FirstPacket {
@@ -94,6 +95,7 @@ fn closes(mut frames: &[u8]) -> bool {
             return false;
         }
     }
+
     false
 }
 
@@ -109,11 +111,13 @@ fn skip_ack(frames: &mut &[u8], kind: u64) -> Option<()> {
     let _delay = varint(frames)?;
     let ranges = varint(frames)?;
     let _first = varint(frames)?;
+
     let counts = if kind == frame::ACK_ECN { 3 } else { 0 };
     // Each varint takes at least a byte, so the packet's length bounds the loop.
     for _ in 0..ranges.checked_mul(2)?.checked_add(counts)? {
         varint(frames)?;
     }
+
     Some(())
 }
 
@@ -122,13 +126,13 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let width = 1_usize << (bytes.first()? >> 6);
     let (number, rest) = bytes.split_at_checked(width)?;
     *bytes = rest;
-    Some(
-        number[1..]
-            .iter()
-            .fold(u64::from(number[0] & 0x3f), |number, byte| {
-                number << 8 | u64::from(*byte)
-            }),
-    )
+
+    // The two highest bits hold the width.
+    let mut value = u64::from(number[0] & 0x3f);
+    for byte in &number[1..] {
+        value = value << 8 | u64::from(*byte);
+    }
+    Some(value)
 }
 
 #[cfg(test)]
@@ -139,7 +143,7 @@ mod tests {
     fn a_close_is_found_behind_whatever_may_stand_before_it() {
         let close = [0x1c, 0, 0, 0];
         let crypto = [&[0x06, 0, 0x40, 0x40][..], &[0x1c; 64]].concat();
-        let before: [&[u8]; 6] = [
+        let prefixes: [&[u8]; 6] = [
             b"",
             b"\0\0\0",
             b"\x01",
@@ -147,11 +151,13 @@ mod tests {
             b"\x03\x05\0\0\0\x01\x02\x03",
             &crypto,
         ];
-        for before in before {
+
+        for before in prefixes {
             assert!(closes(&[before, &close].concat()), "{before:x?}");
             assert!(!closes(before), "{before:x?}");
             assert!(!closes(&[before, b"\0\0"].concat()), "{before:x?}");
         }
+
         assert!(
             !closes(b"\x08\x1c"),
             "a stream may not be there, and quinn says so"
@@ -162,6 +168,7 @@ mod tests {
     fn no_bytes_make_the_reader_panic_or_stay() {
         use proptest::prelude::*;
         proptest!(|(bytes: Vec<u8>)| { closes(&bytes); });
+
         assert!(
             !closes(b"\x02\0\0\xff\xff\xff\xff\xff\xff\xff\xff\0"),
             "as many ranges as numbers go"

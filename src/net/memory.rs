@@ -51,9 +51,8 @@ pub(crate) fn enter(network: &Arc<Network>) {
 pub(crate) fn leave(network: &Arc<Network>) {
     // A thread that is ending has no list any more.
     let _ = ENTERED.try_with(|entered| {
-        entered
-            .borrow_mut()
-            .retain(|other| !Arc::ptr_eq(other, network));
+        let mut entered = entered.borrow_mut();
+        entered.retain(|other| !Arc::ptr_eq(other, network));
     });
 }
 
@@ -68,11 +67,11 @@ struct State {
     sockets: BTreeMap<SocketAddr, Arc<Mutex<Inbox>>>,
     /// Addresses of different groups do not reach one another.
     groups: BTreeMap<SocketAddr, u8>,
-    /// The latency between pairs of addresses, where it is not the weather's.
+    /// The latency between pairs of addresses, where it is not that of the link conditions.
     latencies: BTreeMap<(SocketAddr, SocketAddr), Duration>,
-    /// The jitter between those pairs, beyond the weather's.
+    /// The jitter between those pairs, beyond that of the link conditions.
     far_jitter: Duration,
-    /// A packet passes these in turn.
+    /// A packet passes these in order.
     bottlenecks: Vec<Bottleneck>,
     #[cfg(test)]
     names: BTreeMap<String, NameAnswer>,
@@ -84,6 +83,7 @@ struct State {
     lost: u64,
 }
 
+/// The simulated latency and loss of every path.
 #[derive(Clone)]
 pub(crate) struct Weather {
     pub(crate) latency: Duration,
@@ -95,11 +95,9 @@ pub(crate) struct Weather {
 
 impl Default for Weather {
     fn default() -> Self {
-        let latency = Duration::from_millis(1);
-        let jitter = Duration::ZERO;
         Self {
-            latency,
-            jitter,
+            latency: Duration::from_millis(1),
+            jitter: Duration::ZERO,
             loss: 0.0,
             duplication: 0.0,
             mtu: 1_500,
@@ -138,6 +136,7 @@ impl Network {
     pub(crate) fn socket(self: &Arc<Self>, address: SocketAddr) -> Arc<MemorySocket> {
         let inbox = Arc::default();
         lock(&self.0).sockets.insert(address, Arc::clone(&inbox));
+
         Arc::new(MemorySocket {
             network: Arc::clone(self),
             address,
@@ -217,13 +216,13 @@ impl Network {
         let mut state = lock(&self.0);
         let state = &mut *state;
         let from = socket.address;
-        if !state
-            .sockets
-            .get(&from)
-            .is_some_and(|inbox| Arc::ptr_eq(inbox, &socket.inbox))
-        {
+
+        let bound_inbox = state.sockets.get(&from);
+        let is_bound = bound_inbox.is_some_and(|inbox| Arc::ptr_eq(inbox, &socket.inbox));
+        if !is_bound {
             return; // unplugged or replaced
         }
+
         state.sent += 1;
         #[cfg(test)]
         if let Some(trace) = &mut state.trace {
@@ -232,11 +231,13 @@ impl Network {
 
         let conditions = &state.weather;
         let group = |address| state.groups.get(&address).copied().unwrap_or(0);
-        let cut = group(from) != group(to) || bytes.len() + HEADERS > conditions.mtu;
-        if cut || state.rng.f64() < conditions.loss {
+        let is_blocked = group(from) != group(to) || bytes.len() + HEADERS > conditions.mtu;
+        let is_lost = is_blocked || state.rng.f64() < conditions.loss;
+        if is_lost {
             state.lost += 1;
             return;
         }
+
         let mut leaves_at = clock::monotonic();
         for bottleneck in &mut state.bottlenecks {
             let Some(passed_at) = bottleneck.pass(from, to, bytes.len() + HEADERS, leaves_at)
@@ -246,23 +247,24 @@ impl Network {
             };
             leaves_at = passed_at;
         }
-        let copies = 1 + u32::from(state.rng.f64() < conditions.duplication);
+
+        let is_duplicated = state.rng.f64() < conditions.duplication;
+        let copies = 1 + u32::from(is_duplicated);
         let Some(inbox) = state.sockets.get(&to) else {
             return;
         };
+
         let (latency, jitter) = match state.latencies.get(&(from, to)) {
             Some(latency) => (*latency, conditions.jitter + state.far_jitter),
             None => (conditions.latency, conditions.jitter),
         };
         for copy in 0..copies {
             let arrives_at = leaves_at + latency + jitter.mul_f64(state.rng.f64());
+            let sequence = state.sent * 2 + u64::from(copy);
+            let packet = (arrives_at, sequence, from, bytes.to_vec());
+
             let mut inbox = lock(inbox);
-            inbox.packets.push(Reverse((
-                arrives_at,
-                state.sent * 2 + u64::from(copy),
-                from,
-                bytes.to_vec(),
-            )));
+            inbox.packets.push(Reverse(packet));
             if let Some(waker) = inbox.waker.take() {
                 waker.wake();
             }
@@ -302,6 +304,7 @@ impl AsyncUdpSocket for MemorySocket {
             .segment_size
             .unwrap_or(transmit.contents.len())
             .max(1);
+
         for packet in transmit.contents.chunks(size) {
             self.network.carry(self, transmit.destination, packet);
         }
@@ -317,6 +320,7 @@ impl AsyncUdpSocket for MemorySocket {
         let mut inbox = lock(&self.inbox);
         let now = clock::monotonic();
         let mut count = 0;
+
         while count < bufs.len().min(meta.len()) {
             match inbox.packets.peek() {
                 Some(Reverse((arrives_at, ..))) if *arrives_at <= now => {}
@@ -325,6 +329,7 @@ impl AsyncUdpSocket for MemorySocket {
             let Some(Reverse((_, _, from, bytes))) = inbox.packets.pop() else {
                 break;
             };
+
             bufs[count][..bytes.len()].copy_from_slice(&bytes);
             meta[count] = RecvMeta {
                 addr: from,
@@ -335,20 +340,26 @@ impl AsyncUdpSocket for MemorySocket {
             };
             count += 1;
         }
+
         if count > 0 {
             return Poll::Ready(Ok(count));
         }
+
+        // Wake up for a new packet, or when the next queued one arrives.
         inbox.waker = Some(cx.waker().clone());
         let mut timer = lock(&self.timer);
-        *timer = inbox
+        let next_arrival = inbox
             .packets
             .peek()
-            .map(|Reverse((arrives_at, ..))| Box::pin(tokio::time::sleep_until(*arrives_at)));
-        if let Some(timer) = timer.as_mut()
-            && timer.as_mut().poll(cx).is_ready()
-        {
-            cx.waker().wake_by_ref();
+            .map(|Reverse((arrives_at, ..))| *arrives_at);
+        *timer = next_arrival.map(|arrives_at| Box::pin(tokio::time::sleep_until(arrives_at)));
+        if let Some(timer) = timer.as_mut() {
+            let has_fired = timer.as_mut().poll(cx).is_ready();
+            if has_fired {
+                cx.waker().wake_by_ref();
+            }
         }
+
         Poll::Pending
     }
 

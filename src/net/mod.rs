@@ -1,18 +1,20 @@
 //! The QUIC transport: carries bytes to and from a `NodeId`. It knows no protocol rule, decodes
 //! only the hello, and passes on nothing from a peer before admitting it.
 //!
-//! Set-up: `socket`, `endpoint`, `tls`, `sessions`, `initial_filter` (Initial packets), `handshake`
-//! and `client_hello` (slow keys), `hello` (admission), `own_dials`, `far_dials`, `reachability`
-//! (failed dials).
+//! Set-up: `shared` (the state of all tasks), `socket`, `endpoint`, `tls`, `sessions`,
+//! `initial_filter` (Initial packets), `accept` (rate limits), `handshake` and `client_hello` (slow
+//! keys), `hello` (admission), `own_dials`, `far_dials`, `reachability` (failed dials).
 //!
-//! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`,
-//! `own_certificate` and `renewal` (after a new one), `ack_timeout`, `path`, `port_probe`.
+//! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`, `expiry`
+//! (of certificates), `own_certificate` and `renewal` (after a new one), `ack_timeout`, `path`,
+//! `port_probe`.
 //!
 //! Traffic: `datagram`, `stream` and `direct`, built on `frame` and `progress`, limited by
 //! `budget`, `congestion` and `shaper`, and counted in `stats`.
 //!
-//! `enrolment` is an issuer's port and its client, apart from all of these.
+//! `enrolment` is an issuer's port and its client, independent of all of these.
 
+mod accept;
 mod ack_timeout;
 mod budget;
 mod channel_limits;
@@ -25,6 +27,7 @@ mod direct;
 mod endpoint;
 #[cfg(feature = "authority")]
 pub(crate) mod enrolment;
+mod expiry;
 mod far_dials;
 mod frame;
 mod handshake;
@@ -43,6 +46,7 @@ mod renewal;
 mod serve;
 mod sessions;
 mod shaper;
+mod shared;
 mod socket;
 mod stats;
 mod stream;
@@ -98,28 +102,25 @@ pub(crate) use self::{
 };
 use crate::{
     DirectFault, Error, NodeId,
-    identity::{InForce, Role},
+    identity::InForce,
     util::{
         clock,
         log_backoff::{Faults, Repeats},
         sync::lock,
-        task::boxed,
     },
     wire::{
         CloseCode, Judgement, StreamEvent, StreamId, hello::Introduction, limits, path::PathReport,
     },
 };
 
-/// A connection counts as receiving for this long after a packet.
+/// A connection counts as receiving until this time has passed without a packet.
 const ARRIVING: Duration = Duration::from_secs(1);
-/// The time that an ack may wait behind the first packets of a transfer on a thin link.
+/// The time that an ack may wait behind the first packets of a transfer on a low-bandwidth link.
 const ACK_DUE: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for connections to drain.
 const DRAIN: Duration = Duration::from_secs(1);
 /// The delay before `Transport::dial_missing` tries again.
 const CALL_AGAIN: Duration = Duration::from_millis(100);
-/// The longest time between checks for expired certificates: the wall clock may jump.
-const EXPIRY_CHECK: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug)]
 pub(crate) struct NetConfig {
@@ -139,36 +140,52 @@ pub(crate) type HostWork<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub(crate) trait TransportHost: Send + Sync + 'static {
     /// Announces that an authenticated peer at `remote` is about to get this node's introduction.
     fn before_hello(&self, _remote: SocketAddr) {}
+
     /// This node's current introduction for `peer`; `None` is a seed whose id is not known yet.
     fn introduce(&self, peer: Option<&NodeId>) -> Introduction;
+
     /// Decides whether to admit a peer whose identity has been verified.
     fn judge(&self, peer: &Introduction) -> Judgement;
+
     fn connected(&self, peer: &NodeId, introduction: Introduction, link: ConnectionInfo);
+
     /// The last connection to the peer is gone.
     fn disconnected(&self, peer: &NodeId, closed: &Closed);
-    fn dial_failed(&self, peer: &NodeId, address: SocketAddr, why: &Error);
+
+    fn dial_failed(&self, peer: &NodeId, address: SocketAddr, error: &Error);
+
     /// Reports the shortest round trip that QUIC has seen on a young connection.
-    fn round_trip(&self, _peer: &NodeId, _least: Duration) {}
+    fn round_trip(&self, _peer: &NodeId, _min_rtt: Duration) {}
+
     /// Reports the answer to a `Transport::probe_port`.
     fn port_probed(&self, _peer: &NodeId, _probe: u64, _is_open: bool) {}
+
     /// Returns the number of records in the message.
-    fn message<'a>(&'a self, from: &'a NodeId, bytes: Bytes, way: Way) -> HostWork<'a, usize>;
-    /// More bytes of a message that takes long have arrived.
+    fn message<'a>(&'a self, from: &'a NodeId, bytes: Bytes, mode: Way) -> HostWork<'a, usize>;
+
+    /// Reports that more bytes of a slowly arriving message have been received.
     fn part_of_message(&self, _from: &NodeId) {}
+
     fn frame<'a>(&'a self, peer: &'a NodeId, stream: StreamId, bytes: Bytes) -> HostWork<'a, ()>;
+
     /// Reports an event of an exchange other than a frame.
     fn stream(&self, peer: &NodeId, stream: StreamId, event: StreamEvent);
+
     /// Accepts or refuses a direct message before its body of `size` bytes is read.
     fn direct(&self, peer: &NodeId, head: &[u8], size: usize) -> Result<Taker, Reply>;
+
     /// A fresh number for a stream that a peer opened.
     fn stream_id(&self) -> StreamId;
-    /// Two live processes have one id.
+
+    /// Reports that two live processes have the same id.
     fn conflict(&self, node: &NodeId, reason: &str);
+
     /// Reports the result of a handshake, including hello and welcome.
     #[cfg(feature = "metrics")]
-    fn handshake(&self, _dialled: bool, _result: &'static str, _took: Duration) {}
+    fn handshake(&self, _dialled: bool, _result: &'static str, _elapsed: Duration) {}
 }
 
+/// How a message travels on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Way {
     Datagram,
@@ -231,8 +248,11 @@ pub(crate) struct Shared {
     peers: Mutex<PeerBudgets>,
     /// Log back-off for refusals, by cause and refused address.
     refusals: Mutex<Faults<(&'static str, Option<IpAddr>)>>,
+    /// Log back-off for slow links.
     slow_links: Mutex<Repeats>,
+    /// Limits the incoming connections that have not been admitted yet.
     unwelcomed: Arc<Semaphore>,
+    /// Limits the incoming handshakes from addresses that have not been validated.
     unvalidated: Arc<Semaphore>,
     port_probes: Arc<Semaphore>,
     /// Counts identity reloads. A connection verified under an earlier generation is verified
@@ -242,6 +262,7 @@ pub(crate) struct Shared {
     admitted: Notify,
 }
 
+/// Halts the transport when its last handle is dropped.
 struct Last(Arc<Shared>);
 
 impl Drop for Last {
@@ -268,16 +289,11 @@ impl Transport {
         if let Some(network) = memory::current() {
             return Self::bind_on(network.socket(config.bind), config, identity, host);
         }
+
         let runtime = Handle::try_current().map_err(|_| Error::NoRuntime)?;
         let socket = ClosableSocket::bind(config.bind)?;
-        Self::serve(
-            config,
-            identity,
-            host,
-            runtime,
-            Arc::clone(&socket) as _,
-            Some(socket),
-        )
+        let quinn_socket = Arc::clone(&socket) as _;
+        Self::serve(config, identity, host, runtime, quinn_socket, Some(socket))
     }
 
     /// Like `bind`, on a test's socket.
@@ -298,59 +314,15 @@ impl Transport {
         host: Arc<dyn TransportHost>,
         runtime: Handle,
         socket: Arc<dyn AsyncUdpSocket>,
-        ours: Option<Arc<ClosableSocket>>,
+        closable_socket: Option<Arc<ClosableSocket>>,
     ) -> Result<Self, Error> {
-        let system = |source| Error::System {
-            action: "serve on the socket",
-            source,
-        };
-        let local = socket.local_addr().map_err(system)?;
-        let endpoint_config = endpoint::endpoint_config(&identity.get().identity);
-        let tls = Tls::new(identity);
-        let sessions = Sessions::new(&tls)?;
-        let endpoint = Endpoint::new_with_abstract_socket(
-            endpoint_config,
-            Some((*sessions.configs().server).clone()),
-            socket,
-            Arc::new(handshake::InterceptingRuntime),
-        )
-        .map_err(system)?;
-        let now = clock::monotonic();
-        let shared = Arc::new(Shared {
-            connections_max: AtomicUsize::new(config.max_connections),
-            far_dials: FarDials::new(config.has_zone),
-            config,
-            host,
-            tls,
-            sessions,
-            runtime,
-            local,
-            endpoint: Mutex::new(Some(endpoint.clone())),
-            socket: ours,
-            tasks: Mutex::new(Some(JoinSet::new())),
-            pool: Mutex::default(),
-            own_dials: OwnDials::default(),
-            events: HostEvents::default(),
-            streams: Streams::default(),
-            counters: NetCounters::default(),
-            gate: Mutex::new(HandshakeGate::new(
-                limits::HANDSHAKES,
-                limits::HANDSHAKES_ALL,
-                now,
-            )),
-            penalties: Mutex::default(),
-            peers: Mutex::default(),
-            refusals: Mutex::default(),
-            slow_links: Mutex::default(),
-            unwelcomed: Arc::new(Semaphore::new(limits::UNWELCOMED_MAX)),
-            unvalidated: Arc::new(Semaphore::new(limits::UNVALIDATED_MAX)),
-            port_probes: Arc::new(Semaphore::new(port_probe::IN_FLIGHT_MAX)),
-            generation: AtomicU64::new(0),
-            admitted: Notify::new(),
-        });
-        shared.spawn(accept(Arc::clone(&shared), endpoint));
-        shared.spawn(expire(Arc::clone(&shared)));
+        let (shared, endpoint) =
+            Shared::new(config, identity, host, runtime, socket, closable_socket)?;
+
+        shared.spawn(accept::accept(Arc::clone(&shared), endpoint));
+        shared.spawn(expiry::expire(Arc::clone(&shared)));
         shared.spawn(ack_timeout::watch(Arc::clone(&shared)));
+
         Ok(Self {
             _last: Arc::new(Last(Arc::clone(&shared))),
             shared,
@@ -364,7 +336,8 @@ impl Transport {
     /// Dials in the background, unless connected or dialling already. Ends in `connected` or
     /// `dial_failed`.
     pub(crate) fn dial(&self, peer: &NodeId, address: SocketAddr) {
-        if lock(&self.shared.pool).begin_dial(peer) {
+        let is_registered = lock(&self.shared.pool).begin_dial(peer);
+        if is_registered {
             self.shared.dial(peer, address);
         }
     }
@@ -375,54 +348,25 @@ impl Transport {
     /// A connection on which packets arrive first gets `ACK_DUE` to show that it works in both
     /// directions. Its acks may wait behind the peer's transfer, which a new connection would end.
     pub(crate) fn redial(&self, peer: &NodeId, address: SocketAddr) {
-        if !lock(&self.shared.pool).begin_redial(peer) {
+        let is_registered = lock(&self.shared.pool).begin_redial(peer);
+        if !is_registered {
             return;
         }
-        let shared = Arc::clone(&self.shared);
-        let peer = peer.clone();
-        self.shared.spawn(async move {
-            if shared
-                .path(&peer)
-                .is_some_and(|path| path.since_arrival < ARRIVING)
-            {
-                tokio::time::sleep(ACK_DUE).await;
-                if shared.has_acknowledged(&peer, ACK_DUE) {
-                    shared.dial_ended(&peer, address, None);
-                    return;
-                }
-            }
-            shared.counters.dials_anew.one();
-            shared.dial(&peer, address);
-        });
+
+        let task = redial_if_silent(Arc::clone(&self.shared), peer.clone(), address);
+        self.shared.spawn(task);
     }
 
     /// Dials briefly to see whether a peer is back, regardless of other connections and dials. Ends
     /// in `connected`, or in `dial_failed` if the peer refuses.
     pub(crate) fn dial_missing(&self, peer: &NodeId, address: SocketAddr) {
-        if !lock(&self.shared.pool).begin_missing_dial(peer) {
+        let is_registered = lock(&self.shared.pool).begin_missing_dial(peer);
+        if !is_registered {
             return;
         }
-        let shared = Arc::clone(&self.shared);
-        let peer = peer.clone();
-        self.shared.spawn(async move {
-            let end = clock::monotonic() + limits::ANSWER;
-            let failure = loop {
-                let left = end.saturating_duration_since(clock::monotonic());
-                let Err(error) = hello::dial(&shared, address, Some(&peer), left).await else {
-                    break None;
-                };
-                // A stopping process refuses everybody until its successor serves.
-                let is_ending = match &error {
-                    Error::Refused { code, .. } => *code == CloseCode::LEFT.0,
-                    _ => true,
-                };
-                if !is_ending || clock::monotonic() + CALL_AGAIN >= end {
-                    break Some(error);
-                }
-                tokio::time::sleep(CALL_AGAIN).await;
-            };
-            shared.missing_dialled(&peer, address, failure);
-        });
+
+        let task = dial_with_retries(Arc::clone(&self.shared), peer.clone(), address);
+        self.shared.spawn(task);
     }
 
     #[cfg(test)]
@@ -440,8 +384,8 @@ impl Transport {
         hello::dial(&self.shared, address, None, answer_timeout).await
     }
 
-    /// Sends a message, as a datagram if the path takes it. Never blocks; `false`: dropped and
-    /// counted.
+    /// Sends a message, as a datagram if it fits the path. Never blocks. Returns `false` if the
+    /// message was dropped, which is counted.
     pub(crate) fn send(&self, peer: &NodeId, bytes: Bytes) -> bool {
         self.send_by(datagram::send, peer, bytes)
     }
@@ -465,11 +409,14 @@ impl Transport {
             }
             pool::Route::Nowhere => None,
         };
-        if let Some((conn, bytes)) = routed
-            && send(shared, &conn, bytes)
-        {
-            return true;
+
+        if let Some((conn, bytes)) = routed {
+            let is_sent = send(shared, &conn, bytes);
+            if is_sent {
+                return true;
+            }
         }
+
         shared.counters.messages_dropped.one();
         false
     }
@@ -480,7 +427,7 @@ impl Transport {
         self.send_by(stream::send_behind_backlog, peer, bytes)
     }
 
-    /// The evidence of the peer's connection, if it has one.
+    /// The recent activity on the peer's connection, if it has one.
     pub(crate) fn path(&self, peer: &NodeId) -> Option<PathReport> {
         self.shared.path(peer)
     }
@@ -527,12 +474,13 @@ impl Transport {
     /// messages. A peer closes its own, so that nodes with different needs do not undo each other's
     /// dials.
     pub(crate) fn release(&self, peer: &NodeId) {
-        let conn = lock(&self.shared.pool).current(peer);
-        if let Some(conn) = conn.filter(|conn| conn.dialled && conn.directs.is_unused()) {
-            conn.close(Closed::ours(
-                CloseCode::TOO_MANY_CONNECTIONS,
-                "no longer needed",
-            ));
+        let Some(conn) = lock(&self.shared.pool).current(peer) else {
+            return;
+        };
+
+        if conn.dialled && conn.directs.is_unused() {
+            let closed = Closed::ours(CloseCode::TOO_MANY_CONNECTIONS, "no longer needed");
+            conn.close(closed);
         }
     }
 
@@ -547,6 +495,7 @@ impl Transport {
     pub(crate) fn judge_again(&self) -> usize {
         let shared = &self.shared;
         shared.generation.fetch_add(1, Relaxed);
+
         let conns = lock(&shared.pool).all();
         let mut closed_count = 0;
         for conn in &conns {
@@ -565,11 +514,8 @@ impl Transport {
 
     pub(crate) fn counters(&self) -> NetStats {
         let mut stats = self.shared.counters.read();
-        stats.socket_errors = self
-            .shared
-            .socket
-            .as_ref()
-            .map_or(0, |socket| socket.errors());
+        let socket = self.shared.socket.as_ref();
+        stats.socket_errors = socket.map_or(0, |socket| socket.errors());
         stats
     }
 
@@ -593,21 +539,16 @@ impl Transport {
     pub(crate) fn queues(&self) -> [(&'static str, usize, usize); 2] {
         let (messages, directs) = lock(&self.shared.pool).waiting();
         let counters = &self.shared.counters;
+        let message_peak = counters.messages_waiting.take();
+        let direct_peak = counters.directs_waiting.take();
+
         [
-            (
-                "messages to a peer",
-                messages,
-                counters.messages_waiting.take(),
-            ),
-            (
-                "direct messages to a peer",
-                directs,
-                counters.directs_waiting.take(),
-            ),
+            ("messages to a peer", messages, message_peak),
+            ("direct messages to a peer", directs, direct_peak),
         ]
     }
 
-    /// Stops at once, like a crash, even if other handles exist.
+    /// Stops immediately, like a crash, even if other handles exist.
     pub(crate) fn halt(&self) {
         self.shared.halt();
     }
@@ -617,184 +558,66 @@ impl Transport {
     pub(crate) async fn shutdown(&self, code: CloseCode, reason: &str) {
         let shared = &self.shared;
         let conns = lock(&shared.pool).stop();
+
         let closed = Closed::ours(code, reason);
         for conn in &conns {
             conn.close(closed.clone());
         }
         drop(conns);
+
         let endpoint = lock(&shared.endpoint).take();
         if let Some(endpoint) = endpoint {
             endpoint.close(close::varint(code), closed.reason.as_bytes());
             let _ = tokio::time::timeout(DRAIN, endpoint.wait_idle()).await;
         }
+
         let tasks = lock(&shared.tasks).take();
         if let Some(mut tasks) = tasks {
             tasks.shutdown().await;
         }
+
         shared.halt();
     }
 }
 
-impl Shared {
-    /// Runs a task that ends with the transport.
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Some(tasks) = lock(&self.tasks).as_mut() {
-            while tasks.try_join_next().is_some() {}
-            tasks.spawn_on(boxed(task), &self.runtime);
+/// The task of `Transport::redial`.
+async fn redial_if_silent(shared: Arc<Shared>, peer: NodeId, address: SocketAddr) {
+    let path = shared.path(&peer);
+    let is_receiving = path.is_some_and(|path| path.since_arrival < ARRIVING);
+    if is_receiving {
+        tokio::time::sleep(ACK_DUE).await;
+
+        if shared.has_acknowledged(&peer, ACK_DUE) {
+            shared.dial_ended(&peer, address, None);
+            return;
         }
     }
 
-    /// Spawns a dial that the pool has registered.
-    fn dial(self: &Arc<Self>, peer: &NodeId, address: SocketAddr) {
-        let shared = Arc::clone(self);
-        let peer = peer.clone();
-        self.spawn(async move {
-            let result = match shared.ban_of(&peer) {
-                None => hello::dial(&shared, address, Some(&peer), limits::HANDSHAKE)
-                    .await
-                    .map(drop),
-                Some(closed) => Err(closed.refusal(address)),
-            };
-            shared.dial_ended(&peer, address, result.err());
-        });
-    }
-
-    fn has_acknowledged(&self, peer: &NodeId, within: Duration) -> bool {
-        self.path(peer).is_some_and(|path| path.since_ack < within)
-    }
-
-    fn path(&self, peer: &NodeId) -> Option<PathReport> {
-        let conn = lock(&self.pool).open(peer)?;
-        conn.path()
-    }
-
-    /// Whether this node's connection stays if both nodes have dialled at once.
-    fn keeps_own_dial(&self, peer: &NodeId) -> bool {
-        self.config.node_id < *peer
-    }
-
-    fn endpoint(&self) -> Option<Endpoint> {
-        lock(&self.endpoint).clone()
-    }
-
-    /// Stops everything without waiting for peers to be notified.
-    fn halt(&self) {
-        let tasks = lock(&self.tasks).take();
-        drop(tasks); // aborts them
-        self.streams.clear();
-        let conns = lock(&self.pool).stop();
-        drop(conns);
-        if let Some(endpoint) = lock(&self.endpoint).take() {
-            endpoint.close(close::varint(CloseCode::UNSPECIFIED), b"");
-        }
-        if let Some(socket) = &self.socket {
-            socket.close();
-        }
-    }
-
-    /// Verifies a peer against the current identity. If that fails, closes the connection and
-    /// returns `false`.
-    fn verify_or_close(&self, conn: &Conn) -> bool {
-        let role = if conn.dialled {
-            Role::Dialled
-        } else {
-            Role::Dialler
-        };
-        let reason = match self.tls.judge(
-            &conn::peer_chain(&conn.connection).unwrap_or_default(),
-            role,
-        ) {
-            Ok(peer) if peer.cluster == self.config.cluster => {
-                *lock(&conn.not_after) = peer.not_after; // a root may have come or gone
-                return true;
-            }
-            Ok(peer) => {
-                format!(
-                    "the certificate is of cluster {}, ours is {}",
-                    peer.cluster, self.config.cluster
-                )
-            }
-            Err(rejection) => rejection.reason,
-        };
-        conn.close(Closed::ours(CloseCode::NO_LONGER_TRUSTED, reason));
-        false
-    }
-
-    /// The refusal for a peer that is banned for exceeding its budget.
-    fn ban_of(&self, peer: &NodeId) -> Option<Closed> {
-        let left = lock(&self.penalties).left(peer, clock::monotonic())?;
-        let reason = format!(
-            "{peer} was over its budget a moment ago; it may come back in {:.1} s",
-            left.as_secs_f64()
-        );
-        Some(Closed::ours(CloseCode::RATE_LIMITED, reason))
-    }
-
-    /// Disconnects a peer that exceeds its budget, and bans it for a while.
-    fn limit(&self, conn: &Conn, reason: String) {
-        if !conn.is_open() {
-            return; // buffered datagrams must not extend the ban
-        }
-        lock(&self.penalties).ban(&conn.peer, clock::monotonic());
-        conn.close(Closed::ours(CloseCode::RATE_LIMITED, reason));
-    }
+    shared.counters.dials_anew.one();
+    shared.dial(&peer, address);
 }
 
-/// Accepts incoming handshakes within the rate limits.
-async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
-    while let Some(incoming) = endpoint.accept().await {
-        shared.counters.handshakes_seen.one();
-        let Ok(unwelcomed) = Arc::clone(&shared.unwelcomed).try_acquire_owned() else {
-            shared.counters.handshakes_ignored.one();
-            incoming.ignore();
-            continue;
+/// The task of `Transport::dial_missing`.
+async fn dial_with_retries(shared: Arc<Shared>, peer: NodeId, address: SocketAddr) {
+    let deadline = clock::monotonic() + limits::ANSWER;
+
+    let failure = loop {
+        let remaining = deadline.saturating_duration_since(clock::monotonic());
+        let Err(error) = hello::dial(&shared, address, Some(&peer), remaining).await else {
+            break None;
         };
-        let now = clock::monotonic();
-        let mut unvalidated = None;
-        if incoming.remote_address_validated() {
-            if !lock(&shared.gate).take(incoming.remote_address().ip(), now) {
-                shared.counters.handshakes_ignored.one();
-                incoming.ignore(); // an honest peer retransmits
-                continue;
-            }
-        } else {
-            unvalidated = Arc::clone(&shared.unvalidated).try_acquire_owned().ok();
-            if unvalidated.is_none() || !lock(&shared.gate).take_unproven(now) {
-                shared.counters.handshakes_retried.one();
-                let _ = incoming.retry(); // an honest peer returns with the token
-                continue;
-            }
-        }
-        let task = hello::accept(Arc::clone(&shared), incoming, unvalidated);
-        shared.spawn(async move {
-            task.await;
-            drop(unwelcomed);
-        });
-    }
-}
 
-/// Closes connections whose certificates have expired, and replaces those with an outdated one.
-async fn expire(shared: Arc<Shared>) {
-    loop {
-        let now = clock::wall_now();
-        let mut next = EXPIRY_CHECK;
-        let conns = lock(&shared.pool).all();
-        renewal::replace_outdated(&shared, &conns);
+        // A stopping process refuses everybody until its successor serves.
+        let is_temporary = match &error {
+            Error::Refused { code, .. } => *code == CloseCode::LEFT.0,
+            _ => true,
+        };
+        if !is_temporary || clock::monotonic() + CALL_AGAIN >= deadline {
+            break Some(error);
+        }
 
-        for conn in conns {
-            let end = *lock(&conn.not_after);
-            match end.duration_since(now) {
-                Ok(left) => next = next.min(left + Duration::from_millis(10)),
-                Err(_) => conn.close(Closed::ours(
-                    CloseCode::NO_LONGER_TRUSTED,
-                    format!("the certificate of {} has expired", conn.peer),
-                )),
-            }
-        }
-        tokio::select! {
-            biased;
-            () = tokio::time::sleep(next) => {}
-            () = shared.admitted.notified() => {}
-        }
-    }
+        tokio::time::sleep(CALL_AGAIN).await;
+    };
+
+    shared.missing_dialled(&peer, address, failure);
 }

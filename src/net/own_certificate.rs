@@ -1,4 +1,4 @@
-//! Identifies the certificate that this node has shown on a connection.
+//! Identifies the certificate that this node has presented on a connection.
 
 use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
@@ -7,7 +7,7 @@ use std::{
 
 use crate::net::Shared;
 
-/// The certificate that this node shows in a handshake.
+/// The certificate that this node presents in a handshake.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OwnCertificate {
     chain_hash: u64,

@@ -5,8 +5,7 @@ use std::sync::Mutex;
 
 use quinn::Connection;
 
-use crate::util::small_map::SmallMap;
-use crate::util::sync::lock;
+use crate::util::{small_map::SmallMap, sync::lock};
 
 /// Exported keying material (RFC 8446 §7.5).
 type Secret = [u8; 32];
@@ -35,10 +34,12 @@ impl OwnDials {
         if let Some(secret) = secret {
             lock(&self.0).insert(secret, false);
         }
+
         OwnDial { all: self, secret }
     }
 
-    /// Whether an incoming connection is one of our own dials, which is then marked as arrived.
+    /// Whether an incoming connection is one of this node's own dials, which is then marked as
+    /// arrived.
     pub(super) fn meet(&self, connection: &Connection) -> bool {
         let mut dials = lock(&self.0);
         let Some(secret) = secret(connection) else {
@@ -47,6 +48,7 @@ impl OwnDials {
         let Some(has_arrived) = dials.get_mut(&secret) else {
             return false;
         };
+
         *has_arrived = true;
         true
     }
@@ -54,8 +56,11 @@ impl OwnDials {
 
 impl OwnDial<'_> {
     pub(super) fn came_in(&self) -> bool {
-        self.secret
-            .is_some_and(|secret| lock(&self.all.0).get(&secret) == Some(&true))
+        let Some(secret) = self.secret else {
+            return false;
+        };
+
+        lock(&self.all.0).get(&secret) == Some(&true)
     }
 }
 

@@ -7,14 +7,14 @@ use quinn::FrameStats;
 
 use crate::wire::path::PathReport;
 
-/// A packet of this many bytes counts as full. Pings and acks are much shorter.
+/// The length from which a packet counts as full. Pings and acks are much shorter.
 const FULL: u64 = 1_000;
 /// A round trip this much above the shortest shows a queue. It is twice the time by which a peer
 /// may delay an ack.
 const QUEUED: Duration = Duration::from_millis(50);
 /// An older round trip says nothing about the queue.
 const QUEUE_KNOWN_FOR: Duration = Duration::from_secs(5);
-/// The most time that a peer gains by feigning long round trips.
+/// The maximum time that a peer gains by feigning long round trips.
 const ANSWER_MAX: Duration = Duration::from_secs(4);
 
 /// The acks of one connection. quinn shows them only to the congestion controller, which therefore
@@ -22,6 +22,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(4);
 #[derive(Clone)]
 pub(super) struct AckHistory {
     acked: Instant,
+    /// When a full packet was last acknowledged.
     delivered: Instant,
     /// The time at which the newest acknowledged packet was sent.
     newest: Instant,
@@ -45,6 +46,7 @@ impl AckHistory {
         if bytes >= FULL {
             self.delivered = now;
         }
+
         if sent_at >= self.newest {
             self.newest = sent_at;
             self.latest_rtt = now.saturating_duration_since(sent_at);
@@ -77,14 +79,15 @@ impl AckHistory {
     }
 
     fn is_queued(&self, now: Instant) -> bool {
-        self.latest_rtt.saturating_sub(self.least_rtt) > QUEUED
-            && now < self.acked + QUEUE_KNOWN_FOR
+        let queueing_delay = self.latest_rtt.saturating_sub(self.least_rtt);
+        queueing_delay > QUEUED && now < self.acked + QUEUE_KNOWN_FOR
     }
 
     fn answer_within(&self, smoothed_rtt: Duration, now: Instant) -> Duration {
         if self.is_queued(now) {
             return self.latest_rtt * 2; // slow start doubles a queue in each round trip
         }
+
         // The latest round trip includes the delay of its ack, and the smoothed one remembers old
         // queues.
         let rtt = smoothed_rtt.min(self.latest_rtt);
@@ -92,8 +95,8 @@ impl AckHistory {
     }
 }
 
-/// Dates the arrival of frames. quinn only counts them, so a higher count means that one came after
-/// the previous sample.
+/// Estimates when frames arrive. quinn only counts them, so a higher count means that one arrived
+/// after the previous sample.
 pub(super) struct FrameArrivals {
     count: u64,
     sampled: Instant,
@@ -115,6 +118,7 @@ impl FrameArrivals {
         if count > self.count {
             self.latest = self.sampled;
         }
+
         self.count = count;
         self.sampled = now;
         self.latest

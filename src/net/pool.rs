@@ -1,5 +1,5 @@
-//! The table of connections, one per peer: which of two stays, what waits for a dial, which to
-//! evict. Does no I/O.
+//! The table of connections, one per peer. It resolves duplicates, queues messages during a dial,
+//! and chooses the connections to evict. Does no I/O.
 
 use std::{
     collections::VecDeque,
@@ -30,6 +30,7 @@ pub(crate) struct ConnectionPool {
     /// Every admitted connection, those that are being closed included.
     all: SmallMap<u64, Arc<Conn>>,
     stopped: bool,
+    /// Counts the uses of all connections, which orders them for eviction.
     uses: u64,
 }
 
@@ -40,6 +41,18 @@ struct Slot {
     /// A `Transport::dial_missing` is in progress, independently of `dialling`.
     calling: bool,
     waiting: DialQueue,
+}
+
+impl Slot {
+    fn is_current(&self, conn: &Conn) -> bool {
+        self.current
+            .as_ref()
+            .is_some_and(|current| current.id == conn.id)
+    }
+
+    fn is_unused(&self) -> bool {
+        self.current.is_none() && !self.dialling && !self.calling
+    }
 }
 
 /// Messages and callers that wait for a dial.
@@ -59,21 +72,25 @@ impl DialQueue {
         if self.messages.len() >= WAITING_MAX || total > WAITING_BYTES_MAX {
             return None;
         }
+
         self.bytes = total;
         self.messages.push_back(bytes);
         Some(self.messages.len())
     }
 }
 
+/// The destination of a message to a peer.
 pub(crate) enum Route<'a> {
     Through(Arc<Conn>),
     Waits(&'a mut DialQueue),
     Nowhere,
 }
 
+/// The result of looking for a peer's connection.
 pub(crate) enum Arrival {
     Is(Arc<Conn>),
-    /// `arrival` yields the connection or the failure. If `dials`, the caller must start the dial.
+    /// `arrival` yields the connection or the failure. If `dials` is set, the caller must start the
+    /// dial.
     Comes {
         dials: bool,
         arrival: oneshot::Receiver<Result<Arc<Conn>, String>>,
@@ -92,7 +109,7 @@ pub(super) enum Inserted {
 }
 
 impl ConnectionPool {
-    /// Adds a connection. Of two simultaneous dials, this node's stays if `we_keep_ours`.
+    /// Adds a connection. Of two simultaneous dials, this node's stays if `keeps_own_dial`.
     pub(super) fn insert(
         &mut self,
         conn: &Arc<Conn>,
@@ -101,18 +118,14 @@ impl ConnectionPool {
         if self.stopped {
             return Err(Closed::ours(CloseCode::LEFT, "the node is stopping"));
         }
+
         self.uses += 1;
         conn.used.store(self.uses, Relaxed);
+
         let new = Arc::clone(conn);
         let (current, outcome) = match self.current(&conn.peer) {
             None => (new, Inserted::First),
-            // From the same address a lower epoch is a restart with the clock set back: the old
-            // process is gone.
-            Some(old)
-                if old.epoch > conn.epoch
-                    && old.is_open()
-                    && old.connection.remote_address() != conn.connection.remote_address() =>
-            {
+            Some(old) if is_live_successor(&old, conn) => {
                 let reason = format!(
                     "{} lives on with epoch {}, this is {}",
                     conn.peer, old.epoch, conn.epoch
@@ -120,20 +133,12 @@ impl ConnectionPool {
                 return Err(Closed::ours(CloseCode::DUPLICATE_ID, reason));
             }
             Some(old) if old.epoch != conn.epoch => (new, Inserted::Replaces(old)),
-            Some(old) => {
-                // If both go in one direction or are far apart, the dialler knew that the older one
-                // is useless.
-                let newer_stays = !old.is_open()
-                    || old.dialled == conn.dialled
-                    || conn.since.duration_since(old.since) > DIAL_MAX
-                    || conn.dialled == keeps_own_dial;
-                if newer_stays {
-                    (new, Inserted::Duplicate(old))
-                } else {
-                    (old, Inserted::Duplicate(new))
-                }
+            Some(old) if replaces_duplicate(conn, &old, keeps_own_dial) => {
+                (new, Inserted::Duplicate(old))
             }
+            Some(old) => (old, Inserted::Duplicate(new)),
         };
+
         self.slots.entry(conn.peer.clone()).or_default().current = Some(current);
         self.all.insert(conn.id, Arc::clone(conn));
         Ok(outcome)
@@ -143,18 +148,15 @@ impl ConnectionPool {
     /// unknown.
     pub(super) fn remove(&mut self, conn: &Conn) -> Option<bool> {
         self.all.remove(&conn.id)?;
+
         let mut was_last = false;
         if let Some(slot) = self.slots.get_mut(&conn.peer)
-            && slot
-                .current
-                .as_ref()
-                .is_some_and(|current| current.id == conn.id)
+            && slot.is_current(conn)
         {
-            slot.current = self
-                .all
-                .values()
-                .find(|other| other.peer == conn.peer && other.is_open())
-                .cloned();
+            let mut others = self.all.values();
+            let successor = others.find(|other| other.peer == conn.peer && other.is_open());
+            slot.current = successor.cloned();
+
             if let Some(successor) = &slot.current {
                 for caller in std::mem::take(&mut slot.waiting.callers) {
                     let _ = caller.send(Ok(Arc::clone(successor))); // the caller may be gone
@@ -162,32 +164,36 @@ impl ConnectionPool {
             }
             was_last = slot.current.is_none();
         }
+
         self.tidy(&conn.peer);
         Some(was_last)
     }
 
     /// Empties the peer's queue; `None` if the peer is neither connected nor being dialled.
     pub(super) fn take_waiting(&mut self, peer: &NodeId) -> Option<DialQueue> {
-        self.slots
-            .get_mut(peer)
-            .map(|slot| std::mem::take(&mut slot.waiting))
+        let slot = self.slots.get_mut(peer)?;
+        Some(std::mem::take(&mut slot.waiting))
     }
 
     pub(super) fn is_stopped(&self) -> bool {
         self.stopped
     }
 
+    /// Returns the peer's open connection, or registers the caller to wait for a dial.
     pub(crate) fn arrival(&mut self, peer: &NodeId) -> Arrival {
         if let Some(conn) = self.open(peer) {
             self.uses += 1;
             conn.used.store(self.uses, Relaxed);
             return Arrival::Is(conn);
         }
+
         if self.stopped {
             return Arrival::Never;
         }
+
         let must_dial = self.begin_dial(peer);
         let (sender, receiver) = oneshot::channel();
+
         let waiting = &mut self.slots.entry(peer.clone()).or_default().waiting.callers;
         waiting.retain(|caller| !caller.is_closed());
         waiting.push(sender);
@@ -199,20 +205,17 @@ impl ConnectionPool {
 
     pub(crate) fn route(&mut self, peer: &NodeId) -> Route<'_> {
         self.uses += 1;
-        match self.slots.get_mut(peer) {
-            Some(Slot {
-                current: Some(conn),
-                ..
-            }) => {
-                conn.used.store(self.uses, Relaxed);
-                Route::Through(Arc::clone(conn))
-            }
-            Some(Slot {
-                dialling: true,
-                waiting,
-                ..
-            }) => Route::Waits(waiting),
-            _ => Route::Nowhere,
+        let Some(slot) = self.slots.get_mut(peer) else {
+            return Route::Nowhere;
+        };
+
+        if let Some(conn) = &slot.current {
+            conn.used.store(self.uses, Relaxed);
+            Route::Through(Arc::clone(conn))
+        } else if slot.dialling {
+            Route::Waits(&mut slot.waiting)
+        } else {
+            Route::Nowhere
         }
     }
 
@@ -239,7 +242,11 @@ impl ConnectionPool {
 
     /// Registers a dial; `false` if the peer is connected or being dialled.
     pub(crate) fn begin_dial(&mut self, peer: &NodeId) -> bool {
-        self.open(peer).is_none() && self.begin_redial(peer)
+        if self.open(peer).is_some() {
+            return false;
+        }
+
+        self.begin_redial(peer)
     }
 
     /// Registers a dial even if the peer is connected.
@@ -247,6 +254,7 @@ impl ConnectionPool {
         if self.stopped {
             return false;
         }
+
         let slot = self.slots.entry(peer.clone()).or_default();
         let is_first = !slot.dialling;
         slot.dialling = true;
@@ -265,6 +273,7 @@ impl ConnectionPool {
         if self.stopped {
             return false;
         }
+
         let slot = self.slots.entry(peer.clone()).or_default();
         let is_first = !slot.calling;
         slot.calling = true;
@@ -286,11 +295,7 @@ impl ConnectionPool {
     }
 
     fn tidy(&mut self, peer: &NodeId) {
-        if self
-            .slots
-            .get(peer)
-            .is_some_and(|slot| slot.current.is_none() && !slot.dialling && !slot.calling)
-        {
+        if self.slots.get(peer).is_some_and(Slot::is_unused) {
             self.slots.remove(peer);
         }
     }
@@ -298,13 +303,9 @@ impl ConnectionPool {
     /// The longest per-peer queues of messages and of direct messages.
     #[cfg(feature = "metrics")]
     pub(crate) fn waiting(&self) -> (usize, usize) {
-        let dialled = self.slots.values().map(|slot| slot.waiting.messages.len());
-        let messages = self
-            .all
-            .values()
-            .map(|conn| conn.messages.len())
-            .chain(dialled)
-            .max();
+        let on_connections = self.all.values().map(|conn| conn.messages.len());
+        let during_dials = self.slots.values().map(|slot| slot.waiting.messages.len());
+        let messages = on_connections.chain(during_dials).max();
         let directs = self.all.values().map(|conn| conn.directs.sending()).max();
         (messages.unwrap_or(0), directs.unwrap_or(0))
     }
@@ -312,14 +313,14 @@ impl ConnectionPool {
     /// The connections to evict: idle and least recently used first, and never `newest`.
     pub(crate) fn surplus(&self, max: usize, newest: Option<u64>) -> Vec<Arc<Conn>> {
         let current = || self.slots.values().filter_map(|slot| slot.current.as_ref());
-        // Runs at each admission, so only ask quinn about each connection when over the limit.
+        // Runs at each admission, so only query quinn about each connection when over the limit.
         if current().count() <= max {
             return Vec::new();
         }
-        let surplus = current()
-            .filter(|conn| conn.is_open())
-            .count()
-            .saturating_sub(max);
+
+        let open_count = current().filter(|conn| conn.is_open()).count();
+        let surplus = open_count.saturating_sub(max);
+
         let mut oldest: Vec<_> = current()
             .filter(|conn| conn.is_open() && Some(conn.id) != newest)
             .cloned()
@@ -328,4 +329,29 @@ impl ConnectionPool {
         oldest.truncate(surplus);
         oldest
     }
+}
+
+/// Whether `old` belongs to a live process with a later epoch than that of `new`.
+///
+/// From the same address, a lower epoch is a restart with the clock set back: the old process is
+/// gone.
+fn is_live_successor(old: &Conn, new: &Conn) -> bool {
+    old.epoch > new.epoch
+        && old.is_open()
+        && old.connection.remote_address() != new.connection.remote_address()
+}
+
+/// Whether `new` is the one to keep of two connections to the same process.
+fn replaces_duplicate(new: &Conn, old: &Conn, keeps_own_dial: bool) -> bool {
+    if !old.is_open() {
+        return true;
+    }
+
+    // If both go in one direction or are far apart, the dialler knew that the older one is
+    // useless.
+    if old.dialled == new.dialled || new.since.duration_since(old.since) > DIAL_MAX {
+        return true;
+    }
+
+    new.dialled == keeps_own_dial
 }

@@ -1,5 +1,5 @@
-//! Asks whether a process listens on a member's port. Only a connected socket receives ICMP errors,
-//! so each probe has its own, whose random port a forger off the path would have to guess.
+//! Checks whether a process listens on a member's port. Only a connected socket receives ICMP
+//! errors, so each probe has its own, whose random port a forger off the path would have to guess.
 
 use std::{
     io::ErrorKind,
@@ -15,7 +15,8 @@ use crate::{
     net::{Transport, reachability},
 };
 
-/// The most probes in flight. Further ones are dropped, which the core takes for silence.
+/// The maximum number of probes in flight. Further ones are dropped, which the core treats as
+/// silence.
 pub(super) const IN_FLIGHT_MAX: usize = 16;
 const ANSWER: Duration = Duration::from_millis(500);
 
@@ -28,6 +29,7 @@ impl Transport {
         let Ok(permit) = Arc::clone(&self.shared.port_probes).try_acquire_owned() else {
             return;
         };
+
         let shared = Arc::clone(&self.shared);
         self.shared.spawn(async move {
             let answer = timeout(ANSWER, is_open(shared.local.ip(), address)).await;
@@ -39,20 +41,20 @@ impl Transport {
     }
 }
 
-/// Whether a program or the host's refusal answers; `None` for any other error, such as a missing
-/// route.
+/// Returns `true` if a process answers, `false` if the host reports a closed port, and `None` for
+/// any other error, such as a missing route.
 async fn is_open(bound: IpAddr, address: SocketAddr) -> Option<bool> {
     // Without the options of quinn's socket, which take a dozen system calls to set.
     let socket = reachability::connect(bound, address).ok()?;
     socket.send(&reachability::question()).ok()?;
+
     let socket = UdpSocket::from_std(socket).ok()?;
     match socket.recv(&mut [0; 128]).await {
         Ok(_) => Some(true),
-        // Windows reports a closed port as a reset.
-        Err(error) => matches!(
-            error.kind(),
-            ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset
-        )
-        .then_some(false),
+        Err(error) => match error.kind() {
+            // Windows reports a closed port as a reset.
+            ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset => Some(false),
+            _ => None,
+        },
     }
 }

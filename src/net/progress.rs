@@ -22,7 +22,7 @@ use crate::{
     wire::limits::{EXCHANGE_RATE, FRAME, FRAME_LEN_MAX, FRAME_STEP, HEADER, PROGRESS},
 };
 
-/// A stream is logged if it delivers fewer bytes per second, about a megabit, over this many
+/// A stream is logged if it delivers fewer bytes per second, about a megabit, over `SLOW_REPORTS`
 /// reports of progress.
 const SLOW_RATE: u128 = 128 * 1024;
 const SLOW_REPORTS: u32 = 12;
@@ -32,10 +32,10 @@ const LONG: usize = 8 * 1024;
 const PACKET_LEN_MAX: u64 = 1_500;
 /// The round trips in which QUIC repeats a packet that is lost twice.
 const REPAIR_TRIPS: u32 = 8;
-/// The most time that a peer gains by feigning long round trips.
+/// The maximum time that a peer gains by feigning long round trips.
 const REPAIR_MAX: Duration = Duration::from_secs(4);
 
-/// Extends a deadline for a few bytes by the time that the path takes to repair losses.
+/// Extends the timeout for a few bytes by the time that the path takes to recover from losses.
 pub(super) fn on_path(base_timeout: Duration, connection: &Connection) -> Duration {
     base_timeout + REPAIR_MAX.min(connection.rtt() * REPAIR_TRIPS)
 }
@@ -43,7 +43,7 @@ pub(super) fn on_path(base_timeout: Duration, connection: &Connection) -> Durati
 /// Reads the frames of one stream, and measures those that take long.
 #[derive(Default)]
 pub(super) struct Inflow {
-    /// The reports since the link was last judged, and the bytes and the time that they covered.
+    /// The reports since the link was last evaluated, and the bytes and the time that they covered.
     reports: u32,
     bytes: usize,
     took: Duration,
@@ -51,8 +51,8 @@ pub(super) struct Inflow {
 }
 
 impl Inflow {
-    /// Reads a frame that must begin within `patience`, and passes its length so far to `report`
-    /// while it takes long.
+    /// Reads a frame that must begin within `start_timeout`, and passes its length so far to
+    /// `report` while it takes long.
     pub(super) async fn read_frame(
         &mut self,
         shared: &Shared,
@@ -65,6 +65,7 @@ impl Inflow {
         let Some(size) = read_len(recv, start_timeout, header_timeout, FRAME_LEN_MAX).await? else {
             return Ok(None);
         };
+
         let mut last_report = None;
         let on_step = |len: usize| {
             let now = clock::monotonic();
@@ -73,38 +74,37 @@ impl Inflow {
             if elapsed < PROGRESS {
                 return Ok(());
             }
+
             last_report = Some((now, len));
             if let Some(rate) = self.note(len - len_before, elapsed, now) {
                 shared.log_slow_link(conn, rate);
             }
             report(len)
         };
+
         read_body(recv, size, FRAME, on_step).await.map(Some)
     }
 
     /// Adds a report. Returns the bytes per second if enough reports in a row show a slow link.
     fn note(&mut self, bytes: usize, elapsed: Duration, now: Instant) -> Option<u128> {
-        if self
-            .reported
-            .is_some_and(|reported| now.saturating_duration_since(reported) > FRAME)
+        if let Some(reported_at) = self.reported
+            && now.saturating_duration_since(reported_at) > FRAME
         {
             *self = Self::default();
         }
+
         self.reports += 1;
         self.bytes += bytes;
         self.took += elapsed;
         self.reported = Some(now);
+
         if self.reports < SLOW_REPORTS {
             return None;
         }
-        let Self {
-            bytes,
-            took: elapsed,
-            ..
-        } = std::mem::take(self);
-        (bytes as u128 * 1_000)
-            .checked_div(elapsed.as_millis())
-            .filter(|rate| *rate < SLOW_RATE)
+
+        let totals = std::mem::take(self);
+        let rate = (totals.bytes as u128 * 1_000).checked_div(totals.took.as_millis())?;
+        (rate < SLOW_RATE).then_some(rate)
     }
 }
 
@@ -113,6 +113,7 @@ impl Shared {
         let Some(times) = lock(&self.slow_links).note(clock::monotonic()) else {
             return;
         };
+
         let node = &self.config.node_id;
         let peer = &conn.peer;
         let rtt_ms = conn.connection.rtt().as_millis();
@@ -130,8 +131,8 @@ impl Shared {
     }
 }
 
-/// Tells whether a connection is delivering stream data. quinn reports acknowledgements neither per
-/// stream nor in bytes, but it sends only as they arrive.
+/// Detects whether a connection is delivering stream data. quinn reports acknowledgements neither
+/// per stream nor in bytes, but it sends only as they arrive.
 pub(super) struct Outflow {
     bytes: u64,
     frames: u64,
@@ -151,15 +152,18 @@ impl Outflow {
     /// Begins the next step, and returns `true`, if a step's worth of bytes has been delivered
     /// since this one began.
     pub(super) fn take_step(&mut self, connection: &Connection) -> bool {
-        let now = Self::of(connection);
-        let bytes = now
-            .bytes
-            .saturating_sub(self.bytes)
-            .min((now.frames - self.frames) * PACKET_LEN_MAX);
-        let has_advanced = bytes >= FRAME_STEP as u64 && now.received > self.received;
+        let current = Self::of(connection);
+
+        // Only packets with a stream frame can have carried stream data.
+        let sent_bytes = current.bytes.saturating_sub(self.bytes);
+        let stream_bytes_max = (current.frames - self.frames) * PACKET_LEN_MAX;
+        let delivered = sent_bytes.min(stream_bytes_max);
+
+        let has_advanced = delivered >= FRAME_STEP as u64 && current.received > self.received;
         if has_advanced {
-            *self = now;
+            *self = current;
         }
+
         has_advanced
     }
 }
@@ -173,26 +177,31 @@ pub(super) async fn write_long(
     send: &mut SendStream,
     bytes: Bytes,
 ) -> Result<(), FrameFault> {
-    if bytes.len() >= LONG
-        && let Some(socket) = &shared.socket
-        && !conn.is_watched.swap(true, Relaxed)
-    {
+    if bytes.len() >= LONG {
+        watch_for_policer(shared, conn);
+    }
+
+    let write = write_unlimited(send, bytes);
+    while_delivering(&conn.connection, step_timeout, FRAME_LEN_MAX as u64, write).await
+}
+
+/// Starts `shaper::watch` for a connection on a real socket, unless it is running.
+fn watch_for_policer(shared: &Shared, conn: &Conn) {
+    let Some(socket) = &shared.socket else {
+        return;
+    };
+
+    let was_watched = conn.is_watched.swap(true, Relaxed);
+    if !was_watched {
         let shapers = Arc::clone(&socket.shapers);
         let is_watched = Arc::clone(&conn.is_watched);
         shared.spawn(shaper::watch(shapers, conn.connection.clone(), is_watched));
     }
-    while_delivering(
-        &conn.connection,
-        step_timeout,
-        FRAME_LEN_MAX as u64,
-        write_unlimited(send, bytes),
-    )
-    .await
 }
 
-/// Awaits a write for as long as the connection makes progress within each `limit`. That progress
-/// may be another stream's, so the wait is also limited by the time that `ahead` bytes take at the
-/// lowest rate.
+/// Awaits a write for as long as the connection makes progress within each `step_timeout`. That
+/// progress may be another stream's, so the wait is also limited by the time that `bytes_ahead`
+/// take at the lowest rate.
 pub(super) async fn while_delivering<T>(
     connection: &Connection,
     step_timeout: Duration,
@@ -200,19 +209,25 @@ pub(super) async fn while_delivering<T>(
     write: impl Future<Output = Result<T, FrameFault>>,
 ) -> Result<T, FrameFault> {
     let mut write = pin!(write);
+
     // Nearly all writes end here, without reading the statistics.
     if let Ok(result) = timeout(PROGRESS, &mut write).await {
         return result;
     }
+
     let mut progress = Outflow::of(connection);
-    for _ in 0..=bytes_ahead / EXCHANGE_RATE / step_timeout.as_secs().max(1) {
+    let last_step = bytes_ahead / EXCHANGE_RATE / step_timeout.as_secs().max(1);
+    for _ in 0..=last_step {
         if let Ok(result) = timeout(step_timeout, &mut write).await {
             return result;
         }
-        if !progress.take_step(connection) {
+
+        let has_advanced = progress.take_step(connection);
+        if !has_advanced {
             break;
         }
     }
+
     Err(FrameFault::TooSlow)
 }
 
@@ -220,17 +235,22 @@ pub(super) async fn while_delivering<T>(
 mod tests {
     use super::*;
 
+    /// The slow rates that a series of reports of `bytes` each yields.
+    fn slow_rates(bytes: usize, interval: Duration) -> Vec<u128> {
+        let started_at = clock::monotonic();
+        let mut progress = Inflow::default();
+
+        let mut rates = Vec::new();
+        for index in 0..SLOW_REPORTS {
+            rates.extend(progress.note(bytes, PROGRESS, started_at + interval * index));
+        }
+        rates
+    }
+
     #[test]
     fn a_link_is_slow_only_if_many_reports_in_a_row_say_so() {
-        let begun = clock::monotonic();
-        let rates = |bytes, apart: Duration| {
-            let mut inflow = Inflow::default();
-            (0..SLOW_REPORTS)
-                .filter_map(|at| inflow.note(bytes, PROGRESS, begun + apart * at))
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(rates(4_000, PROGRESS), [16_000]);
-        assert_eq!(rates(100_000, PROGRESS), [], "fast enough");
-        assert_eq!(rates(4_000, FRAME * 2), [], "occasional losses");
+        assert_eq!(slow_rates(4_000, PROGRESS), [16_000]);
+        assert_eq!(slow_rates(100_000, PROGRESS), [], "fast enough");
+        assert_eq!(slow_rates(4_000, FRAME * 2), [], "occasional losses");
     }
 }

@@ -36,6 +36,7 @@ impl Obstacle {
         } else {
             "IPv6"
         };
+
         match error.kind() {
             // Windows reports a closed port as a reset.
             io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset => Self {
@@ -43,10 +44,11 @@ impl Obstacle {
                 is_absence: true,
             },
             io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable => {
-                Self::new(format!(
-                    "this host has no {family} route there ({error}); give it an {family} address in that network, or use \
-                 an address of the other family"
-                ))
+                let text = format!(
+                    "this host has no {family} route there ({error}); give it an {family} address \
+                     in that network, or use an address of the other family"
+                );
+                Self::new(text)
             }
             io::ErrorKind::PermissionDenied => Self::new(format!(
                 "this host's firewall blocks packets to it ({error})"
@@ -70,7 +72,7 @@ fn is_too_long(_: &io::Error) -> bool {
     false
 }
 
-/// The obstacle, if a socket bound to `bound` cannot reach the address's family.
+/// The reason, if a socket bound to `bound` cannot reach the address's family.
 pub(crate) fn wrong_family(bound: IpAddr, address: SocketAddr) -> Option<Obstacle> {
     match (bound, address.ip().to_canonical()) {
         (IpAddr::V4(_), IpAddr::V6(_)) => Some(Obstacle::new(format!(
@@ -90,6 +92,7 @@ pub(super) fn connect(bound: IpAddr, address: SocketAddr) -> io::Result<UdpSocke
         SocketAddr::V4(_) if bound.is_unspecified() => IpAddr::from([0; 4]),
         _ => bound,
     };
+
     let socket = UdpSocket::bind((local_ip, 0))?;
     socket.connect(address)?;
     socket.set_nonblocking(true)?;
@@ -113,7 +116,7 @@ pub(super) fn question() -> [u8; FIRST_LEN] {
     packet
 }
 
-/// Probes an address. Completes only if an obstacle is found.
+/// Probes an address. Completes only if it turns out to be unreachable.
 pub(crate) async fn obstacle(bound: IpAddr, address: SocketAddr) -> Obstacle {
     let probe = async {
         let socket = tokio::net::UdpSocket::from_std(send(bound, address)?)?;
@@ -125,11 +128,12 @@ pub(crate) async fn obstacle(bound: IpAddr, address: SocketAddr) -> Obstacle {
     }
 }
 
-/// A blocking `obstacle`; `None` if nothing is found within `ANSWER`.
+/// Like `obstacle`, but blocks. Returns `None` if nothing is found within `ANSWER`.
 pub(crate) fn obstacle_now(bound: IpAddr, address: SocketAddr) -> Option<Obstacle> {
     if let Some(reason) = wrong_family(bound, address) {
         return Some(reason);
     }
+
     let error = await_answer(bound, address).err()?;
     let is_silence = matches!(
         error.kind(),
@@ -158,23 +162,17 @@ mod tests {
 
     #[test]
     fn an_address_of_the_other_family_is_diagnosed() {
-        let (v4, v6) = (
-            SocketAddr::from(([192, 0, 2, 1], 9)),
-            "[2001:db8::1]:9".parse().unwrap(),
-        );
-        let [any_v4, any_v6] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-        assert!(
-            wrong_family(any_v4, v6)
-                .unwrap()
-                .text
-                .contains("speaks IPv4 alone")
-        );
-        assert!(
-            wrong_family(Ipv6Addr::LOCALHOST.into(), v4)
-                .unwrap()
-                .text
-                .contains("speaks IPv6 alone")
-        );
+        let v4 = SocketAddr::from(([192, 0, 2, 1], 9));
+        let v6 = "[2001:db8::1]:9".parse().unwrap();
+        let any_v4 = Ipv4Addr::UNSPECIFIED.into();
+        let any_v6 = Ipv6Addr::UNSPECIFIED.into();
+
+        let reason = wrong_family(any_v4, v6).unwrap();
+        assert!(reason.text.contains("speaks IPv4 alone"));
+
+        let reason = wrong_family(Ipv6Addr::LOCALHOST.into(), v4).unwrap();
+        assert!(reason.text.contains("speaks IPv6 alone"));
+
         for (bound, address) in [(any_v4, v4), (any_v6, v4), (any_v6, v6)] {
             assert!(wrong_family(bound, address).is_none());
         }
@@ -186,10 +184,8 @@ mod tests {
             io::ErrorKind::ConnectionRefused,
             io::ErrorKind::ConnectionReset,
         ] {
-            assert!(
-                Obstacle::of(&kind.into(), (Ipv4Addr::LOCALHOST, 9).into()).is_absence,
-                "{kind}"
-            );
+            let reason = Obstacle::of(&kind.into(), (Ipv4Addr::LOCALHOST, 9).into());
+            assert!(reason.is_absence, "{kind}");
         }
     }
 
@@ -199,7 +195,9 @@ mod tests {
         let [bound, localhost] = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(IpAddr::from);
         let silent = UdpSocket::bind((localhost, 0)).unwrap();
         let address = silent.local_addr().unwrap();
+
         assert!(obstacle_now(bound, address).is_none());
+
         drop(silent);
         assert!(obstacle_now(bound, address).unwrap().is_absence);
     }

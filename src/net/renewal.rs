@@ -1,8 +1,8 @@
 //! Replaces a node's connections after it has loaded a new certificate.
 //!
-//! A connection keeps the certificates of its handshake, and is cut when one of them expires. So a
-//! node that has renewed dials each peer again. The rule for duplicate connections then closes the
-//! old one, once its requests have finished.
+//! A connection keeps the certificates of its handshake, and is closed when one of them expires. So
+//! a node that has renewed dials each peer again. The rule for duplicate connections then closes
+//! the old one, once its requests have finished.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -19,7 +19,8 @@ use crate::{
 
 /// The shortest wait before a dial. If the peer renews meanwhile, one handshake serves both.
 const FIRST_WAIT: Duration = Duration::from_secs(1);
-/// The mean time between two of a node's dials, unless its old certificate ends too soon for that.
+/// The mean time between two of a node's dials, unless its old certificate expires too soon for
+/// that.
 const SPACING: Duration = Duration::from_secs(1);
 /// The longest wait after a failed dial, apart from the spacing.
 const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -28,13 +29,19 @@ const WAIT_MIN: Duration = Duration::from_millis(100);
 /// The two ends of a connection admit it at most this far apart.
 const ADMISSION_GAP: Duration = Duration::from_secs(1);
 
-/// Starts to replace those connections that show an earlier certificate of this node.
+/// Starts to replace those connections that present an earlier certificate of this node.
 pub(super) fn replace_outdated(shared: &Arc<Shared>, conns: &[Arc<Conn>]) {
     let current = OwnCertificate::in_force(shared);
-    let spread = SPACING.saturating_mul(u32::try_from(conns.len()).unwrap_or(u32::MAX));
+    let conn_count = u32::try_from(conns.len()).unwrap_or(u32::MAX);
+    let spread = SPACING.saturating_mul(conn_count);
 
     for conn in conns {
-        if !conn.own_certificate.is_same(current) && !conn.is_outdated.swap(true, Relaxed) {
+        if conn.own_certificate.is_same(current) {
+            continue;
+        }
+
+        let was_outdated = conn.is_outdated.swap(true, Relaxed);
+        if !was_outdated {
             shared.spawn(replace(Arc::clone(shared), Arc::clone(conn), spread));
         }
     }
@@ -52,7 +59,8 @@ async fn replace(shared: Arc<Shared>, conn: Arc<Conn>, spread: Duration) {
     let mut backoff = FIRST_WAIT;
     loop {
         let limit = wait_limit(conn.own_certificate);
-        let delay = backoff.min(limit) + spread.min(limit).mul_f64(rng.f64());
+        let jitter = spread.min(limit).mul_f64(rng.f64());
+        let delay = backoff.min(limit) + jitter;
         tokio::select! {
             biased;
             _ = conn.connection.closed() => return,
@@ -66,13 +74,18 @@ async fn replace(shared: Arc<Shared>, conn: Arc<Conn>, spread: Duration) {
 
 async fn dial_if_in_use(shared: &Arc<Shared>, conn: &Conn) {
     let peer = &conn.peer;
-    let has_begun = {
+
+    {
         let mut pool = lock(&shared.pool);
         let is_in_use = pool.open(peer).is_some_and(|open| open.id == conn.id);
-        is_in_use && pool.begin_redial(peer)
-    };
-    if !has_begun {
-        return;
+        if !is_in_use {
+            return;
+        }
+
+        let is_registered = pool.begin_redial(peer);
+        if !is_registered {
+            return;
+        }
     }
 
     // A NAT or a stateful firewall passes packets to this address, whichever end has dialled.
@@ -81,7 +94,7 @@ async fn dial_if_in_use(shared: &Arc<Shared>, conn: &Conn) {
     shared.dial_ended(peer, address, dialled.err());
 }
 
-/// The longest wait that leaves time for more dials before a certificate ends.
+/// The longest wait that leaves time for more dials before a certificate expires.
 fn wait_limit(certificate: OwnCertificate) -> Duration {
     let remaining = certificate.end.duration_since(clock::wall_now());
     match remaining.map(|remaining| remaining / 4) {

@@ -33,10 +33,17 @@ const LINGER_DIRECT: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy)]
 enum Linger {
     No,
-    /// This long, and up to `LINGER_DIRECT` more for its requests.
+    /// For the given time, and up to `LINGER_DIRECT` more for its requests.
     For(Duration),
     /// Until its requests have finished, since it works and only a certificate was renewed.
     UntilIdle,
+}
+
+/// A connection that another one has replaced, and how to close it.
+struct ReplacedConn {
+    conn: Arc<Conn>,
+    closed: Closed,
+    linger: Linger,
 }
 
 /// Events queued for the host, and whether a task is delivering them. One task at a time keeps them
@@ -63,7 +70,7 @@ impl HostEvents {
         lock(&self.0).events.push_back(event);
     }
 
-    /// The next event. Returning `None` ends the caller's duty to deliver.
+    /// Removes the next event. After `None`, the caller is no longer the delivering task.
     fn next(&self) -> Option<HostEvent> {
         let mut queue = lock(&self.0);
         let event = queue.events.pop_front();
@@ -71,7 +78,7 @@ impl HostEvents {
         event
     }
 
-    /// Takes on the duty to deliver. Returns `false` if another task has it.
+    /// Makes the caller the delivering task. Returns `false` if another task is delivering.
     fn begin(&self) -> bool {
         let mut queue = lock(&self.0);
         let was_free = !queue.is_delivering;
@@ -88,19 +95,64 @@ impl Shared {
         introduction: Introduction,
     ) -> Result<(), Closed> {
         endpoint::welcome(&conn.connection);
+
         let mut pool = lock(&self.pool);
-        let we_keep_ours = self.keeps_own_dial(&conn.peer);
+        let outcome = pool.insert(conn, self.keeps_own_dial(&conn.peer))?;
+        let replaced = self.on_inserted(conn, introduction, outcome);
+        let surplus = pool.surplus(self.connections_max.load(Relaxed), Some(conn.id));
+        let current = pool.current(&conn.peer);
+        let peer_conns = if replaced.is_some() {
+            pool.of(&conn.peer)
+        } else {
+            Vec::new()
+        };
+        drop(pool);
+
+        if let Some(replaced) = replaced {
+            close_older(&peer_conns, conn, current.as_deref(), &replaced.conn);
+            self.close_later(replaced);
+        }
+
+        self.evict(&surplus);
+        self.admitted.notify_one();
+
+        // A reload between the handshake and now did not see this connection.
+        if self.generation.load(Relaxed) != conn.generation {
+            self.verify_or_close(conn);
+        }
+
+        Ok(())
+    }
+
+    /// Queues the host's events for a new connection. Returns the connection that must now close,
+    /// if any.
+    ///
+    /// The caller holds the pool's lock, so the events have the order of the pool's changes.
+    fn on_inserted(
+        &self,
+        conn: &Arc<Conn>,
+        introduction: Introduction,
+        outcome: Inserted,
+    ) -> Option<ReplacedConn> {
         let connected = HostEvent::Connected(Arc::clone(conn), Box::new(introduction));
-        let (event, over) = match pool.insert(conn, we_keep_ours)? {
-            Inserted::First => (connected, None),
+
+        match outcome {
+            Inserted::First => {
+                self.events.add(connected);
+                None
+            }
             Inserted::Replaces(old) => {
-                let closed = Closed::ours(
-                    CloseCode::RESTARTING,
-                    format!("{} has started anew", conn.peer),
-                );
-                self.events
-                    .add(HostEvent::Disconnected(conn.peer.clone(), closed.clone()));
-                (connected, Some((old, closed, Linger::No)))
+                let reason = format!("{} has started anew", conn.peer);
+                let closed = Closed::ours(CloseCode::RESTARTING, reason);
+                let disconnected = HostEvent::Disconnected(conn.peer.clone(), closed.clone());
+                self.events.add(disconnected);
+                self.events.add(connected);
+
+                Some(ReplacedConn {
+                    conn: old,
+                    closed,
+                    linger: Linger::No,
+                })
             }
             Inserted::Duplicate(loser) => {
                 self.counters.duplicates.one();
@@ -108,50 +160,20 @@ impl Shared {
                     Closed::ours(CloseCode::DUPLICATE_CONNECTION, "one connection is enough");
                 let linger = if loser.has_other_certificates(conn) {
                     Linger::UntilIdle
+                } else if self.keeps_own_dial(&conn.peer) {
+                    Linger::For(LINGER)
                 } else {
-                    Linger::For(if we_keep_ours { LINGER } else { LINGER_FOREIGN })
+                    Linger::For(LINGER_FOREIGN)
                 };
-                (
-                    HostEvent::Serve(Arc::clone(conn)),
-                    Some((loser, closed, linger)),
-                )
+                self.events.add(HostEvent::Serve(Arc::clone(conn)));
+
+                Some(ReplacedConn {
+                    conn: loser,
+                    closed,
+                    linger,
+                })
             }
-        };
-        self.events.add(event);
-        let surplus = pool.surplus(self.connections_max.load(Relaxed), Some(conn.id));
-        // Only the connection just replaced may linger. Older ones have had their time and would
-        // tie up resources. One from before this node's renewal is still finishing its requests if
-        // both ends have dialled at once.
-        let kept = [
-            pool.current(&conn.peer),
-            over.as_ref().map(|(goes, ..)| Arc::clone(goes)),
-        ];
-        let is_kept = |other: &Arc<Conn>| kept.iter().flatten().any(|kept| kept.id == other.id);
-        let older = if over.is_some() {
-            pool.of(&conn.peer)
-        } else {
-            Vec::new()
-        };
-        drop(pool);
-        let is_surplus = |other: &&Arc<Conn>| {
-            !is_kept(other) && other.own_certificate.is_same(conn.own_certificate)
-        };
-        for other in older.iter().filter(is_surplus) {
-            other.close(Closed::ours(
-                CloseCode::DUPLICATE_CONNECTION,
-                "two newer ones stand",
-            ));
         }
-        if let Some((goes, closed, linger)) = over {
-            self.close_later(goes, closed, linger);
-        }
-        self.evict(&surplus);
-        self.admitted.notify_one();
-        // A reload between the handshake and now did not see this connection.
-        if self.generation.load(Relaxed) != conn.generation {
-            self.verify_or_close(conn);
-        }
-        Ok(())
     }
 
     pub(crate) fn evict(&self, surplus: &[Arc<Conn>]) {
@@ -164,8 +186,14 @@ impl Shared {
     }
 
     /// Closes a connection that another has replaced, unless it is needed again by then.
-    fn close_later(self: &Arc<Self>, conn: Arc<Conn>, closed: Closed, linger: Linger) {
+    fn close_later(self: &Arc<Self>, replaced: ReplacedConn) {
+        let ReplacedConn {
+            conn,
+            closed,
+            linger,
+        } = replaced;
         let shared = Arc::clone(self);
+
         self.spawn(async move {
             match linger {
                 Linger::No => {}
@@ -204,9 +232,11 @@ impl Shared {
             for caller in waiting.callers {
                 let _ = caller.send(Err(error.to_string())); // the caller may be gone
             }
-            self.events
-                .add(HostEvent::DialFailed(peer.clone(), address, error));
+
+            let event = HostEvent::DialFailed(peer.clone(), address, error);
+            self.events.add(event);
         }
+
         pool.end_dial(peer);
         drop(pool);
         self.notify_host();
@@ -221,21 +251,25 @@ impl Shared {
     ) {
         lock(&self.pool).end_missing_dial(peer);
         if let Some(error @ Error::Refused { .. }) = failure {
-            self.events
-                .add(HostEvent::DialFailed(peer.clone(), address, error));
+            let event = HostEvent::DialFailed(peer.clone(), address, error);
+            self.events.add(event);
         }
+
         self.notify_host();
     }
 
     /// Delivers queued events to the host, unless another task is doing so.
     pub(crate) fn notify_host(self: &Arc<Self>) {
-        if !self.events.begin() {
+        let may_deliver = self.events.begin();
+        if !may_deliver {
             return;
         }
+
         while let Some(event) = self.events.next() {
             if lock(&self.pool).is_stopped() {
                 continue;
             }
+
             match event {
                 HostEvent::Connected(conn, introduction) => {
                     self.host.connected(&conn.peer, *introduction, conn.link());
@@ -255,32 +289,39 @@ impl Shared {
         let waiting = lock(&self.pool)
             .take_waiting(&conn.peer)
             .unwrap_or_default();
+
         for caller in waiting.callers {
             let _ = caller.send(Ok(Arc::clone(conn))); // the caller may be gone
         }
+
         for bytes in waiting.messages {
-            if !datagram::send(self, conn, bytes) {
+            let is_sent = datagram::send(self, conn, bytes);
+            if !is_sent {
                 self.counters.messages_dropped.one();
             }
         }
+
         self.spawn(serve(Arc::clone(self), Arc::clone(conn)));
     }
 
+    /// Removes a closed connection, and notifies the host if it was the peer's last.
     fn gone(self: &Arc<Self>, conn: &Arc<Conn>, error: &ConnectionError) {
         let local_close = lock(&conn.closing).clone();
         let closed = match (error, local_close) {
             (ConnectionError::LocallyClosed, Some(closed)) => closed,
             _ => Closed::from_quinn(error),
         };
+
         let mut pool = lock(&self.pool);
         let Some(was_last) = pool.remove(conn) else {
             return;
         };
         if was_last {
-            self.events
-                .add(HostEvent::Disconnected(conn.peer.clone(), closed.clone()));
+            let event = HostEvent::Disconnected(conn.peer.clone(), closed.clone());
+            self.events.add(event);
         }
         drop(pool);
+
         self.counters.closed(closed.cause.label());
         let node = &self.config.node_id;
         let peer = &conn.peer;
@@ -288,12 +329,35 @@ impl Shared {
         let code = closed.cause.number();
         let reason = closed.reason;
         let by_peer = closed.by_peer;
+
         // Only `debug`: cluster events report a lost peer.
         tracing::debug!(
             target: "phalanx::net",
             %node, %peer, zone = conn.zone, code, name, reason, by_peer, "connection closed"
         );
+
         self.notify_host();
+    }
+}
+
+/// Closes those of a peer's connections that are neither `current` nor `replaced` by the admission
+/// of `admitted`.
+///
+/// Only the connection just replaced may linger. Older ones have had their time and would tie up
+/// resources.
+fn close_older(peer_conns: &[Arc<Conn>], admitted: &Conn, current: Option<&Conn>, replaced: &Conn) {
+    for conn in peer_conns {
+        let is_current = current.is_some_and(|current| current.id == conn.id);
+        if is_current || conn.id == replaced.id {
+            continue;
+        }
+
+        // A connection from before this node's renewal is still finishing its requests if both
+        // ends have dialled simultaneously.
+        if conn.own_certificate.is_same(admitted.own_certificate) {
+            let closed = Closed::ours(CloseCode::DUPLICATE_CONNECTION, "two newer ones stand");
+            conn.close(closed);
+        }
     }
 }
 
@@ -319,6 +383,7 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
     let mut datagrams_read = 0;
     let mut was_over_budget = false;
     let mut rng = fastrand::Rng::with_seed(clock::entropy());
+
     // Kept across iterations, so that each datagram does not register the waiter again.
     let mut accepting = std::pin::pin!(conn.connection.accept_bi());
 
@@ -336,12 +401,9 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
             ConnectionInput::Stream(Ok((send, recv))) => {
                 accepting.set(conn.connection.accept_bi());
                 shared.counters.streams_accepted.one();
-                shared.spawn(stream::serve(
-                    Arc::clone(&shared),
-                    Arc::clone(&conn),
-                    send,
-                    recv,
-                ));
+                let task = stream::serve(Arc::clone(&shared), Arc::clone(&conn), send, recv);
+                shared.spawn(task);
+
                 streams_resume_at = charge_stream();
                 if streams_resume_at.is_some() {
                     shared.counters.streams_paused.one();
@@ -354,13 +416,13 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
     };
 
     // quinn silently drops the oldest unread datagrams.
-    let came = usize::try_from(conn.connection.stats().frame_rx.datagram).unwrap_or(usize::MAX);
+    let arrived = conn.connection.stats().frame_rx.datagram;
+    let arrived = usize::try_from(arrived).unwrap_or(usize::MAX);
     if was_over_budget {
-        shared
-            .counters
-            .datagrams_over_budget
-            .add(came.saturating_sub(datagrams_read));
+        let dropped = arrived.saturating_sub(datagrams_read);
+        shared.counters.datagrams_over_budget.add(dropped);
     }
+
     shared.gone(&conn, &error);
 }
 
@@ -393,14 +455,17 @@ async fn take_datagram(shared: &Shared, conn: &Conn, bytes: Bytes) -> Option<Ins
     shared.counters.datagrams_received.one();
     shared.counters.datagram_bytes_received.add(bytes.len());
     let records = shared.host.message(&conn.peer, bytes, Way::Datagram).await;
+
     let mut budgets = lock(&conn.budgets);
     let now = clock::monotonic();
     let status = budgets.take_datagram(now);
     let resume_at = budgets.take_records(records, now);
     drop(budgets);
+
     if resume_at.is_some() {
         shared.counters.records_paused.one();
     }
+
     match status {
         Spent::Fine => resume_at,
         Spent::Wait(until) => {
@@ -410,10 +475,8 @@ async fn take_datagram(shared: &Shared, conn: &Conn, bytes: Bytes) -> Option<Ins
         Spent::Over => {
             let rate = limits::DATAGRAMS.per_second;
             let seconds = limits::OVER_BUDGET.as_secs();
-            shared.limit(
-                conn,
-                format!("over {rate} datagrams a second for more than {seconds} s"),
-            );
+            let reason = format!("over {rate} datagrams a second for more than {seconds} s");
+            shared.limit(conn, reason);
             None
         }
     }

@@ -48,17 +48,18 @@ impl Sessions {
         })
     }
 
-    /// The configurations for the credentials in force.
+    /// The configurations for the current credentials.
     pub(super) fn configs(&self) -> Arc<SessionConfigs> {
         let mut current = lock(&self.current);
         if !Arc::ptr_eq(&current.credentials, &self.tls.in_force().get()) {
             *current = configure(&self.tls, Some(&current.server))
                 .expect("the same provider worked at the start");
         }
+
         Arc::clone(&current)
     }
 
-    /// The name under which rustls files an address's ticket. It is neither sent nor checked.
+    /// The name under which rustls stores an address's ticket. It is neither sent nor checked.
     pub(super) fn server_name(&self, address: SocketAddr) -> String {
         format!("n{:x}", self.names.hash_one(address))
     }
@@ -70,6 +71,7 @@ fn configure(
 ) -> Result<Arc<SessionConfigs>, Error> {
     let credentials = Arc::clone(&tls.in_force().get());
     let [client, brief_client, far_client] = endpoint::client_configs(tls)?;
+
     let mut server = endpoint::server_config(tls)?;
     if let Some(previous) = previous {
         // Keeps the key with which the endpoint validates address tokens.
@@ -77,6 +79,7 @@ fn configure(
         server = previous.clone();
         server.crypto = crypto;
     }
+
     let far_server = Arc::new(endpoint::for_far_clients(&server));
     Ok(Arc::new(SessionConfigs {
         credentials,

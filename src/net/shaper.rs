@@ -26,14 +26,14 @@ use crate::{
 
 /// The shortest time that a sample spans.
 const SAMPLE_SPAN: Duration = Duration::from_millis(400);
-/// The fewest packets that make a sample.
+/// The minimum number of packets in a sample.
 const SAMPLE_PACKETS: u64 = 6;
 /// The percentage of bytes lost in two samples in a row that starts shaping. Random loss seldom
 /// reaches it.
 const POLICED: u64 = 40;
 /// A round trip this much above twice the shortest shows a queue. QUIC adapts to one by itself.
 const QUEUED: Duration = Duration::from_millis(30);
-/// The percentage from which the rate falls to what arrives.
+/// The percentage of lost bytes from which the rate falls to what arrives.
 const LOSSY: u64 = 15;
 /// The rates in bytes per second. Below, a packet would hold up pings for too long; above, QUIC's
 /// own control works.
@@ -42,15 +42,15 @@ const RATES: std::ops::Range<u64> = 4_000..256_000;
 const SHORT: usize = 300;
 
 thread_local! {
-    /// Until when the packet that this thread has just offered must wait. quinn does not tell a
-    /// poller its peer, but polls it next, on the same thread.
-    static HELD: Cell<Option<Instant>> = const { Cell::new(None) };
+    /// The time until which the packet that this thread has just offered must wait. quinn does not
+    /// pass the peer to a poller, but polls it next, on the same thread.
+    static DELAYED_UNTIL: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 /// The rates of the peers that are being shaped.
 #[derive(Default)]
 pub(super) struct Shapers {
-    /// Whether `peers` has any, so that other nodes take no lock for each packet.
+    /// Whether `peers` has any entry, so that other nodes take no lock for each packet.
     is_any: AtomicBool,
     /// The rate, and when the packets so far will have passed at it.
     peers: Mutex<SmallMap<SocketAddr, (u64, Instant)>>,
@@ -62,89 +62,101 @@ impl Shapers {
     }
 
     /// Charges a packet to its peer's rate. Returns `false` if it must wait, and `held_until` then
-    /// says how long.
+    /// returns the end of the wait.
     pub(super) fn try_pass(&self, to: SocketAddr, len: usize) -> bool {
         if !self.is_any() {
             return true;
         }
+
         let mut peers = lock(&self.peers);
         let now = clock::monotonic();
         let Some((rate, free_at)) = peers.get_mut(&to) else {
             return true;
         };
+
         if now < *free_at && len >= SHORT {
-            HELD.set(Some(*free_at));
+            DELAYED_UNTIL.set(Some(*free_at));
             return false;
         }
+
         // Short packets must not run up a debt that stops the long ones.
-        *free_at = (now.max(*free_at) + Duration::from_micros(len as u64 * 1_000_000 / *rate))
-            .min(now + SAMPLE_SPAN);
+        let transmit_time = Duration::from_micros(len as u64 * 1_000_000 / *rate);
+        let passed_at = now.max(*free_at) + transmit_time;
+        *free_at = passed_at.min(now + SAMPLE_SPAN);
         true
     }
 
     fn set(&self, peer: SocketAddr, rate: Option<u64>) {
         let mut peers = lock(&self.peers);
-        match rate {
-            Some(rate) => peers.entry(peer).or_insert((rate, clock::monotonic())).0 = rate,
-            None => {
-                peers.remove(&peer);
-            }
+        if let Some(rate) = rate {
+            let (stored_rate, _) = peers.entry(peer).or_insert((rate, clock::monotonic()));
+            *stored_rate = rate;
+        } else {
+            peers.remove(&peer);
         }
+
         self.is_any.store(!peers.is_empty(), Relaxed);
     }
 }
 
-/// Until when the packet that `Shapers::try_pass` has just refused on this thread must wait.
+/// The time until which the packet that `Shapers::try_pass` has just refused on this thread must
+/// wait.
 pub(super) fn held_until() -> Option<Instant> {
-    HELD.take()
+    DELAYED_UNTIL.take()
 }
 
 /// Derives a connection's rate from its losses.
 #[derive(Default)]
 struct Estimate {
     was_policed: bool,
-    /// The rate, and the least that it may become.
+    /// The rate and its minimum, while the connection is shaped.
     shaped: Option<(u64, u64)>,
 }
 
 impl Estimate {
-    /// Takes the bytes sent and lost in a sample, and returns the rate to shape to, if any.
+    /// Handles the bytes sent and lost in a sample, and returns the rate to shape to, if any.
     fn sample(&mut self, sent: u64, lost: u64, elapsed: Duration, has_queue: bool) -> Option<u64> {
         let loss_percent = lost * 100 / sent.max(1);
         let millis = u64::try_from(elapsed.as_millis())
             .unwrap_or(u64::MAX)
             .max(1);
         let arrival_rate = sent.saturating_sub(lost) * 1_000 / millis;
+
         // The first sample includes the policer's burst.
         let is_policed = self.was_policed && loss_percent >= POLICED;
         self.was_policed = loss_percent >= POLICED;
+
         self.shaped = match self.shaped {
-            None => (is_policed && !has_queue).then(|| {
-                (
-                    arrival_rate.max(RATES.start),
-                    RATES.start.max(arrival_rate / 4),
-                )
-            }),
-            // Loss that does not fall with the rate is not a policer's.
-            Some((rate, min_rate))
-                if rate == min_rate && min_rate > RATES.start && loss_percent >= LOSSY =>
-            {
-                None
+            None if is_policed && !has_queue => {
+                let rate = arrival_rate.max(RATES.start);
+                let min_rate = RATES.start.max(arrival_rate / 4);
+                Some((rate, min_rate))
             }
+            None => None,
             Some((rate, min_rate)) if loss_percent >= LOSSY => {
-                Some((arrival_rate.min(rate).max(rate / 2).max(min_rate), min_rate))
+                reduced_rate(rate, min_rate, arrival_rate).map(|rate| (rate, min_rate))
             }
             Some((rate, min_rate)) => {
                 let percent_per_second = if lost == 0 { 25 } else { 5 };
-                Some((
-                    rate + rate * percent_per_second * millis.min(2_000) / 100_000,
-                    min_rate,
-                ))
+                let increase = rate * percent_per_second * millis.min(2_000) / 100_000;
+                Some((rate + increase, min_rate))
             }
         };
+
         self.shaped = self.shaped.filter(|(rate, _)| *rate < RATES.end);
         self.shaped.map(|(rate, _)| rate)
     }
+}
+
+/// The rate after a sample with heavy loss, or `None` if shaping should stop.
+fn reduced_rate(rate: u64, min_rate: u64, arrival_rate: u64) -> Option<u64> {
+    // Loss that does not fall with the rate is not a policer's.
+    if rate == min_rate && min_rate > RATES.start {
+        return None;
+    }
+
+    let lower_bound = min_rate.max(rate / 2);
+    Some(arrival_rate.min(rate).max(lower_bound))
 }
 
 /// Shapes a connection as needed, until it has sent no long packets for a while. Then clears
@@ -159,9 +171,13 @@ pub(super) async fn watch(
     let mut sampled_at = clock::monotonic();
     let mut previous = connection.stats();
     let mut busy_at = sampled_at;
-    while timeout(SAMPLE_SPAN, connection.closed()).await.is_err()
-        && clock::monotonic() < busy_at + FRAME
-    {
+
+    loop {
+        let is_closed = timeout(SAMPLE_SPAN, connection.closed()).await.is_ok();
+        if is_closed || clock::monotonic() >= busy_at + FRAME {
+            break;
+        }
+
         let now = clock::monotonic();
         let stats = connection.stats();
         let sent = stats.udp_tx.bytes - previous.udp_tx.bytes;
@@ -169,25 +185,25 @@ pub(super) async fn watch(
         if packets < SAMPLE_PACKETS {
             continue;
         }
+
         if sent / packets >= SHORT as u64 {
             let lost = stats
                 .path
                 .lost_bytes
                 .saturating_sub(previous.path.lost_bytes);
             let has_queue = stats.path.rtt > stats.path.min_rtt * 2 + QUEUED;
-            let rate = estimator.sample(
-                sent,
-                lost,
-                now.saturating_duration_since(sampled_at),
-                has_queue,
-            );
+            let elapsed = now.saturating_duration_since(sampled_at);
+            let rate = estimator.sample(sent, lost, elapsed, has_queue);
+
             let peer = *shaped_peer.get_or_insert_with(|| connection.remote_address());
             shapers.set(peer, rate);
             busy_at = now;
         }
+
         sampled_at = now;
         previous = stats;
     }
+
     if let Some(peer) = shaped_peer {
         shapers.set(peer, None);
     }
@@ -198,72 +214,67 @@ pub(super) async fn watch(
 mod tests {
     use super::*;
 
-    /// The rates of a sender that offers 100 kB/s, on a path that lets `passes` of an offered rate
-    /// through.
+    /// The rates of a sender that offers 100 kB/s, on a path that delivers `delivered(rate)` of an
+    /// offered rate.
     fn rates(delivered: impl Fn(u64) -> u64) -> Vec<u64> {
-        let (mut estimator, mut rate) = (Estimate::default(), 100_000);
-        let sample = |_| {
-            let shaped =
-                estimator.sample(rate, rate - delivered(rate), Duration::from_secs(1), false);
+        let mut estimator = Estimate::default();
+        let mut rate = 100_000;
+
+        let mut rates = Vec::new();
+        for _ in 0..100 {
+            let lost = rate - delivered(rate);
+            let shaped = estimator.sample(rate, lost, Duration::from_secs(1), false);
             rate = shaped.unwrap_or(100_000).min(100_000);
-            rate
-        };
-        (0..100).map(sample).collect()
+            rates.push(rate);
+        }
+        rates
     }
 
     #[test]
     fn a_sender_stays_near_the_rate_of_a_policer() {
         let rates = rates(|offered| offered.min(16_000));
-        assert!(
-            rates[2..]
-                .iter()
-                .all(|rate| (15_000..=20_000).contains(rate)),
-            "{rates:?}"
-        );
+
+        for rate in &rates[2..] {
+            assert!((15_000..=20_000).contains(rate), "{rates:?}");
+        }
     }
 
     #[test]
     fn random_loss_does_not_throttle_a_sender_for_good() {
-        assert!(
-            rates(|offered| offered * 7 / 10)
-                .iter()
-                .all(|rate| *rate == 100_000)
-        );
+        let with_moderate_loss = rates(|offered| offered * 7 / 10);
+        assert!(with_moderate_loss.iter().all(|rate| *rate == 100_000));
+
         let rates = rates(|offered| offered / 2);
-        assert!(
-            rates.iter().all(|rate| *rate >= 12_500) && rates[90..].contains(&100_000),
-            "{rates:?}"
-        );
+        assert!(rates.iter().all(|rate| *rate >= 12_500), "{rates:?}");
+        assert!(rates[90..].contains(&100_000), "{rates:?}");
     }
 
     #[test]
     fn an_overflowing_queue_is_not_taken_for_a_policer() {
         let mut estimator = Estimate::default();
-        assert!((0..5).all(|_| {
-            estimator
-                .sample(20_000, 15_000, SAMPLE_SPAN, true)
-                .is_none()
-        }));
+
+        for _ in 0..5 {
+            let rate = estimator.sample(20_000, 15_000, SAMPLE_SPAN, true);
+            assert!(rate.is_none());
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_long_packets_to_a_shaped_peer_wait() {
-        let (shapers, [peer, other]) = (
-            Shapers::default(),
-            [1, 2].map(|port| ([127, 0, 0, 1], port).into()),
-        );
+        let shapers = Shapers::default();
+        let [peer, other] = [1, 2].map(|port| ([127, 0, 0, 1], port).into());
         shapers.set(peer, Some(10_000));
-        assert!(
-            shapers.try_pass(peer, 1_000)
-                && shapers.try_pass(peer, 100)
-                && shapers.try_pass(other, 1_000)
-        );
+
+        assert!(shapers.try_pass(peer, 1_000));
+        assert!(shapers.try_pass(peer, 100));
+        assert!(shapers.try_pass(other, 1_000));
+
         assert!(!shapers.try_pass(peer, 1_000));
-        assert_eq!(
-            held_until(),
-            Some(clock::monotonic() + Duration::from_millis(110))
-        );
+        let free_at = clock::monotonic() + Duration::from_millis(110);
+        assert_eq!(held_until(), Some(free_at));
+
         shapers.set(peer, None);
-        assert!(shapers.try_pass(peer, 1_000) && held_until().is_none());
+        assert!(shapers.try_pass(peer, 1_000));
+        assert!(held_until().is_none());
     }
 }

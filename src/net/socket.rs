@@ -76,21 +76,10 @@ impl Live {
 
 impl ClosableSocket {
     pub(crate) fn bind(address: SocketAddr) -> Result<Arc<Self>, Error> {
-        Self::open(address).map(Arc::new).map_err(|source| {
-            let remedy = match source.kind() {
-                io::ErrorKind::AddrInUse => "stop the process that uses it, or take another port",
-                io::ErrorKind::PermissionDenied => {
-                    "take a port above 1023, or give the process the right"
-                }
-                io::ErrorKind::AddrNotAvailable => "take an address that this machine has",
-                _ => "check address and port",
-            };
-            Error::Bind {
-                address,
-                source,
-                remedy: remedy.into(),
-            }
-        })
+        match Self::open(address) {
+            Ok(socket) => Ok(Arc::new(socket)),
+            Err(source) => Err(bind_error(address, source)),
+        }
     }
 
     fn open(address: SocketAddr) -> io::Result<Self> {
@@ -102,9 +91,11 @@ impl ClosableSocket {
         if address.is_ipv6() {
             let _ = socket.set_only_v6(false); // `::` is for both, whatever the system's default is
         }
+
         // As large as the system allows: small ones only cost speed in a burst.
         let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
         let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
+
         let bytes = socket
             .recv_buffer_size()
             .map_or(SOCKET_BUFFER, |reported| reported / REPORTED);
@@ -115,6 +106,7 @@ impl ClosableSocket {
                 "the system gives the socket a small receive buffer; a burst may overflow it (net.core.rmem_max)"
             );
         }
+
         socket.bind(&address.into())?;
         Self::adopt(socket.into())
     }
@@ -125,9 +117,9 @@ impl ClosableSocket {
         let state = UdpSocketState::new((&socket).into())?;
         let address = socket.local_addr()?;
         let io = tokio::net::UdpSocket::from_std(socket)?;
-        let socket = RwLock::new(Some(Live { io, state }));
+
         Ok(Self {
-            live: socket,
+            live: RwLock::new(Some(Live { io, state })),
             writers: Arc::default(),
             address,
             pause: Mutex::default(),
@@ -138,7 +130,7 @@ impl ClosableSocket {
         })
     }
 
-    /// Frees the port at once. Later packets from quinn are dropped.
+    /// Frees the port immediately. Later packets from quinn are dropped.
     pub(crate) fn close(&self) {
         *write(&self.live) = None;
         self.writers.wake_by_ref();
@@ -170,18 +162,20 @@ impl ClosableSocket {
             ready!(sleep.as_mut().poll(cx));
             *retry_timer = None;
         }
+
         let full_batches = self.full_batches.swap(0, Relaxed);
-        let used = bufs
-            .len()
-            .min(RECEIVED_AT_ONCE << (full_batches / DOUBLES_AFTER).min(DOUBLINGS_MAX));
-        let bufs = &mut bufs[..used];
-        let meta = &mut meta[..used];
+        let doublings = (full_batches / DOUBLES_AFTER).min(DOUBLINGS_MAX);
+        let batch_len = bufs.len().min(RECEIVED_AT_ONCE << doublings);
+        let bufs = &mut bufs[..batch_len];
+        let meta = &mut meta[..batch_len];
+
         loop {
             let guard = read(&self.live);
             let Some(socket) = &*guard else {
                 return Poll::Pending;
             };
             ready!(socket.io.poll_recv_ready(cx))?;
+
             // A partial batch means that the socket is drained, which saves a system call.
             let mut received = None;
             let result = socket.io.try_io(Interest::READABLE, || {
@@ -194,13 +188,15 @@ impl ClosableSocket {
                 }
             });
             drop(guard); // a log subscriber may stop the node
+
             if let Some(count) = received {
-                if count == used {
-                    self.full_batches
-                        .store(full_batches.saturating_add(1), Relaxed);
+                if count == batch_len {
+                    let full_batches = full_batches.saturating_add(1);
+                    self.full_batches.store(full_batches, Relaxed);
                 }
                 return Poll::Ready(Ok(count));
             }
+
             match result {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -209,21 +205,44 @@ impl ClosableSocket {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => {}
                 Err(error) => {
                     // quinn would end the endpoint, and with it every connection.
-                    if self.errors.fetch_add(1, Relaxed) == 0 {
-                        tracing::warn!(
-                            error = %OneLine(&error),
-                            advice = "check the memory and the network interfaces",
-                            "the socket fails to receive; trying again every 10 ms"
-                        );
-                    }
+                    self.count_receive_error(&error);
+
                     let mut sleep = Box::pin(tokio::time::sleep(Duration::from_millis(10)));
-                    if sleep.as_mut().poll(cx).is_pending() {
+                    let poll = sleep.as_mut().poll(cx);
+                    if poll.is_pending() {
                         *retry_timer = Some(sleep);
                         return Poll::Pending;
                     }
                 }
             }
         }
+    }
+
+    /// Counts an error, and logs the first.
+    fn count_receive_error(&self, error: &io::Error) {
+        let earlier_errors = self.errors.fetch_add(1, Relaxed);
+        if earlier_errors == 0 {
+            tracing::warn!(
+                error = %OneLine(error),
+                advice = "check the memory and the network interfaces",
+                "the socket fails to receive; trying again every 10 ms"
+            );
+        }
+    }
+}
+
+fn bind_error(address: SocketAddr, source: io::Error) -> Error {
+    let remedy = match source.kind() {
+        io::ErrorKind::AddrInUse => "stop the process that uses it, or take another port",
+        io::ErrorKind::PermissionDenied => "take a port above 1023, or give the process the right",
+        io::ErrorKind::AddrNotAvailable => "take an address that this machine has",
+        _ => "check address and port",
+    };
+
+    Error::Bind {
+        address,
+        source,
+        remedy: remedy.into(),
     }
 }
 
@@ -245,15 +264,16 @@ impl AsyncUdpSocket for ClosableSocket {
         let Some(socket) = &*read(&self.live) else {
             return Ok(());
         };
-        if !self
-            .shapers
-            .try_pass(transmit.destination, transmit.contents.len())
-        {
+
+        let len = transmit.contents.len();
+        let may_send = self.shapers.try_pass(transmit.destination, len);
+        if !may_send {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let spend =
-            |bytes: usize| (bytes > 0).then(|| bytes.saturating_sub(transmit.contents.len()));
+
+        let spend = |bytes: usize| (bytes > 0).then(|| bytes.saturating_sub(len));
         let _ = self.bulk.fetch_update(Relaxed, Relaxed, spend); // usually there is none
+
         // Some paths drop packets with ECN marks, and quinn stops marking only after an ack (RFC
         // 9000 §13.4.2).
         let unmarked = Transmit {
@@ -279,10 +299,11 @@ impl AsyncUdpSocket for ClosableSocket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        // A policer would get ten packets at once.
+        // A policer would get a burst of ten packets.
         if self.bulk.load(Relaxed) == 0 || self.shapers.is_any() {
             return 1;
         }
+
         read(&self.live)
             .as_ref()
             .map_or(1, |socket| socket.state.max_gso_segments())
@@ -301,7 +322,7 @@ impl AsyncUdpSocket for ClosableSocket {
     }
 }
 
-/// The tasks that wait until the socket takes another packet, one for each connection at most.
+/// The tasks that wait until the socket accepts another packet, one for each connection at most.
 /// tokio remembers a single waker for a socket, so this one wakes them all.
 #[derive(Default)]
 struct Writers(Mutex<Vec<Waker>>);
@@ -324,8 +345,8 @@ impl Wake for Writers {
     }
 }
 
-/// Waits until the socket takes another packet, or is closed, and for a shaper that has held one
-/// back.
+/// Waits until the socket accepts another packet, or is closed, and for a shaper that has delayed
+/// one.
 #[derive(Debug)]
 struct Poller {
     socket: Arc<ClosableSocket>,
@@ -342,17 +363,21 @@ impl UdpPoller for Poller {
             ready!(delay.as_mut().poll(cx));
             self.held = None;
         }
+
         let Some(socket) = &*read(&self.socket.live) else {
             return Poll::Ready(Ok(()));
         };
+
         // Fast path, which registers no waker.
         if socket.io.try_io(Interest::WRITABLE, || Ok(())).is_ok() {
             return Poll::Ready(Ok(()));
         }
+
         self.socket.writers.add(cx.waker());
-        socket.io.poll_send_ready(&mut Context::from_waker(
-            &Arc::clone(&self.socket.writers).into(),
-        ))
+        let wake_all = Waker::from(Arc::clone(&self.socket.writers));
+        socket
+            .io
+            .poll_send_ready(&mut Context::from_waker(&wake_all))
     }
 }
 
@@ -365,15 +390,15 @@ mod tests {
     #[tokio::test]
     async fn a_closed_socket_is_free_though_somebody_waits_to_write() {
         let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-        let (address, mut cx) = (
-            socket.address,
-            Context::from_waker(std::task::Waker::noop()),
-        );
+        let address = socket.address;
+        let mut cx = Context::from_waker(std::task::Waker::noop());
         let mut poller = Arc::clone(&socket).create_io_poller();
+
         assert!(
             poller.as_mut().poll_writable(&mut cx).is_pending(),
             "the system was not asked yet"
         );
+
         socket.close();
         std::net::UdpSocket::bind(address).unwrap();
         assert!(poller.as_mut().poll_writable(&mut cx).is_ready());
@@ -386,45 +411,43 @@ mod tests {
             let mut writers = FuturesUnordered::new(); // polls only the futures that were woken
             for _ in 0..3 {
                 let mut poller = Arc::clone(&socket).create_io_poller();
-                writers.push(std::future::poll_fn(move |cx| {
-                    poller.as_mut().poll_writable(cx)
-                }));
+                let writer = std::future::poll_fn(move |cx| poller.as_mut().poll_writable(cx));
+                writers.push(writer);
             }
+
             assert!(
                 writers.next().now_or_never().is_none(),
                 "the system was not asked yet"
             );
+
             if is_closed {
                 socket.close();
             }
-            assert_eq!(
-                tokio::time::timeout(Duration::from_secs(30), writers.count()).await,
-                Ok(3)
-            );
+
+            let woken_count = tokio::time::timeout(Duration::from_secs(30), writers.count()).await;
+            assert_eq!(woken_count, Ok(3));
         }
     }
 
     /// Receives a packet on a socket whose first three receives fail. Returns the counted errors
-    /// and the time of the pauses.
+    /// and the total delay.
     async fn receive_after_errors(kind: io::ErrorKind) -> (u64, Duration) {
         let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let sender = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)).unwrap();
         sender.send_to(b"packet", socket.address).unwrap();
+
         let mut buffer = [0; 6];
         let mut errors = std::iter::repeat_n(kind, 3);
         let started_at = crate::util::clock::monotonic();
         let received = std::future::poll_fn(|cx| {
             let bufs = &mut [IoSliceMut::new(&mut buffer)];
-            socket.poll_batch(
-                cx,
-                bufs,
-                &mut [RecvMeta::default()],
-                |socket, bufs, meta| match errors.next() {
-                    Some(kind) => Err(kind.into()),
-                    None => socket.receive(bufs, meta),
-                },
-            )
+            let meta = &mut [RecvMeta::default()];
+            socket.poll_batch(cx, bufs, meta, |inner, bufs, meta| match errors.next() {
+                Some(kind) => Err(kind.into()),
+                None => inner.receive(bufs, meta),
+            })
         });
+
         assert_eq!(received.await.unwrap(), 1);
         assert_eq!(&buffer, b"packet");
         (socket.errors(), started_at.elapsed())
@@ -451,24 +474,26 @@ mod tests {
     async fn receive_batches_grow_only_during_a_backlog() {
         let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let sender = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let (mut room, mut meta) = ([[0; 8]; 32], [RecvMeta::default(); 32]);
-        let mut bufs = room.each_mut().map(|room| IoSliceMut::new(room));
-        for (packets, largest) in [
+        let mut buffers = [[0; 8]; 32];
+        let mut meta = [RecvMeta::default(); 32];
+        let mut bufs = buffers.each_mut().map(|buffer| IoSliceMut::new(buffer));
+        let cases = [
             (DOUBLES_AFTER * (4 + 8 + 16) + 40, 32),
             (70, 8),
             (20, RECEIVED_AT_ONCE),
-        ] {
+        ];
+
+        for (packets, largest) in cases {
             for _ in 0..packets {
                 sender.send_to(b"packet", socket.address).unwrap();
             }
+
             let mut batches = Vec::new();
             while batches.iter().sum::<usize>() < packets {
-                batches.push(
-                    std::future::poll_fn(|cx| socket.poll_recv(cx, &mut bufs, &mut meta))
-                        .await
-                        .unwrap(),
-                );
+                let batch = std::future::poll_fn(|cx| socket.poll_recv(cx, &mut bufs, &mut meta));
+                batches.push(batch.await.unwrap());
             }
+
             assert_eq!(batches.iter().max(), Some(&largest), "{batches:?}");
         }
     }
@@ -482,11 +507,15 @@ mod tests {
             .state
             .max_gso_segments();
         let mut poller = Arc::clone(&socket).create_io_poller();
+
         socket.expect_frame(OFFLOAD_FROM - 1);
         assert_eq!(socket.max_transmit_segments(), 1);
+
         socket.expect_frame(OFFLOAD_FROM);
         assert_eq!(socket.max_transmit_segments(), segments);
-        let (destination, contents) = (socket.address, &[0; OFFLOAD_FROM / 8]);
+
+        let destination = socket.address;
+        let contents = &[0; OFFLOAD_FROM / 8];
         for _ in 0..9 {
             std::future::poll_fn(|cx| poller.as_mut().poll_writable(cx))
                 .await
@@ -500,6 +529,7 @@ mod tests {
             };
             socket.try_send(&packet).unwrap();
         }
+
         assert_eq!(socket.max_transmit_segments(), 1);
     }
 }

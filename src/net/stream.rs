@@ -44,7 +44,7 @@ use crate::{
 /// Frames queued per exchange. The core keeps fewer in flight.
 const FRAMES_MAX: usize = 32;
 /// The bytes after which an exchange uses segmentation offload. A short one would save a few system
-/// calls, and leave both nodes with larger buffers for good.
+/// calls, and leave both nodes with larger buffers permanently.
 const LONG_EXCHANGE: u64 = 64 * 1024;
 /// Fewer bytes fit QUIC's first congestion window, so a reset would save nothing.
 const SHORT_EXCHANGE: u64 = 12_000;
@@ -80,7 +80,7 @@ pub(crate) fn send_message(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes)
     conn.messages.len() < MESSAGES_MAX && queue_message(shared, conn, bytes, MESSAGE_BYTES_MAX)
 }
 
-/// Like `send_message`, with the limits of a backlog of hand-offs. No peer can ask for those.
+/// Like `send_message`, with the limits of a backlog of hand-offs. No peer can request those.
 pub(super) fn send_behind_backlog(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes) -> bool {
     queue_message(shared, conn, bytes, BACKLOG_LEN_MAX)
 }
@@ -88,24 +88,25 @@ pub(super) fn send_behind_backlog(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes:
 fn queue_message(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes, bytes_max: usize) -> bool {
     let size = bytes.len();
     let queue = &conn.messages;
-    let waiting = queue.bytes.load(Relaxed);
-    if size > FRAME_LEN_MAX || (waiting > 0 && waiting + size > bytes_max) {
+    let queued_bytes = queue.bytes.load(Relaxed);
+    let is_full = queued_bytes > 0 && queued_bytes + size > bytes_max;
+    if size > FRAME_LEN_MAX || is_full {
         return false;
     }
+
     let sender = queue.sender.get_or_init(|| {
         let (sender, receiver) = mpsc::channel(BACKLOG_MAX);
-        shared.spawn(write_messages(
-            Arc::clone(shared),
-            Arc::clone(conn),
-            receiver,
-        ));
+        let task = write_messages(Arc::clone(shared), Arc::clone(conn), receiver);
+        shared.spawn(task);
         sender
     });
+
     queue.bytes.fetch_add(size, Relaxed);
     let is_queued = sender.try_send(bytes).is_ok();
     if !is_queued {
         queue.bytes.fetch_sub(size, Relaxed);
     }
+
     shared.counters.messages_waiting.note(queue.len());
     is_queued
 }
@@ -125,6 +126,7 @@ async fn write_messages(shared: Arc<Shared>, conn: Arc<Conn>, mut messages: mpsc
         }
         Ok::<(), FrameFault>(())
     };
+
     tokio::select! {
         biased;
         // `Conn` owns the sender, so the queue itself never closes.
@@ -132,47 +134,46 @@ async fn write_messages(shared: Arc<Shared>, conn: Arc<Conn>, mut messages: mpsc
         result = write => match result {
             Ok(()) => {}
             Err(FrameFault::TooSlow) => {
-                conn.close(Closed::ours(CloseCode::TOO_SLOW, "no byte of a message was taken for 10 s"));
+                let reason = "no byte of a message was taken for 10 s";
+                conn.close(Closed::ours(CloseCode::TOO_SLOW, reason));
             }
-            Err(_) => conn.close(Closed::ours(CloseCode::PROTOCOL_VIOLATION, "the message stream was cut")),
+            Err(_) => {
+                let reason = "the message stream was cut";
+                conn.close(Closed::ours(CloseCode::PROTOCOL_VIOLATION, reason));
+            }
         },
     }
+
     messages.close(); // later senders count their own drops
-    let waiting = std::iter::from_fn(|| messages.try_recv().ok()).count();
-    shared
-        .counters
-        .messages_dropped
-        .add(waiting + usize::from(is_writing));
+    let mut dropped = usize::from(is_writing);
+    while messages.try_recv().is_ok() {
+        dropped += 1;
+    }
+    shared.counters.messages_dropped.add(dropped);
 }
 
 async fn read_messages(shared: &Arc<Shared>, conn: &Conn, mut recv: RecvStream) {
-    if conn.messages.receiving.swap(true, Relaxed) {
-        conn.close(Closed::ours(
-            CloseCode::PROTOCOL_VIOLATION,
-            "a second message stream",
-        ));
+    let was_receiving = conn.messages.receiving.swap(true, Relaxed);
+    if was_receiving {
+        let reason = "a second message stream";
+        conn.close(Closed::ours(CloseCode::PROTOCOL_VIOLATION, reason));
         return;
     }
+
     let mut yield_timer = Turn::begin();
     let mut progress = Inflow::default();
     let report = |_| {
         shared.host.part_of_message(&conn.peer);
         Ok(())
     };
+
     loop {
-        // It may be silent for as long as the connection lives; quinn's idle time-out bounds it.
-        match progress
-            .read_frame(shared, conn, &mut recv, Duration::MAX, report)
-            .await
-        {
+        // The stream may be silent for as long as the connection lives. quinn's idle timeout
+        // bounds that.
+        let read = progress.read_frame(shared, conn, &mut recv, Duration::MAX, report);
+        match read.await {
             Ok(Some(bytes)) => {
-                shared.counters.stream_messages_received.one();
-                let records = shared.host.message(&conn.peer, bytes, Way::Stream).await;
-                let pause = lock(&conn.budgets).take_records(records, clock::monotonic());
-                if let Some(until) = pause {
-                    shared.counters.records_paused.one();
-                    tokio::time::sleep_until(until).await;
-                }
+                on_message(shared, conn, bytes).await;
                 yield_timer.end_if_long().await;
             }
             Ok(None) | Err(FrameFault::Lost) => break,
@@ -183,15 +184,28 @@ async fn read_messages(shared: &Arc<Shared>, conn: &Conn, mut recv: RecvStream) 
             }
         }
     }
+
     conn.messages.receiving.store(false, Relaxed);
+}
+
+/// Passes a message to the host, and then waits while the peer is over its budget of records.
+async fn on_message(shared: &Shared, conn: &Conn, bytes: Bytes) {
+    shared.counters.stream_messages_received.one();
+    let records = shared.host.message(&conn.peer, bytes, Way::Stream).await;
+
+    let resume_at = lock(&conn.budgets).take_records(records, clock::monotonic());
+    if let Some(until) = resume_at {
+        shared.counters.records_paused.one();
+        tokio::time::sleep_until(until).await;
+    }
 }
 
 fn closed_for(error: &FrameFault) -> Closed {
     match error {
-        FrameFault::TooLarge(size) => Closed::ours(
-            CloseCode::TOO_LARGE,
-            format!("a frame of {size} bytes; the limit is {FRAME_LEN_MAX}"),
-        ),
+        FrameFault::TooLarge(size) => {
+            let reason = format!("a frame of {size} bytes; the limit is {FRAME_LEN_MAX}");
+            Closed::ours(CloseCode::TOO_LARGE, reason)
+        }
         FrameFault::Silent => Closed::ours(CloseCode::TOO_SLOW, "nothing came for too long"),
         FrameFault::TooSlow => {
             Closed::ours(CloseCode::TOO_SLOW, "a frame was not complete in time")
@@ -202,11 +216,11 @@ fn closed_for(error: &FrameFault) -> Closed {
 
 // ---- exchanges
 
-/// The exchanges in progress, ours and the peers'.
+/// The exchanges in progress, whichever side has opened them.
 #[derive(Default)]
 pub(crate) struct Streams(Mutex<SmallMap<StreamId, Handle>>);
 
-/// Dropping it resets the stream.
+/// The transport's end of an exchange. Dropping it resets the stream.
 struct Handle {
     frames: mpsc::Sender<Option<Bytes>>,
     _alive: oneshot::Sender<()>,
@@ -226,14 +240,14 @@ impl Streams {
         let (frames, receiver) = mpsc::channel(FRAMES_MAX);
         let (alive, dropped) = oneshot::channel();
         let overrun = Arc::new(AtomicBool::new(false));
-        lock(&self.0).insert(
-            stream,
-            Handle {
-                frames,
-                _alive: alive,
-                overrun: Arc::clone(&overrun),
-            },
-        );
+
+        let handle = Handle {
+            frames,
+            _alive: alive,
+            overrun: Arc::clone(&overrun),
+        };
+        lock(&self.0).insert(stream, handle);
+
         Orders {
             frames: receiver,
             dropped,
@@ -243,17 +257,26 @@ impl Streams {
 
     /// Queues a frame, or with `None` the end of the stream.
     pub(crate) fn order(&self, stream: StreamId, frame: Option<Bytes>) {
-        if let Some(handle) = lock(&self.0).get(&stream) {
-            let fits = frame
-                .as_ref()
-                .is_none_or(|bytes| bytes.len() <= FRAME_LEN_MAX);
-            if !fits || handle.frames.try_send(frame).is_err() {
-                handle.overrun.store(true, Relaxed);
-            }
+        let handles = lock(&self.0);
+        let Some(handle) = handles.get(&stream) else {
+            return;
+        };
+
+        let is_too_large = frame
+            .as_ref()
+            .is_some_and(|bytes| bytes.len() > FRAME_LEN_MAX);
+        if is_too_large {
+            handle.overrun.store(true, Relaxed);
+            return;
+        }
+
+        let result = handle.frames.try_send(frame);
+        if result.is_err() {
+            handle.overrun.store(true, Relaxed);
         }
     }
 
-    /// Returns whether the stream was known.
+    /// Removes a stream. Returns whether it was registered.
     pub(crate) fn forget(&self, stream: StreamId) -> bool {
         lock(&self.0).remove(&stream).is_some()
     }
@@ -270,17 +293,18 @@ pub(crate) fn open(shared: &Arc<Shared>, peer: &NodeId, stream: StreamId) {
     let commands = shared.streams.begin(stream);
     let shared = Arc::clone(shared);
     let peer = peer.clone();
+
     shared.clone().spawn(async move {
         let Some(conn) = conn else {
             lost(&shared, &peer, stream);
             return;
         };
+
         match open_kind(&conn, EXCHANGE).await {
             Ok((send, recv)) => {
                 shared.counters.streams_opened.one();
-                Exchange::new(&shared, &conn, stream)
-                    .run(send, recv, commands)
-                    .await;
+                let exchange = Exchange::new(&shared, &conn, stream);
+                exchange.run(send, recv, commands).await;
             }
             Err(_) => lost(&shared, &peer, stream),
         }
@@ -294,7 +318,8 @@ async fn open_kind(conn: &Conn, kind: u8) -> Result<(SendStream, RecvStream), Fr
 }
 
 fn lost(shared: &Shared, peer: &NodeId, stream: StreamId) {
-    if shared.streams.forget(stream) {
+    let was_registered = shared.streams.forget(stream);
+    if was_registered {
         shared.counters.streams_lost.one();
         shared.host.stream(peer, stream, StreamEvent::Lost);
     }
@@ -324,7 +349,7 @@ struct Exchange<'a> {
     /// The bytes transferred in both directions.
     moved: AtomicU64,
     written: AtomicU64,
-    /// Whether any bytes were transferred since the reading half last looked.
+    /// Whether any bytes were transferred since the reading half last checked.
     is_active: AtomicBool,
 }
 
@@ -353,10 +378,12 @@ impl<'a> Exchange<'a> {
             overrun,
         } = commands;
         let _in_progress = conn.directs.run(); // delays the close if the connection is replaced
+
         let span = tracing::debug_span!(
             target: "phalanx::net",
             "exchange", node = %shared.config.node_id, peer = %conn.peer, zone = conn.zone, bytes = Empty
         );
+
         let transfer = async {
             tokio::try_join!(
                 self.write(&mut send, &mut frames, &overrun),
@@ -370,6 +397,7 @@ impl<'a> Exchange<'a> {
             never = self.report_sending() => match never {},
         };
         span.record("bytes", self.moved.load(Relaxed));
+
         match outcome {
             Some(Ok(_)) => {
                 shared.streams.forget(stream);
@@ -403,15 +431,18 @@ impl<'a> Exchange<'a> {
                 tracing::error!(peer = %conn.peer, "the frame queue overflowed; resetting the stream");
                 return Err(FrameFault::Lost);
             }
+
             let Some(bytes) = frame else {
                 return finish(conn, send, self.written.load(Relaxed)).await;
             };
+
             let size = bytes.len();
             if self.moved.load(Relaxed) >= LONG_EXCHANGE {
                 shared.expect_frame(size);
             }
             self.written.fetch_add(size as u64, Relaxed);
             write_long(shared, conn, FRAME, send, bytes).await?;
+
             self.note_moved(size);
             shared.counters.frames_sent.one();
             shared.counters.frame_bytes_sent.add(size);
@@ -427,14 +458,14 @@ impl<'a> Exchange<'a> {
         let started_at = clock::monotonic();
         tokio::time::sleep(PROGRESS).await;
         let mut progress = Outflow::of(&self.conn.connection);
+
         loop {
             tokio::time::sleep(PROGRESS).await;
             // The progress may be another stream's, so it counts only for as long as these bytes
             // can take.
             let age = clock::monotonic().saturating_duration_since(started_at);
-            if progress.take_step(&self.conn.connection)
-                && self.written.load(Relaxed) > EXCHANGE_RATE * (age.as_secs() + 1)
-            {
+            let has_advanced = progress.take_step(&self.conn.connection);
+            if has_advanced && self.written.load(Relaxed) > EXCHANGE_RATE * (age.as_secs() + 1) {
                 self.is_active.store(true, Relaxed);
                 self.report(StreamEvent::Sending);
             }
@@ -446,21 +477,12 @@ impl<'a> Exchange<'a> {
         let started_at = clock::monotonic();
         let mut yield_timer = Turn::begin();
         let mut progress = Inflow::default();
-        // An exchange that trickles would block other peers' exchanges.
-        let check_rate = |partial: usize| {
-            let age = clock::monotonic().saturating_duration_since(started_at);
-            let moved = self.moved.load(Relaxed) + partial as u64;
-            let is_slow = age > EXCHANGE_AGE && moved < EXCHANGE_RATE * age.as_secs();
-            if is_slow {
-                Err(FrameFault::TooSlow)
-            } else {
-                Ok(())
-            }
+
+        let report = |partial_len| {
+            self.report(StreamEvent::Receiving(partial_len));
+            self.check_rate(started_at, partial_len)
         };
-        let report = |partial| {
-            self.report(StreamEvent::Receiving(partial));
-            check_rate(partial)
-        };
+
         loop {
             let read = progress.read_frame(shared, conn, recv, STILL, report).await;
             let frame_len = if let Ok(Some(frame)) = &read {
@@ -468,7 +490,8 @@ impl<'a> Exchange<'a> {
             } else {
                 0
             };
-            check_rate(frame_len)?;
+            self.check_rate(started_at, frame_len)?;
+
             match read {
                 // The peer only listens while we write.
                 Err(FrameFault::Silent) => {
@@ -495,6 +518,20 @@ impl<'a> Exchange<'a> {
         }
     }
 
+    /// Fails an exchange that trickles, since it would block other peers' exchanges. `partial_len`
+    /// bytes have arrived but are not counted yet.
+    fn check_rate(&self, started_at: Instant, partial_len: usize) -> Result<(), FrameFault> {
+        let age = clock::monotonic().saturating_duration_since(started_at);
+        let transferred = self.moved.load(Relaxed) + partial_len as u64;
+
+        let is_slow = age > EXCHANGE_AGE && transferred < EXCHANGE_RATE * age.as_secs();
+        if is_slow {
+            Err(FrameFault::TooSlow)
+        } else {
+            Ok(())
+        }
+    }
+
     fn note_moved(&self, bytes: usize) {
         self.moved.fetch_add(bytes as u64, Relaxed);
         self.is_active.store(true, Relaxed);
@@ -512,6 +549,7 @@ async fn finish(conn: &Conn, send: &mut SendStream, written: u64) -> Result<(), 
     if written < SHORT_EXCHANGE {
         return Ok(());
     }
+
     let delivered = async {
         match send.stopped().await {
             Ok(Some(_)) => Err(FrameFault::Lost),
@@ -536,11 +574,13 @@ pub(crate) async fn serve(
         direct::answer(&shared, &conn, send, recv).await;
         return;
     }
+
     // All other kinds have tighter concurrency and rate limits.
     let Ok(_permit) = conn.streams.acquire().await else {
         return;
     };
     conn.pace_stream(&shared).await;
+
     match kind {
         Ok(MESSAGES) => {
             let _ = send.finish();
@@ -550,16 +590,16 @@ pub(crate) async fn serve(
             let stream = shared.host.stream_id();
             let commands = shared.streams.begin(stream);
             shared.host.stream(&conn.peer, stream, StreamEvent::Opened);
-            Exchange::new(&shared, &conn, stream)
-                .run(send, recv, commands)
-                .await;
+
+            let exchange = Exchange::new(&shared, &conn, stream);
+            exchange.run(send, recv, commands).await;
         }
         Ok(ECHO) => answer_echo(&shared, Some(&conn.peer), &mut send).await,
         Ok(WIDEN) => direct::widen(&conn, &mut send),
-        Ok(HELLO) => conn.close(Closed::ours(
-            CloseCode::PROTOCOL_VIOLATION,
-            "a second hello",
-        )),
+        Ok(HELLO) => {
+            let reason = "a second hello";
+            conn.close(Closed::ours(CloseCode::PROTOCOL_VIOLATION, reason));
+        }
         Ok(_) => refuse(&shared, &mut send, &mut recv, CloseCode::PROTOCOL_VIOLATION),
         Err(FrameFault::TooSlow) => {
             shared.count_fault(&FrameFault::TooSlow);
@@ -580,20 +620,19 @@ fn refuse(shared: &Shared, send: &mut SendStream, recv: &mut RecvStream, code: C
 
 pub(crate) async fn answer_echo(shared: &Shared, peer: Option<&NodeId>, send: &mut SendStream) {
     let epoch = shared.host.introduce(peer).epoch;
-    let answer = [
-        &epoch.to_be_bytes(),
-        shared.config.node_id.as_str().as_bytes(),
-    ]
-    .concat();
+    let node_id = shared.config.node_id.as_str();
+    let answer = [&epoch.to_be_bytes(), node_id.as_bytes()].concat();
+
     let _ = write_frame(send, answer.into()).await;
     let _ = send.finish();
 }
 
-/// Asks the process at the other end for its node id and epoch.
+/// Queries the process at the other end for its node id and epoch.
 pub(crate) async fn ask_echo(connection: &quinn::Connection) -> Option<(NodeId, u64)> {
     let (mut send, mut recv) = connection.open_bi().await.ok()?;
     write_kind(&mut send, ECHO).await.ok()?;
     let _ = send.finish();
+
     let answer = read_frame(&mut recv, HEADER, 256).await.ok()??;
     let (epoch, node) = answer.split_first_chunk::<8>()?;
     let node = NodeId::new(codec::last_name(node)?).ok()?;

@@ -1,7 +1,10 @@
 //! The timer of a QUIC connection. Each ack postpones it, which must not leave a wake-up behind.
 
-use std::task::{Context, Poll};
-use std::{pin::Pin, time::Instant};
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+    time::Instant,
+};
 
 use tokio::time::{Sleep, sleep_until};
 

@@ -32,7 +32,8 @@ use crate::{
 
 /// The wire version, as the handshake negotiates it.
 const ALPN: &[u8] = b"phalanx/1";
-/// The most session tickets kept in each role. rustls reserves eight of a client's for each server.
+/// The maximum number of session tickets kept in each role. rustls reserves eight of a client's for
+/// each server.
 const TICKETS: usize = 48;
 /// A server name for tests. It is never checked: the certificate's own name identifies the peer.
 #[cfg(test)]
@@ -69,7 +70,7 @@ impl Tls {
         self.in_force.get().identity.device().cloned()
     }
 
-    /// Whether sessions are resumed. A ticket in memory must not stand in for a key that cannot
+    /// Whether sessions are resumed. A ticket in memory must not replace a key that cannot
     /// leave its device.
     fn resumes(&self) -> bool {
         self.device().is_none()
@@ -84,7 +85,7 @@ impl Tls {
         self.in_force.get().trust.judge(chain, role, unix_now())
     }
 
-    /// Logs the certificate and the cause, which the failed handshake's error lacks.
+    /// Logs the certificate and the cause, which are missing from the failed handshake's error.
     fn log_refusal(&self, chain: &[CertificateDer<'_>], rejection: &Rejection) {
         let reason = one_line(&rejection.reason);
         let chain_hash = self.hasher.hash_one(chain);
@@ -128,7 +129,7 @@ impl Tls {
 
 /// One side of handshakes: a node at the cluster's port, an issuer, or an issuer's client.
 pub(super) trait HandshakeSide: Send + Sync {
-    /// The certificate that this side shows.
+    /// The certificate that this side presents.
     fn certified(&self) -> Arc<CertifiedKey>;
     /// Checks the other side's chain.
     fn check(
@@ -183,6 +184,7 @@ pub(super) fn client_of(
         .dangerous()
         .with_custom_certificate_verifier(Arc::clone(&verifier) as _)
         .with_client_cert_resolver(verifier);
+
     config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
     config.enable_sni = false;
     config.resumption = Resumption::disabled();
@@ -201,6 +203,7 @@ pub(super) fn server_of(
         .map_err(unusable)?
         .with_client_cert_verifier(Arc::clone(&verifier) as _)
         .with_cert_resolver(verifier);
+
     config.alpn_protocols = vec![alpn.to_vec()];
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
@@ -247,12 +250,10 @@ impl Verifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         self.0.note_signature();
-        verify_tls13_signature(
-            message,
-            certificate,
-            signed,
-            &identity::provider().signature_verification_algorithms,
-        )
+
+        let provider = identity::provider();
+        let algorithms = &provider.signature_verification_algorithms;
+        verify_tls13_signature(message, certificate, signed, algorithms)
     }
 }
 
@@ -380,6 +381,7 @@ mod tests {
         loop {
             let mut part = Vec::new();
             let has_new_keys = write(&mut part);
+
             let is_last = part.is_empty() && !has_new_keys;
             parts.push(part);
             if is_last {
@@ -403,20 +405,26 @@ mod tests {
             dialler.zero_rtt_keys().is_none(),
             "nothing is sent before the handshake"
         );
+
         let mut acceptor =
             quic::ServerConnection::new(Arc::clone(server), quic::Version::V1, vec![2]).unwrap();
+
         let mut late_messages = 0;
         loop {
             let to_acceptor = said(&mut |bytes| dialler.write_hs(bytes).is_some());
             for part in &to_acceptor {
                 acceptor.read_hs(part).unwrap();
             }
+
             let is_finished = !dialler.is_handshaking() && !acceptor.is_handshaking();
             let to_dialler = said(&mut |bytes| acceptor.write_hs(bytes).is_some());
-            late_messages += if is_finished { to_dialler.len() } else { 0 };
+            if is_finished {
+                late_messages += to_dialler.len();
+            }
             for part in &to_dialler {
                 dialler.read_hs(part).unwrap();
             }
+
             if to_acceptor.is_empty() && to_dialler.is_empty() {
                 return (dialler, acceptor, late_messages);
             }
@@ -428,22 +436,19 @@ mod tests {
         let authority = Authority::generate("edge").unwrap();
         let client = Arc::new(tls(&authority, "a").client(&[ALPN]).unwrap());
         let server = Arc::new(tls(&authority, "b").server().unwrap());
+
         for kind in [
             HandshakeKind::Full,
             HandshakeKind::Resumed,
             HandshakeKind::Resumed,
         ] {
             let (dialler, acceptor, late_messages) = shake(&client, &server);
+
             assert_eq!(dialler.handshake_kind(), Some(kind));
             assert_eq!(acceptor.handshake_kind(), Some(kind));
             assert_eq!(late_messages, 1, "one ticket follows the handshake");
-            assert_eq!(
-                (
-                    dialler.tls13_tickets_received(),
-                    dialler.is_early_data_accepted()
-                ),
-                (1, false)
-            );
+            assert_eq!(dialler.tls13_tickets_received(), 1);
+            assert!(!dialler.is_early_data_accepted());
         }
     }
 
@@ -452,12 +457,15 @@ mod tests {
         let authority = Authority::generate("edge").unwrap();
         let client = Arc::new(tls(&authority, "a").client(&[ALPN]).unwrap());
         let server = Arc::new(tls(&authority, "b").server().unwrap());
+
         let (dialler, acceptor, _) = shake(&client, &server);
+
         let group = dialler.negotiated_key_exchange_group().unwrap().name();
         assert_eq!(
             acceptor.negotiated_key_exchange_group().unwrap().name(),
             group
         );
+
         let best = if cfg!(feature = "aws-lc-rs") {
             NamedGroup::X25519MLKEM768
         } else {

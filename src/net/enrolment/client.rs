@@ -1,5 +1,5 @@
-//! Asks issuers for a certificate: one at a time with a token, which must be spent only once, and
-//! all at once otherwise.
+//! Requests a certificate from issuers: one at a time with a token, which must be spent only once,
+//! and concurrently otherwise.
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -37,9 +37,9 @@ use crate::{
 
 /// The time between the dials of two issuers (RFC 8305 §5).
 const STAGGER: Duration = Duration::from_millis(250);
-/// The most addresses of one name that are dialled.
+/// The maximum number of addresses of one name that are dialled.
 const ADDRESSES_MAX: usize = 4;
-/// The time in which the last packet leaves, which frees the issuer's place at once.
+/// The time allowed for sending the last packet, which frees the issuer's slot immediately.
 const CLOSING: Duration = Duration::from_millis(5);
 
 /// The reason why one issuer gave no certificate.
@@ -47,12 +47,12 @@ const CLOSING: Duration = Duration::from_millis(5);
 pub(crate) enum Miss {
     /// The issuer's final refusal, other than for a revocation.
     Refused(IssuerRefusal),
-    /// The issuer says that the token or certificate was revoked. It has sent these revocation
+    /// The issuer claims that the token or certificate was revoked. It has sent these revocation
     /// lists as proof, unless it is of 0.1.2 or earlier.
     Revoked(Vec<Bytes>),
     /// The server is not an issuer of this cluster. It has seen nothing of the client.
     Stranger(String),
-    /// No connection came about.
+    /// No connection could be established.
     Unavailable(String),
     /// The request was sent, and the issuer may have granted it.
     Lost(String),
@@ -71,20 +71,20 @@ pub(crate) struct Round {
 }
 
 impl Round {
-    /// Whether an issuer says that the client is revoked, and no other contradicts it. A proof
-    /// outweighs all other answers, since their issuers may lack the list. A bare claim does not,
-    /// since its issuer may be stolen.
+    /// Whether an issuer claims that the client is revoked, and no other contradicts it. A proof
+    /// outweighs all other answers, since their issuers may be missing the list. A claim without
+    /// proof does not, since its issuer may be compromised.
     pub(crate) fn says_revoked(&self) -> bool {
         let is_claimed = self
             .misses
             .iter()
             .any(|(_, failure)| matches!(failure, Miss::Revoked(_)));
-        self.proof.is_some() || is_claimed && self.granted.is_empty()
+        self.proof.is_some() || (is_claimed && self.granted.is_empty())
     }
 }
 
-/// Asks all issuers at once. After the first certificate or proof of revocation, the others have
-/// `patience` to answer.
+/// Queries all issuers concurrently. After the first certificate or proof of revocation, the others
+/// have `grace_period` to answer.
 pub(crate) async fn ask_all(
     applicant: &Arc<Applicant>,
     issuers: &[String],
@@ -103,6 +103,7 @@ pub(crate) async fn ask_all(
             (address, answer)
         });
     }
+
     let mut answers = Round::default();
     let mut deadline: Instant = clock::monotonic() + 2 * (HANDSHAKE + REQUEST);
     while let Ok(Some(Ok((address, answer)))) = timeout_at(deadline, requests.join_next()).await {
@@ -111,19 +112,22 @@ pub(crate) async fn ask_all(
         {
             answers.proof = Some(proof);
         }
+
         match answer {
             Ok(answer) => answers.granted.push((address, answer)),
             Err(failure) => answers.misses.push((address, failure)),
         }
+
         if !answers.granted.is_empty() || answers.proof.is_some() {
             deadline = deadline.min(clock::monotonic() + grace_period);
         }
     }
+
     answers
 }
 
-/// Asks each issuer once, until `take` accepts a certificate. `Err` has each address with its
-/// reason. The dials are a moment apart, so that a dead issuer costs little.
+/// Queries each issuer once, until `validate` accepts a certificate. `Err` has each address with
+/// its reason. The dials are staggered, so that a dead issuer costs little.
 pub(crate) async fn ask<T>(
     applicant: &Arc<Applicant>,
     issuers: &[String],
@@ -140,16 +144,19 @@ pub(crate) async fn ask<T>(
             (address, dialled)
         });
     }
+
     while let Some(Ok((address, dialled))) = dials.join_next().await {
         let answer = match dialled {
             Ok(dialled) => ask_once(dialled, request).await,
             Err(failure) => Err(failure),
         };
+
         match answer.and_then(|answer| validate(&answer).map_err(Miss::Unusable)) {
             Ok(accepted) => return Ok(accepted),
             Err(failure) => failures.push((address, failure)),
         }
     }
+
     Err(failures)
 }
 
@@ -160,11 +167,12 @@ async fn ask_once(
     let answer = timeout(REQUEST, exchange(&connection, request)).await;
     connection.close(0_u32.into(), b"");
     let _ = timeout(CLOSING, endpoint.wait_idle()).await; // draining takes longer, and helps nobody
-    answer.unwrap_or_else(|_| {
-        Err(Miss::Lost(format!(
-            "no answer to the request within {REQUEST:?}"
-        )))
-    })
+
+    let Ok(answer) = answer else {
+        let reason = format!("no answer to the request within {REQUEST:?}");
+        return Err(Miss::Lost(reason));
+    };
+    answer
 }
 
 async fn dial_in_time(
@@ -175,15 +183,17 @@ async fn dial_in_time(
     dialled.unwrap_or_else(|_| Err(Miss::Unavailable(format!("no answer within {HANDSHAKE:?}"))))
 }
 
-/// Dials all addresses of a name at once, and returns the first connection.
+/// Dials all addresses of a name concurrently, and returns the first connection.
 async fn dial(applicant: Arc<Applicant>, address: &str) -> Result<(Endpoint, Connection), Miss> {
     let resolved = lookup_host(address)
         .await
         .map_err(|error| Miss::Unavailable(format!("its name cannot be resolved ({error})")))?;
+
     let mut dials: JoinSet<_> = resolved
         .take(ADDRESSES_MAX)
         .map(|ip| dial_one(Arc::clone(&applicant), ip))
         .collect();
+
     let mut failure = Miss::Unavailable("its name has no address".into());
     while let Some(Ok(dialled)) = dials.join_next().await {
         match dialled {
@@ -192,6 +202,7 @@ async fn dial(applicant: Arc<Applicant>, address: &str) -> Result<(Endpoint, Con
             Err(other) => failure = other,
         }
     }
+
     Err(failure)
 }
 
@@ -204,10 +215,10 @@ async fn dial_one(
         refusal: Mutex::default(),
     });
     let tls = tls::client_of(Arc::clone(&side) as _, &[ALPN]).map_err(unavailable)?;
-    let mut config = ClientConfig::new(Arc::new(
-        QuicClientConfig::try_from(tls).map_err(unavailable)?,
-    ));
+    let tls = QuicClientConfig::try_from(tls).map_err(unavailable)?;
+    let mut config = ClientConfig::new(Arc::new(tls));
     config.transport_config(super::transport(0, 1 << 20));
+
     let bind_address: SocketAddr = if address.is_ipv4() {
         (Ipv4Addr::UNSPECIFIED, 0).into()
     } else {
@@ -215,39 +226,24 @@ async fn dial_one(
     };
     let socket = std::net::UdpSocket::bind(bind_address).map_err(unavailable)?;
     let endpoint = super::endpoint(socket, None).map_err(unavailable)?;
+
     let connecting = endpoint
         .connect_with(config, address, "phalanx.issuer")
         .map_err(unavailable)?;
     match connecting.await {
         Ok(connection) => Ok((endpoint, connection)),
-        Err(error) => Err(lock(&side.refusal)
-            .take()
-            .map_or_else(|| unavailable(error), Miss::Stranger)),
+        Err(error) => match lock(&side.refusal).take() {
+            Some(reason) => Err(Miss::Stranger(reason)),
+            None => Err(unavailable(error)),
+        },
     }
 }
 
 async fn exchange(connection: &Connection, request: &EnrolRequest) -> Result<EnrolAnswer, Miss> {
-    let bytes = async {
-        let (mut send, mut recv) = connection.open_bi().await.ok()?;
-        send.write_all(&codec::encode(request)).await.ok()?;
-        send.finish().ok()?;
-        recv.read_to_end(ANSWER_LEN_MAX).await.ok()
+    let Some(bytes) = send_and_receive(connection, request).await else {
+        return Err(failure_without_answer(connection));
     };
-    let bytes = bytes.await.ok_or_else(|| match connection.close_reason() {
-        // A client's handshake ends before the server has checked its certificate. TLS alerts have
-        // these codes.
-        Some(quinn::ConnectionError::ConnectionClosed(close))
-            if u64::from(close.error_code) >> 8 == 1 =>
-        {
-            Miss::Refused(IssuerRefusal::Other(
-                "the issuer does not trust its root".into(),
-            ))
-        }
-        reason => Miss::Lost(reason.map_or_else(
-            || "the answer was cut off".into(),
-            |it| one_line(&it.to_string()),
-        )),
-    })?;
+
     let answer: EnrolAnswer =
         codec::decode(&bytes).map_err(|_| Miss::Lost("its answer cannot be read".into()))?;
     match (answer.chain.is_empty(), answer.is_final) {
@@ -256,9 +252,35 @@ async fn exchange(connection: &Connection, request: &EnrolRequest) -> Result<Enr
             IssuerRefusal::Revoked => Err(Miss::Revoked(answer.lists)),
             refusal => Err(Miss::Refused(refusal)),
         },
-        // It may have failed after it had recorded the key.
+        // The issuer may have failed after it had recorded the key.
         (true, false) => Err(Miss::Lost(one_line(&answer.reason))),
     }
+}
+
+async fn send_and_receive(connection: &Connection, request: &EnrolRequest) -> Option<Vec<u8>> {
+    let (mut send, mut recv) = connection.open_bi().await.ok()?;
+    send.write_all(&codec::encode(request)).await.ok()?;
+    send.finish().ok()?;
+
+    recv.read_to_end(ANSWER_LEN_MAX).await.ok()
+}
+
+/// Explains why a request on this connection got no complete answer.
+fn failure_without_answer(connection: &Connection) -> Miss {
+    let Some(error) = connection.close_reason() else {
+        return Miss::Lost("the answer was cut off".into());
+    };
+
+    // A client's handshake ends before the server has checked its certificate. TLS alerts have
+    // these codes.
+    if let quinn::ConnectionError::ConnectionClosed(close) = &error
+        && u64::from(close.error_code) >> 8 == 1
+    {
+        let reason = "the issuer does not trust its root".into();
+        return Miss::Refused(IssuerRefusal::Other(reason));
+    }
+
+    Miss::Lost(one_line(&error.to_string()))
 }
 
 fn unavailable(error: impl std::fmt::Display) -> Miss {
@@ -286,6 +308,7 @@ impl HandshakeSide for ClientSide {
             *lock(&self.refusal) = Some(reason);
             return Err(CertificateError::UnknownIssuer.into());
         }
+
         Ok(())
     }
 }

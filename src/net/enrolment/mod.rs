@@ -8,12 +8,11 @@ use std::{io, net::UdpSocket, sync::Arc};
 
 use quinn::{Endpoint, EndpointConfig, ServerConfig, TokioRuntime, TransportConfig, VarInt};
 
-use super::endpoint::FIRST_RTT;
-use super::socket::ClosableSocket;
+use super::{endpoint::FIRST_RTT, socket::ClosableSocket};
 use crate::wire::enrolment::REQUEST;
 
-/// A connection without datagrams, on which the peer may open `streams` and send `window` bytes
-/// ahead.
+/// Configures a connection without datagrams, on which the peer may open `streams` and send
+/// `window` bytes ahead.
 fn transport(streams: u32, window: u32) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     config

@@ -35,15 +35,15 @@ use crate::{
     },
 };
 
-/// The requests of one token or node. The burst admits a group that starts at once, and each costs
-/// a write to disk.
+/// The request rate of one token or node. The burst admits a group that starts simultaneously, and
+/// each request costs a write to disk.
 const REQUESTS: RateBudget = RateBudget {
     per_second: 10,
     burst: 100,
 };
-/// The most clients tracked. At the limit, those with a full bucket are forgotten.
+/// The maximum number of clients tracked. At the limit, those with a full bucket are forgotten.
 const CLIENTS_MAX: usize = 4_096;
-/// Twice the longest request, so that a longer one is refused at once instead of stalling.
+/// Twice the longest request, so that a longer one is refused immediately instead of stalling.
 const WINDOW: u32 = 32 * 1024;
 
 /// Answers the request of a client with that address and chain. May block.
@@ -59,14 +59,13 @@ impl IssuerPort {
         key: Arc<CertifiedKey>,
         credentials: InForce,
     ) -> Result<Self, Error> {
-        let tls = tls::server_of(
-            Arc::new(IssuerSide {
-                key,
-                in_force: credentials,
-            }),
-            ALPN,
-        )?;
+        let side = IssuerSide {
+            key,
+            in_force: credentials,
+        };
+        let tls = tls::server_of(Arc::new(side), ALPN)?;
         let tls = Arc::new(QuicServerConfig::try_from(tls).map_err(tls::unusable)?);
+
         let mut config = ServerConfig::with_crypto(Arc::new(InitialFilter(tls)));
         config
             .transport_config(super::transport(1, WINDOW))
@@ -74,6 +73,7 @@ impl IssuerPort {
             .max_incoming(UNWELCOMED_MAX)
             .incoming_buffer_size(INCOMING_BYTES)
             .incoming_buffer_size_total(INCOMING_BYTES_ALL);
+
         let endpoint = super::endpoint(socket, Some(config));
         endpoint.map(Self).map_err(|source| Error::System {
             action: "serve on the issuer's socket",
@@ -86,28 +86,35 @@ impl IssuerPort {
         let mut gate = HandshakeGate::new(HANDSHAKES, HANDSHAKES_ALL, clock::monotonic());
         let clients = Arc::<Mutex<ClientBudgets>>::default();
         let mut tasks = JoinSet::new();
+
         while let Some(incoming) = self.0.accept().await {
+            // Only running tasks may count against the limit.
             while tasks.try_join_next().is_some() {}
+
             if !incoming.remote_address_validated() {
                 // Requests are rare, so every client can afford a round trip to prove its address.
                 let _ = incoming.retry(); // fails only for a validated address
-            } else if tasks.len() < UNWELCOMED_MAX
-                && gate.take(incoming.remote_address().ip(), clock::monotonic())
-            {
-                tasks.spawn(serve_one(
-                    incoming,
-                    Arc::clone(&clients),
-                    Arc::clone(&decide),
-                ));
-            } else {
-                incoming.ignore(); // an honest client retransmits
+                continue;
             }
+            if tasks.len() >= UNWELCOMED_MAX {
+                incoming.ignore(); // an honest client retransmits
+                continue;
+            }
+
+            let is_allowed = gate.take(incoming.remote_address().ip(), clock::monotonic());
+            if !is_allowed {
+                incoming.ignore();
+                continue;
+            }
+
+            let task = serve_one(incoming, Arc::clone(&clients), Arc::clone(&decide));
+            tasks.spawn(task);
         }
     }
 }
 
-/// Serves one connection. `None` if the client breaks a limit or goes away; dropping the connection
-/// closes it.
+/// Serves one connection. Returns `None` if the client breaks a limit or goes away; dropping the
+/// connection closes it.
 async fn serve_one(
     incoming: Incoming,
     clients: Arc<Mutex<ClientBudgets>>,
@@ -116,10 +123,13 @@ async fn serve_one(
     let connection = timeout(HANDSHAKE, incoming).await.ok()?.ok()?;
     let remote = connection.remote_address();
     let chain = peer_chain(&connection)?;
+
     let exchange = async {
         let (mut send, mut recv) = connection.accept_bi().await.ok()?;
-        let request: EnrolRequest =
-            codec::decode(&recv.read_to_end(REQUEST_LEN_MAX).await.ok()?).ok()?;
+        let bytes = recv.read_to_end(REQUEST_LEN_MAX).await.ok()?;
+        let request: EnrolRequest = codec::decode(&bytes).ok()?;
+        drop(bytes);
+
         let is_allowed = lock(&clients).take(decision::client_name(&chain), clock::monotonic());
         let answer = if is_allowed {
             spawn_blocking(move || decide(remote, &chain, &request))
@@ -131,10 +141,12 @@ async fn serve_one(
                 ..EnrolAnswer::default()
             }
         };
+
         send.write_all(&codec::encode(&answer)).await.ok()?;
         send.finish().ok()?;
         send.stopped().await.ok().map(drop) // closing sooner could discard the answer
     };
+
     timeout(REQUEST, exchange).await.ok()?
 }
 
@@ -149,6 +161,7 @@ impl ClientBudgets {
         if self.0.len() >= CLIENTS_MAX && !self.0.contains_key(&client) {
             return false;
         }
+
         let new_bucket = || Bucket::new(REQUESTS.per_second, REQUESTS.burst, now);
         self.0.entry(client).or_insert_with(new_bucket).take(now)
     }
@@ -181,14 +194,16 @@ mod tests {
 
     #[test]
     fn one_certificate_cannot_use_up_the_requests_of_another() {
-        let (mut clients, now) = (ClientBudgets::default(), clock::monotonic());
-        assert_eq!(
-            (0..999)
-                .filter(|_| clients.take("flood".into(), now))
-                .count(),
-            100
-        );
+        let mut clients = ClientBudgets::default();
+        let now = clock::monotonic();
+
+        let granted = (0..999)
+            .filter(|_| clients.take("flood".into(), now))
+            .count();
+        assert_eq!(granted, 100);
         assert!(clients.take("lb-1".into(), now));
-        assert!(clients.take("flood".into(), now + std::time::Duration::from_millis(101)));
+
+        let later = now + std::time::Duration::from_millis(101);
+        assert!(clients.take("flood".into(), later));
     }
 }

@@ -67,6 +67,7 @@ impl Bottleneck {
         if from == to {
             return Some(now);
         }
+
         let queue = self.queues.entry([from, to]).or_default();
         while let Some(&(left_at, transmit_time)) = queue.packets.front()
             && left_at <= now
@@ -74,11 +75,13 @@ impl Bottleneck {
             queue.packets.pop_front();
             queue.work -= transmit_time;
         }
+
         if queue.packets.len() >= self.queue_max {
             return None;
         }
-        let transmit_time =
-            Duration::from_nanos((len as u64 * 8_000_000_000).checked_div(self.bits_per_second)?);
+
+        let nanos = (len as u64 * 8_000_000_000).checked_div(self.bits_per_second)?;
+        let transmit_time = Duration::from_nanos(nanos);
         let mut starts_at = queue
             .packets
             .back()
@@ -87,6 +90,7 @@ impl Bottleneck {
             starts_at = starts_at.max(now + self.foreign + queue.work);
         }
         let leaves_at = starts_at + transmit_time;
+
         queue.packets.push_back((leaves_at, transmit_time));
         queue.work += transmit_time;
         *self.carried.entry(to).or_default() += len;
@@ -109,11 +113,13 @@ mod tests {
         let [a, b, far] = [1, 2, 3].map(|host| SocketAddr::from(([10, 0, 0, host], 1)));
         let mut links = Bottleneck::new(BTreeMap::from([(far, 0)]), 8_000, 2);
         let now = clock::monotonic();
-        let waits = [(a, far), (b, far), (a, far), (far, a), (a, b)].map(|(from, to)| {
-            links
-                .pass(from, to, 100, now)
-                .map(|leaves_at| (leaves_at - now).as_millis())
+
+        let routes = [(a, far), (b, far), (a, far), (far, a), (a, b)];
+        let waits = routes.map(|(from, to)| {
+            let leaves_at = links.pass(from, to, 100, now)?;
+            Some((leaves_at - now).as_millis())
         });
+
         assert_eq!(waits, [Some(100), Some(200), None, Some(100), Some(0)]);
         assert_eq!(links.bytes_into(0), 200);
     }

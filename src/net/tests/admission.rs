@@ -7,22 +7,19 @@ use crate::net::close::CloseCause;
 fn knock(bad: &Node, server: &Node) -> quinn::Connecting {
     let shared = &bad.transport.shared;
     let endpoint = shared.endpoint().unwrap();
+    let config = shared.sessions.configs().client.clone();
     endpoint
-        .connect_with(
-            shared.sessions.configs().client.clone(),
-            server.address(),
-            tls::SERVER_NAME,
-        )
+        .connect_with(config, server.address(), tls::SERVER_NAME)
         .unwrap()
 }
 
-/// How the server ends a connection.
+/// Waits until the server closes a connection, and returns the cause.
 async fn end_of(connection: &quinn::Connection) -> Closed {
     let closed = timeout(Duration::from_secs(4), connection.closed()).await;
     Closed::from_quinn(&closed.expect("the server waits for ever"))
 }
 
-/// Shakes hands and says `hello` on the first stream; how the server ends it.
+/// Completes a handshake and writes `hello` on the first stream. Returns the server's close.
 async fn say(bad: &Node, server: &Node, hello: &[u8]) -> Closed {
     let connection = knock(bad, server).await.unwrap();
     let (mut send, _recv) = connection.open_bi().await.unwrap();
@@ -30,41 +27,33 @@ async fn say(bad: &Node, server: &Node, hello: &[u8]) -> Closed {
     end_of(&connection).await
 }
 
+/// Whether TLS refused a certificate for its CA. Two CAs of one name show as a bad signature.
+fn is_unknown_ca(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Refused {
+            code: 0x130 | 0x133,
+            ..
+        }
+    )
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_certificate_of_another_ca_is_refused() {
     let world = world(Weather::default());
     let server = world.node("server");
-    let stranger = Authority::generate("edge")
-        .unwrap()
-        .issue(&id("bad"))
-        .unwrap();
+    let other_authority = Authority::generate("edge").unwrap();
+    let stranger = other_authority.issue(&id("bad")).unwrap();
     let bad = world.node_as(introduction("bad", 1), config("bad", "edge"), &stranger);
+
     // The side that verifies first refuses: here the dialler, which does not know the server's CA
     // either.
     let error = bad.transport.dial_seed(server.address()).await.unwrap_err();
-    // Two CAs of one name show as a bad signature.
-    assert!(
-        matches!(
-            error,
-            Error::Refused {
-                code: 0x130 | 0x133,
-                ..
-            }
-        ),
-        "{error}"
-    );
+    assert!(is_unknown_ca(&error), "{error}");
+
     let error = server.transport.dial_seed(bad.address()).await.unwrap_err();
-    // Two CAs of one name show as a bad signature.
-    assert!(
-        matches!(
-            error,
-            Error::Refused {
-                code: 0x130 | 0x133,
-                ..
-            }
-        ),
-        "{error}"
-    );
+    assert!(is_unknown_ca(&error), "{error}");
+
     let refused = server.transport.counters().refused;
     assert!(
         refused.contains_key("unknown_ca") || refused.contains_key("decrypt_error"),
@@ -76,37 +65,29 @@ async fn a_certificate_of_another_ca_is_refused() {
 #[tokio::test(start_paused = true)]
 async fn a_session_is_resumed_until_a_reload_and_never_for_a_revoked_peer() {
     let world = world(Weather::default());
-    let (server, identity) = (
-        world.node("server"),
-        world.authority.issue(&id("bad")).unwrap(),
-    );
+    let server = world.node("server");
+    let identity = world.authority.issue(&id("bad")).unwrap();
     let bad = world.node_as(introduction("bad", 1), config("bad", "edge"), &identity);
+
     for times in 1..=2 {
-        bad.transport.dial_seed(server.address()).await.unwrap();
+        bad.connect_to(&server).await;
+
         server.transport.release(&bad.id());
-        assert!(
-            lock(&server.transport.shared.pool)
-                .open(&bad.id())
-                .is_some(),
-            "only the dialler releases"
-        );
+        let conn = lock(&server.transport.shared.pool).open(&bad.id());
+        assert!(conn.is_some(), "only the dialler releases");
+        drop(conn);
+
         bad.transport.release(&server.id());
         until(|| server.host.said("disconnected") == times).await;
     }
     assert_eq!(server.transport.shared.tls.full_handshakes.load(Relaxed), 1);
+
     world.authority.revoke(&identity).unwrap();
-    let warned = world
-        .authority
-        .issue(&server.id())
-        .unwrap()
-        .with_crl_pem(&world.authority.crl_pem());
-    reload(&server.transport, &warned.unwrap());
-    let error = bad
-        .transport
-        .dial_seed(server.address())
-        .await
-        .unwrap_err()
-        .to_string();
+    let server_identity = world.authority.issue(&server.id()).unwrap();
+    let with_crl = server_identity.with_crl_pem(&world.authority.crl_pem());
+    reload(&server.transport, &with_crl.unwrap());
+
+    let error = bad.dial_error(&server).await;
     assert!(error.contains("certificate_revoked"), "{error}");
 }
 
@@ -121,6 +102,7 @@ async fn an_expired_certificate_is_refused() {
     };
     let expired = world.authority.issue_for(&id("bad"), validity).unwrap();
     let bad = world.node_as(introduction("bad", 1), config("bad", "edge"), &expired);
+
     world.refused(&server, &bad, "certificate_expired").await;
     assert_eq!(
         server.transport.counters().refused["certificate_expired"],
@@ -137,45 +119,27 @@ async fn a_second_cluster_of_the_same_ca_is_refused() {
         not_before: now - Duration::from_secs(60),
         not_after: now + Duration::from_secs(3_600),
     };
-    let other = world
-        .authority
-        .issue_as(
-            &SpiffeName {
-                cluster: "core".into(),
-                zone: None,
-                node: Some(id("bad")),
-            },
-            validity,
-        )
-        .unwrap();
+    let name = SpiffeName {
+        cluster: "core".into(),
+        zone: None,
+        node: Some(id("bad")),
+    };
+    let other = world.authority.issue_as(&name, validity).unwrap();
     let bad = world.node_as(introduction("bad", 1), config("bad", "core"), &other);
+
     // Both certificates pass the handshake, and each side refuses the other's cluster with the same
     // code.
-    world
-        .refused(
-            &server,
-            &bad,
-            "it is of cluster \"edge\", this node of \"core\" (code 0x10)",
-        )
-        .await;
-    until(|| {
-        server
-            .transport
-            .counters()
-            .refused
-            .contains_key("wrong-cluster")
-    })
-    .await;
-    let error = server
-        .transport
-        .dial_seed(bad.address())
-        .await
-        .unwrap_err()
-        .to_string();
+    let expected = "it is of cluster \"edge\", this node of \"core\" (code 0x10)";
+    world.refused(&server, &bad, expected).await;
+    let refusals = || server.transport.counters().refused;
+    until(|| refusals().contains_key("wrong-cluster")).await;
+
+    let error = server.dial_error(&bad).await;
     assert!(
         error.contains("it is of cluster \"core\", this node of \"edge\" (code 0x10)"),
         "{error}"
     );
+
     assert_eq!(bad.host.said("connected server"), 0);
     world.serves(&server).await;
 }
@@ -186,13 +150,9 @@ async fn a_hello_of_another_cluster_is_refused() {
     let server = world.node("server");
     let bad = world.node("bad");
     lock(&bad.host.introduction).cluster = "core".into();
-    world
-        .refused(
-            &server,
-            &bad,
-            "said to be of cluster core, the certificate is of edge (code 0x10)",
-        )
-        .await;
+
+    let expected = "said to be of cluster core, the certificate is of edge (code 0x10)";
+    world.refused(&server, &bad, expected).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -201,13 +161,9 @@ async fn a_hello_of_another_node_is_refused() {
     let server = world.node("server");
     let bad = world.node("bad");
     lock(&bad.host.introduction).node_id = id("someone");
-    world
-        .refused(
-            &server,
-            &bad,
-            "said to be someone, the certificate is of bad (code 0x11)",
-        )
-        .await;
+
+    let expected = "said to be someone, the certificate is of bad (code 0x11)";
+    world.refused(&server, &bad, expected).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -216,13 +172,12 @@ async fn a_hello_of_another_zone_than_the_certificate_pins_is_refused() {
     let server = world.node("server");
     world.authority.pin_zone(&id("bad"), Some("fra")).unwrap();
     let bad = world.node("bad");
+
     let expected = "bad is said to be in zone none, its certificate is for fra (code 0x11)";
     world.refused(&server, &bad, expected).await;
+
     lock(&bad.host.introduction).zone = Some("fra".into());
-    assert_eq!(
-        bad.transport.dial_seed(server.address()).await.unwrap(),
-        id("server")
-    );
+    assert_eq!(bad.connect_to(&server).await, id("server"));
 }
 
 /// Versions differ during a rolling upgrade.
@@ -231,17 +186,13 @@ async fn overlapping_wire_versions_are_admitted_by_either_side() {
     let world = world(Weather::default());
     let (old, new) = (world.node("old"), world.node("new"));
     lock(&new.host.introduction).versions = (1, 2);
-    assert_eq!(
-        new.transport.dial_seed(old.address()).await.unwrap(),
-        id("old")
-    );
+
+    assert_eq!(new.connect_to(&old).await, id("old"));
+
     old.transport
         .close(&id("new"), CloseCode::UNSPECIFIED, "test");
     until(|| new.host.said("disconnected old") == 1).await;
-    assert_eq!(
-        old.transport.dial_seed(new.address()).await.unwrap(),
-        id("new")
-    );
+    assert_eq!(old.connect_to(&new).await, id("new"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -250,13 +201,9 @@ async fn versions_without_overlap_are_refused() {
     let server = world.node("server");
     let bad = world.node("bad");
     lock(&bad.host.introduction).versions = (2, 3);
-    world
-        .refused(
-            &server,
-            &bad,
-            "wire versions 2 to 3 of the one, 1 to 1 of the other (code 0x21)",
-        )
-        .await;
+
+    let expected = "wire versions 2 to 3 of the one, 1 to 1 of the other (code 0x21)";
+    world.refused(&server, &bad, expected).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -265,16 +212,13 @@ async fn what_the_host_refuses_is_told() {
     let server = world.node("server");
     let bad = world.node("bad");
     *lock(&server.host.judgement) = Judgement::Refuse(CloseCode::RATE_LIMITED, "not\nnow".into());
-    let error = bad
-        .transport
-        .dial_seed(server.address())
-        .await
-        .unwrap_err()
-        .to_string();
+
+    let error = bad.dial_error(&server).await;
     assert!(
         error.contains("not\\nnow (code 0x23)") || error.contains("not\\\\nnow (code 0x23)"),
         "{error}"
     );
+
     *lock(&server.host.judgement) = Judgement::Admit;
     world.serves(&server).await;
 }
@@ -283,14 +227,11 @@ async fn what_the_host_refuses_is_told() {
 async fn a_node_does_not_connect_to_itself() {
     let world = world(Weather::default());
     let server = world.node("server");
-    assert_eq!(
-        server.transport.dial_seed(server.address()).await.unwrap(),
-        id("server")
-    );
-    assert_eq!(
-        server.host.said("connected") + server.host.said("conflict"),
-        0
-    );
+
+    assert_eq!(server.connect_to(&server).await, id("server"));
+
+    assert_eq!(server.host.said("connected"), 0);
+    assert_eq!(server.host.said("conflict"), 0);
     assert!(server.transport.counters().refused.is_empty());
     world.serves(&server).await;
 }
@@ -300,11 +241,12 @@ async fn a_node_does_not_connect_to_itself() {
 async fn a_peer_that_says_this_node_has_dialled_itself_has_refused_it() {
     let world = world(Weather::default());
     let (bad, node) = (world.node("bad"), world.node("node"));
+
     for code in [CloseCode::DUPLICATE_ID, CloseCode::DUPLICATE_CONNECTION] {
         *lock(&bad.host.judgement) = Judgement::Refuse(code, "node has dialled itself".into());
         let error = node.transport.dial_seed(bad.address()).await.unwrap_err();
         assert!(
-            matches!(error, Error::Refused { code: told, .. } if told == code.0),
+            matches!(error, Error::Refused { code: received, .. } if received == code.0),
             "{error}"
         );
     }
@@ -314,29 +256,31 @@ async fn a_peer_that_says_this_node_has_dialled_itself_has_refused_it() {
 async fn bad_hellos_are_refused() {
     let world = world(Weather::default());
     let server = world.node("server");
-    for (hello, expected) in [
+    let cases = [
         (&b""[..], "no hello within 2 s"),
         (b"\0\xff\xff\xff\xff", "the limit is 32768"),
         (b"\0\0\0\0\x03abc", "a malformed hello"),
         (b"\0\0\0", "hello"),
         (b"\x02\0\0\0\x01x", "the first stream is no hello"),
-    ] {
+    ];
+
+    for (hello, expected) in cases {
         let bad = world.node("bad");
         let closed = say(&bad, &server, hello).await;
         assert!(closed.reason.contains(expected), "{closed:?}");
         assert!(closed.by_peer);
     }
+
+    // A valid hello, followed by one more byte.
     let bad = world.node("bad");
     let mut hello = rmp_serde::to_vec(&introduction("bad", 1)).unwrap();
     hello.push(0xc0);
-    let framed = [
-        &b"\0"[..],
-        &u32::try_from(hello.len()).unwrap().to_be_bytes(),
-        &hello,
-    ]
-    .concat();
+    let header = u32::try_from(hello.len()).unwrap().to_be_bytes();
+    let framed = [&b"\0"[..], &header, &hello].concat();
+
     let closed = say(&bad, &server, &framed).await;
     assert!(closed.reason.contains("more bytes follow"), "{closed:?}");
+
     assert_eq!(server.host.said("connected"), 0);
     world.serves(&server).await;
 }
@@ -346,10 +290,12 @@ async fn another_protocol_is_refused() {
     let world = world(Weather::default());
     let server = world.node("server");
     let bad = world.node("bad");
+
     for alpn in [&[&b"h3"[..]][..], &[], &[b"phalanx/2"]] {
         let tls = bad.transport.shared.tls.client(alpn).unwrap();
         let tls = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
         let client = quinn::ClientConfig::new(Arc::new(tls));
+
         let endpoint = bad.transport.shared.endpoint().unwrap();
         let error = endpoint
             .connect_with(client, server.address(), tls::SERVER_NAME)
@@ -358,6 +304,7 @@ async fn another_protocol_is_refused() {
             .unwrap_err();
         assert_eq!(Closed::from_quinn(&error).cause, CloseCause::Tls(120));
     }
+
     assert_eq!(
         server.transport.counters().refused["no_application_protocol"],
         3
@@ -369,6 +316,7 @@ async fn another_protocol_is_refused() {
 async fn another_node_than_the_dialled_one_is_refused() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
+
     a.transport.dial(&id("c"), b.address());
     until(|| a.host.said("dial-failed c") == 1).await;
     assert_eq!(a.host.said("c was dialled, b answered (code 0x11)"), 1);
@@ -379,15 +327,14 @@ async fn another_node_than_the_dialled_one_is_refused() {
 async fn under_load_an_address_is_proved_first() {
     let world = world(Weather::default());
     let server = world.node("server");
-    let load = server
-        .transport
-        .shared
-        .unvalidated
-        .try_acquire_many(64)
-        .unwrap();
+    let shared = &server.transport.shared;
+    let load = shared.unvalidated.try_acquire_many(64).unwrap();
+
     world.serves(&server).await;
     assert!(server.transport.counters().handshakes_retried > 0);
-    while lock(&server.transport.shared.gate).take(address(1).ip(), clock::monotonic()) {}
+
+    // Use up the address's budget.
+    while lock(&shared.gate).take(address(1).ip(), clock::monotonic()) {}
     world.serves(&server).await;
     assert!(server.transport.counters().handshakes_ignored > 0);
     drop(load);
@@ -400,19 +347,18 @@ async fn packets_that_bear_an_address_take_nothing_from_its_owner() {
         ..Weather::default()
     });
     let (server, forger) = (world.node("server"), world.node("forger"));
+
     let handshakes: Vec<_> = (0..100).map(|_| knock(&forger, &server)).collect();
     sleep(Duration::from_millis(5)).await;
     world.network.group(forger.address(), 1); // replies never reach the spoofed sources
     until(|| server.transport.counters().handshakes_seen >= 100).await;
-    let left = |gate: &mut HandshakeGate| {
-        (0..999)
-            .filter(|_| gate.take(address(1).ip(), clock::monotonic()))
-            .count()
-    };
-    assert_eq!(
-        left(&mut lock(&server.transport.shared.gate)),
-        limits::HANDSHAKES.burst as usize
-    );
+
+    let mut gate = lock(&server.transport.shared.gate);
+    let remaining = (0..999)
+        .filter(|_| gate.take(address(1).ip(), clock::monotonic()))
+        .count();
+    drop(gate);
+    assert_eq!(remaining, limits::HANDSHAKES.burst as usize);
     drop(handshakes);
 }
 
@@ -421,11 +367,14 @@ async fn echoes_before_the_hello_are_limited() {
     let world = world(Weather::default());
     let (server, bad) = (world.node("server"), world.node("bad"));
     let connection = knock(&bad, &server).await.unwrap();
+
     for _ in 0..4 {
         assert_eq!(stream::ask_echo(&connection).await, Some((id("server"), 1)));
     }
+
     assert_eq!(stream::ask_echo(&connection).await, None);
     let closed = end_of(&connection).await;
     assert!(closed.reason.contains("it asks and asks"), "{closed:?}");
+
     world.serves(&server).await;
 }

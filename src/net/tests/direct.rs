@@ -11,14 +11,10 @@ async fn ask(
 ) -> Result<Reply, DirectFault> {
     let is_sent = Arc::new(AtomicBool::new(false));
     let message = (Bytes::from_static(head.as_bytes()), body.into());
-    from.transport
-        .direct(
-            to.transport.shared.config.node_id.clone(),
-            to.address(),
-            message,
-            is_sent,
-        )
-        .await
+    let reply = from
+        .transport
+        .direct(to.id(), to.address(), message, is_sent);
+    reply.await
 }
 
 #[tokio::test(start_paused = true)]
@@ -29,18 +25,16 @@ async fn a_message_dials_if_it_must_and_is_answered_once() {
         ..Weather::default()
     });
     let (a, b) = (world.node("a"), world.node("b"));
-    let both = tokio::join!(ask(&a, &b, "x", vec![1; 100_000]), ask(&a, &b, "y", vec![]));
-    assert_eq!(both.0.unwrap().1.len(), 100_001);
-    assert_eq!(both.1, Ok((1, Bytes::from_static(b"y"))));
-    assert_eq!(
-        (b.host.said("direct a x 100000"), b.host.said("direct a")),
-        (1, 2)
-    );
+
+    let (large, empty) = tokio::join!(ask(&a, &b, "x", vec![1; 100_000]), ask(&a, &b, "y", vec![]));
+    assert_eq!(large.unwrap().1.len(), 100_001);
+    assert_eq!(empty, Ok((1, Bytes::from_static(b"y"))));
+    assert_eq!(b.host.said("direct a x 100000"), 1);
+    assert_eq!(b.host.said("direct a"), 2);
     assert_eq!(a.transport.counters().dials, 1);
-    assert_eq!(
-        ask(&a, &b, "no", vec![0; 1 << 20]).await,
-        Ok((3, Bytes::new()))
-    );
+
+    let refusal = ask(&a, &b, "no", vec![0; 1 << 20]).await;
+    assert_eq!(refusal, Ok((3, Bytes::new())));
     assert_eq!(b.transport.counters().directs_refused, 1);
 }
 
@@ -49,18 +43,21 @@ async fn an_unreachable_peer_is_reported_with_the_reason() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
     b.transport.halt();
+
     let failure = ask(&a, &b, "x", vec![]).await.unwrap_err();
-    assert!(
-        matches!(&failure, DirectFault::Unreachable { reason: why } if why.contains("did not answer")),
-        "{failure:?}"
-    );
+
+    let DirectFault::Unreachable { reason } = &failure else {
+        panic!("{failure:?}");
+    };
+    assert!(reason.contains("did not answer"), "{failure:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn messages_that_nobody_answers_hold_up_no_exchange() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
-    a.transport.dial_seed(b.address()).await.unwrap();
+    a.connect_to(&b).await;
+
     let requests = async {
         let requests = (0..200).map(|_| ask(&a, &b, "silence", vec![0; 100_000]));
         futures_util::future::join_all(requests).await
@@ -73,15 +70,18 @@ async fn messages_that_nobody_answers_hold_up_no_exchange() {
             a.transport
                 .send_frame(stream, Bytes::from(vec![0; 500_000]));
             a.transport.finish(stream);
+
             let remote_stream = StreamId(2 + 2 * number);
             until(|| lock(&b.host.events).contains(&(remote_stream, StreamEvent::Finished))).await;
             b.transport.finish(remote_stream);
         }
     };
+
     tokio::select! {
         _ = requests => panic!("nobody answers"),
         () = exchanges => {}
     }
+
     assert_eq!(
         b.host.said("direct a"),
         DIRECT_OPEN_MAX as usize,
@@ -93,6 +93,7 @@ async fn messages_that_nobody_answers_hold_up_no_exchange() {
 async fn a_cancelled_message_frees_its_slot() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
+
     for round in 1..=3 {
         let requests = (0..DIRECT_OPEN_MAX).map(|_| ask(&a, &b, "silence", vec![0; 10]));
         let requests = timeout(
@@ -102,27 +103,29 @@ async fn a_cancelled_message_frees_its_slot() {
         assert!(requests.await.is_err());
         assert_eq!(b.host.said("direct a"), round * DIRECT_OPEN_MAX as usize);
     }
-    assert_eq!(
-        ask(&a, &b, "x", vec![]).await,
-        Ok((1, Bytes::from_static(b"x")))
-    );
+
+    let reply = ask(&a, &b, "x", vec![]).await;
+    assert_eq!(reply, Ok((1, Bytes::from_static(b"x"))));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_knows_no_such_streams_is_asked_once() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
-    a.transport.dial_seed(b.address()).await.unwrap();
-    // What an older version does with an unknown kind: `stream::refuse`.
-    let conn = lock(&a.transport.shared.pool).current(&id("b")).unwrap();
-    let theirs = lock(&b.transport.shared.pool).current(&id("a")).unwrap();
+    a.connect_to(&b).await;
+
+    // An older version treats a direct message like any unknown kind: see `stream::refuse`.
+    let conn = a.conn_to(&b);
+    let remote_conn = b.conn_to(&a);
     let (mut send, mut recv) = conn.connection.open_bi().await.unwrap();
     send.write_all(&[99]).await.unwrap();
+
     assert_eq!(
         crate::net::direct::read_reply(&mut recv).await,
         Err(DirectFault::Unsupported)
     );
-    assert!(theirs.directs.is_idle() && conn.directs.is_idle());
+    assert!(remote_conn.directs.is_idle());
+    assert!(conn.directs.is_idle());
     assert_eq!(a.admitted(), 1, "only the stream is lost");
 }
 
@@ -130,11 +133,13 @@ async fn a_peer_that_knows_no_such_streams_is_asked_once() {
 async fn the_loser_of_two_connections_ends_after_what_runs_on_it() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
-    // Both dial at once, and one of the connections gives way.
+
+    // Both dial simultaneously, and one of the connections is closed.
     let (reply_to_a, reply_to_b) = tokio::join!(ask(&a, &b, "x", vec![]), ask(&b, &a, "x", vec![]));
     assert!(
         reply_to_a.is_ok() && reply_to_b.is_ok(),
         "{reply_to_a:?} {reply_to_b:?}"
     );
+
     until(|| a.admitted() == 1 && b.admitted() == 1).await;
 }

@@ -4,17 +4,26 @@ use super::*;
 
 const FRAME_OVER: usize = crate::wire::limits::FRAME_LEN_MAX + 1;
 
+/// The number of times that a node's host has received `expected`, on any stream.
+fn count_events(node: &Node, expected: &StreamEvent) -> usize {
+    let events = lock(&node.host.events);
+    events.iter().filter(|(_, event)| event == expected).count()
+}
+
 #[tokio::test(start_paused = true)]
 async fn messages_pass_both_ways_and_large_ones_too() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
+
     a.transport.dial(&id("b"), b.address());
     assert!(a.transport.send(&id("b"), Bytes::from_static(b"waits")));
     until(|| b.host.said("connected a") == 1 && a.host.said("connected b") == 1).await;
+
     assert!(b.transport.send(&id("a"), Bytes::from(vec![1; 1_000])));
     assert!(b.transport.send(&id("a"), Bytes::from(vec![2; 900_000])));
     assert!(!b.transport.send(&id("a"), Bytes::from(vec![2; FRAME_OVER])));
     assert!(!b.transport.send(&id("nobody"), Bytes::new()));
+
     until(|| lock(&a.host.messages).len() == 2 && lock(&b.host.messages).len() == 1).await;
     assert_eq!(b.transport.counters().datagrams_sent, 1);
     assert_eq!(b.transport.counters().stream_messages_sent, 1);
@@ -26,10 +35,12 @@ async fn messages_pass_both_ways_and_large_ones_too() {
 async fn a_flood_is_sent_or_counted_as_dropped() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
-    a.transport.dial_seed(b.address()).await.unwrap();
+    a.connect_to(&b).await;
+
     let sent = (0..5_000)
         .filter(|_| a.transport.send(&id("b"), Bytes::from(vec![0; 1_000])))
         .count();
+
     assert!(sent < 5_000 && sent > 60, "{sent}");
     assert_eq!(a.transport.counters().messages_dropped, 5_000 - sent as u64);
     until(|| lock(&b.host.messages).len() == sent).await;
@@ -43,7 +54,8 @@ async fn exchanges_run_both_ways_to_their_end() {
         ..Weather::default()
     });
     let (a, b) = (world.node("a"), world.node("b"));
-    a.transport.dial_seed(b.address()).await.unwrap();
+    a.connect_to(&b).await;
+
     let (local_stream, remote_stream) = (StreamId(1), StreamId(2));
     a.transport.open_stream(&id("b"), local_stream);
     for index in 0..5 {
@@ -52,10 +64,12 @@ async fn exchanges_run_both_ways_to_their_end() {
     }
     a.transport.finish(local_stream);
     until(|| lock(&b.host.events).contains(&(remote_stream, StreamEvent::Finished))).await;
+
     b.transport
         .send_frame(remote_stream, Bytes::from_static(b"answer"));
     b.transport.finish(remote_stream);
     until(|| lock(&a.host.events).contains(&(local_stream, StreamEvent::Finished))).await;
+
     let events = lock(&b.host.events).clone();
     assert_eq!(events[0], (remote_stream, StreamEvent::Opened));
     for index in 0..5 {
@@ -67,12 +81,10 @@ async fn exchanges_run_both_ways_to_their_end() {
             )
         );
     }
-    let sent = lock(&a.host.events)
-        .iter()
-        .filter(|(_, event)| *event == StreamEvent::Sent)
-        .count();
-    assert_eq!(sent, 5);
+
+    assert_eq!(count_events(&a, &StreamEvent::Sent), 5);
     assert!(world.network.lost() > 0);
+
     sleep(Duration::from_secs(60)).await;
     assert!(!lock(&a.host.events).contains(&(local_stream, StreamEvent::Lost)));
 }
@@ -81,18 +93,22 @@ async fn exchanges_run_both_ways_to_their_end() {
 async fn a_stream_that_cannot_go_on_is_lost_once() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
+
     a.transport.open_stream(&id("b"), StreamId(1));
     until(|| *lock(&a.host.events) == [(StreamId(1), StreamEvent::Lost)]).await;
-    a.transport.dial_seed(b.address()).await.unwrap();
+
+    a.connect_to(&b).await;
     a.transport.open_stream(&id("b"), StreamId(3));
     until(|| !lock(&b.host.events).is_empty()).await;
     a.transport.reset(StreamId(3));
     until(|| lock(&b.host.events).contains(&(StreamId(2), StreamEvent::Lost))).await;
+
     a.transport.open_stream(&id("b"), StreamId(5));
     until(|| lock(&b.host.events).contains(&(StreamId(4), StreamEvent::Opened))).await;
     b.transport.close(&id("a"), CloseCode::LEFT, "bye");
     until(|| lock(&a.host.events).contains(&(StreamId(5), StreamEvent::Lost))).await;
     until(|| a.host.said("disconnected b 0x1 bye") == 1).await;
+
     assert_eq!(
         lock(&a.host.events).len(),
         2,
@@ -104,17 +120,17 @@ async fn a_stream_that_cannot_go_on_is_lost_once() {
 async fn slow_and_oversized_frames_are_refused() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
-    a.transport.dial_seed(b.address()).await.unwrap();
-    let conn = lock(&a.transport.shared.pool).current(&id("b")).unwrap();
+    a.connect_to(&b).await;
+    let conn = a.conn_to(&b);
+
     let (mut send, mut recv) = conn.connection.open_bi().await.unwrap();
     send.write_all(b"\x02\0\0").await.unwrap();
-    let stopped = timeout(Duration::from_secs(3), send.stopped())
-        .await
-        .unwrap()
-        .unwrap();
+    let stopped = timeout(Duration::from_secs(3), send.stopped()).await;
+    let stopped = stopped.unwrap().unwrap();
     assert_eq!(stopped, Some(close::varint(CloseCode::TOO_SLOW)));
     assert!(recv.read(&mut [0]).await.is_err());
     assert!(b.admitted() == 1, "only the stream is lost");
+
     let (mut send, _recv) = conn.connection.open_bi().await.unwrap();
     send.write_all(b"\x02\0\x10\0\x01").await.unwrap();
     until(|| a.host.said("disconnected b 0x22 a frame of 1048577 bytes") == 1).await;
@@ -124,13 +140,15 @@ async fn slow_and_oversized_frames_are_refused() {
 async fn an_unknown_kind_costs_only_its_stream() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
-    a.transport.dial_seed(b.address()).await.unwrap();
-    let conn = lock(&a.transport.shared.pool).current(&id("b")).unwrap();
+    a.connect_to(&b).await;
+    let conn = a.conn_to(&b);
+
     for _ in 0..30 {
         let (mut send, _recv) = conn.connection.open_bi().await.unwrap();
         send.write_all(b"\x63").await.unwrap();
         send.stopped().await.unwrap();
     }
+
     assert_eq!(b.transport.counters().streams_refused, 30);
     assert_eq!(a.admitted(), 1);
 }
@@ -139,20 +157,18 @@ async fn an_unknown_kind_costs_only_its_stream() {
 async fn the_ninth_stream_waits() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
-    a.transport.dial_seed(b.address()).await.unwrap();
+    a.connect_to(&b).await;
+
     for index in 0..20 {
         a.transport.open_stream(&id("b"), StreamId(1 + 2 * index));
     }
-    let opened = || {
-        lock(&b.host.events)
-            .iter()
-            .filter(|(_, event)| *event == StreamEvent::Opened)
-            .count()
-    };
+
+    let opened = || count_events(&b, &StreamEvent::Opened);
     // The hello's own credit comes back with the next ones.
     until(|| opened() >= 7).await;
     sleep(Duration::from_secs(5)).await;
     assert!(opened() <= 8);
+
     for index in 0..20 {
         a.transport.finish(StreamId(1 + 2 * index));
         b.transport.finish(StreamId(2 + 2 * index));
@@ -170,13 +186,13 @@ async fn loss_and_a_small_path_stop_nobody() {
         ..Weather::default()
     });
     let (a, b) = (world.node("a"), world.node("b"));
-    a.transport.dial_seed(b.address()).await.unwrap();
+    a.connect_to(&b).await;
+
     for index in 0..20 {
-        assert!(a.transport.send(
-            &id("b"),
-            Bytes::from(vec![index; 1_400 + usize::from(index) * 1_000])
-        ));
+        let len = 1_400 + usize::from(index) * 1_000;
+        assert!(a.transport.send(&id("b"), Bytes::from(vec![index; len])));
     }
+
     until(|| lock(&b.host.messages).len() == 20).await;
 }
 
@@ -184,14 +200,13 @@ async fn loss_and_a_small_path_stop_nobody() {
 async fn an_exchange_that_drips_is_ended() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("server"));
-    a.transport.dial_seed(b.address()).await.unwrap();
-    let conn = lock(&a.transport.shared.pool)
-        .current(&id("server"))
-        .unwrap();
+    a.connect_to(&b).await;
+    let conn = a.conn_to(&b);
     let (mut send, _recv) = conn.connection.open_bi().await.unwrap();
     send.write_all(&[frame::EXCHANGE]).await.unwrap();
+
     let started_at = clock::monotonic();
-    // Each frame is whole and in time, and all of them bring nothing.
+    // Each frame is complete and in time, but together they stay far below the lowest rate.
     while send.write_all(b"\0\0\0\x01x").await.is_ok() {
         sleep(Duration::from_secs(5)).await;
         assert!(
@@ -199,6 +214,7 @@ async fn an_exchange_that_drips_is_ended() {
             "it goes on for ever"
         );
     }
+
     assert!(started_at.elapsed() >= crate::wire::limits::EXCHANGE_AGE);
     assert_eq!(
         send.stopped().await.unwrap(),
@@ -213,24 +229,27 @@ async fn an_exchange_that_drips_is_ended() {
 
 #[tokio::test(start_paused = true)]
 async fn a_frame_may_take_minutes_while_its_bytes_arrive_but_may_not_trickle() {
-    for (kind, step, arrives) in [
+    let cases = [
         (frame::MESSAGES, 2_000, true),
         (frame::EXCHANGE, 2_000, true),
         (frame::MESSAGES, 50, false),
         (frame::EXCHANGE, 500, false),
-    ] {
+    ];
+
+    for (kind, step, arrives) in cases {
         let world = world(Weather::default());
         let (a, b) = (world.node("a"), world.node("b"));
-        a.transport.dial_seed(b.address()).await.unwrap();
-        let conn = lock(&a.transport.shared.pool).current(&id("b")).unwrap();
+        a.connect_to(&b).await;
+        let conn = a.conn_to(&b);
         let (mut send, _recv) = conn.connection.open_bi().await.unwrap();
-        send.write_all(&[&[kind][..], &200_000_u32.to_be_bytes()].concat())
-            .await
-            .unwrap();
+
+        let header = [&[kind][..], &200_000_u32.to_be_bytes()].concat();
+        send.write_all(&header).await.unwrap();
         for _ in 0..100 {
             let _ = send.write_all(&vec![0; step]).await;
             sleep(Duration::from_secs(1)).await;
         }
+
         let counters = b.transport.counters();
         let received = counters.frames_received + counters.stream_messages_received;
         assert_eq!(
@@ -238,6 +257,7 @@ async fn a_frame_may_take_minutes_while_its_bytes_arrive_but_may_not_trickle() {
             (arrives.into(), (!arrives).into()),
             "{kind}, {step}"
         );
+
         let is_reported = lock(&b.host.events)
             .iter()
             .any(|(_, event)| matches!(event, StreamEvent::Receiving(_)));
@@ -254,15 +274,18 @@ async fn a_finished_exchange_reports_its_progress_and_ends_when_the_peer_resets_
     });
     let (a, b) = (world.node("a"), world.node("b"));
     while a.transport.dial_seed(b.address()).await.is_err() {}
+
     let (local_stream, remote_stream) = (StreamId(1), StreamId(2));
     a.transport.open_stream(&id("b"), local_stream);
     a.transport
         .send_frame(local_stream, Bytes::from(vec![0; 1_000_000]));
     a.transport.finish(local_stream);
+
     until(|| !lock(&b.host.events).is_empty()).await;
     b.transport.finish(remote_stream);
     sleep(Duration::from_secs(12)).await;
     assert!(lock(&a.host.events).contains(&(local_stream, StreamEvent::Sending)));
+
     b.transport.reset(remote_stream);
     sleep(Duration::from_secs(100)).await;
     let sent = a.transport.link(&id("b")).unwrap().bytes_sent;
@@ -273,22 +296,18 @@ async fn a_finished_exchange_reports_its_progress_and_ends_when_the_peer_resets_
 async fn a_peer_over_its_datagram_budget_is_paused_closed_and_banned() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("server"));
-    a.transport.dial_seed(b.address()).await.unwrap();
-    let conn = lock(&a.transport.shared.pool)
-        .current(&id("server"))
-        .unwrap();
+    a.connect_to(&b).await;
+    let conn = a.conn_to(&b);
+
     while conn.connection.close_reason().is_none() {
         for _ in 0..200 {
             let _ = conn.connection.send_datagram(Bytes::from_static(b"x"));
         }
         sleep(Duration::from_millis(10)).await;
     }
-    until(|| {
-        a.host
-            .said("disconnected server 0x23 over 5000 datagrams a second")
-            == 1
-    })
-    .await;
+    let expected = "disconnected server 0x23 over 5000 datagrams a second";
+    until(|| a.host.said(expected) == 1).await;
+
     let counters = b.transport.counters();
     assert!(
         counters.reads_paused > 0 && counters.datagrams_received >= 10_000,
@@ -296,21 +315,19 @@ async fn a_peer_over_its_datagram_budget_is_paused_closed_and_banned() {
     );
     assert_eq!(counters.records_paused, 0);
     assert_eq!(counters.closed["rate-limited"], 1);
-    let error = a
-        .transport
-        .dial_seed(b.address())
-        .await
-        .unwrap_err()
-        .to_string();
+
+    let error = a.dial_error(&b).await;
     assert!(
         error.contains("it may come back in") && error.contains("0x23"),
         "{error}"
     );
-    // Nor is it dialled from here.
+
+    // The server does not dial a banned peer either.
     b.transport.dial(&id("a"), a.address());
     until(|| b.host.said("dial-failed a") == 1).await;
+
     sleep(Duration::from_secs(1)).await;
-    a.transport.dial_seed(b.address()).await.unwrap();
+    a.connect_to(&b).await;
     world.serves(&b).await;
 }
 
@@ -318,14 +335,20 @@ async fn a_peer_over_its_datagram_budget_is_paused_closed_and_banned() {
 async fn a_burst_that_the_peer_would_not_read_goes_on_the_stream() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
-    a.transport.dial_seed(b.address()).await.unwrap();
+    a.connect_to(&b).await;
+
     let mut sent = 0;
     for round in 0..400 {
         for _ in 0..100 {
-            sent += usize::from(a.transport.send(&id("b"), Bytes::from_static(b"x")));
+            if a.send_to(&b, b"x") {
+                sent += 1;
+            }
         }
-        sleep(Duration::from_millis(if round < 300 { 10 } else { 100 })).await;
+
+        let delay_ms = if round < 300 { 10 } else { 100 };
+        sleep(Duration::from_millis(delay_ms)).await;
     }
+
     until(|| lock(&b.host.messages).len() == sent).await;
     assert!(a.transport.counters().datagrams_held_back > 0);
     assert_eq!((b.transport.counters().reads_paused, a.admitted()), (0, 1));
@@ -341,21 +364,19 @@ async fn a_peer_over_its_record_budget_is_only_paused() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
     b.host.records.store(100_000, Relaxed);
-    a.transport.dial_seed(b.address()).await.unwrap();
+    a.connect_to(&b).await;
+
     for _ in 0..400 {
         // Too large for a datagram.
         assert!(a.transport.send(&id("b"), Bytes::from(vec![0; 2_000])));
         sleep(Duration::from_millis(50)).await;
     }
+
     let received = lock(&b.host.messages).len();
     assert!((30..=45).contains(&received), "{received} in 20 s");
-    let paused = || {
-        (
-            b.transport.counters().reads_paused,
-            b.transport.counters().records_paused,
-        )
-    };
-    assert!(paused().0 == 0 && paused().1 > 0, "{:?}", paused());
+    let counters = b.transport.counters();
+    assert_eq!(counters.reads_paused, 0, "{counters:?}");
+    assert!(counters.records_paused > 0, "{counters:?}");
     assert_eq!(
         (a.admitted(), b.admitted()),
         (1, 1),
@@ -369,11 +390,13 @@ async fn reconnecting_does_not_refill_a_budget() {
     let (a, b) = (world.node("a"), world.node("b"));
     b.host.records.store(150_000, Relaxed);
     let received = || lock(&b.host.messages).len();
+
     for connection in 0..2 {
-        a.transport.dial_seed(b.address()).await.unwrap();
+        a.connect_to(&b).await;
         for _ in 0..2 {
             assert!(a.transport.send(&id("b"), Bytes::from_static(b"x")));
         }
+
         until(|| received() > 2 * connection).await;
         sleep(Duration::from_millis(100)).await;
         assert_eq!(
@@ -381,9 +404,11 @@ async fn reconnecting_does_not_refill_a_budget() {
             2 + connection,
             "the second connection waits after its first"
         );
+
         a.transport.close(&id("b"), CloseCode::UNSPECIFIED, "again");
         until(|| a.admitted() + b.admitted() == 0).await;
     }
+
     let counters = b.transport.counters();
     assert!(
         counters.reads_paused == 0 && counters.records_paused > 0,
@@ -395,8 +420,9 @@ async fn reconnecting_does_not_refill_a_budget() {
 async fn messages_that_wait_when_their_connection_ends_are_counted_as_dropped() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
-    a.transport.dial_seed(b.address()).await.unwrap();
+    a.connect_to(&b).await;
     world.network.group(b.address(), 1);
+
     let mut accepted = 0;
     while a.transport.send(&id("b"), Bytes::from(vec![0; 100_000])) {
         accepted += 1;
@@ -404,6 +430,7 @@ async fn messages_that_wait_when_their_connection_ends_are_counted_as_dropped() 
     }
     let waiting = accepted - a.transport.counters().stream_messages_sent;
     assert!(waiting > 1, "one is being written");
+
     a.transport.close(&id("b"), CloseCode::UNSPECIFIED, "test");
     until(|| a.transport.counters().messages_dropped > 1).await;
     assert_eq!(a.transport.counters().messages_dropped, waiting + 1);
@@ -416,7 +443,8 @@ mod slow {
     async fn a_message_stream_may_be_silent_for_days() {
         let world = world(Weather::default());
         let (a, b) = (world.node("a"), world.node("b"));
-        a.transport.dial_seed(b.address()).await.unwrap();
+        a.connect_to(&b).await;
+
         for messages in 1..=2 {
             assert!(a.transport.send(&id("b"), Bytes::from(vec![0; 2_000])));
             until(|| lock(&b.host.messages).len() == messages).await;

@@ -28,12 +28,13 @@ struct TestHost {
     log: Mutex<Vec<String>>,
     messages: Mutex<Vec<(NodeId, Bytes)>>,
     events: Mutex<Vec<(StreamId, StreamEvent)>>,
-    /// How many records each message is said to hold.
+    /// How many records each message is reported to hold.
     records: AtomicUsize,
     next: AtomicU64,
 }
 
 impl TestHost {
+    /// The number of log lines that contain `text`.
     fn said(&self, text: &str) -> usize {
         lock(&self.log)
             .iter()
@@ -60,11 +61,8 @@ impl TransportHost for TestHost {
     }
 
     fn disconnected(&self, peer: &NodeId, closed: &Closed) {
-        self.note(format!(
-            "disconnected {peer} {:#x} {}",
-            closed.cause.number(),
-            closed.reason
-        ));
+        let code = closed.cause.number();
+        self.note(format!("disconnected {peer} {code:#x} {}", closed.reason));
     }
 
     fn dial_failed(&self, peer: &NodeId, _address: SocketAddr, error: &Error) {
@@ -101,6 +99,7 @@ impl TransportHost for TestHost {
         if head == "no" {
             return Err((3, Bytes::new()));
         }
+
         Ok(Box::new(move |body| {
             let (sender, receiver) = tokio::sync::oneshot::channel();
             if head == "silence" {
@@ -156,6 +155,29 @@ impl Node {
     fn admitted(&self) -> usize {
         lock(&self.transport.shared.pool).all().len()
     }
+
+    /// Dials a node that must refuse or be refused. Returns the error's text.
+    async fn dial_error(&self, other: &Self) -> String {
+        let result = self.transport.dial_seed(other.address()).await;
+        result.unwrap_err().to_string()
+    }
+
+    /// Dials a node that must admit this one. Returns its id.
+    async fn connect_to(&self, other: &Self) -> NodeId {
+        self.transport.dial_seed(other.address()).await.unwrap()
+    }
+
+    /// The current connection to a peer.
+    fn conn_to(&self, peer: &Self) -> Arc<Conn> {
+        lock(&self.transport.shared.pool)
+            .current(&peer.id())
+            .unwrap()
+    }
+
+    /// Sends a short message. Returns `false` if it was dropped.
+    fn send_to(&self, peer: &Self, message: &'static [u8]) -> bool {
+        self.transport.send(&peer.id(), Bytes::from_static(message))
+    }
 }
 
 struct World {
@@ -199,6 +221,7 @@ fn reload(transport: &Transport, identity: &Identity) -> usize {
     let successor = current
         .successor(identity, Policy::default(), clock::wall_now())
         .unwrap();
+
     current.replace(successor);
     transport.judge_again()
 }
@@ -215,11 +238,8 @@ fn config(name: &str, cluster: &str) -> NetConfig {
 
 impl World {
     fn node(&self, name: &str) -> Node {
-        self.node_as(
-            introduction(name, 1),
-            config(name, "edge"),
-            &self.authority.issue(&id(name)).unwrap(),
-        )
+        let identity = self.authority.issue(&id(name)).unwrap();
+        self.node_as(introduction(name, 1), config(name, "edge"), &identity)
     }
 
     fn node_as(&self, introduction: Introduction, config: NetConfig, identity: &Identity) -> Node {
@@ -231,53 +251,41 @@ impl World {
         Node { host, transport }
     }
 
-    /// The refused peer's view, and proof that the refusing node goes on serving others.
+    /// Asserts that the dial of `bad` fails with the `expected` text, and that the server keeps
+    /// serving others.
     async fn refused(&self, server: &Node, bad: &Node, expected: &str) {
-        let error = bad
-            .transport
-            .dial_seed(server.address())
-            .await
-            .unwrap_err()
-            .to_string();
+        let error = bad.dial_error(server).await;
         assert!(
             error.contains(expected),
             "{error:?} does not say {expected:?}"
         );
-        assert_eq!(
-            server.host.said(&format!(
-                "connected {}",
-                bad.transport.shared.config.node_id
-            )),
-            0
-        );
+
+        let connected = format!("connected {}", bad.id());
+        assert_eq!(server.host.said(&connected), 0);
         self.serves(server).await;
     }
 
+    /// Asserts that a new node can connect to the server and send it a message.
     async fn serves(&self, server: &Node) {
         let good = self.node("good");
-        assert_eq!(
-            good.transport.dial_seed(server.address()).await.unwrap(),
-            id("server")
-        );
-        assert!(
-            good.transport
-                .send(&id("server"), Bytes::from_static(b"hi"))
-        );
+        assert_eq!(good.connect_to(server).await, id("server"));
+
+        assert!(good.send_to(server, b"hi"));
         until(|| {
-            lock(&server.host.messages)
-                .iter()
-                .any(|(from, _)| *from == id("good"))
+            let messages = lock(&server.host.messages);
+            messages.iter().any(|(from, _)| *from == id("good"))
         })
         .await;
     }
 }
 
 async fn until(mut condition: impl FnMut() -> bool) {
-    timeout(Duration::from_secs(60), async {
+    let poll = async {
         while !condition() {
             sleep(Duration::from_millis(5)).await;
         }
-    })
-    .await
-    .expect("condition not met in time");
+    };
+
+    let result = timeout(Duration::from_secs(60), poll).await;
+    result.expect("condition not met in time");
 }

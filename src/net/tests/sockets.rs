@@ -8,13 +8,18 @@ fn real(name: &str, authority: &Authority, bind: SocketAddr) -> Node {
         bind,
         ..config(name, "edge")
     };
-    let transport = Transport::bind(
-        config,
-        in_force(&authority.issue(&id(name)).unwrap()),
-        Arc::clone(&host) as _,
-    )
-    .unwrap();
+    let identity = authority.issue(&id(name)).unwrap();
+
+    let transport = Transport::bind(config, in_force(&identity), Arc::clone(&host) as _).unwrap();
     Node { host, transport }
+}
+
+fn bind_as_b(bind: SocketAddr, identity: &Identity) -> Result<Transport, Error> {
+    let config = NetConfig {
+        bind,
+        ..config("b", "edge")
+    };
+    Transport::bind(config, in_force(identity), host(introduction("b", 1)))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -25,21 +30,23 @@ async fn real_sockets_carry_it_and_are_freed() {
         real("a", &authority, any_port),
         real("b", &authority, any_port),
     );
-    a.transport.dial_seed(b.address()).await.unwrap();
+
+    a.connect_to(&b).await;
     assert!(a.transport.send(&id("b"), Bytes::from_static(b"small")));
     assert!(a.transport.send(&id("b"), Bytes::from(vec![0; 500_000])));
     until(|| lock(&b.host.messages).len() == 2).await;
-    let taken = Transport::bind(
-        NetConfig {
-            bind: b.address(),
-            ..config("c", "edge")
-        },
-        in_force(&authority.issue(&id("c")).unwrap()),
-        host(introduction("c", 1)),
-    );
-    assert!(matches!(taken, Err(Error::Bind { .. })));
+
+    let same_port = NetConfig {
+        bind: b.address(),
+        ..config("c", "edge")
+    };
+    let identity = authority.issue(&id("c")).unwrap();
+    let result = Transport::bind(same_port, in_force(&identity), host(introduction("c", 1)));
+    assert!(matches!(result, Err(Error::Bind { .. })));
+
     b.transport.shutdown(CloseCode::LEFT, "bye").await;
     until(|| a.host.said("disconnected b 0x1 bye") == 1).await;
+
     let restarted = real("b", &authority, b.address());
     a.transport.dial(&id("b"), restarted.address());
     until(|| a.host.said("connected b 1") == 2).await;
@@ -50,8 +57,10 @@ async fn a_dropped_transport_frees_its_port_and_ends_its_tasks() {
     let authority = Authority::generate("edge").unwrap();
     let a = real("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
     let b = real("b", &authority, (Ipv4Addr::LOCALHOST, 0).into());
-    a.transport.dial_seed(b.address()).await.unwrap();
-    let (address, shared) = (b.address(), Arc::downgrade(&b.transport.shared));
+    a.connect_to(&b).await;
+    let address = b.address();
+    let shared = Arc::downgrade(&b.transport.shared);
+
     drop(b);
     until(|| shared.strong_count() == 0).await;
     until(|| std::net::UdpSocket::bind(address).is_ok()).await;
@@ -62,13 +71,7 @@ async fn a_crash_is_known_as_soon_as_the_next_process_has_the_port() {
     let authority = Authority::generate("edge").unwrap();
     let a = real("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
     let identity = authority.issue(&id("b")).unwrap();
-    let begin = |bind| {
-        let config = NetConfig {
-            bind,
-            ..config("b", "edge")
-        };
-        Transport::bind(config, in_force(&identity), host(introduction("b", 1)))
-    };
+
     let process = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -76,25 +79,29 @@ async fn a_crash_is_known_as_soon_as_the_next_process_has_the_port() {
         .unwrap();
     let b = {
         let _inside = process.enter();
-        begin((Ipv4Addr::LOCALHOST, 0).into()).unwrap()
+        bind_as_b((Ipv4Addr::LOCALHOST, 0).into(), &identity).unwrap()
     };
     let address = b.local_address();
     a.transport.dial_seed(address).await.unwrap();
+
     // A killed process sends no close, so drop the runtime that would send it first.
     tokio::task::spawn_blocking(|| drop(process)).await.unwrap();
     drop(b);
+
     let mut successor = None;
     until(|| {
-        successor = begin(address).ok();
+        successor = bind_as_b(address, &identity).ok();
         successor.is_some()
     })
     .await;
+
     until(|| {
         a.transport
             .send(&id("b"), Bytes::from_static(b"are you there"));
         a.host.said("disconnected b") == 1
     })
     .await;
+
     assert_eq!(
         a.host.said("reset by peer"),
         1,
@@ -110,6 +117,7 @@ mod slow {
     async fn a_certificate_that_ends_ends_its_connection() {
         let authority = Authority::generate("edge").unwrap();
         let a = real("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
+
         let now = clock::wall_now();
         let validity = Validity {
             not_before: now - Duration::from_secs(60),
@@ -123,15 +131,14 @@ mod slow {
             Arc::clone(&host) as _,
         )
         .unwrap();
+
         transport.dial_seed(a.address()).await.unwrap();
-        until(|| {
-            a.host
-                .said("disconnected b 0x12 the certificate of b has expired")
-                == 1
-        })
-        .await;
+        let expected = "disconnected b 0x12 the certificate of b has expired";
+        until(|| a.host.said(expected) == 1).await;
         until(|| host.said("disconnected a 0x12") == 1).await;
-        assert_eq!(reload(&transport, &authority.issue(&id("b")).unwrap()), 0);
+
+        let renewed = authority.issue(&id("b")).unwrap();
+        assert_eq!(reload(&transport, &renewed), 0);
         transport.dial_seed(a.address()).await.unwrap();
     }
 }

@@ -1,0 +1,56 @@
+//! Decides which incoming handshakes may begin, which must first validate their address, and which
+//! are ignored.
+
+use std::sync::Arc;
+
+use quinn::{Endpoint, Incoming};
+
+use crate::{
+    net::{Shared, hello},
+    util::{clock, sync::lock},
+};
+
+/// Accepts incoming handshakes within the rate limits.
+pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
+    while let Some(incoming) = endpoint.accept().await {
+        on_incoming(&shared, incoming);
+    }
+}
+
+fn on_incoming(shared: &Arc<Shared>, incoming: Incoming) {
+    shared.counters.handshakes_seen.one();
+
+    let Ok(admission_permit) = Arc::clone(&shared.unwelcomed).try_acquire_owned() else {
+        shared.counters.handshakes_ignored.one();
+        incoming.ignore();
+        return;
+    };
+
+    let now = clock::monotonic();
+    let mut unvalidated_permit = None;
+    if incoming.remote_address_validated() {
+        let is_allowed = lock(&shared.gate).take(incoming.remote_address().ip(), now);
+        if !is_allowed {
+            shared.counters.handshakes_ignored.one();
+            incoming.ignore(); // an honest peer retransmits
+            return;
+        }
+    } else {
+        unvalidated_permit = Arc::clone(&shared.unvalidated).try_acquire_owned().ok();
+        let is_allowed = match unvalidated_permit {
+            Some(_) => lock(&shared.gate).take_unproven(now),
+            None => false,
+        };
+        if !is_allowed {
+            shared.counters.handshakes_retried.one();
+            let _ = incoming.retry(); // an honest peer returns with the token
+            return;
+        }
+    }
+
+    let admission = hello::accept(Arc::clone(shared), incoming, unvalidated_permit);
+    shared.spawn(async move {
+        admission.await;
+        drop(admission_permit);
+    });
+}

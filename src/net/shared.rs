@@ -1,0 +1,223 @@
+//! Creates and stops the state that all tasks of the transport share, and holds the operations on
+//! it that belong to no single topic.
+//!
+//! The parent defines `Shared` itself. Its fields have the types of files that use it, and those
+//! files would otherwise import this one in turn.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, AtomicUsize},
+    },
+    time::Duration,
+};
+
+use quinn::{AsyncUdpSocket, Endpoint};
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, Semaphore},
+    task::JoinSet,
+};
+
+use crate::{
+    Error, NodeId,
+    identity::{InForce, Role},
+    net::{
+        Closed, NetConfig, Shared, TransportHost,
+        budget::HandshakeGate,
+        close,
+        conn::{Conn, peer_chain},
+        endpoint,
+        far_dials::FarDials,
+        handshake, hello,
+        own_dials::OwnDials,
+        port_probe,
+        serve::HostEvents,
+        sessions::Sessions,
+        socket::ClosableSocket,
+        stats::NetCounters,
+        stream::Streams,
+        tls::Tls,
+    },
+    util::{clock, sync::lock, task::boxed},
+    wire::{CloseCode, limits, path::PathReport},
+};
+
+impl Shared {
+    /// Opens an endpoint on `socket`, and returns it with the new state.
+    ///
+    /// `closable_socket` is the same socket, or `None` if that is a test's.
+    pub(super) fn new(
+        config: NetConfig,
+        identity: InForce,
+        host: Arc<dyn TransportHost>,
+        runtime: Handle,
+        socket: Arc<dyn AsyncUdpSocket>,
+        closable_socket: Option<Arc<ClosableSocket>>,
+    ) -> Result<(Arc<Self>, Endpoint), Error> {
+        let local_address = socket.local_addr().map_err(socket_error)?;
+        let endpoint_config = endpoint::endpoint_config(&identity.get().identity);
+        let tls = Tls::new(identity);
+        let sessions = Sessions::new(&tls)?;
+
+        let endpoint = Endpoint::new_with_abstract_socket(
+            endpoint_config,
+            Some((*sessions.configs().server).clone()),
+            socket,
+            Arc::new(handshake::InterceptingRuntime),
+        )
+        .map_err(socket_error)?;
+
+        let now = clock::monotonic();
+        let gate = HandshakeGate::new(limits::HANDSHAKES, limits::HANDSHAKES_ALL, now);
+        let shared = Arc::new(Self {
+            connections_max: AtomicUsize::new(config.max_connections),
+            far_dials: FarDials::new(config.has_zone),
+            config,
+            host,
+            tls,
+            sessions,
+            runtime,
+            local: local_address,
+            endpoint: Mutex::new(Some(endpoint.clone())),
+            socket: closable_socket,
+            tasks: Mutex::new(Some(JoinSet::new())),
+            pool: Mutex::default(),
+            own_dials: OwnDials::default(),
+            events: HostEvents::default(),
+            streams: Streams::default(),
+            counters: NetCounters::default(),
+            gate: Mutex::new(gate),
+            penalties: Mutex::default(),
+            peers: Mutex::default(),
+            refusals: Mutex::default(),
+            slow_links: Mutex::default(),
+            unwelcomed: Arc::new(Semaphore::new(limits::UNWELCOMED_MAX)),
+            unvalidated: Arc::new(Semaphore::new(limits::UNVALIDATED_MAX)),
+            port_probes: Arc::new(Semaphore::new(port_probe::IN_FLIGHT_MAX)),
+            generation: AtomicU64::new(0),
+            admitted: Notify::new(),
+        });
+
+        Ok((shared, endpoint))
+    }
+
+    /// Runs a task that ends with the transport.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Some(tasks) = lock(&self.tasks).as_mut() {
+            // A finished task stays in the set until it is joined.
+            while tasks.try_join_next().is_some() {}
+
+            tasks.spawn_on(boxed(task), &self.runtime);
+        }
+    }
+
+    /// Spawns a dial that the pool has registered.
+    pub(super) fn dial(self: &Arc<Self>, peer: &NodeId, address: SocketAddr) {
+        let shared = Arc::clone(self);
+        let peer = peer.clone();
+
+        self.spawn(async move {
+            let failure = if let Some(closed) = shared.ban_of(&peer) {
+                Some(closed.refusal(address))
+            } else {
+                let result = hello::dial(&shared, address, Some(&peer), limits::HANDSHAKE).await;
+                result.err()
+            };
+
+            shared.dial_ended(&peer, address, failure);
+        });
+    }
+
+    /// Whether the peer has acknowledged a packet during the last `period`.
+    pub(super) fn has_acknowledged(&self, peer: &NodeId, period: Duration) -> bool {
+        self.path(peer).is_some_and(|path| path.since_ack < period)
+    }
+
+    pub(super) fn path(&self, peer: &NodeId) -> Option<PathReport> {
+        let conn = lock(&self.pool).open(peer)?;
+        conn.path()
+    }
+
+    /// Whether this node's connection stays if both nodes have dialled simultaneously.
+    pub(super) fn keeps_own_dial(&self, peer: &NodeId) -> bool {
+        self.config.node_id < *peer
+    }
+
+    pub(super) fn endpoint(&self) -> Option<Endpoint> {
+        lock(&self.endpoint).clone()
+    }
+
+    /// Stops everything without waiting for peers to be notified.
+    pub(super) fn halt(&self) {
+        let tasks = lock(&self.tasks).take();
+        drop(tasks); // aborts them
+
+        self.streams.clear();
+        let conns = lock(&self.pool).stop();
+        drop(conns);
+
+        if let Some(endpoint) = lock(&self.endpoint).take() {
+            endpoint.close(close::varint(CloseCode::UNSPECIFIED), b"");
+        }
+        if let Some(socket) = &self.socket {
+            socket.close();
+        }
+    }
+
+    /// Verifies a peer against the current identity. If that fails, closes the connection and
+    /// returns `false`.
+    pub(super) fn verify_or_close(&self, conn: &Conn) -> bool {
+        let role = if conn.dialled {
+            Role::Dialled
+        } else {
+            Role::Dialler
+        };
+        let chain = peer_chain(&conn.connection).unwrap_or_default();
+
+        let reason = match self.tls.judge(&chain, role) {
+            Ok(peer) if peer.cluster == self.config.cluster => {
+                // The expiry depends on the roots, and one may have been added or removed.
+                *lock(&conn.not_after) = peer.not_after;
+                return true;
+            }
+            Ok(peer) => format!(
+                "the certificate is of cluster {}, ours is {}",
+                peer.cluster, self.config.cluster
+            ),
+            Err(rejection) => rejection.reason,
+        };
+
+        conn.close(Closed::ours(CloseCode::NO_LONGER_TRUSTED, reason));
+        false
+    }
+
+    /// The refusal for a peer that is banned for exceeding its budget.
+    pub(super) fn ban_of(&self, peer: &NodeId) -> Option<Closed> {
+        let remaining = lock(&self.penalties).left(peer, clock::monotonic())?;
+
+        let reason = format!(
+            "{peer} was over its budget a moment ago; it may come back in {:.1} s",
+            remaining.as_secs_f64()
+        );
+        Some(Closed::ours(CloseCode::RATE_LIMITED, reason))
+    }
+
+    /// Disconnects a peer that exceeds its budget, and bans it for a while.
+    pub(super) fn limit(&self, conn: &Conn, reason: String) {
+        if !conn.is_open() {
+            return; // buffered datagrams must not extend the ban
+        }
+
+        lock(&self.penalties).ban(&conn.peer, clock::monotonic());
+        conn.close(Closed::ours(CloseCode::RATE_LIMITED, reason));
+    }
+}
+
+fn socket_error(source: std::io::Error) -> Error {
+    Error::System {
+        action: "serve on the socket",
+        source,
+    }
+}
