@@ -49,7 +49,7 @@ pub(crate) trait CoreCrypto: Send + Sync {
     /// `message`.
     fn verify(
         &self,
-        who: (&NodeId, Option<&str>),
+        signer: (&NodeId, Option<&str>),
         chain: &[u8],
         message: &[u8],
         signature: &[u8],

@@ -78,8 +78,8 @@ impl Protocol {
     }
 
     /// Passes on the digests of a ping or ack.
-    pub(super) fn on_digests(&mut self, peer: &NodeId, theirs: &Digests) {
-        self.sync_if_digests_differ(peer, theirs);
+    pub(super) fn on_digests(&mut self, peer: &NodeId, remote: &Digests) {
+        self.sync_if_digests_differ(peer, remote);
     }
 
     /// Announces a peer's batch while the store's vector does not include it yet.
@@ -94,14 +94,17 @@ impl Protocol {
     /// Announces that an entry of the version vector has grown. A local write counts as spread.
     pub(super) fn on_new_dots(
         &mut self,
-        of: &StateType,
+        state_type: &StateType,
         source: &NodeId,
         epoch: u64,
         path: RecordPath,
     ) {
         self.sync_state.note_change(self.cx.now.time);
-        self.gossip
-            .queue(&mut self.cx, (of.clone(), source.clone(), epoch), path);
+        self.gossip.queue(
+            &mut self.cx,
+            (state_type.clone(), source.clone(), epoch),
+            path,
+        );
         self.spreader
             .kept_polls
             .answer(&mut self.cx, &self.store, source);

@@ -171,14 +171,13 @@ impl Protocol {
     /// Handles a message from a peer's stream. A malformed one spoils the stream, so the connection
     /// is closed.
     pub(crate) fn handle_message(&mut self, from: &NodeId, bytes: &Bytes, now: Now) {
-        if let Err(Malformed(fault)) = self.take_message(from, bytes, now) {
+        if let Err(Malformed(reason)) = self.take_message(from, bytes, now) {
             let peer = from.clone();
             let code = CloseCode::PROTOCOL_VIOLATION;
-            self.cx.io.outputs.push_back(Output::Close {
-                peer,
-                code,
-                reason: fault,
-            });
+            self.cx
+                .io
+                .outputs
+                .push_back(Output::Close { peer, code, reason });
         }
     }
 
@@ -210,7 +209,7 @@ impl Protocol {
                     .into_iter()
                     .try_for_each(|part| self.handle_part(from, part))
             }
-            Err(fault) => Err(fault),
+            Err(error) => Err(error),
         };
         self.spreader.acknowledge(&mut self.cx, from);
         if result.is_err() {
@@ -230,16 +229,16 @@ impl Protocol {
             Part::Solicit(solicit) => self.on_solicit(from, &solicit),
             Part::Spread(body) => self.on_spread(from, &body)?,
             Part::AckLater => {}
-            Part::Took(took) => self.on_took(from, &took),
-            Part::News(news) => self.on_news(from, &news),
+            Part::Took(ack) => self.on_took(from, &ack),
+            Part::News(digest) => self.on_news(from, &digest),
             Part::Pull(pull) => self.on_pull(from, &pull),
-            Part::AskHeld(ask) => {
+            Part::AskHeld(request) => {
                 self.spreader
                     .kept_polls
-                    .on_poll(&mut self.cx, &self.store, from, ask);
+                    .on_poll(&mut self.cx, &self.store, from, request);
             }
-            Part::Held(held) => self.on_poll_answer(from, held, true),
-            Part::Lacked(lacked) => self.on_poll_answer(from, lacked, false),
+            Part::Held(answer) => self.on_poll_answer(from, answer, true),
+            Part::Lacked(answer) => self.on_poll_answer(from, answer, false),
             Part::AskHeldOf(request) => self.on_ask_held_of(from, request),
             Part::HeldBy(answer) => self.on_held_by(from, answer),
             Part::NeedsHelp => self.spreader.help_requests.note(&mut self.cx, from),

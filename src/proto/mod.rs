@@ -132,7 +132,7 @@ impl Protocol {
         let me = config.node_id.clone();
         let hash_key = key_of(&config.cluster);
         let rng = fastrand::Rng::with_seed(seed);
-        let mut own = fastrand::Rng::with_seed(!seed);
+        let mut index_rng = fastrand::Rng::with_seed(!seed);
         let store = Store::new(StoreConfig {
             me: me.clone(),
             epoch: config.epoch,
@@ -142,7 +142,7 @@ impl Protocol {
             disabled: config.disabled.clone(),
             signed: config.signed.clone(),
             hash_key,
-            index_key: (own.u64(..), own.u64(..)),
+            index_key: (index_rng.u64(..), index_rng.u64(..)),
         });
         let io = Io::new(rng, config.versions, now.time);
         let members = Members::new(me.clone(), hash_key);
@@ -362,18 +362,18 @@ impl Protocol {
 
     /// The alive and suspect members. Those that have not changed are shared with `before`, an
     /// earlier result.
-    pub(crate) fn live_members(&self, before: &[Arc<LiveMember>]) -> LiveMembers {
+    pub(crate) fn live_members(&self, previous: &[Arc<LiveMember>]) -> LiveMembers {
         let live = self
             .cx
             .members
             .iter()
             .filter(|(_, member)| member.is_live());
         live.map(|(id, member)| {
-            let place = before
+            let place = previous
                 .binary_search_by(|earlier| earlier.node_id.cmp(id))
                 .ok();
             let is_zone_lost = self.swim.lost.contains(&member.body.zone);
-            member.as_live(place.map(|place| &before[place]), is_zone_lost)
+            member.as_live(place.map(|place| &previous[place]), is_zone_lost)
         })
         .collect()
     }

@@ -7,12 +7,12 @@ use crate::proto::{Context, Now, Protocol, ProtocolConfig, Timer};
 impl Protocol {
     /// Starts or stops replicating a type. After stopping, the caller must run `drop_page` to its
     /// end.
-    pub(crate) fn set_sync(&mut self, state_type: &StateType, on: bool, now: Now) {
+    pub(crate) fn set_sync(&mut self, state_type: &StateType, is_enabled: bool, now: Now) {
         self.enter(now);
         // A running exchange would mark dots as known whose records were skipped.
         self.sync.reset_all(&mut self.cx.io);
-        self.set_kept(state_type, on);
-        if on {
+        self.set_kept(state_type, is_enabled);
+        if is_enabled {
             self.push_pull(); // informs the peer and fetches missed records
         }
     }
@@ -29,7 +29,7 @@ impl Protocol {
     /// Applies new intervals and limits at once. For types see `set_sync`, for tags `set_tags`.
     pub(crate) fn reconfigure(&mut self, new: &ProtocolConfig, now: Now) {
         self.enter(now);
-        let ticks = self.cx.config.ticks();
+        let old_timers = self.cx.config.ticks();
         let old = self.cx.config.clone();
         self.cx.config = ProtocolConfig {
             node_id: old.node_id,
@@ -45,7 +45,7 @@ impl Protocol {
         };
         self.store
             .reconfigure(self.cx.config.tombstone_ttl, self.cx.config.max_batch_size);
-        for ((timer, interval), (_, before)) in self.cx.config.ticks().into_iter().zip(ticks) {
+        for ((timer, interval), (_, before)) in self.cx.config.ticks().into_iter().zip(old_timers) {
             if interval != before {
                 // A longer interval takes effect after the tick that is already scheduled.
                 let phase = self.cx.io.jitter(interval);
@@ -72,13 +72,13 @@ impl Protocol {
 /// Recomputes the timeouts of running suspicions, so that a shorter ping interval shortens them
 /// too.
 fn retime_suspicions(cx: &mut Context) {
-    let count = cx.members.live();
+    let live_count = cx.members.live();
     for id in cx.members.ids_where(|member| member.suspicion.is_some()) {
         let mut ends = None;
         cx.members.note(&id, |member| {
             if let Some(suspicion) = &mut member.suspicion {
                 let before = suspicion.ends();
-                suspicion.reconfigure(&cx.config, count);
+                suspicion.reconfigure(&cx.config, live_count);
                 ends = Some((before, suspicion.ends()));
             }
         });

@@ -74,9 +74,9 @@ struct Asked {
 }
 
 impl Asked {
-    fn new(promised: Bytes, now: Now) -> Self {
+    fn new(advertised_age: Bytes, now: Now) -> Self {
         Self {
-            promised,
+            promised: advertised_age,
             first: now.time,
             last: now.time,
             arriving: None,
@@ -110,16 +110,16 @@ impl Protocol {
     pub(crate) fn take_lists(&mut self, lists: Vec<List>, now: Now) {
         self.enter(now);
         self.on_trust_changed();
-        let is_news = self.lists.replace(lists);
-        if is_news && !self.swim.leave.has_begun() {
+        let has_newer = self.lists.replace(lists);
+        if has_newer && !self.swim.leave.has_begun() {
             self.lists.begin_advertising(&mut self.cx);
         }
     }
 
     /// Takes the host's verdict on an `Output::List`.
-    pub(crate) fn list_judged(&mut self, from: &NodeId, judged: ListVerdict, now: Now) {
+    pub(crate) fn list_judged(&mut self, from: &NodeId, verdict: ListVerdict, now: Now) {
         self.enter(now);
-        match judged {
+        match verdict {
             ListVerdict::News => self.cx.io.counters.lists_taken += 1,
             ListVerdict::Known => self.cx.io.counters.lists_known += 1,
             ListVerdict::Bad => self.lists.distrust(&mut self.cx, from),
@@ -149,17 +149,17 @@ impl Protocol {
 impl Lists {
     /// Replaces the lists in force, and returns whether any is newer.
     fn replace(&mut self, lists: Vec<List>) -> bool {
-        let is_news = lists
+        let has_newer = lists
             .iter()
             .any(|list| self.is_newer(list.issuer, &list.age));
         self.held = lists.into_iter().map(|list| (list.issuer, list)).collect();
-        is_news
+        has_newer
     }
 
     /// Sends the first advertisement, and plans its repeats.
     fn begin_advertising(&mut self, cx: &mut Context) {
         self.ticks = 2 * log10_ceil(cx.members.live() + 1);
-        self.asked.retain(|_, asked| asked.is_open(cx.now));
+        self.asked.retain(|_, request| request.is_open(cx.now));
         self.advertise(cx, FIRST_FANOUT);
         cx.plan_gossip();
     }
@@ -284,16 +284,16 @@ impl Lists {
     }
 
     fn request(&mut self, cx: &mut Context, peer: &NodeId, head: &ListHead) {
-        self.asked.retain(|_, asked| asked.is_open(cx.now));
+        self.asked.retain(|_, request| request.is_open(cx.now));
         // Retries run on a timer. If each advertisement renewed the request, one peer could shut
         // out all others. But a request for a list that has arrived meanwhile holds up nothing.
-        let is_unmet = |asked: &Asked| self.is_newer(head.issuer, &asked.promised);
+        let is_unmet = |request: &Asked| self.is_newer(head.issuer, &request.promised);
         let is_asked = self
             .asked
             .get(&(head.issuer, peer.clone()))
             .is_some_and(is_unmet);
-        let is_awaited = |((issuer, _), asked): (&(u64, NodeId), &Asked)| {
-            *issuer == head.issuer && cx.now.time.since(asked.first) < WAIT && is_unmet(asked)
+        let is_awaited = |((issuer, _), request): (&(u64, NodeId), &Asked)| {
+            *issuer == head.issuer && cx.now.time.since(request.first) < WAIT && is_unmet(request)
         };
         let is_distrusted = self
             .distrusted
@@ -308,11 +308,11 @@ impl Lists {
         }
 
         let key = (head.issuer, peer.clone());
-        let asked = Asked {
+        let request = Asked {
             follows_another: self.asked.contains_key(&key),
             ..Asked::new(head.age.clone(), cx.now)
         };
-        self.asked.insert(key, asked);
+        self.asked.insert(key, request);
         cx.send_part(
             peer,
             kind::NEED_LIST,
@@ -324,24 +324,28 @@ impl Lists {
     }
 
     fn ask_again(&mut self, cx: &mut Context) {
-        for (&(issuer, ref peer), asked) in self.asked.iter_mut() {
+        for (&(issuer, ref peer), request) in self.asked.iter_mut() {
             let is_lacking = self
                 .held
                 .get(&issuer)
-                .is_none_or(|held| held.age < asked.promised);
-            let wait = if asked.pieces == 0 { WAIT } else { PIECE_WAIT };
+                .is_none_or(|current| current.age < request.promised);
+            let wait = if request.pieces == 0 {
+                WAIT
+            } else {
+                PIECE_WAIT
+            };
             // A second copy would only queue behind the first.
-            let is_arriving = asked
+            let is_arriving = request
                 .arriving
                 .is_some_and(|at| cx.now.time.since(at) < limits::FRAME);
             if is_lacking
                 && !is_arriving
-                && asked.times < TIMES_MAX
-                && cx.now.time.since(asked.last) >= wait
+                && request.times < TIMES_MAX
+                && cx.now.time.since(request.last) >= wait
             {
-                asked.last = cx.now.time;
-                asked.times += 1;
-                match asked.pieces {
+                request.last = cx.now.time;
+                request.times += 1;
+                match request.pieces {
                     0 => cx.send_part(peer, kind::NEED_LIST, &NeedList { issuer }),
                     index => cx.send_part(peer, kind::NEED_PIECE, &NeedPiece { issuer, index }),
                 }
@@ -352,8 +356,8 @@ impl Lists {
     /// Keeps the requests to a peer open while its bytes arrive. Other peers are still asked, or a
     /// revoked node could hold back the list by sending slowly.
     pub(super) fn note_arriving(&mut self, peer: &NodeId, now: Now) {
-        for (_, asked) in self.asked.iter_mut().filter(|((_, of), _)| of == peer) {
-            asked.arriving = Some(now.time);
+        for (_, request) in self.asked.iter_mut().filter(|((_, of), _)| of == peer) {
+            request.arriving = Some(now.time);
         }
     }
 
@@ -361,7 +365,7 @@ impl Lists {
     pub(super) fn on_piece(&mut self, cx: &mut Context, peer: &NodeId, piece: &ListPiece) {
         let issuer = piece.issuer;
         let key = (piece.issuer, peer.clone());
-        if self.is_late_answer(&key, |held| held.age == piece.age) {
+        if self.is_late_answer(&key, |current| current.age == piece.age) {
             cx.io.counters.lists_known += 1;
             return;
         }
@@ -369,12 +373,12 @@ impl Lists {
         let is_next = self
             .asked
             .get(&key)
-            .is_some_and(|of| of.is_open(cx.now) && of.pieces == piece.index);
+            .is_some_and(|request| request.is_open(cx.now) && request.pieces == piece.index);
         if !is_next {
             cx.io.counters.lists_unasked += 1;
             return;
         }
-        let Some(mut asked) = self.asked.remove(&key) else {
+        let Some(mut request) = self.asked.remove(&key) else {
             return;
         };
         if piece.bytes.len() > PIECE_LEN || piece.index >= PIECES_MAX {
@@ -384,19 +388,19 @@ impl Lists {
         let mut downloads = self.asked.iter().filter(|(_, other)| other.pieces > 0);
         let is_busy =
             downloads.clone().count() >= DOWNLOADS_MAX || downloads.any(|((_, of), _)| of == peer);
-        let is_replaced = piece.age != asked.promised;
+        let is_replaced = piece.age != request.promised;
         if is_busy || is_replaced {
             // A busy node asks again. Otherwise the request lapses, so that the peer cannot start
             // over at will.
             if is_replaced {
-                asked.times = TIMES_MAX;
+                request.times = TIMES_MAX;
             }
-            self.asked.insert(key, asked);
+            self.asked.insert(key, request);
             return;
         }
-        asked.bytes.extend_from_slice(&piece.bytes);
-        if piece.last || !self.is_newer(issuer, &asked.promised) {
-            self.pass_to_host(cx, peer, issuer, asked.promised, asked.bytes.into());
+        request.bytes.extend_from_slice(&piece.bytes);
+        if piece.last || !self.is_newer(issuer, &request.promised) {
+            self.pass_to_host(cx, peer, issuer, request.promised, request.bytes.into());
             return;
         }
         let index = piece.index + 1;
@@ -404,8 +408,8 @@ impl Lists {
             key,
             Asked {
                 pieces: index,
-                bytes: asked.bytes,
-                ..Asked::new(asked.promised, cx.now)
+                bytes: request.bytes,
+                ..Asked::new(request.promised, cx.now)
             },
         );
         cx.send_part(peer, kind::NEED_PIECE, &NeedPiece { issuer, index });
@@ -414,13 +418,17 @@ impl Lists {
     /// Passes a list to the host, but only if it was requested from this peer.
     pub(super) fn on_list(&mut self, cx: &mut Context, peer: &NodeId, offer: TheList) {
         let key = (offer.issuer, peer.clone());
-        if self.is_late_answer(&key, |held| held.bytes == offer.list) {
+        if self.is_late_answer(&key, |current| current.bytes == offer.list) {
             cx.io.counters.lists_known += 1;
             return;
         }
 
-        let asked = self.asked.remove(&key);
-        let Some(Asked { promised, .. }) = asked.filter(|asked| asked.is_open(cx.now)) else {
+        let request = self.asked.remove(&key);
+        let Some(Asked {
+            promised: advertised_age,
+            ..
+        }) = request.filter(|request| request.is_open(cx.now))
+        else {
             cx.io.counters.lists_unasked += 1;
             return;
         };
@@ -428,16 +436,16 @@ impl Lists {
             self.distrust(cx, peer);
             return;
         }
-        self.pass_to_host(cx, peer, offer.issuer, promised, offer.list);
+        self.pass_to_host(cx, peer, offer.issuer, advertised_age, offer.list);
     }
 
     /// Whether a peer sends the list in force while a newer one is requested from it. That answers
     /// an earlier request, so the later one stays open.
-    fn is_late_answer(&self, request: &(u64, NodeId), is_sent: impl Fn(&List) -> bool) -> bool {
-        let Some((asked, held)) = self.asked.get(request).zip(self.held.get(&request.0)) else {
+    fn is_late_answer(&self, key: &(u64, NodeId), is_sent: impl Fn(&List) -> bool) -> bool {
+        let Some((request, current)) = self.asked.get(key).zip(self.held.get(&key.0)) else {
             return false;
         };
-        asked.follows_another && held.age < asked.promised && is_sent(held)
+        request.follows_another && current.age < request.promised && is_sent(current)
     }
 
     fn pass_to_host(&self, cx: &mut Context, peer: &NodeId, issuer: u64, age: Bytes, bytes: Bytes) {
@@ -459,7 +467,9 @@ impl Lists {
     }
 
     fn is_newer(&self, issuer: u64, age: &Bytes) -> bool {
-        self.held.get(&issuer).is_none_or(|held| held.age < *age)
+        self.held
+            .get(&issuer)
+            .is_none_or(|current| current.age < *age)
     }
 
     /// Counts an invalid list, and stops asking its sender.
@@ -471,9 +481,9 @@ impl Lists {
     }
 
     pub(super) fn sweep(&mut self, now: Now) {
-        self.asked.retain(|_, asked| asked.is_open(now));
+        self.asked.retain(|_, request| request.is_open(now));
         self.distrusted
-            .retain(|_, at| now.time.since(*at) < DISTRUST);
+            .retain(|_, since| now.time.since(*since) < DISTRUST);
         self.served
             .retain(|_, (.., at)| now.time.since(*at) < SERVE_EVERY);
     }

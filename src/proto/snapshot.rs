@@ -55,28 +55,30 @@ impl Refused {
         mut batch: RecordBatch,
         written_ms: u64,
     ) -> Option<Vec<Effect>> {
-        let of = store.kept_type(&batch.state_type)?;
-        let mut left: Vec<u64> = Vec::new();
-        if cx.config.requires_signatures(of.as_str()) && !cx.config.roles.enforces(of.as_str()) {
+        let state_type = store.kept_type(&batch.state_type)?;
+        let mut refused_seqs: Vec<u64> = Vec::new();
+        if cx.config.requires_signatures(state_type.as_str())
+            && !cx.config.roles.enforces(state_type.as_str())
+        {
             // Peers would refuse records from before the type required signatures. Orders stay, to
             // be adopted.
             batch.records.retain(|record| {
                 // Signed when sent.
-                let fits = !record.proof.is_empty() || batch.source == cx.config.node_id;
-                if !fits {
-                    left.push(record.seq);
+                let is_acceptable = !record.proof.is_empty() || batch.source == cx.config.node_id;
+                if !is_acceptable {
+                    refused_seqs.push(record.seq);
                 }
-                fits
+                is_acceptable
             });
         }
-        left.extend(guesses.deduct_downtime(&of, &mut batch, written_ms, cx.now));
+        refused_seqs.extend(guesses.deduct_downtime(&state_type, &mut batch, written_ms, cx.now));
         let mut effects = Vec::new();
-        left.extend(store.merge(&batch, cx.now, &mut effects).refused);
-        if !left.is_empty() {
+        refused_seqs.extend(store.merge(&batch, cx.now, &mut effects).refused);
+        if !refused_seqs.is_empty() {
             self.dots
                 .entry(batch.entry_key())
                 .or_default()
-                .union(&left.into_iter().collect());
+                .union(&refused_seqs.into_iter().collect());
         }
         Some(effects)
     }
@@ -89,35 +91,37 @@ impl Refused {
             .dots
             .keys()
             .filter(|(.., epoch)| is_future(*epoch, now.wall_ms));
-        let wrong: BTreeSet<_> = wrong.map(|(of, ..)| of.clone()).collect();
+        let wrong: BTreeSet<_> = wrong.map(|(state_type, ..)| state_type.clone()).collect();
         for (dots, floor) in covers.vectors.iter().zip(&covers.floors) {
-            let Some((of, known)) = store.kept_dots(dots).filter(|(of, _)| !wrong.contains(of))
+            let Some((state_type, known)) = store
+                .kept_dots(dots)
+                .filter(|(state_type, _)| !wrong.contains(state_type))
             else {
                 continue;
             };
             let known = self
                 .dots
                 .get(&dots.entry_key())
-                .map_or(known.clone(), |refused| known.minus(refused));
+                .map_or(known.clone(), |failures| known.minus(failures));
             store.cover(
-                &of,
+                &state_type,
                 &Vector::from([((dots.source.clone(), dots.epoch), known)]),
                 now,
             );
-            store.raise_floor(&of, &dots.source, dots.epoch, *floor);
+            store.raise_floor(&state_type, &dots.source, dots.epoch, *floor);
         }
         store.take_spent(&covers.vectors, spent, now);
     }
 }
 
 /// The version vector of a type, with its floors.
-fn coverage(store: &Store, of: &StateType) -> Covers {
+fn coverage(store: &Store, state_type: &StateType) -> Covers {
     let mut covers = Covers::default();
-    for ((source, epoch), ranges) in store.vector(of) {
-        covers.floors.push(store.floor(of, &source, epoch));
+    for ((source, epoch), ranges) in store.vector(state_type) {
+        covers.floors.push(store.floor(state_type, &source, epoch));
         covers
             .vectors
-            .push(Dots::new(of, &source, epoch, ranges.to_wire()));
+            .push(Dots::new(state_type, &source, epoch, ranges.to_wire()));
     }
     covers
 }
@@ -165,36 +169,44 @@ impl Protocol {
     }
 
     /// Encodes the next slice of a type's records.
-    pub(crate) fn snapshot_slice(&self, of: &StateType, written: &mut Written, now: Now) -> Slice {
+    pub(crate) fn snapshot_slice(
+        &self,
+        state_type: &StateType,
+        progress: &mut Written,
+        now: Now,
+    ) -> Slice {
         let bygone = self.cx.io.counters.records_bygone;
-        if *written.bygone.get_or_insert(bygone) != bygone || self.sync_state.is_purging(of) {
+        if *progress.bygone.get_or_insert(bygone) != bygone
+            || self.sync_state.is_purging(state_type)
+        {
             return Slice::Void;
         }
-        let (batches, more) = self.store.delta(of, &written.dots, SLICE_LEN, now);
+        let (batches, has_more) = self.store.delta(state_type, &progress.dots, SLICE_LEN, now);
         let mut packet = Packet::new();
         for batch in &batches {
             // Gaps below the last record were superseded by records in this snapshot.
             let last = batch.records.last().map_or(1, |record| record.seq);
-            let known = self
+            let covered = self
                 .store
-                .ranges(of, &batch.source, batch.epoch)
+                .ranges(state_type, &batch.source, batch.epoch)
                 .within(1, last);
-            written
+            progress
                 .dots
                 .entry((batch.source.clone(), batch.epoch))
                 .or_default()
-                .union(&known);
+                .union(&covered);
             let chains = &self.signatures.chains;
-            chains.add_all(&self.cx, batch, &mut written.chains, &mut packet);
+            chains.add_all(&self.cx, batch, &mut progress.chains, &mut packet);
             packet.push(kind::RECORDS, batch);
         }
-        if more {
+        if has_more {
             return Slice::Some(packet.into_bytes());
         }
         // Taken under the same lock as the last records, so that the vector covers only what was
         // written.
-        let covers = coverage(&self.store, of);
-        self.store.add_spent(of, &covers.vectors, &mut packet);
+        let covers = coverage(&self.store, state_type);
+        self.store
+            .add_spent(state_type, &covers.vectors, &mut packet);
         packet.push(kind::COVERS, &covers);
         Slice::Last(packet.into_bytes())
     }
@@ -202,11 +214,11 @@ impl Protocol {
     /// Encodes the slice that follows those of all types.
     pub(crate) fn closing_slice(&self, now: Now) -> Bytes {
         let mut packet = Packet::new();
-        let mut chains = BTreeSet::new();
+        let mut written_chains = BTreeSet::new();
         for batch in self.restored.guesses.lapsed(&self.store) {
             self.signatures
                 .chains
-                .add_all(&self.cx, &batch, &mut chains, &mut packet);
+                .add_all(&self.cx, &batch, &mut written_chains, &mut packet);
             packet.push(kind::LAPSED, &batch);
         }
         let retired = self
@@ -227,7 +239,7 @@ impl Protocol {
         &mut self,
         slice: &Bytes,
         written_ms: u64,
-        refused: &mut Refused,
+        failures: &mut Refused,
         now: Now,
     ) -> Result<(), Malformed> {
         self.enter(now);
@@ -238,16 +250,16 @@ impl Protocol {
         if self.cx.config.roles.is_on() {
             review_soon(&mut self.cx); // the last review saw none of these records
         }
-        let restored = self.restore_parts(slice, written_ms, refused);
-        refused.is_incomplete |= restored.is_err();
-        restored
+        let result = self.restore_parts(slice, written_ms, failures);
+        failures.is_incomplete |= result.is_err();
+        result
     }
 
     fn restore_parts(
         &mut self,
         slice: &Bytes,
         written_ms: u64,
-        refused: &mut Refused,
+        failures: &mut Refused,
     ) -> Result<(), Malformed> {
         let mut spent = SpentDates::default();
         for (kind, body) in codec::parts(slice)? {
@@ -255,10 +267,10 @@ impl Protocol {
                 kind::CHAIN => {
                     let Chain { node_id, chain } = codec::decode(&body)?;
                     if self.crypto.has_issued(&node_id, &chain) {
-                        let place = (node_id, chain_hash(&chain));
+                        let key = (node_id, chain_hash(&chain));
                         self.signatures
                             .chains
-                            .keep(&self.store, &self.cx.members, &place, chain);
+                            .keep(&self.store, &self.cx.members, &key, chain);
                     }
                 }
                 kind::SPENT => spent = codec::decode(&body)?,
@@ -269,16 +281,16 @@ impl Protocol {
                     let guesses = &mut self.restored.guesses;
                     let batch = codec::decode_records(&body)?;
                     if let Some(effects) =
-                        refused.restore_records(&self.cx, store, guesses, batch, written_ms)
+                        failures.restore_records(&self.cx, store, guesses, batch, written_ms)
                     {
                         self.perform_effects(effects);
                     }
                 }
-                kind::COVERS | kind::RETIRED if refused.is_incomplete => {}
+                kind::COVERS | kind::RETIRED if failures.is_incomplete => {}
                 kind::COVERS => {
                     let covers = codec::decode(&body)?;
                     if self.cx.config.roles.believes(&covers) {
-                        refused.restore_covers(&mut self.store, &covers, &spent, self.cx.now);
+                        failures.restore_covers(&mut self.store, &covers, &spent, self.cx.now);
                     }
                 }
                 kind::RETIRED => {
@@ -307,8 +319,8 @@ mod tests {
         },
     };
 
-    fn text(text: &str) -> Value {
-        Value::encode(text).unwrap()
+    fn text(string: &str) -> Value {
+        Value::encode(string).unwrap()
     }
 
     fn write(core: &mut Protocol, key: &str, value: &str, ms: u64) {
@@ -324,15 +336,15 @@ mod tests {
 
     /// Restores one core's snapshot into another.
     fn pass_on(from: &Protocol, to: &mut Protocol, ms: u64) {
-        let (of, mut written, mut refused) =
+        let (state_type, mut progress, mut failures) =
             ("routes".into(), Written::default(), Refused::default());
         loop {
-            let (slice, is_last) = match from.snapshot_slice(&of, &mut written, at(ms)) {
+            let (slice, is_last) = match from.snapshot_slice(&state_type, &mut progress, at(ms)) {
                 Slice::Some(slice) => (slice, false),
                 Slice::Last(slice) => (slice, true),
                 Slice::Void => panic!("nothing was dropped"),
             };
-            to.restore(&slice, at(ms).wall_ms, &mut refused, at(ms))
+            to.restore(&slice, at(ms).wall_ms, &mut failures, at(ms))
                 .unwrap();
             if is_last {
                 return;
@@ -392,15 +404,15 @@ mod tests {
             config.roles.mode = Roles::Report;
             config.roles.further.insert("routes".into());
         });
-        let published = |core: &Protocol| {
+        let orphan_count = |core: &Protocol| {
             let setting = &core.states(&StateType::per_node("lb-roles"))[0];
             setting.value.decode::<serde_json::Value>().unwrap()["orphans"].take()
         };
         after.handle_timeout(at(1));
-        assert_eq!(published(&after), 0);
+        assert_eq!(orphan_count(&after), 0);
         pass_on(&before, &mut after, 2);
         after.handle_timeout(at(200));
-        assert_eq!(published(&after), 1);
+        assert_eq!(orphan_count(&after), 1);
     }
 
     #[test]
@@ -414,16 +426,16 @@ mod tests {
                 1,
             );
         }
-        let (of, mut written, mut refused) =
+        let (state_type, mut progress, mut failures) =
             ("routes".into(), Written::default(), Refused::default());
         let mut slices = 0;
         loop {
-            let slice = before.snapshot_slice(&of, &mut written, at(2));
+            let slice = before.snapshot_slice(&state_type, &mut progress, at(2));
             let (Slice::Some(bytes) | Slice::Last(bytes)) = &slice else {
                 panic!("nothing was dropped")
             };
             after
-                .restore(bytes, at(2).wall_ms, &mut refused, at(2))
+                .restore(bytes, at(2).wall_ms, &mut failures, at(2))
                 .unwrap();
             if matches!(slice, Slice::Last(_)) {
                 break;

@@ -56,7 +56,9 @@ impl SyncState {
 
     /// Whether a type is being purged. It is not served meanwhile, since its vector is ahead of its
     /// records.
-    pub(super) fn is_purging(&self, of: &StateType) -> bool {
-        self.purges.iter().any(|((purged, _, _), _)| purged == of)
+    pub(super) fn is_purging(&self, state_type: &StateType) -> bool {
+        self.purges
+            .iter()
+            .any(|((purged_type, _, _), _)| purged_type == state_type)
     }
 }

@@ -43,27 +43,27 @@ impl Time {
 impl Add<Duration> for Time {
     type Output = Self;
 
-    fn add(self, wait: Duration) -> Self {
+    fn add(self, duration: Duration) -> Self {
         Self(
             self.0
-                .saturating_add(i64::try_from(wait.as_micros()).unwrap_or(i64::MAX)),
+                .saturating_add(i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)),
         )
     }
 }
 
 impl AddAssign<Duration> for Time {
-    fn add_assign(&mut self, wait: Duration) {
-        *self = *self + wait;
+    fn add_assign(&mut self, duration: Duration) {
+        *self = *self + duration;
     }
 }
 
 impl Sub<Duration> for Time {
     type Output = Self;
 
-    fn sub(self, wait: Duration) -> Self {
+    fn sub(self, duration: Duration) -> Self {
         Self(
             self.0
-                .saturating_sub(i64::try_from(wait.as_micros()).unwrap_or(i64::MAX)),
+                .saturating_sub(i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)),
         )
     }
 }
@@ -104,6 +104,6 @@ pub(crate) fn wall_ms(time: SystemTime) -> u64 {
 }
 
 /// The whole milliseconds of a span, saturating.
-pub(crate) fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -97,36 +97,36 @@ pub(crate) struct Timers {
 }
 
 impl Timers {
-    pub(crate) fn set(&mut self, timer: Timer, at: Time) {
+    pub(crate) fn set(&mut self, timer: Timer, deadline: Time) {
         self.clear(&timer);
-        let entry = (at, timer);
+        let entry = (deadline, timer);
         if self.few.len() < FEW {
             let later = self.few.iter().rposition(|other| *other > entry);
             self.few.insert(later.map_or(0, |later| later + 1), entry);
         } else {
-            self.at.insert(entry.1.clone(), at);
+            self.at.insert(entry.1.clone(), deadline);
             self.due.insert(entry);
         }
     }
 
     /// Sets a timer unless it is already due earlier.
-    pub(crate) fn set_by(&mut self, timer: Timer, at: Time) {
-        if self.at(&timer).is_none_or(|set| at < set) {
-            self.set(timer, at);
+    pub(crate) fn set_by(&mut self, timer: Timer, deadline: Time) {
+        if self.at(&timer).is_none_or(|current| deadline < current) {
+            self.set(timer, deadline);
         }
     }
 
     pub(crate) fn clear(&mut self, timer: &Timer) {
-        if let Some(place) = self.place(timer) {
-            self.few.remove(place);
-        } else if let Some(at) = self.at.remove(timer) {
-            self.due.remove(&(at, timer.clone()));
+        if let Some(index) = self.place(timer) {
+            self.few.remove(index);
+        } else if let Some(deadline) = self.at.remove(timer) {
+            self.due.remove(&(deadline, timer.clone()));
         }
     }
 
     pub(crate) fn at(&self, timer: &Timer) -> Option<Time> {
         self.place(timer)
-            .map(|place| self.few[place].0)
+            .map(|index| self.few[index].0)
             .or_else(|| self.at.get(timer).copied())
     }
 
@@ -139,7 +139,7 @@ impl Timers {
             .last()
             .into_iter()
             .chain(self.due.first())
-            .map(|(at, _)| *at)
+            .map(|(deadline, _)| *deadline)
             .min()
     }
 
@@ -159,16 +159,16 @@ impl Timers {
     }
 
     /// Postpones the matching timers.
-    pub(crate) fn put_off(&mut self, delay: Duration, which: impl Fn(&Timer) -> bool) {
-        let moved: Vec<_> = self
+    pub(crate) fn put_off(&mut self, delay: Duration, matches: impl Fn(&Timer) -> bool) {
+        let postponed: Vec<_> = self
             .few
             .iter()
             .chain(&self.due)
-            .filter(|(_, timer)| which(timer))
+            .filter(|(_, timer)| matches(timer))
             .cloned()
             .collect();
-        for (at, timer) in moved {
-            self.set(timer, at + delay);
+        for (deadline, timer) in postponed {
+            self.set(timer, deadline + delay);
         }
     }
 }
@@ -200,16 +200,21 @@ mod tests {
         let (mut timers, mut model) = (Timers::default(), BTreeMap::new());
         let mut rng = fastrand::Rng::with_seed(1);
         for _ in 0..5_000 {
-            let (timer, at) = (Timer::Seed(rng.u64(..4 * FEW as u64)), ms(rng.u64(..20)));
+            let (timer, deadline) = (Timer::Seed(rng.u64(..4 * FEW as u64)), ms(rng.u64(..20)));
             assert_eq!(timers.at(&timer), model.get(&timer).copied());
             if rng.u8(..3) > 0 {
-                timers.set(timer.clone(), at);
-                model.insert(timer, at);
-            } else if let Some((at, first)) =
-                model.iter().map(|(timer, at)| (*at, timer.clone())).min()
+                timers.set(timer.clone(), deadline);
+                model.insert(timer, deadline);
+            } else if let Some((deadline, first)) = model
+                .iter()
+                .map(|(timer, deadline)| (*deadline, timer.clone()))
+                .min()
             {
                 model.remove(&first);
-                assert_eq!((timers.next(), timers.pop_due(at)), (Some(at), Some(first)));
+                assert_eq!(
+                    (timers.next(), timers.pop_due(deadline)),
+                    (Some(deadline), Some(first))
+                );
             }
         }
     }

@@ -59,11 +59,11 @@ impl UnknownRoots {
     }
 
     /// Notes a chain and returns whether it is new.
-    pub(super) fn note_chain(&mut self, place: (NodeId, u64), now: Time) -> bool {
-        if self.chains.len() >= REMEMBERED_MAX && !self.chains.contains_key(&place) {
+    pub(super) fn note_chain(&mut self, key: (NodeId, u64), now: Time) -> bool {
+        if self.chains.len() >= REMEMBERED_MAX && !self.chains.contains_key(&key) {
             return true;
         }
-        self.chains.insert(place, now).is_none()
+        self.chains.insert(key, now).is_none()
     }
 
     /// Whether the chain arrived recently. Hash collisions can be crafted, so this must only
@@ -77,25 +77,25 @@ impl UnknownRoots {
     pub(super) fn note_record(
         &mut self,
         peer: &NodeId,
-        place: EntryKey,
+        key: EntryKey,
         seq: u64,
         now: Time,
     ) -> bool {
-        let sent = (peer.clone(), place.clone());
-        if self.refused.len() < REMEMBERED_MAX || self.refused.contains_key(&sent) {
+        let sender_key = (peer.clone(), key.clone());
+        if self.refused.len() < REMEMBERED_MAX || self.refused.contains_key(&sender_key) {
             let fresh = || Refused {
                 dots: Ranges::default(),
                 since: now,
                 stays: None,
             };
-            let refused = self.refused.entry(sent).or_insert_with(fresh);
+            let refused = self.refused.entry(sender_key).or_insert_with(fresh);
             refused.dots.insert(seq);
             refused.dots.truncate(RANGES_MAX);
         }
-        if self.counted.len() >= REMEMBERED_MAX && !self.counted.contains_key(&place) {
+        if self.counted.len() >= REMEMBERED_MAX && !self.counted.contains_key(&key) {
             return true;
         }
-        let counted = self.counted.entry(place).or_default();
+        let counted = self.counted.entry(key).or_default();
         let is_new = counted.insert(seq);
         counted.truncate(RANGES_MAX);
         is_new
@@ -111,7 +111,7 @@ impl UnknownRoots {
             .refused
             .iter()
             .filter(move |((sender, _), _)| sender == peer);
-        of_peer.filter_map(|((_, place), refused)| Some((place, &refused.dots, refused.stays?)))
+        of_peer.filter_map(|((_, key), refused)| Some((key, &refused.dots, refused.stays?)))
     }
 
     /// Notes the peer's record hashes.
@@ -119,10 +119,10 @@ impl UnknownRoots {
         if self.refused.is_empty() {
             return;
         }
-        for (dots, stays) in wants.vectors.iter().zip(&wants.stays) {
-            let place = dots.entry_key();
-            if let Some(refused) = self.refused.get_mut(&(peer.clone(), place)) {
-                refused.stays = Some(*stays);
+        for (dots, hash) in wants.vectors.iter().zip(&wants.stays) {
+            let key = dots.entry_key();
+            if let Some(refused) = self.refused.get_mut(&(peer.clone(), key)) {
+                refused.stays = Some(*hash);
             }
         }
     }
@@ -161,25 +161,25 @@ mod tests {
 
     #[test]
     fn refused_records_are_suppressed_only_for_their_sender_and_for_a_time() {
-        let mut unknown = UnknownRoots::default();
-        let place = (StateType::shared("routes"), id("a"), 7);
+        let mut roots = UnknownRoots::default();
+        let key = (StateType::shared("routes"), id("a"), 7);
         assert!(
-            unknown.note_record(&id("m"), place.clone(), 1, Time::ZERO),
+            roots.note_record(&id("m"), key.clone(), 1, Time::ZERO),
             "it counts"
         );
         assert!(
-            !unknown.note_record(&id("b"), place.clone(), 1, Time::ZERO),
+            !roots.note_record(&id("b"), key.clone(), 1, Time::ZERO),
             "once"
         );
-        let spared = |unknown: &UnknownRoots, peer: &str| unknown.spared_by(&id(peer)).count();
-        assert_eq!(spared(&unknown, "m"), 0, "it has not sent its hash yet");
+        let suppressed = |roots: &UnknownRoots, peer: &str| roots.spared_by(&id(peer)).count();
+        assert_eq!(suppressed(&roots, "m"), 0, "it has not sent its hash yet");
         let dots = Dots {
-            state_type: (&place.0).into(),
+            state_type: (&key.0).into(),
             source: id("a"),
             epoch: 7,
             ranges: vec![(1, 1)],
         };
-        unknown.note_stays(
+        roots.note_stays(
             &id("m"),
             &Wants {
                 vectors: vec![dots],
@@ -187,8 +187,8 @@ mod tests {
                 ..Wants::default()
             },
         );
-        assert_eq!((spared(&unknown, "m"), spared(&unknown, "b")), (1, 0));
-        unknown.sweep(Time::ZERO + ASK_AGAIN);
-        assert_eq!(spared(&unknown, "m"), 0);
+        assert_eq!((suppressed(&roots, "m"), suppressed(&roots, "b")), (1, 0));
+        roots.sweep(Time::ZERO + ASK_AGAIN);
+        assert_eq!(suppressed(&roots, "m"), 0);
     }
 }

@@ -69,33 +69,33 @@ impl Packet {
 
     pub(crate) fn push<T: Serialize>(&mut self, kind: u8, body: &T) {
         self.bytes.extend_from_slice(&[kind, 0]);
-        let from = self.bytes.len();
+        let start = self.bytes.len();
         encode_into(&mut self.bytes, body);
-        self.set_body_len(from);
+        self.set_body_len(start);
     }
 
     /// Writes the length of the body that begins at `from` into the byte before it. Moves the body
     /// if one byte is too few.
-    fn set_body_len(&mut self, from: usize) {
-        let len = self.bytes.len() - from;
-        if let Ok(short @ ..0x80) = u8::try_from(len) {
-            self.bytes[from - 1] = short;
+    fn set_body_len(&mut self, start: usize) {
+        let len = self.bytes.len() - start;
+        if let Ok(short_len @ ..0x80) = u8::try_from(len) {
+            self.bytes[start - 1] = short_len;
         } else {
-            self.bytes.splice(from - 1..from, prefix(len));
+            self.bytes.splice(start - 1..start, prefix(len));
         }
     }
 
     /// Adds a large part of roughly `about` bytes. Its length is padded to three bytes, so that the
     /// body is allocated once and never moved.
-    pub(crate) fn push_long<T: Serialize>(&mut self, kind: u8, body: &T, about: usize) {
-        self.bytes.reserve(about);
+    pub(crate) fn push_long<T: Serialize>(&mut self, kind: u8, body: &T, estimated_len: usize) {
+        self.bytes.reserve(estimated_len);
         self.bytes.extend_from_slice(&[kind, 0x80, 0x80, 0]);
-        let from = self.bytes.len();
+        let start = self.bytes.len();
         encode_into(&mut self.bytes, body);
-        let len = self.bytes.len() - from;
+        let len = self.bytes.len() - start;
         debug_assert!(len < 1 << 21, "a frame is shorter");
-        for (at, byte) in self.bytes[from - 3..from].iter_mut().enumerate() {
-            *byte |= (len >> (7 * at)).to_le_bytes()[0] & 0x7f;
+        for (index, byte) in self.bytes[start - 3..start].iter_mut().enumerate() {
+            *byte |= (len >> (7 * index)).to_le_bytes()[0] & 0x7f;
         }
     }
 
@@ -143,9 +143,9 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malfo
 
 fn check_bounds(bytes: &[u8]) -> Result<(), Malformed> {
     match limits::scan(bytes, DEPTH_MAX) {
-        Ok(read) if read == bytes.len() => Ok(()),
+        Ok(len) if len == bytes.len() => Ok(()),
         Ok(_) => Err(Malformed("more bytes follow the message")),
-        Err((_, fault)) => Err(Malformed(fault)),
+        Err((_, reason)) => Err(Malformed(reason)),
     }
 }
 
@@ -202,15 +202,15 @@ pub(crate) fn parts_up_to(newest: u8, packet: &Bytes) -> Result<Vec<(u8, Bytes)>
 /// Splits parts that are nested in another part, and so have no version byte.
 pub(crate) fn bare_parts(bytes: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
     let mut parts = Vec::new();
-    let mut at = 0;
-    while at < bytes.len() {
-        let kind = bytes[at];
-        let (len, width) = varint(&bytes[at + 1..])?;
-        let from = at + 1 + width;
-        let to = from.checked_add(len).filter(|to| *to <= bytes.len());
+    let mut offset = 0;
+    while offset < bytes.len() {
+        let kind = bytes[offset];
+        let (len, width) = varint(&bytes[offset + 1..])?;
+        let start = offset + 1 + width;
+        let to = start.checked_add(len).filter(|to| *to <= bytes.len());
         let to = to.ok_or(Malformed("a part claims more than follows"))?;
-        parts.push((kind, bytes.slice(from..to)));
-        at = to;
+        parts.push((kind, bytes.slice(start..to)));
+        offset = to;
     }
     Ok(parts)
 }
@@ -241,10 +241,10 @@ fn put_varint(bytes: &mut Vec<u8>, mut value: usize) {
 
 fn varint(bytes: &[u8]) -> Result<(usize, usize), Malformed> {
     let mut value = 0_usize;
-    for (at, byte) in bytes.iter().take(4).enumerate() {
-        value |= usize::from(byte & 0x7f) << (7 * at);
+    for (index, byte) in bytes.iter().take(4).enumerate() {
+        value |= usize::from(byte & 0x7f) << (7 * index);
         if byte & 0x80 == 0 {
-            return Ok((value, at + 1));
+            return Ok((value, index + 1));
         }
     }
     Err(Malformed("a length that never ends"))

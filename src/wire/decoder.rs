@@ -49,8 +49,8 @@ pub(crate) fn from_slice<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T
 /// to one of its structs.
 pub(super) fn if_extended<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Option<T> {
     let mut decoder = Decoder::new(bytes);
-    let known = T::deserialize(&mut decoder).ok()?;
-    decoder.is_extended.then_some(known)
+    let value = T::deserialize(&mut decoder).ok()?;
+    decoder.is_extended.then_some(value)
 }
 
 struct Decoder<'de> {
@@ -84,10 +84,10 @@ impl<'de> Decoder<'de> {
     /// Consumes the map around a variant and its contents. A variant without contents is a bare
     /// name.
     fn take_variant_map(&mut self) -> Result<bool> {
-        let before = self.rest;
+        let start = self.rest;
         let has_contents = matches!(self.token()?, WireToken::Map(1));
         if !has_contents {
-            self.rest = before;
+            self.rest = start;
         }
         Ok(has_contents)
     }
@@ -105,24 +105,24 @@ impl<'de> Decoder<'de> {
     }
 
     fn visit_fields<V: Visitor<'de>>(&mut self, len: u32, visitor: V) -> Result<V::Value> {
-        let mut left = len;
-        let known = visitor.visit_seq(Elements {
+        let mut remaining = len;
+        let value = visitor.visit_seq(Elements {
             decoder: self,
-            left: &mut left,
+            left: &mut remaining,
         })?;
-        if left > 0 {
-            self.skip_fields(left)?;
+        if remaining > 0 {
+            self.skip_fields(remaining)?;
         }
-        Ok(known)
+        Ok(value)
     }
 
     fn visit_array<V: Visitor<'de>>(&mut self, len: u32, visitor: V) -> Result<V::Value> {
-        let mut left = len;
+        let mut remaining = len;
         let value = visitor.visit_seq(Elements {
             decoder: self,
-            left: &mut left,
+            left: &mut remaining,
         })?;
-        if left == 0 {
+        if remaining == 0 {
             Ok(value)
         } else {
             Err(Undecodable)
@@ -130,12 +130,12 @@ impl<'de> Decoder<'de> {
     }
 
     fn visit_map<V: Visitor<'de>>(&mut self, len: u32, visitor: V) -> Result<V::Value> {
-        let mut left = len;
+        let mut remaining = len;
         let value = visitor.visit_map(Elements {
             decoder: self,
-            left: &mut left,
+            left: &mut remaining,
         })?;
-        if left == 0 {
+        if remaining == 0 {
             Ok(value)
         } else {
             Err(Undecodable)

@@ -60,14 +60,15 @@ pub(crate) enum Outcome {
 impl Outcome {
     /// Decodes statuses of later versions as `Unknown`.
     pub(crate) fn decode(byte: u8) -> Self {
-        let all = [
+        let outcomes = [
             Self::Taken,
             Self::Answer,
             Self::Failed,
             Self::NoHandler,
             Self::Busy,
         ];
-        all.into_iter()
+        outcomes
+            .into_iter()
             .find(|outcome| *outcome as u8 == byte)
             .unwrap_or(Self::Unknown)
     }
@@ -86,8 +87,8 @@ mod tests {
             };
             let bytes = head.encode();
             assert_eq!(Head::decode(&bytes), Some(head));
-            let long = [&bytes[..], &[b'x'; CHANNEL_LEN_MAX]].concat();
-            assert_eq!(Head::decode(&long), None);
+            let too_long = [&bytes[..], &[b'x'; CHANNEL_LEN_MAX]].concat();
+            assert_eq!(Head::decode(&too_long), None);
         }
         for bad in [
             &b""[..],

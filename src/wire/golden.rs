@@ -574,8 +574,8 @@ fn assert_golden(samples: &[(&str, Vec<u8>)], file: &str, golden: &str) {
         )
         .unwrap();
     }
-    for (now, before) in text.lines().zip(golden.lines()) {
-        assert_eq!(now, before);
+    for (actual, expected) in text.lines().zip(golden.lines()) {
+        assert_eq!(actual, expected);
     }
     assert_eq!(text.lines().count(), golden.lines().count());
 }

@@ -236,53 +236,56 @@ pub(crate) fn check_value(bytes: &[u8]) -> Result<(), Error> {
         return Ok(()); // most values are scalars
     }
     match scan(bytes, VALUE_DEPTH_MAX) {
-        Ok(read) if read == bytes.len() => Ok(()),
-        Ok(read) => Err(malformed(read, "more bytes follow the value")),
-        Err((at, fault)) => Err(malformed(at, fault)),
+        Ok(len) if len == bytes.len() => Ok(()),
+        Ok(len) => Err(malformed(len, "more bytes follow the value")),
+        Err((offset, reason)) => Err(malformed(offset, reason)),
     }
 }
 
-fn malformed(at: usize, fault: &'static str) -> Error {
-    Error::MalformedValue { at, fault }
+fn malformed(offset: usize, reason: &'static str) -> Error {
+    Error::MalformedValue {
+        at: offset,
+        fault: reason,
+    }
 }
 
 /// Returns the length of the first value in `bytes`, or the offset and description of the error.
 pub(crate) fn scan(bytes: &[u8], depth_max: usize) -> Result<usize, (usize, &'static str)> {
-    let (mut at, mut due) = head(bytes, 0)?;
-    if due == 0 {
-        return Ok(at);
+    let (mut offset, mut remaining) = head(bytes, 0)?;
+    if remaining == 0 {
+        return Ok(offset);
     }
     if depth_max == 0 {
-        return Err((at, TOO_DEEP));
+        return Err((offset, TOO_DEEP));
     }
-    let plain: &[u8; 256] = &PLAIN;
-    let mut open = [0_u64; 64]; // values remaining at each enclosing level
-    debug_assert!(depth_max < open.len());
+    let fixed_lens: &[u8; 256] = &PLAIN;
+    let mut enclosing = [0_u64; 64]; // values remaining at each enclosing level
+    debug_assert!(depth_max < enclosing.len());
     let mut depth = 1;
     loop {
-        while due == 0 {
+        while remaining == 0 {
             if depth == 1 {
-                return Ok(at);
+                return Ok(offset);
             }
             depth -= 1;
-            due = open[depth];
+            remaining = enclosing[depth];
         }
-        due -= 1;
+        remaining -= 1;
         let len = bytes
-            .get(at)
-            .map_or(0, |marker| usize::from(plain[usize::from(*marker)]));
-        if len > 0 && len <= bytes.len() - at {
-            at += len;
+            .get(offset)
+            .map_or(0, |marker| usize::from(fixed_lens[usize::from(*marker)]));
+        if len > 0 && len <= bytes.len() - offset {
+            offset += len;
             continue;
         }
-        let (end, children) = head(bytes, at)?;
-        at = end;
+        let (end, children) = head(bytes, offset)?;
+        offset = end;
         if children > 0 {
-            open[depth] = due;
-            due = children;
+            enclosing[depth] = remaining;
+            remaining = children;
             depth += 1;
             if depth > depth_max {
-                return Err((at, TOO_DEEP));
+                return Err((offset, TOO_DEEP));
             }
         }
     }
@@ -299,19 +302,21 @@ static PLAIN: LazyLock<[u8; 256]> = LazyLock::new(|| {
 
 /// Returns the end of the value at `at`, excluding its children, and the number of children.
 #[inline]
-pub(super) fn head(bytes: &[u8], at: usize) -> Result<(usize, u64), (usize, &'static str)> {
-    let marker = *bytes.get(at).ok_or((at, "it ends in the middle"))?;
+pub(super) fn head(bytes: &[u8], offset: usize) -> Result<(usize, u64), (usize, &'static str)> {
+    let marker = *bytes.get(offset).ok_or((offset, "it ends in the middle"))?;
     let (header, body, children) =
-        shape(marker, &bytes[at + 1..]).ok_or((at, "it ends in the middle"))?;
-    let left = (bytes.len() - at) as u64;
-    if body > left || children > left {
-        return Err((at, "it claims more than follows"));
+        shape(marker, &bytes[offset + 1..]).ok_or((offset, "it ends in the middle"))?;
+    let available = (bytes.len() - offset) as u64;
+    if body > available || children > available {
+        return Err((offset, "it claims more than follows"));
     }
     if marker == 0xc1 {
-        return Err((at, "the marker 0xc1 is reserved"));
+        return Err((offset, "the marker 0xc1 is reserved"));
     }
-    let end =
-        at + 1 + header + usize::try_from(body).map_err(|_| (at, "it claims more than follows"))?;
+    let end = offset
+        + 1
+        + header
+        + usize::try_from(body).map_err(|_| (offset, "it claims more than follows"))?;
     if end > bytes.len() {
         Err((end, "it ends in the middle"))
     } else {
@@ -385,8 +390,8 @@ impl Levels {
             while self.open.last() == Some(&0) {
                 self.open.pop();
             }
-            if let Some(due) = self.open.last_mut() {
-                *due -= 1;
+            if let Some(remaining) = self.open.last_mut() {
+                *remaining -= 1;
             }
             if children > 0 {
                 if self.open.len() == VALUE_DEPTH_MAX {
@@ -540,20 +545,20 @@ mod tests {
 
     #[test]
     fn depth_is_tracked_across_chunks_of_any_size() {
-        for shell in [
+        for wrapper in [
             &b"\x91"[..],
             b"\x81\x00",
             b"\xdc\x00\x02\xa2ab",
             b"\xdf\0\0\0\x01\xc4\x03abc",
         ] {
-            for (depth, fits) in [(32, true), (33, false)] {
-                let value = [shell.repeat(depth), vec![0xc0; 40]].concat();
-                for piece in [1, 2, 3, 7, 1_000] {
+            for (depth, is_allowed) in [(32, true), (33, false)] {
+                let value = [wrapper.repeat(depth), vec![0xc0; 40]].concat();
+                for chunk_len in [1, 2, 3, 7, 1_000] {
                     let mut levels = Levels::default();
                     assert_eq!(
-                        value.chunks(piece).all(|piece| levels.allow(piece)),
-                        fits,
-                        "{shell:x?} {depth}"
+                        value.chunks(chunk_len).all(|piece| levels.allow(piece)),
+                        is_allowed,
+                        "{wrapper:x?} {depth}"
                     );
                 }
             }
@@ -565,13 +570,13 @@ mod tests {
 
     #[test]
     fn a_claimed_count_over_what_follows_is_refused() {
-        for claim in [
+        for header in [
             &b"\xdd\xff\xff\xff\xff\x00\x00"[..],
             b"\xdf\xff\xff\xff\xff",
             b"\xc6\xff\xff\xff\xff",
             b"\xc9\xff\xff\xff\xff\x01",
         ] {
-            assert!(check_value(claim).is_err(), "{claim:x?}");
+            assert!(check_value(header).is_err(), "{header:x?}");
         }
     }
 

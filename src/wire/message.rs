@@ -268,9 +268,14 @@ pub(crate) struct Dots {
 }
 
 impl Dots {
-    pub(crate) fn new(of: &StateType, source: &NodeId, epoch: u64, ranges: WireRanges) -> Self {
+    pub(crate) fn new(
+        state_type: &StateType,
+        source: &NodeId,
+        epoch: u64,
+        ranges: WireRanges,
+    ) -> Self {
         Self {
-            state_type: of.into(),
+            state_type: state_type.into(),
             source: source.clone(),
             epoch,
             ranges,
@@ -426,9 +431,14 @@ pub(crate) struct RecordBatch<R = WireRecord> {
 
 impl<R> RecordBatch<R> {
     /// A batch that carries no further dots.
-    pub(crate) fn new(of: &StateType, source: &NodeId, epoch: u64, records: Vec<R>) -> Self {
+    pub(crate) fn new(
+        state_type: &StateType,
+        source: &NodeId,
+        epoch: u64,
+        records: Vec<R>,
+    ) -> Self {
         Self {
-            state_type: of.into(),
+            state_type: state_type.into(),
             source: source.clone(),
             epoch,
             records,

@@ -82,8 +82,8 @@ pub(crate) fn push<K: AsRef<str>, B: AsRef<[u8]>>(
 
 fn pack<K: AsRef<str>, B: AsRef<[u8]>>(records: &[WireRecord<K, B>]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(records.len() * 64);
-    let mut last = Numbers::default();
-    let mut last_key: &[u8] = &[];
+    let mut previous = Numbers::default();
+    let mut previous_key: &[u8] = &[];
     for record in records {
         let key = record.key.as_ref().as_bytes();
         let value = record.value.as_ref();
@@ -96,23 +96,23 @@ fn pack<K: AsRef<str>, B: AsRef<[u8]>>(records: &[WireRecord<K, B>]) -> Vec<u8> 
             key.len() as u64,
             value.len() as u64,
         ];
-        let prefix = shared_prefix(key, last_key);
-        let flags_at = bytes.len();
+        let prefix = shared_prefix(key, previous_key);
+        let flags_offset = bytes.len();
         bytes.extend_from_slice(&[0, prefix]);
         let mut flags =
             (u8::from(record.deleted) * DELETED) | (u8::from(record.ttl_ms.is_some()) * HAS_TTL);
-        for at in 0..STEPS.len() {
-            let step = numbers[at].wrapping_sub(last[at]);
-            if step != STEPS[at] {
-                flags |= 1 << at;
+        for index in 0..STEPS.len() {
+            let step = numbers[index].wrapping_sub(previous[index]);
+            if step != STEPS[index] {
+                flags |= 1 << index;
                 put_step(&mut bytes, step);
             }
         }
-        bytes[flags_at] = flags;
+        bytes[flags_offset] = flags;
         bytes.extend_from_slice(&key[prefix.into()..]);
         bytes.extend_from_slice(value);
-        last = numbers;
-        last_key = key;
+        previous = numbers;
+        previous_key = key;
     }
     bytes
 }
@@ -169,7 +169,7 @@ pub(crate) fn decode(body: &Bytes) -> Result<RecordBatch, Malformed> {
     let keys = ByteString::from(keys);
     resolve(
         batch,
-        |at| Some(keys.slice_ref(keys.get(at)?)),
+        |range| Some(keys.slice_ref(keys.get(range)?)),
         |value| body.slice_ref(value),
     )
 }
@@ -179,10 +179,10 @@ pub(crate) fn decode_in_place<'a>(
     body: &'a [u8],
     keys: &'a mut String,
 ) -> Result<RecordBatch<WireRecord<&'a str, &'a [u8]>>, Malformed> {
-    let (batch, text) = unpack(body)?;
-    *keys = text;
+    let (batch, all_keys) = unpack(body)?;
+    *keys = all_keys;
     let keys = &*keys;
-    resolve(batch, |at| keys.get(at), |value| value)
+    resolve(batch, |range| keys.get(range), |value| value)
 }
 
 /// A batch whose keys are ranges of one text.
@@ -197,21 +197,21 @@ fn unpack(body: &[u8]) -> Result<(Unpacked<'_>, String), Malformed> {
         carried,
     } = codec::decode(body)?;
     let mut rest: &[u8] = bytes;
-    let most = bytes.len() / MEAN_LEN_MIN;
-    let mut records = Vec::with_capacity(most / 4);
+    let records_max = bytes.len() / MEAN_LEN_MIN;
+    let mut records = Vec::with_capacity(records_max / 4);
     let mut keys = Vec::with_capacity(bytes.len());
     let mut numbers = Numbers::default();
     let mut key = 0..0;
     while !rest.is_empty() {
-        if records.len() == most {
+        if records.len() == records_max {
             return Err(Malformed("more packed records than their size allows"));
         }
         let &[flags, prefix] = take(&mut rest, 2)? else {
             return Err(CUT);
         };
-        for (at, number) in numbers.iter_mut().enumerate() {
-            let step = if flags & (1 << at) == 0 {
-                STEPS[at]
+        for (index, number) in numbers.iter_mut().enumerate() {
+            let step = if flags & (1 << index) == 0 {
+                STEPS[index]
             } else {
                 take_step(&mut rest)?
             };
@@ -260,13 +260,13 @@ fn resolve<'a, K, B: Default>(
         records,
         carried,
     }: Unpacked<'a>,
-    key_at: impl Fn(Range<usize>) -> Option<K>,
-    value_of: impl Fn(&'a [u8]) -> B,
+    to_key: impl Fn(Range<usize>) -> Option<K>,
+    to_value: impl Fn(&'a [u8]) -> B,
 ) -> Result<RecordBatch<WireRecord<K, B>>, Malformed> {
     // Collected in place, if the sizes allow it.
     let records = records.into_iter().map(|record| {
-        let key = key_at(record.key.clone()).ok_or(BAD_KEY)?;
-        Ok(record.with_parts(key, value_of(record.value), B::default()))
+        let key = to_key(record.key.clone()).ok_or(BAD_KEY)?;
+        Ok(record.with_parts(key, to_value(record.value), B::default()))
     });
     Ok(RecordBatch {
         state_type,

@@ -43,12 +43,12 @@ fn ranges() -> impl Strategy<Value = WireRanges> {
     prop::collection::vec((number(), number()), 0..5)
 }
 
-fn some<T: Debug + Clone>(of: impl Strategy<Value = T>) -> impl Strategy<Value = Option<T>> {
-    prop::option::of(of)
+fn some<T: Debug + Clone>(element: impl Strategy<Value = T>) -> impl Strategy<Value = Option<T>> {
+    prop::option::of(element)
 }
 
-fn many<T: Debug>(of: impl Strategy<Value = T>) -> impl Strategy<Value = Vec<T>> {
-    prop::collection::vec(of, 0..4)
+fn many<T: Debug>(element: impl Strategy<Value = T>) -> impl Strategy<Value = Vec<T>> {
+    prop::collection::vec(element, 0..4)
 }
 
 fn type_name() -> impl Strategy<Value = TypeName> {
@@ -304,15 +304,15 @@ impl Damage {
         if let Some(cut) = &self.cut {
             bytes.truncate(cut.index(bytes.len() + 1));
         }
-        for (place, value) in &self.flips {
+        for (index, value) in &self.flips {
             if !bytes.is_empty() {
-                let place = place.index(bytes.len());
-                bytes[place] = *value;
+                let index = index.index(bytes.len());
+                bytes[index] = *value;
             }
         }
-        if let Some((place, put)) = &self.put {
-            let place = place.index(bytes.len() + 1);
-            bytes.splice(place..place, put.iter().copied());
+        if let Some((index, inserted)) = &self.put {
+            let index = index.index(bytes.len() + 1);
+            bytes.splice(index..index, inserted.iter().copied());
         }
         bytes.extend(&self.tail);
         bytes
@@ -325,15 +325,15 @@ where
     T: Serialize + DeserializeOwned + PartialEq + Debug,
 {
     if let Ok(value) = codec::decode::<T>(bytes) {
-        let again = codec::encode(&value);
+        let encoded = codec::encode(&value);
         // A struct that came as a map may lack its optional fields: one byte each.
         prop_assert!(
-            again.len() <= bytes.len() + 3,
+            encoded.len() <= bytes.len() + 3,
             "{} bytes out of {}",
-            again.len(),
+            encoded.len(),
             bytes.len()
         );
-        prop_assert_eq!(codec::decode::<T>(&again), Ok(value));
+        prop_assert_eq!(codec::decode::<T>(&encoded), Ok(value));
     }
     Ok(())
 }
@@ -552,19 +552,21 @@ mod slow {
                 disabled,
             },
         ));
-        let wanted = prop_oneof![
+        let signed_types = prop_oneof![
             Just(Signed::None),
             Just(Signed::All),
             prop::collection::btree_set(".{0,9}", 0..4).prop_map(Signed::Types),
         ];
-        check((signed(), number(), many(type_name()), wanted).prop_map(
-            |(claim, clock, disabled, signed)| CoreHello {
-                claim,
-                clock,
-                disabled,
-                signed,
-            },
-        ));
+        check(
+            (signed(), number(), many(type_name()), signed_types).prop_map(
+                |(claim, clock, disabled, signed)| CoreHello {
+                    claim,
+                    clock,
+                    disabled,
+                    signed,
+                },
+            ),
+        );
         let lease = some((number(), bytes()).prop_map(|(ends_ms, value)| Lease { ends_ms, value }));
         check(
             (number(), lease, bytes()).prop_map(|(chain_hash, lease, signature)| Proof {

@@ -50,7 +50,7 @@ pub(crate) fn without_unknown_fields(payload: &Bytes) -> Bytes {
             packet.push(kind::RECORDS, &batch);
             continue;
         }
-        let known = match kind {
+        let stripped = match kind {
             kind::CLAIM => known_fields::<SignedClaim>(&body),
             kind::ACCUSATION => known_fields::<Accusation>(&body),
             kind::RECORDS => known_fields::<RecordBatch<ReadRecord<'_>>>(&body),
@@ -58,7 +58,7 @@ pub(crate) fn without_unknown_fields(payload: &Bytes) -> Bytes {
             kind::CONFLICT => known_fields::<Conflict>(&body),
             _ => None,
         };
-        packet.push_raw(kind, &[known.as_deref().unwrap_or(&body)]);
+        packet.push_raw(kind, &[stripped.as_deref().unwrap_or(&body)]);
     }
     packet.into_parts()
 }

@@ -179,8 +179,8 @@ impl Protocol {
     fn next_batch(&mut self) -> Option<Arc<Batch>> {
         let mut payload = Packet::new();
         let mut urgent = self.spreader.batcher.take_updates(&mut payload);
-        let hurries = self.store.next_lane() == Some(SendLane::Urgent);
-        let may_wait = !hurries && payload.is_empty();
+        let has_urgent_records = self.store.next_lane() == Some(SendLane::Urgent);
+        let may_wait = !has_urgent_records && payload.is_empty();
         let is_bulk = self.store.is_next_bulk();
         let limit = match (is_bulk, payload.is_empty()) {
             (true, true) => BULK_LEN,
@@ -190,7 +190,7 @@ impl Protocol {
         let mut has_local_writes = false;
         while payload.len() < limit * 2 / 3 || payload.is_empty() {
             // Do not pad an urgent batch with ordinary records.
-            if hurries && self.store.next_lane() != Some(SendLane::Urgent) {
+            if has_urgent_records && self.store.next_lane() != Some(SendLane::Urgent) {
                 break;
             }
             // A record of a backlog could push a small batch from its datagram onto the stream.

@@ -65,9 +65,9 @@ impl Confirm {
     fn unconfirmed<'a>(
         &self,
         members: &'a Members,
-        is_doubted: impl Fn(&Member) -> bool,
+        is_unverified: impl Fn(&Member) -> bool,
     ) -> impl Iterator<Item = &'a NodeId> {
-        replicas(members, &self.of, is_doubted).filter(|id| !self.reached.contains(*id))
+        replicas(members, &self.of, is_unverified).filter(|id| !self.reached.contains(*id))
     }
 
     /// Whether the first poll of a member may still be in flight. The next wait is about as long as
@@ -90,10 +90,10 @@ impl Confirm {
 fn replicas<'a>(
     members: &'a Members,
     state_type: &StateType,
-    is_doubted: impl Fn(&Member) -> bool,
+    is_unverified: impl Fn(&Member) -> bool,
 ) -> impl Iterator<Item = &'a NodeId> {
     let others = members.others().filter(move |(_, member)| {
-        let may_live = member.is_live() || is_doubted(member);
+        let may_live = member.is_live() || is_unverified(member);
         may_live && !member.notes().disabled.contains(state_type)
     });
     others.map(|(id, _)| id)
@@ -119,15 +119,15 @@ impl Protocol {
         &mut self,
         state_type: &StateType,
         key: &str,
-        limit: Duration,
+        timeout: Duration,
         ticket: u64,
         now: Now,
     ) {
         self.enter(now);
         let Some((source, epoch, seq)) = self.store.last_dot(state_type, key) else {
             // A poll names a dot, so no member can be asked. Any of them may have the key.
-            let is_doubted = |member: &Member| self.swim.isolation.is_doubted(member);
-            let others = replicas(&self.cx.members, state_type, is_doubted);
+            let is_unverified = |member: &Member| self.swim.isolation.is_doubted(member);
+            let others = replicas(&self.cx.members, state_type, is_unverified);
             let holders = Holders {
                 lacking: BTreeSet::from([self.me.clone()]),
                 silent: others.cloned().collect(),
@@ -140,7 +140,7 @@ impl Protocol {
             return;
         };
 
-        let ask = AskHeld {
+        let request = AskHeld {
             ticket,
             state_type: state_type.into(),
             source: source.clone(),
@@ -148,14 +148,14 @@ impl Protocol {
             seq,
         };
         let confirm = Confirm {
-            ask,
+            ask: request,
             of: state_type.clone(),
             reached: BTreeSet::from([self.me.clone()]),
             forwarded: BTreeSet::new(),
             second_hand: BTreeMap::new(),
             lacking: SmallMap::new(),
             asked: 0,
-            ends: now.time + limit,
+            ends: now.time + timeout,
             wait: FIRST_WAIT,
         };
         self.confirms.0.insert(ticket, confirm);
@@ -187,7 +187,7 @@ impl Protocol {
         confirm.wait = backoff::doubled(confirm.wait, ASK_MAX);
         confirm.plan_poll(&mut self.cx);
 
-        let ask = confirm.ask.clone();
+        let request = confirm.ask.clone();
         let poll = confirm.asked;
         for node in self.members_to_poll(ticket) {
             if !self.cx.is_meshed()
@@ -199,9 +199,10 @@ impl Protocol {
             {
                 self.cx.dial(&node);
             }
-            self.cx.send_bundled(&node, kind::ASK_HELD, &ask);
+            self.cx.send_bundled(&node, kind::ASK_HELD, &request);
             if let Some(helper) = self.helper_to_ask(&node, poll) {
-                self.confirms.ask_through(&mut self.cx, helper, node, &ask);
+                self.confirms
+                    .ask_through(&mut self.cx, helper, node, &request);
             } else if poll == LATE_POLL && self.swim.overlay.keeps(&self.cx, &node) {
                 self.probe_silent(&node); // finds a helper if one is needed
             }
@@ -267,13 +268,13 @@ impl Protocol {
         let Some(mut confirm) = self.confirms.0.remove(&ticket) else {
             return;
         };
-        let missing = confirm
+        let unconfirmed = confirm
             .unconfirmed(&self.cx.members, |member| {
                 self.swim.isolation.is_doubted(member)
             })
             .cloned();
         let (lacking, mut silent): (BTreeSet<_>, BTreeSet<_>) =
-            missing.partition(|node| confirm.is_lacking(node));
+            unconfirmed.partition(|node| confirm.is_lacking(node));
         if !self.sync_state.knows_members() {
             silent.extend(confirm.reached.take(&self.me)); // its own copy may be the only one
         }

@@ -39,12 +39,12 @@ pub(super) fn plan(cx: &mut Context, span: &Span) {
 /// Postpones a zone's follow-up by the time that an acknowledged batch has earned.
 pub(super) fn note_ack(io: &mut Io, handoff: &Handoff) {
     let timer = Timer::FollowUp(handoff.span.zone.clone());
-    let Some(due) = io.timers.at(&timer) else {
+    let Some(deadline) = io.timers.at(&timer) else {
         return;
     };
     let earned = Duration::from_millis((handoff.batch.payload.len() / ORDINARY_RATE) as u64);
-    let latest = due.max(io.entered + PAUSE_MAX);
-    io.timers.set(timer, latest.min(due + earned));
+    let latest = deadline.max(io.entered + PAUSE_MAX);
+    io.timers.set(timer, latest.min(deadline + earned));
 }
 
 pub(super) fn keeps_pace(io: &Io, span: &Span) -> bool {

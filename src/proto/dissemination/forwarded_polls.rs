@@ -94,7 +94,7 @@ pub(super) fn neighbour_to_ask(cx: &mut Context, id: &NodeId) -> Option<NodeId> 
 
 impl Protocol {
     pub(in crate::proto) fn on_ask_held_of(&mut self, from: &NodeId, request: AskHeldOf) {
-        let AskHeldOf { target, ask } = request;
+        let AskHeldOf { target, ask: query } = request;
         let is_allowed = self.swim.indirect.take_forward_token(from, self.cx.now);
         if !is_allowed || target == self.me || !self.cx.members.is_live(&target) {
             self.cx.io.counters.helps_refused += 1;
@@ -103,23 +103,23 @@ impl Protocol {
         let next_hop = neighbour_to_ask(&mut self.cx, &target).unwrap_or_else(|| target.clone());
         let poll = ForwardedPoll {
             asker: from.clone(),
-            ticket: ask.ticket,
+            ticket: query.ticket,
             target: target.clone(),
             next_hop: next_hop.clone(),
             sent: self.cx.now.time,
         };
-        let ask = AskHeld {
+        let query = AskHeld {
             ticket: self.spreader.polls.insert(&mut self.cx.io, poll),
-            ..ask
+            ..query
         };
         if next_hop != target {
-            let request = AskHeldOf { target, ask };
+            let request = AskHeldOf { target, ask: query };
             self.cx.send_bundled(&next_hop, kind::ASK_HELD_OF, &request);
             return;
         }
         if !self.cx.members.is_linked(&target) {
             self.cx.dial(&target);
         }
-        self.cx.send_bundled(&target, kind::ASK_HELD, &ask);
+        self.cx.send_bundled(&target, kind::ASK_HELD, &query);
     }
 }

@@ -111,23 +111,23 @@ impl Gossip {
     }
 
     fn choose_peers(&self, cx: &mut Context) -> Vec<NodeId> {
-        let own = cx.members.part_of(&cx.members.my_zone().clone());
-        let opposite = opposite_member(cx, own.clone());
-        let crosses = own.is_empty() || cx.io.rng.u8(..100) < CROSS_ZONE_PERCENT;
+        let own_zone = cx.members.part_of(&cx.members.my_zone().clone());
+        let opposite = opposite_member(cx, own_zone.clone());
+        let crosses_zones = own_zone.is_empty() || cx.io.rng.u8(..100) < CROSS_ZONE_PERCENT;
         let has_repairs = self.news.values().any(|entry| entry.was_repaired);
         let mut count = cx.config.gossip_fanout;
-        if opposite.is_some() && !crosses && !has_repairs {
+        if opposite.is_some() && !crosses_zones && !has_repairs {
             count = count.saturating_sub(OPPOSITE_COUNTS_AS);
         }
-        let part = if crosses {
+        let candidates = if crosses_zones {
             0..cx.members.ring().len()
         } else {
-            own
+            own_zone
         };
         let chosen = BTreeSet::from_iter(opposite);
         let mut peers = cx
             .members
-            .some_alive_within(&mut cx.io.rng, part, count, &chosen);
+            .some_alive_within(&mut cx.io.rng, candidates, count, &chosen);
         peers.extend(chosen);
         peers
     }
@@ -267,7 +267,7 @@ impl Protocol {
     /// Answers a pull; `GONE` makes the peer fetch the rest by push-pull.
     pub(in crate::proto) fn on_pull(&mut self, from: &NodeId, list: &DotList) {
         let mut packet = Packet::new();
-        let mut gone = false;
+        let mut is_incomplete = false;
         let mut count = 0_u64;
         for dots in &list.dots {
             let kept = self
@@ -279,30 +279,30 @@ impl Protocol {
             else {
                 continue;
             };
-            let Some(wanted) = Ranges::from_wire(&dots.ranges) else {
+            let Some(requested) = Ranges::from_wire(&dots.ranges) else {
                 continue;
             };
-            count = count.saturating_add(wanted.count());
+            count = count.saturating_add(requested.count());
             if count > limits::PULL_MAX || packet.len() > REPLY_LEN {
-                gone = true;
+                is_incomplete = true;
                 break;
             }
-            let (batch, absent) = self.store.records_at(
+            let (batch, has_absent_dots) = self.store.records_at(
                 &state_type,
                 &dots.source,
                 dots.epoch,
-                &wanted,
+                &requested,
                 REPLY_LEN,
                 self.cx.now,
             );
-            gone |= absent;
+            is_incomplete |= has_absent_dots;
             if let Some(mut batch) = batch
                 && self.sign_batch(&mut batch)
             {
                 packet.push(kind::RECORDS, &batch);
             }
         }
-        if gone {
+        if is_incomplete {
             packet.push_raw(kind::GONE, &[]);
         }
         if !packet.is_empty() {

@@ -60,8 +60,8 @@ impl InTransit {
 
     /// Whether a peer and this node may differ in a type only by a backlog. Urgent records never
     /// wait in one.
-    pub(super) fn may_bring(&self, cx: &Context, of: &StateType, peer: &NodeId) -> bool {
-        self.separates(cx, peer) && SendLane::of(of, false) != SendLane::Urgent
+    pub(super) fn may_bring(&self, cx: &Context, state_type: &StateType, peer: &NodeId) -> bool {
+        self.separates(cx, peer) && SendLane::of(state_type, false) != SendLane::Urgent
     }
 
     /// Whether the notices began so recently that a far peer may have opened its exchange without

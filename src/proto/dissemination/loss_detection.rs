@@ -40,8 +40,8 @@ impl Protocol {
         self.spreader.batcher.release(&handoff.batch);
         let path = paths(&handoff.to);
         match self.extend_wait(number, &mut handoff, path) {
-            Some(due) => {
-                handoff.due = due;
+            Some(review_at) => {
+                handoff.due = review_at;
                 self.spreader.await_ack(&mut self.cx.io, number, handoff);
             }
             None => self.redelegate(number, handoff),
@@ -61,10 +61,10 @@ impl Protocol {
             return None;
         }
         let len = handoff.batch.payload.len();
-        let retry = self.swim.timeouts.before_retry(&self.cx);
-        let wait = match path {
-            Some(path) => retry.after(path.answer_within, len),
-            None => retry.of(&self.cx.members, &handoff.to, len),
+        let timeouts = self.swim.timeouts.before_retry(&self.cx);
+        let timeout = match path {
+            Some(path) => timeouts.after(path.answer_within, len),
+            None => timeouts.of(&self.cx.members, &handoff.to, len),
         };
         let age = now.since(handoff.sent);
         // Relays within a site announce no backlog, since under overload they all would.
@@ -74,32 +74,32 @@ impl Protocol {
         if may_announce && len > LARGE {
             self.spreader.announce_transit(&mut self.cx, &handoff.span);
         }
-        let overdue = handoff.sent + wait;
-        if now < overdue {
+        let overdue_at = handoff.sent + timeout;
+        if now < overdue_at {
             if !self.cx.members.is_far(&handoff.to) {
                 // One slow moment lengthens the wait, and must not delay the detection of a kill.
                 self.check_port(&handoff.to, PortCue::MissedHandoff);
             }
-            return Some(overdue);
+            return Some(overdue_at);
         }
-        let deadline = stream_deadline(&mut self.spreader, &mut self.cx, handoff, wait, path)
+        let deadline = stream_deadline(&mut self.spreader, &mut self.cx, handoff, timeout, path)
             .filter(|deadline| now < *deadline)?;
         handoff.is_backlog = true;
         self.spreader.retries.note_timeout(number, handoff);
-        let quiet = age.min(self.cx.config.ping_timeout);
-        if self.spreader.streams.take_ping(handoff, quiet, now) {
+        let ping_interval = age.min(self.cx.config.ping_timeout);
+        if self.spreader.streams.take_ping(handoff, ping_interval, now) {
             // The ping passes the backlog. Its ack shows that the relay's core runs, and shows QUIC
             // what was lost.
             self.ask_sign_of_life(&handoff.to);
             self.probe_silent(&handoff.to);
-            if path.is_none_or(|path| path.since_ack >= quiet) {
+            if path.is_none_or(|path| path.since_ack >= ping_interval) {
                 self.check_port(&handoff.to, PortCue::MissedHandoff);
             }
         }
         if may_announce && age >= NEWS_AGE {
             self.spreader.announce_transit(&mut self.cx, &handoff.span);
         }
-        Some(deadline.min(now + quiet))
+        Some(deadline.min(now + ping_interval))
     }
 }
 
@@ -110,14 +110,14 @@ fn time_of(bytes: usize, bytes_per_ms: usize) -> Duration {
 /// The time until which a hand-off may wait in its stream without further progress; `None` if it is
 /// in no stream.
 fn stream_deadline(
-    spreader: &mut Spreader,
+    disseminator: &mut Spreader,
     cx: &mut Context,
     handoff: &Handoff,
-    wait: Duration,
+    timeout: Duration,
     path: Option<PathReport>,
 ) -> Option<Time> {
-    let stream = *spreader.streams.holding(handoff)?;
-    if spreader.backlogged >= BACKLOG_MAX {
+    let stream = *disseminator.streams.holding(handoff)?;
+    if disseminator.backlogged >= BACKLOG_MAX {
         return None;
     }
     let heard = cx
@@ -127,14 +127,14 @@ fn stream_deadline(
         .unwrap_or(stream.moved)
         .max(stream.moved);
     let delivered = path.map_or(stream.moved, |path| cx.now.time - path.since_delivery);
-    let mut stalls = delivered.max(stream.moved) + wait;
+    let mut stalls = delivered.max(stream.moved) + timeout;
     if !is_cheap_to_replace(cx, handoff) {
         stalls += time_of(stream.backlog(), THIN_RATE).min(STANDSTILL_MAX);
     }
-    let hangs = heard + wait + STANDSTILL_MAX;
+    let hangs = heard + timeout + STANDSTILL_MAX;
     // The delivered packets may be another stream's.
     let trickles = stream.moved
-        + wait
+        + timeout
         + STANDSTILL_MAX
         + time_of(stream.backlog().min(VALUE_LEN_MAX), LEAST_RATE);
     Some(stalls.min(hangs).min(trickles))
@@ -148,5 +148,5 @@ fn is_cheap_to_replace(cx: &mut Context, handoff: &Handoff) -> bool {
     }
     members::within(cx.members.ring(), &handoff.span)
         .iter()
-        .any(|at| at.node_id != handoff.to)
+        .any(|place| place.node_id != handoff.to)
 }

@@ -208,8 +208,8 @@ impl Spreader {
     /// Arranges the repairs around a long batch that has gone to a far relay.
     fn note_far_bulk(&mut self, cx: &mut Context, relay: &NodeId, span: &Span) {
         // New batches must not put off the follow-up of overdue ones.
-        let is_awaited = self.backlogged > 0 && follow_up::keeps_pace(&cx.io, span);
-        if span.zone != *cx.members.my_zone() && !is_awaited {
+        let has_pending_follow_up = self.backlogged > 0 && follow_up::keeps_pace(&cx.io, span);
+        if span.zone != *cx.members.my_zone() && !has_pending_follow_up {
             follow_up::plan(cx, span);
         }
         if self.streams.backlog(relay) > loss_detection::LARGE {
@@ -278,7 +278,7 @@ impl Protocol {
 
 /// Returns the position of the batch's end in the relay's stream, if it went there.
 fn send_handoff(
-    spreader: &mut Spreader,
+    disseminator: &mut Spreader,
     swim: &Swim,
     cx: &mut Context,
     number: u64,
@@ -294,8 +294,8 @@ fn send_handoff(
         number: batch.number,
         span: span.clone(),
     });
-    let is_old = cx.members.get(to).is_some_and(|member| !member.speaks_v2());
-    let payload = if is_old {
+    let is_version_1 = cx.members.get(to).is_some_and(|member| !member.speaks_v2());
+    let payload = if is_version_1 {
         &version_1::without_unknown_fields(&batch.payload)
     } else {
         &batch.payload
@@ -311,12 +311,13 @@ fn send_handoff(
     if cx.members.get(to).is_some_and(|member| !member.linked) {
         cx.dial(to);
     }
-    let yields = batch.may_wait && span.zone != *cx.members.my_zone() && spreader.is_crowded(span);
+    let yields =
+        batch.may_wait && span.zone != *cx.members.my_zone() && disseminator.is_crowded(span);
     if !batch.needs_stream() && !yields {
         cx.send(to, packet);
         return None;
     }
-    if spreader.streams.backlog(to) >= limits::BACKLOG_LEN_MAX {
+    if disseminator.streams.backlog(to) >= limits::BACKLOG_LEN_MAX {
         return None; // it times out like a lost datagram
     }
     if cx.members.can_relay(to) {
@@ -324,5 +325,9 @@ fn send_handoff(
     } else {
         cx.send(to, packet); // a suspect is not worth the memory of a backlog
     }
-    Some(spreader.streams.push(to, batch.payload.len(), cx.now.time))
+    Some(
+        disseminator
+            .streams
+            .push(to, batch.payload.len(), cx.now.time),
+    )
 }

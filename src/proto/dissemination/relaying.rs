@@ -81,17 +81,17 @@ impl Spreader {
 }
 
 /// Whether a range needs no hand-offs, given the ranges of its batch that this node has served.
-fn is_served(span: &Span, before: &[Span]) -> bool {
+fn is_served(span: &Span, served: &[Span]) -> bool {
     // A part of an earlier range may return on a detour, so the first few are served again. Later
     // ones come from retries upstream, and would multiply the copies in an overloaded overlay.
     let covers =
         |other: &Span| other.zone == span.zone && other.lo <= span.lo && span.hi <= other.hi;
-    is_repeated(span, before) || before.len() >= SPANS_RETRIED && before.iter().any(covers)
+    is_repeated(span, served) || served.len() >= SPANS_RETRIED && served.iter().any(covers)
 }
 
 /// Whether this very range has been served, or too many of its batch.
-fn is_repeated(span: &Span, before: &[Span]) -> bool {
-    before.len() >= SPANS_MAX || before.contains(span)
+fn is_repeated(span: &Span, served: &[Span]) -> bool {
+    served.len() >= SPANS_MAX || served.contains(span)
 }
 
 impl Protocol {
@@ -185,18 +185,18 @@ impl Protocol {
         if self.cx.config.signs_nothing() || !parts.iter().any(wanted) {
             return true;
         }
-        let mut good = true;
+        let mut is_all_valid = true;
         for part in std::mem::take(parts) {
             match part {
                 Part::Records(mut batch) => {
                     let refused = self.verify_batch(from, &mut batch, RecordPath::Spread);
-                    good &= refused.is_empty();
+                    is_all_valid &= refused.is_empty();
                     parts.push(Part::Records(batch));
                 }
                 part => self.deliver(from, part),
             }
         }
-        good
+        is_all_valid
     }
 
     /// Applies parts whose record signatures have been checked.
@@ -224,9 +224,9 @@ mod tests {
     #[test]
     fn a_part_of_a_served_range_is_served_again_only_among_the_first_ranges() {
         let span = |lo, hi| Span { zone: None, lo, hi };
-        let before = [span(0, 9), span(20, 29), span(40, 49)];
-        assert!(!is_served(&span(2, 5), &before[..SPANS_RETRIED - 1]));
-        assert!(is_served(&span(2, 5), &before));
-        assert!(!is_served(&span(5, 10), &before), "it reaches further");
+        let served = [span(0, 9), span(20, 29), span(40, 49)];
+        assert!(!is_served(&span(2, 5), &served[..SPANS_RETRIED - 1]));
+        assert!(is_served(&span(2, 5), &served));
+        assert!(!is_served(&span(5, 10), &served), "it reaches further");
     }
 }

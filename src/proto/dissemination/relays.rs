@@ -151,7 +151,7 @@ impl Routing<'_> {
         let batch = self.batch;
         let nodes: Vec<_> = members::within(ring, span)
             .iter()
-            .filter(|at| at.node_id != batch.origin && Some(&at.node_id) != from)
+            .filter(|place| place.node_id != batch.origin && Some(&place.node_id) != from)
             .collect();
         if nodes.is_empty() {
             return;
@@ -166,16 +166,16 @@ impl Routing<'_> {
         holes.sort_unstable();
         let size = nodes.len().div_ceil(self.fanout);
         let mut lo = span.lo;
-        let mut at = 0;
-        while at < nodes.len() {
-            let first = nodes[at].hash;
+        let mut start = 0;
+        while start < nodes.len() {
+            let first = nodes[start].hash;
             if let Some(hole) = holes.iter().rev().find(|hole| **hole < first) {
                 lo = lo.max(hole.saturating_add(1));
             }
             let hole = holes.iter().find(|hole| **hole > first).copied();
-            let stretch =
-                &nodes[at..nodes.partition_point(|node| hole.is_none_or(|hole| node.hash < hole))];
-            let end = at + self.first_range_len(&cx.members, stretch, size);
+            let stretch = &nodes
+                [start..nodes.partition_point(|node| hole.is_none_or(|hole| node.hash < hole))];
+            let end = start + self.first_range_len(&cx.members, stretch, size);
             // Extend to the next range, to cover members that this node does not know.
             let next = nodes
                 .get(end)
@@ -188,9 +188,9 @@ impl Routing<'_> {
                 lo,
                 hi,
             };
-            self.assign(cx, &nodes[at..end], range);
+            self.assign(cx, &nodes[start..end], range);
             lo = hi.saturating_add(1);
-            at = end;
+            start = end;
         }
     }
 
@@ -200,7 +200,8 @@ impl Routing<'_> {
         if self.is_meshed {
             return size.min(stretch.len());
         }
-        let mut relays = (0..stretch.len()).filter(|at| members.can_relay(&stretch[*at].node_id));
+        let mut relays =
+            (0..stretch.len()).filter(|index| members.can_relay(&stretch[*index].node_id));
         let Some(mut last) = relays.next() else {
             return stretch.len();
         };
@@ -284,15 +285,15 @@ impl Routing<'_> {
     }
 
     /// Whether to serve a range directly, because its relay would hand parts back.
-    fn is_reached_better_without(&self, cx: &Context, relay: &NodeId, nodes: usize) -> bool {
-        self.is_meshed && nodes > 1 && self.spreader.help_requests.needs_help(cx, relay)
+    fn is_reached_better_without(&self, cx: &Context, relay: &NodeId, node_count: usize) -> bool {
+        self.is_meshed && node_count > 1 && self.spreader.help_requests.needs_help(cx, relay)
     }
 
     /// Sends a copy to each connected node of a range, and one to each run of unconnected nodes.
     fn serve_directly(&mut self, members: &Members, nodes: &[&RingPlace], span: &Span) {
-        let linked = |place: &RingPlace| members.is_direct(&place.node_id);
+        let is_direct = |place: &RingPlace| members.is_direct(&place.node_id);
         let mut lo = span.lo;
-        for part in nodes.chunk_by(|a, b| !linked(a) && !linked(b)) {
+        for part in nodes.chunk_by(|a, b| !is_direct(a) && !is_direct(b)) {
             let last = part[part.len() - 1];
             let next = nodes.iter().find(|node| node.hash > last.hash);
             let hi = next.map_or(span.hi, |next| next.hash - 1);
@@ -359,21 +360,21 @@ fn approach(cx: &mut Context, ring: &[RingPlace], span: &Span, except: &[NodeId]
     let untried = |span| {
         members::within(ring, span)
             .iter()
-            .filter(|at| !except.contains(&at.node_id))
+            .filter(|place| !except.contains(&place.node_id))
     };
     let nearer =
         untried(&around).filter(|at| distance(at.hash) < mine && cx.members.can_relay(&at.node_id));
-    let is_alive = |at: &&RingPlace| {
+    let is_alive = |place: &&RingPlace| {
         cx.members
-            .get(&at.node_id)
+            .get(&place.node_id)
             .is_some_and(|m| m.status == NodeStatus::Alive)
     };
-    if let Some(nearest) = nearer.min_by_key(|at| distance(at.hash)) {
+    if let Some(nearest) = nearer.min_by_key(|place| distance(place.hash)) {
         *to = nearest.node_id.clone();
         cx.io.counters.detours += 1;
     } else if let Some(first) = untried(span)
         .filter(is_alive)
-        .min_by_key(|at| at.hash.abs_diff(me.place))
+        .min_by_key(|place| place.hash.abs_diff(me.place))
     {
         *to = first.node_id.clone();
     }
@@ -388,9 +389,10 @@ fn relays_outside<'a>(
 ) -> Vec<&'a Member> {
     let part = members::part_within(ring, span);
     let outside = ring[..part.start].iter().chain(&ring[part.end..]);
-    let untried = outside.filter(|at| at.zone == span.zone && !except.contains(&at.node_id));
+    let untried =
+        outside.filter(|place| place.zone == span.zone && !except.contains(&place.node_id));
     untried
-        .filter_map(|at| members.get(&at.node_id))
+        .filter_map(|place| members.get(&place.node_id))
         .filter(|member| member.can_relay())
         .collect()
 }

@@ -53,15 +53,15 @@ impl Retries {
 
     pub(super) fn sweep(&mut self, now: Time) {
         self.late
-            .retain(|_, (sent, _)| now.since(*sent) < LATE_KEPT);
+            .retain(|_, (sent_at, _)| now.since(*sent_at) < LATE_KEPT);
     }
 
     /// Takes a retry from the budget, and returns whether there was one.
     fn spend(&mut self) -> bool {
-        let Some(left) = self.budget.checked_sub(1_000) else {
+        let Some(remaining) = self.budget.checked_sub(1_000) else {
             return false;
         };
-        self.budget = left;
+        self.budget = remaining;
         true
     }
 
@@ -85,10 +85,10 @@ impl Retries {
         ping_timeout: Duration,
         now: Time,
     ) -> Option<Duration> {
-        let (sent, is_streamed) = self.late.remove(&(number, from.clone()))?;
+        let (sent_at, is_streamed) = self.late.remove(&(number, from.clone()))?;
         // A stream delivers even after an outage, whose length says nothing about the path (Karn's
         // rule).
-        let took = now.since(sent);
+        let took = now.since(sent_at);
         (!is_streamed || took < ping_timeout).then_some(took)
     }
 }
@@ -107,7 +107,7 @@ impl Spreader {
             .late
             .iter()
             .filter(|((_, relay), (_, is_streamed))| *is_streamed && relay == peer);
-        streamed.map(|(_, (sent, _))| *sent).min()
+        streamed.map(|(_, (sent_at, _))| *sent_at).min()
     }
 
     /// Times out the hand-offs to a disconnected peer at once, or a restarted relay would delay its
@@ -176,14 +176,14 @@ impl Handoff {
 }
 
 impl Protocol {
-    pub(in crate::proto) fn on_took(&mut self, from: &NodeId, took: &Took) {
-        if took.handoffs.len() > TOOK_MAX {
+    pub(in crate::proto) fn on_took(&mut self, from: &NodeId, ack: &Took) {
+        if ack.handoffs.len() > TOOK_MAX {
             self.cx.io.counters.malformed += 1;
             return;
         }
         let now = self.cx.now.time;
         let ping_timeout = self.cx.config.ping_timeout;
-        for number in &took.handoffs {
+        for number in &ack.handoffs {
             if let Some(took) = self
                 .spreader
                 .retries
@@ -212,28 +212,28 @@ impl Protocol {
 
     /// Passes a timed-out hand-off to another relay and probes the silent one.
     pub(super) fn redelegate(&mut self, number: u64, mut handoff: Handoff) {
-        let silent = handoff.to.clone();
+        let silent_relay = handoff.to.clone();
         self.cx.io.counters.handoffs_lost += 1;
-        self.check_port(&silent, PortCue::MissedHandoff);
+        self.check_port(&silent_relay, PortCue::MissedHandoff);
         match self.spreader.time_out(number, &mut handoff) {
-            Ok(()) if self.cx.members.is_linked(&silent) => {
+            Ok(()) if self.cx.members.is_linked(&silent_relay) => {
                 self.retry(number, handoff, "the ack is overdue");
             }
             Ok(()) => self.retry(number, handoff, "the relay is not connected"),
-            Err(why) => {
+            Err(reason) => {
                 self.cx.io.counters.handoffs_given_up += 1;
                 self.cx.io.explain(CoreDecision::HandoffGivenUp {
-                    relay: silent.clone(),
-                    why,
+                    relay: silent_relay.clone(),
+                    why: reason,
                 });
                 self.spreader.streams.release(&handoff);
             }
         }
-        self.probe_silent(&silent);
+        self.probe_silent(&silent_relay);
     }
 
     /// Sends a copy of a hand-off to the next relay if that can help, and waits again.
-    fn retry(&mut self, number: u64, mut handoff: Handoff, why: &'static str) {
+    fn retry(&mut self, number: u64, mut handoff: Handoff, reason: &'static str) {
         let next = if handoff.leaf {
             handoff.to.clone()
         } else {
@@ -241,19 +241,21 @@ impl Protocol {
         };
         if !self.cx.members.is_live(&next) {
             self.spreader.streams.release(&handoff);
-            let why = "the relay is gone, and its range has no other member";
+            let reason = "the relay is gone, and its range has no other member";
             self.cx.io.explain(CoreDecision::HandoffGivenUp {
                 relay: handoff.to,
-                why,
+                why: reason,
             });
             return;
         }
         if is_copy_useful(&mut self.spreader, &self.cx, &handoff, &next) {
             self.spreader.streams.release(&handoff);
             let relay = std::mem::replace(&mut handoff.to, next.clone());
-            self.cx
-                .io
-                .explain(CoreDecision::HandoffRepeated { relay, next, why });
+            self.cx.io.explain(CoreDecision::HandoffRepeated {
+                relay,
+                next,
+                why: reason,
+            });
             handoff.stream_end = send_handoff(
                 &mut self.spreader,
                 &self.swim,
@@ -266,9 +268,9 @@ impl Protocol {
         } else {
             self.probe_silent(&next);
         }
-        let retry = self.swim.timeouts.before_retry(&self.cx);
+        let timeouts = self.swim.timeouts.before_retry(&self.cx);
         handoff.wait =
-            retry.until_review(&self.cx.members, &handoff.to, handoff.batch.payload.len());
+            timeouts.until_review(&self.cx.members, &handoff.to, handoff.batch.payload.len());
         handoff.sent = self.cx.now.time;
         handoff.due = handoff.sent + handoff.wait;
         self.spreader.await_ack(&mut self.cx.io, number, handoff);
@@ -291,8 +293,13 @@ impl Protocol {
 /// Whether a copy may arrive before the batch that is still in a stream. One for the same relay
 /// would queue behind it. If a far relay's neighbours are silent too, their link is cut, and would
 /// carry every copy when it returns.
-fn is_copy_useful(spreader: &mut Spreader, cx: &Context, handoff: &Handoff, next: &NodeId) -> bool {
-    let Some(stream) = spreader.streams.holding(handoff) else {
+fn is_copy_useful(
+    disseminator: &mut Spreader,
+    cx: &Context,
+    handoff: &Handoff,
+    next: &NodeId,
+) -> bool {
+    let Some(stream) = disseminator.streams.holding(handoff) else {
         return true;
     };
     let Some(member) = cx.members.get(next) else {
@@ -303,16 +310,16 @@ fn is_copy_useful(spreader: &mut Spreader, cx: &Context, handoff: &Handoff, next
         // It may have refused the batch.
         return !member.linked || !is_long && member.heard > Some(handoff.sent);
     }
-    let answers = member.is_heard_within(cx.config.ping_interval, cx.now.time);
-    !is_long || answers || !cx.members.is_far(next)
+    let is_responsive = member.is_heard_within(cx.config.ping_interval, cx.now.time);
+    !is_long || is_responsive || !cx.members.is_far(next)
 }
 
 fn next_relay(swim: &Swim, cx: &mut Context, handoff: &Handoff) -> NodeId {
     let ring = cx.members.take_ring();
-    let inside: Vec<_> = members::within(&ring, &handoff.span).iter().collect();
+    let candidates: Vec<_> = members::within(&ring, &handoff.span).iter().collect();
     let mut except = handoff.tried.clone();
     except.push(handoff.batch.origin.clone());
-    let untried = choose_relay(cx, &inside, &except);
+    let untried = choose_relay(cx, &candidates, &except);
     let other = untried.or_else(|| handoff.tried_longest_ago(&cx.members));
     let mut next = other.unwrap_or_else(|| handoff.to.clone());
     let helpers_into = |span: &Span| swim.indirect.helpers_into(cx, members::within(&ring, span));

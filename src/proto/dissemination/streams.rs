@@ -58,11 +58,11 @@ impl RelayStreams {
 
     /// Notes a ping to a hand-off's relay, unless there was one or an ack within `quiet`. Returns
     /// whether it did.
-    pub(super) fn take_ping(&mut self, handoff: &Handoff, quiet: Duration, now: Time) -> bool {
+    pub(super) fn take_ping(&mut self, handoff: &Handoff, interval: Duration, now: Time) -> bool {
         let Some(stream) = self.holding(handoff) else {
             return false;
         };
-        let is_due = now.since(stream.pinged.max(stream.moved)) >= quiet;
+        let is_due = now.since(stream.pinged.max(stream.moved)) >= interval;
         if is_due {
             stream.pinged = now;
         }
@@ -115,7 +115,7 @@ impl RelayStreams {
         let ring = members.take_ring();
         let relays = within(&ring, span)
             .iter()
-            .map(|at| &at.node_id)
+            .map(|place| &place.node_id)
             .filter(|id| members.can_relay(id));
         let quickest = relays.min_by_key(|id| self.delay(members, id)).cloned();
         members.put_ring(ring);

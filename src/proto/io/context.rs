@@ -68,8 +68,8 @@ impl Context {
         if bundle.len() + packet.len() <= BUNDLE_LEN {
             bundle.push_parts(&packet.into_parts());
         } else {
-            let full = std::mem::replace(bundle, packet);
-            self.send(to, full);
+            let full_bundle = std::mem::replace(bundle, packet);
+            self.send(to, full_bundle);
         }
     }
 

@@ -58,8 +58,8 @@ impl Io {
     }
 
     /// A random part of `span`.
-    pub(super) fn jitter(&mut self, span: Duration) -> Duration {
-        let micros = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
+    pub(super) fn jitter(&mut self, max: Duration) -> Duration {
+        let micros = u64::try_from(max.as_micros()).unwrap_or(u64::MAX);
         Duration::from_micros(self.rng.u64(0..=micros))
     }
 }

@@ -40,9 +40,9 @@ impl Sample {
     }
 
     /// Adds the sample to those that wait for the driver, unless there are too many.
-    pub(in crate::proto) fn keep_in(self, waiting: &mut Vec<Self>) {
-        if waiting.len() < WAITING_MAX {
-            waiting.push(self);
+    pub(in crate::proto) fn keep_in(self, buffer: &mut Vec<Self>) {
+        if buffer.len() < WAITING_MAX {
+            buffer.push(self);
         }
     }
 }

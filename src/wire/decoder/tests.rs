@@ -23,10 +23,10 @@ enum Shape {
 }
 
 fn shapes(len: u32) -> Vec<Shape> {
-    let of_len = Shape::Struct {
+    let struct_shape = Shape::Struct {
         text: (len > 0).then(|| "x".repeat(len as usize)),
         bytes: vec![0xc1; len as usize].into(),
-        list: (0..len).map(|at| at % 2 == 0).collect(),
+        list: (0..len).map(|index| index % 2 == 0).collect(),
         map: (0..len).map(|key| (key, len - key)).collect(),
     };
     let address = "[2001:db8::7]:443".parse().unwrap();
@@ -34,7 +34,7 @@ fn shapes(len: u32) -> Vec<Shape> {
         Shape::Unit,
         Shape::Newtype(address),
         Shape::Tuple(-i64::from(len), 0.5),
-        of_len,
+        struct_shape,
     ]
 }
 
@@ -99,9 +99,13 @@ fn appended_fields_are_skipped_and_noticed() {
 
 #[test]
 fn nesting_is_bounded_where_no_type_bounds_it() {
-    for (depth, is_read) in [(DEPTH_MAX, true), (DEPTH_MAX + 1, false), (500_000, false)] {
+    for (depth, is_accepted) in [(DEPTH_MAX, true), (DEPTH_MAX + 1, false), (500_000, false)] {
         let bytes = [vec![0x91; depth], vec![0]].concat();
-        assert_eq!(from_slice::<Json>(&bytes).is_ok(), is_read, "{depth}");
-        assert_eq!(from_slice::<IgnoredAny>(&bytes).is_ok(), is_read, "{depth}");
+        assert_eq!(from_slice::<Json>(&bytes).is_ok(), is_accepted, "{depth}");
+        assert_eq!(
+            from_slice::<IgnoredAny>(&bytes).is_ok(),
+            is_accepted,
+            "{depth}"
+        );
     }
 }
