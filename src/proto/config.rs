@@ -30,7 +30,7 @@ pub(crate) struct ProtocolConfig {
     pub(crate) gossip_interval: Duration,
     pub(crate) gossip_fanout: usize,
     pub(crate) push_pull_interval: Duration,
-    /// The most records in one batch.
+    /// The maximum number of records in one batch.
     pub(crate) max_batch_size: usize,
     /// SWIM's protocol period.
     pub(crate) ping_interval: Duration,
@@ -45,7 +45,8 @@ pub(crate) struct ProtocolConfig {
     pub(crate) confirmations: usize,
     pub(crate) dead_node_reclaim: Duration,
     pub(crate) tombstone_ttl: Duration,
-    /// Peers are dialled in advance up to this many connections, and on demand beyond it.
+    /// The maximum number of connections that are dialled in advance. Further peers are dialled on
+    /// demand.
     pub(crate) max_connections: usize,
     /// The mean degree of the overlay. Up to twice as many nodes form a full mesh.
     pub(crate) kept_connections: usize,
@@ -113,6 +114,6 @@ impl ProtocolConfig {
 
     /// Whether this node refuses a type's records unless they are signed.
     pub(crate) fn requires_signatures(&self, name: &str) -> bool {
-        self.signed.covers(name) || self.roles.is_enforcing() && self.roles.signs(name)
+        self.signed.covers(name) || (self.roles.is_enforcing() && self.roles.signs(name))
     }
 }

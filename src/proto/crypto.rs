@@ -19,7 +19,7 @@ pub(crate) enum CrlRefusal {
     NoList,
 }
 
-/// A revocation list in force.
+/// A current revocation list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct List {
     pub(crate) issuer: u64,
@@ -67,7 +67,7 @@ pub(crate) trait CoreCrypto: Send + Sync {
     /// signature must stay valid, or replicas would never converge.
     fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool;
 
-    /// The grants of a chain for which `has_issued` holds, and whether a list in force revokes it.
+    /// The grants of a chain for which `has_issued` holds, and whether a current list revokes it.
     fn judge_signer(&self, _node: &NodeId, _chain: &[u8]) -> Option<SignerRights> {
         None
     }
@@ -88,7 +88,7 @@ pub(crate) trait CoreCrypto: Send + Sync {
     }
 
     /// Whether the key of `chain` signed `message`. Does not validate the chain. Must depend on the
-    /// arguments alone, because the host may ask in advance.
+    /// arguments alone, because the host may call it in advance.
     fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool;
 
     /// Whether this node accepts revocation lists from the issuer.

@@ -1,24 +1,24 @@
-//! The only calls that go up. The rooms stand in the order `push_pull`, `dissemination`, `records`,
-//! `membership`, `store`, and each calls those after it. Where a lower room has news for a higher
-//! one, it calls a hook, which holds no rule.
+//! The only calls that go up. The layers are, from the top, `push_pull`, `dissemination`,
+//! `records`, `membership` and `store`, and each calls those below it. A lower layer notifies a
+//! higher one through a hook, which contains no rule.
 
 use crate::proto::records::forgotten;
 use crate::proto::{Protocol, records::path::RecordPath};
 use crate::wire::{Digests, Packet, RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
-/// News of one member for the rooms above `membership`.
+/// A change to one member that concerns the layers above `membership`.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum MemberChange {
     /// Membership has handled the handshake. `is_new` if the member was unknown before.
     Introduced { is_new: bool },
-    /// Its last connection is gone.
+    /// The member's last connection has closed.
     Disconnected,
-    /// It was dead, had left, or its zone was out of reach.
+    /// The member was dead, had left, or its zone was out of reach.
     Returned,
-    /// It is this node, and has given up an epoch that peers refuse.
+    /// The member is this node, and has given up an epoch that peers refuse.
     EpochWithdrawn,
-    /// It is no longer in the table.
+    /// The member is no longer in the table.
     Removed,
 }
 
@@ -35,7 +35,7 @@ impl Protocol {
                 self.lose_exchanges_with(id);
                 self.spreader.hurry_handoffs_to(&mut self.cx, id);
             }
-            // A healed partition would otherwise wait a second or more for settled digests.
+            // A healed partition would otherwise wait a second or more for stable digests.
             MemberChange::Returned => self.begin_exchange(id),
             MemberChange::EpochWithdrawn => self.gossip.forget(id),
             MemberChange::Removed => {
@@ -62,7 +62,7 @@ impl Protocol {
         self.plan_flush();
     }
 
-    /// Spreads all that waits without the pause between batches, because the node is leaving.
+    /// Spreads all queued updates without the delay between batches, because the node is leaving.
     pub(super) fn flush_now(&mut self) {
         self.flush();
     }
@@ -72,7 +72,7 @@ impl Protocol {
         self.oldest_to_sign().is_some() || !self.spreader.is_idle() || self.store.has_unspread()
     }
 
-    /// Asks for an exchange with a peer ahead of schedule.
+    /// Requests an exchange with a peer ahead of schedule.
     pub(super) fn sync_early(&mut self, peer: &NodeId) {
         self.begin_early_exchange(peer);
     }
@@ -100,13 +100,11 @@ impl Protocol {
         path: RecordPath,
     ) {
         self.sync_state.note_change(self.cx.now.time);
-        self.gossip.queue(
-            &mut self.cx,
-            (state_type.clone(), source.clone(), epoch),
-            path,
-        );
-        self.spreader
-            .kept_polls
-            .answer(&mut self.cx, &self.store, source);
+
+        let key = (state_type.clone(), source.clone(), epoch);
+        self.gossip.queue(&mut self.cx, key, path);
+
+        let polls = &mut self.spreader.kept_polls;
+        polls.answer(&mut self.cx, &self.store, source);
     }
 }

@@ -127,6 +127,7 @@ fn message_parts(config: &ProtocolConfig, packet: &Bytes) -> Result<Vec<Part>, M
     if parts.len() > PARTS_MAX {
         return Err(Malformed("more parts than a message may have"));
     }
+
     parts
         .into_iter()
         .map(|(kind, body)| decode(kind, &body))
@@ -139,7 +140,15 @@ pub(super) fn spread_parts(payload: &Bytes) -> Result<Vec<Part>, Malformed> {
     if parts.len() > SPREAD_PARTS_MAX {
         return Err(Malformed("more parts than a batch may have"));
     }
-    let parts = parts.into_iter().map(|(kind, body)| match kind {
+
+    parts
+        .into_iter()
+        .map(|(kind, body)| decode_relayed(kind, &body))
+        .collect()
+}
+
+fn decode_relayed(kind: u8, body: &Bytes) -> Result<Part, Malformed> {
+    match kind {
         kind::CLAIM
         | kind::ACCUSATION
         | kind::RECORDS
@@ -147,46 +156,44 @@ pub(super) fn spread_parts(payload: &Bytes) -> Result<Vec<Part>, Malformed> {
         | kind::FORGET
         | kind::CONFLICT
         | kind::IN_TRANSIT
-        | kind::PORT_CLOSED => decode(kind, &body),
+        | kind::PORT_CLOSED => decode(kind, body),
         kind if kind >= codec::OPTIONAL_FROM => Ok(Part::Unknown),
         _ => Err(Malformed("a part that may not be spread")),
-    });
-    parts.collect()
+    }
 }
 
 impl Io {
     /// Closes the connection to a peer that sent something no honest node sends.
     pub(super) fn on_violation(&mut self, peer: &NodeId, reason: &'static str) {
         self.counters.violations += 1;
-        let code = CloseCode::PROTOCOL_VIOLATION;
         self.outputs.push_back(Output::Close {
             peer: peer.clone(),
-            code,
+            code: CloseCode::PROTOCOL_VIOLATION,
             reason,
         });
     }
 }
 
 impl Protocol {
-    /// Handles a message from a peer's stream. A malformed one spoils the stream, so the connection
-    /// is closed.
+    /// Handles a message from a peer's stream. A malformed one corrupts the stream, so the
+    /// connection is closed.
     pub(crate) fn handle_message(&mut self, from: &NodeId, bytes: &Bytes, now: Now) {
-        if let Err(Malformed(reason)) = self.take_message(from, bytes, now) {
-            let peer = from.clone();
-            let code = CloseCode::PROTOCOL_VIOLATION;
-            self.cx
-                .io
-                .outputs
-                .push_back(Output::Close { peer, code, reason });
+        let result = self.take_message(from, bytes, now);
+        if let Err(Malformed(reason)) = result {
+            self.cx.io.outputs.push_back(Output::Close {
+                peer: from.clone(),
+                code: CloseCode::PROTOCOL_VIOLATION,
+                reason,
+            });
         }
     }
 
     /// Handles a datagram. A malformed one is dropped as if lost, since no other depends on it.
     pub(crate) fn handle_datagram(&mut self, from: &NodeId, bytes: &Bytes, now: Now) {
-        let _ = self.take_message(from, bytes, now); // it is counted
+        let _ = self.take_message(from, bytes, now); // the error is counted
     }
 
-    /// Notes that more bytes of a long message have arrived.
+    /// Records that more bytes of a long message have arrived.
     pub(crate) fn handle_part_of_message(&mut self, from: &NodeId, now: Now) {
         self.enter(now);
         if *from != self.me && self.cx.members.get(from).is_some() {
@@ -198,24 +205,30 @@ impl Protocol {
     fn take_message(&mut self, from: &NodeId, bytes: &Bytes, now: Now) -> Result<(), Malformed> {
         self.enter(now);
         self.cx.io.counters.messages_received += 1;
+
         if *from == self.me || self.cx.members.get(from).is_none() {
             self.cx.io.counters.messages_from_strangers += 1;
             return Ok(());
         }
-        let result = match message_parts(&self.cx.config, bytes) {
-            Ok(parts) => {
-                self.hear(from);
-                parts
-                    .into_iter()
-                    .try_for_each(|part| self.handle_part(from, part))
-            }
-            Err(error) => Err(error),
-        };
+
+        let result = self.handle_parts(from, bytes);
         self.spreader.acknowledge(&mut self.cx, from);
+
         if result.is_err() {
             self.cx.io.counters.malformed += 1;
         }
         result
+    }
+
+    fn handle_parts(&mut self, from: &NodeId, bytes: &Bytes) -> Result<(), Malformed> {
+        let parts = message_parts(&self.cx.config, bytes)?;
+        self.hear(from);
+
+        for part in parts {
+            self.handle_part(from, part)?;
+        }
+
+        Ok(())
     }
 
     fn handle_part(&mut self, from: &NodeId, part: Part) -> Result<(), Malformed> {
@@ -233,9 +246,8 @@ impl Protocol {
             Part::News(digest) => self.on_news(from, &digest),
             Part::Pull(pull) => self.on_pull(from, &pull),
             Part::AskHeld(request) => {
-                self.spreader
-                    .kept_polls
-                    .on_poll(&mut self.cx, &self.store, from, request);
+                let polls = &mut self.spreader.kept_polls;
+                polls.on_poll(&mut self.cx, &self.store, from, request);
             }
             Part::Held(answer) => self.on_poll_answer(from, answer, true),
             Part::Lacked(answer) => self.on_poll_answer(from, answer, false),
@@ -244,49 +256,32 @@ impl Protocol {
             Part::NeedsHelp => self.spreader.help_requests.note(&mut self.cx, from),
             Part::Overrule(dots) => self.on_overrule(from, &dots),
             Part::Gone => self.sync_early(from),
-            Part::NeedChain(need) => self
-                .signatures
-                .chains
-                .on_need_chain(&mut self.cx, from, need),
+            Part::NeedChain(need) => {
+                let chains = &mut self.signatures.chains;
+                chains.on_need_chain(&mut self.cx, from, need);
+            }
             Part::Chain(chain) => self.on_chain(from, &chain, false),
             Part::SeenAt(seen) => self.cx.on_seen_at(&mut self.swim.report_limit, from, seen),
             Part::Synced(synced) => self.on_synced(from, synced),
             Part::HandingOver => self.swim.distrust_port(&mut self.cx, from),
-            Part::Lists(heads) => self
-                .lists
-                .on_heads(&mut self.cx, from, &*self.crypto, &heads)?,
+            Part::Lists(heads) => {
+                let crypto = &*self.crypto;
+                self.lists.on_heads(&mut self.cx, from, crypto, &heads)?;
+            }
             Part::NeedList(need) => self.lists.on_need_list(&mut self.cx, from, need),
             Part::NeedPiece(need) => self.lists.on_need_piece(&mut self.cx, from, need),
             Part::ListPiece(piece) => self.lists.on_piece(&mut self.cx, from, &piece),
             Part::List(list) => self.lists.on_list(&mut self.cx, from, list),
             part => self.deliver(from, part),
         }
+
         Ok(())
     }
 
     /// Applies an update, whether it was relayed or sent directly.
     pub(super) fn deliver(&mut self, from: &NodeId, part: Part) {
         match part {
-            Part::Claim(signed) => {
-                let outcome = self.on_claim(from, &signed, ClaimOrigin::Relayed);
-                // In a mass start of a large cluster, the claims would fill all pings for minutes.
-                let is_worth_piggybacking = self.cx.is_meshed() || self.sync_state.is_synced();
-                if outcome == ClaimOutcome::News
-                    && is_worth_piggybacking
-                    && let Some(body) = signed.checked_body(self.cx.now)
-                {
-                    let signed = SignedClaim {
-                        chain: None,
-                        ..signed
-                    };
-                    self.swim.piggyback.queue(
-                        &self.cx.members,
-                        &body.node_id,
-                        kind::CLAIM,
-                        &signed,
-                    );
-                }
-            }
+            Part::Claim(signed) => self.deliver_claim(from, signed),
             Part::Accusation(accusation) => self.on_accusation(from, &accusation),
             Part::Records(batch) => {
                 self.take_records(from, batch);
@@ -296,8 +291,8 @@ impl Protocol {
                 self.forget_member(&forget);
             }
             Part::Conflict(conflict) => {
-                self.cx
-                    .on_conflict(&mut self.swim.report_limit, from, &conflict);
+                let report_limit = &mut self.swim.report_limit;
+                self.cx.on_conflict(report_limit, from, &conflict);
             }
             Part::PortClosed(report) => self.on_port_closed(from, &report),
             Part::InTransit(span) => {
@@ -306,5 +301,27 @@ impl Protocol {
             Part::Unknown => self.cx.io.counters.parts_skipped += 1,
             _ => debug_assert!(false, "only updates are delivered"),
         }
+    }
+
+    /// Applies a claim, and piggybacks it on pings if it is new.
+    fn deliver_claim(&mut self, from: &NodeId, signed: SignedClaim) {
+        let outcome = self.on_claim(from, &signed, ClaimOrigin::Relayed);
+
+        // In a mass start of a large cluster, the claims would fill all pings for minutes.
+        let is_worth_piggybacking = self.cx.is_meshed() || self.sync_state.is_synced();
+        if outcome != ClaimOutcome::News || !is_worth_piggybacking {
+            return;
+        }
+
+        let Some(body) = signed.checked_body(self.cx.now) else {
+            return;
+        };
+
+        let without_chain = SignedClaim {
+            chain: None,
+            ..signed
+        };
+        let piggyback = &mut self.swim.piggyback;
+        piggyback.queue(&self.cx.members, &body.node_id, kind::CLAIM, &without_chain);
     }
 }

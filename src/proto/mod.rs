@@ -90,7 +90,7 @@ use self::{sync_state::SyncState, timers::Timer};
 const SWEEP_MAX: Duration = Duration::from_secs(10);
 /// A wake-up later than this means that the process was paused.
 const LATE: Duration = Duration::from_millis(100);
-/// The room for outputs that stays after a burst.
+/// The capacity for outputs that is retained after a burst.
 const OUTPUTS_KEPT: usize = 16;
 /// The length of `Protocol::queues`.
 #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
@@ -131,8 +131,10 @@ impl Protocol {
     ) -> Self {
         let me = config.node_id.clone();
         let hash_key = key_of(&config.cluster);
+
         let rng = fastrand::Rng::with_seed(seed);
         let mut index_rng = fastrand::Rng::with_seed(!seed);
+
         let store = Store::new(StoreConfig {
             me: me.clone(),
             epoch: config.epoch,
@@ -144,6 +146,7 @@ impl Protocol {
             hash_key,
             index_key: (index_rng.u64(..), index_rng.u64(..)),
         });
+
         let io = Io::new(rng, config.versions, now.time);
         let members = Members::new(me.clone(), hash_key);
         let mut core = Self {
@@ -175,14 +178,17 @@ impl Protocol {
             #[cfg(feature = "metrics")]
             samples: Vec::new(),
         };
+
         core.store.guard(&core.cx.config.roles);
         core.insert_self();
         core.on_trust_changed();
+
         // Random phases keep a fleet that starts together from ticking together.
         for (timer, interval) in core.cx.config.ticks() {
             let phase = core.cx.io.jitter(interval);
             core.cx.io.timers.set(timer, now.time + phase);
         }
+
         core
     }
 
@@ -216,10 +222,10 @@ impl Protocol {
             Timer::EarlyCheck(id) => self.check_early(&id),
             Timer::CheckEnd(id) => self.end_check(&id, paths),
             Timer::PortCheck(id) => self.continue_port_check(&id),
-            Timer::PortTest => self
-                .swim
-                .port_tests
-                .test_next(&mut self.cx, &mut self.swim.ports),
+            Timer::PortTest => {
+                let swim = &mut self.swim;
+                swim.port_tests.test_next(&mut self.cx, &mut swim.ports);
+            }
             Timer::Settled(id) => self.cx.members.forget_slow_start(&id),
             Timer::ReportDeath(id) => self.report_death(&id),
             Timer::Refute => self.refute_now(),
@@ -261,7 +267,7 @@ impl Protocol {
         }
     }
 
-    /// Takes the result of an `Output::AskSeed`.
+    /// Handles the result of an `Output::AskSeed`.
     pub(crate) fn seed_answered(&mut self, number: u64, answer: Answer, now: Now) {
         self.enter(now);
         self.on_seed_answer(number, answer);
@@ -270,10 +276,11 @@ impl Protocol {
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         // The journal comes first, so that maps have the records of a sync before its end.
-        self.store
-            .poll_journal()
-            .map(Output::Mapped)
-            .or_else(|| self.cx.next_output())
+        if let Some(batch) = self.store.poll_journal() {
+            return Some(Output::Mapped(batch));
+        }
+
+        self.cx.next_output()
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
@@ -282,54 +289,58 @@ impl Protocol {
 
     fn sweep(&mut self) {
         let now = self.cx.now;
-        self.cx
-            .io
-            .timers
-            .set(Timer::Sweep, now.time + self.cx.config.sweep_interval());
+        let next_sweep = now.time + self.cx.config.sweep_interval();
+        self.cx.io.timers.set(Timer::Sweep, next_sweep);
+
         self.sweep_membership();
         self.spreader.sweep(now.time);
         self.signatures.sweep(now.time);
         self.unknown.sweep(now.time);
+
         self.store.collect_guarded(now);
         cleanup::collect_page(&mut self.cx, &mut self.store, &mut self.restored.writes);
         records::forgotten::drop_ordered(self);
         self.retire_epochs();
         self.renewal.find_outdated(&mut self.cx, &self.store);
+
         self.lists.sweep(now);
         self.sync.divergence.sweep(now);
         self.sweep_guesses();
+
         self.cx.io.outputs.shrink_to(OUTPUTS_KEPT);
     }
 }
 
 /// Helpers shared by all parts.
 impl Protocol {
-    /// Notes the time of an input and detects a paused process, which must not blame peers for the
-    /// silence.
+    /// Records the time of an input and detects a paused process, which must not blame peers for
+    /// the silence.
     fn enter(&mut self, now: Now) {
         self.cx.now = now;
-        let due = self
-            .cx
-            .io
-            .timers
-            .next()
-            .map(|due| due.max(self.cx.io.entered));
-        self.cx.io.entered = self.cx.io.entered.max(now.time);
-        let late = due.map_or(Duration::ZERO, |due| now.time.since(due));
-        if late > LATE {
-            self.on_late_wakeup(late);
+
+        // A timer cannot have been late before the previous input.
+        let io = &mut self.cx.io;
+        let expected_at = io.timers.next().map(|deadline| deadline.max(io.entered));
+        io.entered = io.entered.max(now.time);
+
+        let delay = expected_at.map_or(Duration::ZERO, |time| now.time.since(time));
+        if delay > LATE {
+            self.on_late_wakeup(delay);
         }
     }
 
     /// Emits a membership event with the member's current state.
     fn event(&mut self, kind: EventKind, id: &NodeId, cause: &str) {
-        if let Some(member) = self.cx.members.get(id) {
-            let data = EventData::Member {
-                info: Box::new(self.swim.indirect.info_of(&self.cx.members, member)),
-                cause: cause.into(),
-            };
-            self.cx.event_data(kind, Some(id.clone()), data);
-        }
+        let Some(member) = self.cx.members.get(id) else {
+            return;
+        };
+
+        let info = self.swim.indirect.info_of(&self.cx.members, member);
+        let data = EventData::Member {
+            info: Box::new(info),
+            cause: cause.into(),
+        };
+        self.cx.event_data(kind, Some(id.clone()), data);
     }
 }
 
@@ -340,11 +351,8 @@ impl Protocol {
     }
 
     pub(crate) fn node(&self, id: &NodeId) -> Option<NodeInfo> {
-        Some(
-            self.swim
-                .indirect
-                .info_of(&self.cx.members, self.cx.members.get(id)?),
-        )
+        let member = self.cx.members.get(id)?;
+        Some(self.swim.indirect.info_of(&self.cx.members, member))
     }
 
     pub(crate) fn local_node(&self) -> NodeInfo {
@@ -352,50 +360,48 @@ impl Protocol {
     }
 
     pub(crate) fn alive(&self) -> BTreeSet<NodeId> {
-        let alive = self
-            .cx
+        self.cx
             .members
             .iter()
-            .filter(|(_, member)| member.status == NodeStatus::Alive);
-        alive.map(|(id, _)| id.clone()).collect()
+            .filter(|(_, member)| member.status == NodeStatus::Alive)
+            .map(|(id, _)| id.clone())
+            .collect()
     }
 
-    /// The alive and suspect members. Those that have not changed are shared with `before`, an
-    /// earlier result.
+    /// The alive and suspect members. Unchanged members are shared with `previous`, an earlier
+    /// result.
     pub(crate) fn live_members(&self, previous: &[Arc<LiveMember>]) -> LiveMembers {
-        let live = self
-            .cx
+        self.cx
             .members
             .iter()
-            .filter(|(_, member)| member.is_live());
-        live.map(|(id, member)| {
-            let place = previous
-                .binary_search_by(|earlier| earlier.node_id.cmp(id))
-                .ok();
-            let is_zone_lost = self.swim.lost.contains(&member.body.zone);
-            member.as_live(place.map(|place| &previous[place]), is_zone_lost)
-        })
-        .collect()
+            .filter(|(_, member)| member.is_live())
+            .map(|(id, member)| {
+                let index = previous.binary_search_by(|entry| entry.node_id.cmp(id));
+                let previous_entry = index.ok().map(|index| &previous[index]);
+                let is_zone_lost = self.swim.lost.contains(&member.body.zone);
+                member.as_live(previous_entry, is_zone_lost)
+            })
+            .collect()
     }
 
     pub(crate) fn explain(&self, id: &NodeId) -> Option<MemberExplanation> {
         let member = self.cx.members.get(id)?;
-        let ago = |time: Time| self.cx.io.entered.since(time);
+        let now = self.cx.io.entered;
+
+        let suspicion = member.suspicion.as_ref();
+        let accusers = suspicion
+            .iter()
+            .flat_map(|suspicion| suspicion.accusers().cloned())
+            .collect();
+
         Some(MemberExplanation {
             cause: member.cause.to_string(),
-            since: ago(member.since),
-            last_heard: member.heard.map(ago),
+            since: now.since(member.since),
+            last_heard: member.heard.map(|time| now.since(time)),
             connected: member.linked,
-            accusers: member
-                .suspicion
-                .iter()
-                .flat_map(|suspicion| suspicion.accusers().cloned())
-                .collect(),
+            accusers,
             sees_this_node_at: self.cx.members.seen_elsewhere_by(id),
-            suspicion_ends_in: member
-                .suspicion
-                .as_ref()
-                .map(|suspicion| suspicion.ends().since(self.cx.io.entered)),
+            suspicion_ends_in: suspicion.map(|suspicion| suspicion.ends().since(now)),
         })
     }
 
@@ -486,10 +492,11 @@ impl ProtocolConfig {
 
 /// Derives the key of all hashes that nodes compare from the cluster name, which only members know.
 fn key_of(cluster: &str) -> (u64, u64) {
-    let half = |salt: u8| {
-        let mut hasher = SipHasher13::new_with_keys(u64::from(salt), 0x7068_616c_616e_7801);
-        hasher.write(cluster.as_bytes());
-        hasher.finish()
-    };
-    (half(1), half(2))
+    (salted_hash(cluster, 1), salted_hash(cluster, 2))
+}
+
+fn salted_hash(cluster: &str, salt: u8) -> u64 {
+    let mut hasher = SipHasher13::new_with_keys(u64::from(salt), 0x7068_616c_616e_7801);
+    hasher.write(cluster.as_bytes());
+    hasher.finish()
 }

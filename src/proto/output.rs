@@ -98,7 +98,7 @@ pub(crate) enum Output {
     /// Notify tables of a change and its epoch, visible or not, for types that a writer's death
     /// hides.
     Stored(StateChange, u64),
-    /// So many records of a peer have arrived, the last of which it wrote at this time.
+    /// A number of records of a peer have arrived. The peer wrote the last of them at `written_ms`.
     Arrived {
         source: NodeId,
         written_ms: u64,
@@ -106,7 +106,7 @@ pub(crate) enum Output {
     },
     /// Notify the providers that a node is dead.
     NodeFailed(NodeId),
-    /// A member was removed from the table: drop all that is kept about it.
+    /// A member was removed from the table: drop all that is stored about it.
     Forgotten(NodeId),
     /// Poll the providers for records that were not broadcast, ahead of a push-pull.
     AskProviders,
@@ -121,7 +121,7 @@ pub(crate) enum Output {
     /// This node has founded its cluster, alone or with nodes that started with it. `Synced`
     /// follows.
     Founded,
-    /// The initial sync is complete, with this many peers (0 for the first node). Emitted once.
+    /// The initial sync is complete, with the number of peers (0 for the first node). Emitted once.
     Synced { peers: usize },
     /// Verify a requested revocation list against its advertised age. If it is newer, apply it and
     /// call `take_lists`. Then call `list_judged`.
@@ -152,11 +152,11 @@ pub(crate) enum CoreDecision {
     },
 }
 
-/// A decision on orders that lack a valid signer.
+/// A decision on orders without a valid signer.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum OrderNews {
     Adopted(ReviewedOrder),
     Dropped(SyncableState),
-    /// This peer holds some, so its push-pull does not count for the initial sync.
+    /// The peer stores such orders, so its push-pull does not count for the initial sync.
     Withheld(NodeId),
 }

@@ -9,6 +9,7 @@ impl Protocol {
     /// end.
     pub(crate) fn set_sync(&mut self, state_type: &StateType, is_enabled: bool, now: Now) {
         self.enter(now);
+
         // A running exchange would mark dots as known whose records were skipped.
         self.sync.reset_all(&mut self.cx.io);
         self.set_kept(state_type, is_enabled);
@@ -26,9 +27,10 @@ impl Protocol {
         self.on_trust_changed();
     }
 
-    /// Applies new intervals and limits at once. For types see `set_sync`, for tags `set_tags`.
+    /// Applies new intervals and limits immediately. For types see `set_sync`, for tags `set_tags`.
     pub(crate) fn reconfigure(&mut self, new: &ProtocolConfig, now: Now) {
         self.enter(now);
+
         let old_timers = self.cx.config.ticks();
         let old = self.cx.config.clone();
         self.cx.config = ProtocolConfig {
@@ -43,27 +45,31 @@ impl Protocol {
             roles: old.roles,
             ..*new
         };
+
+        let config = &self.cx.config;
         self.store
-            .reconfigure(self.cx.config.tombstone_ttl, self.cx.config.max_batch_size);
-        for ((timer, interval), (_, before)) in self.cx.config.ticks().into_iter().zip(old_timers) {
-            if interval != before {
+            .reconfigure(config.tombstone_ttl, config.max_batch_size);
+
+        let new_timers = config.ticks();
+        for ((timer, interval), (_, old_interval)) in new_timers.into_iter().zip(old_timers) {
+            if interval != old_interval {
                 // A longer interval takes effect after the tick that is already scheduled.
                 let phase = self.cx.io.jitter(interval);
                 self.cx.io.timers.set_by(timer, now.time + phase);
             }
         }
+
         retime_suspicions(&mut self.cx);
+
         if !old.port_probes {
             for id in self.cx.members.ids_where(|member| member.linked) {
                 self.swim.port_tests.plan(&mut self.cx, &id);
             }
         }
-        if (old.kept_connections, old.max_connections)
-            != (
-                self.cx.config.kept_connections,
-                self.cx.config.max_connections,
-            )
-        {
+
+        let has_new_connection_limits = old.kept_connections != self.cx.config.kept_connections
+            || old.max_connections != self.cx.config.max_connections;
+        if has_new_connection_limits {
             self.plan_overlay();
         }
     }
@@ -73,21 +79,24 @@ impl Protocol {
 /// too.
 fn retime_suspicions(cx: &mut Context) {
     let live_count = cx.members.live();
+
     for id in cx.members.ids_where(|member| member.suspicion.is_some()) {
-        let mut ends = None;
+        let mut deadlines = None;
         cx.members.note(&id, |member| {
             if let Some(suspicion) = &mut member.suspicion {
-                let before = suspicion.ends();
+                let old_deadline = suspicion.ends();
                 suspicion.reconfigure(&cx.config, live_count);
-                ends = Some((before, suspicion.ends()));
+                deadlines = Some((old_deadline, suspicion.ends()));
             }
         });
+        let Some((old_deadline, new_deadline)) = deadlines else {
+            continue;
+        };
+
         // A suspicion that already timed out keeps the timer for its next check.
         let timer = Timer::Suspicion(id);
-        if let Some((before, ends)) = ends
-            && cx.io.timers.at(&timer) == Some(before)
-        {
-            cx.io.timers.set(timer, ends.max(cx.now.time));
+        if cx.io.timers.at(&timer) == Some(old_deadline) {
+            cx.io.timers.set(timer, new_deadline.max(cx.now.time));
         }
     }
 }

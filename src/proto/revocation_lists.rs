@@ -1,8 +1,8 @@
 //! Distributes certificate revocation lists (CRLs) after a reload.
 //!
 //! A node advertises its lists' numbers and peers request newer ones, so a list reaches each node
-//! once and is never pushed unasked. Lists are opaque here; the host verifies them. A list that
-//! does not fit a frame is fetched piece by piece.
+//! once and is never pushed without a request. Lists are opaque here; the host verifies them. A
+//! list that does not fit a frame is fetched piece by piece.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,28 +21,28 @@ use crate::wire::{
 /// The fanout with which a new list is first advertised. More spreads it in fewer hops, and costs a
 /// message each.
 const FIRST_FANOUT: usize = 8;
-/// The most issuers advertised, and the most requests in flight.
+/// The maximum number of advertised issuers, and of requests in flight.
 const ISSUERS_MAX: usize = 64;
 /// A list's age is its number and its date; a number has at most 20 bytes (RFC 5280 §5.2.3).
 const AGE_LEN_MAX: usize = 64;
-/// The wait before a list is requested again, from any peer. A shorter one fetches more lists
+/// The delay before a list is requested again, from any peer. A shorter one fetches more lists
 /// twice.
 const WAIT: Duration = Duration::from_millis(500);
-/// The most requests to one peer for one list.
+/// The maximum number of requests to one peer for one list.
 const TIMES_MAX: u32 = 4;
-/// An answer counts as unsolicited after this long without a byte of it.
+/// The time without a byte of an answer after which it counts as unsolicited.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
-/// A peer that sent an invalid or outdated list is not asked for this long.
+/// The time for which a peer that sent an invalid or outdated list gets no requests.
 const DISTRUST: Duration = Duration::from_secs(60);
 /// Limits repeats of a list to one peer: a request of a few bytes can fetch a megabyte.
 const SERVE_EVERY: Duration = Duration::from_millis(200);
 /// The length of a piece, which fits a frame.
 const PIECE_LEN: usize = 256 * 1024;
-/// The most pieces of a list: 16 MiB, the limit of a CRL file.
+/// The maximum number of pieces of a list: 16 MiB, the limit of a CRL file.
 const PIECES_MAX: u32 = 64;
-/// The wait before a piece is requested again: its time on a link of 1 Mbit/s.
+/// The delay before a piece is requested again: its time on a link of 1 Mbit/s.
 const PIECE_WAIT: Duration = Duration::from_secs(2);
-/// The most lists being fetched in pieces, each from another peer.
+/// The maximum number of lists being fetched in pieces, each from another peer.
 const DOWNLOADS_MAX: usize = 4;
 
 /// The host's verdict on a list from a peer.
@@ -50,7 +50,7 @@ const DOWNLOADS_MAX: usize = 4;
 pub(crate) enum ListVerdict {
     /// Newer, and applied through `take_lists`.
     News,
-    /// No newer than the list in force.
+    /// No newer than the current list.
     Known,
     /// Not signed by a trusted issuer, or older than advertised.
     Bad,
@@ -66,7 +66,7 @@ struct Asked {
     /// it.
     arriving: Option<Time>,
     times: u32,
-    /// It has replaced a request to the same peer, whose answer may still come.
+    /// The request has replaced a request to the same peer, whose answer may still come.
     follows_another: bool,
     /// The number of pieces received, and their bytes. Each piece renews the request.
     pieces: u32,
@@ -91,32 +91,55 @@ impl Asked {
     fn is_open(&self, now: Now) -> bool {
         now.time.since(self.arriving.unwrap_or(self.first)) < ANSWER_MAX
     }
+
+    /// Whether to send the request again, provided that the list is still missing.
+    fn is_retry_due(&self, now: Time) -> bool {
+        // A second copy would only queue behind the first.
+        let is_arriving = self
+            .arriving
+            .is_some_and(|time| now.since(time) < limits::FRAME);
+        if is_arriving || self.times >= TIMES_MAX {
+            return false;
+        }
+
+        let delay = if self.pieces == 0 { WAIT } else { PIECE_WAIT };
+        now.since(self.last) >= delay
+    }
 }
 
-/// The lists in force and the requests for newer ones.
+/// The piece of a list that was last sent to a peer.
+#[derive(Clone, Debug)]
+struct ServedPiece {
+    age: Bytes,
+    index: u32,
+    sent_at: Time,
+}
+
+/// The current lists and the requests for newer ones.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lists {
     held: SmallMap<u64, List>,
     asked: SmallMap<(u64, NodeId), Asked>,
     distrusted: SmallMap<NodeId, Time>,
-    /// The age of the list last sent to each peer, the index of the piece, and when it was sent.
-    served: SmallMap<(u64, NodeId), (Bytes, u32, Time)>,
+    /// By issuer and peer.
+    served: SmallMap<(u64, NodeId), ServedPiece>,
     /// Remaining gossip ticks that repeat the advertisement, in case it was lost.
     ticks: u32,
 }
 
 impl Protocol {
-    /// Replaces the lists in force after a reload, and advertises them if any is newer.
+    /// Replaces the current lists after a reload, and advertises them if any is newer.
     pub(crate) fn take_lists(&mut self, lists: Vec<List>, now: Now) {
         self.enter(now);
         self.on_trust_changed();
+
         let has_newer = self.lists.replace(lists);
         if has_newer && !self.swim.leave.has_begun() {
             self.lists.begin_advertising(&mut self.cx);
         }
     }
 
-    /// Takes the host's verdict on an `Output::List`.
+    /// Handles the host's verdict on an `Output::List`.
     pub(crate) fn list_judged(&mut self, from: &NodeId, verdict: ListVerdict, now: Now) {
         self.enter(now);
         match verdict {
@@ -129,11 +152,13 @@ impl Protocol {
     /// Repeats requests and advertisements on the gossip tick, since either may be lost.
     pub(super) fn repeat_lists(&mut self) {
         self.lists.ask_again(&mut self.cx);
+
         if self.lists.ticks > 0 {
             self.lists.ticks -= 1;
             let fanout = self.cx.config.gossip_fanout;
             self.lists.advertise(&mut self.cx, fanout);
         }
+
         if self.lists.ticks > 0 || !self.lists.asked.is_empty() {
             self.cx.plan_gossip();
         }
@@ -145,14 +170,15 @@ impl Protocol {
     }
 }
 
-/// Advertising and serving the lists in force.
+/// Advertising and serving the current lists.
 impl Lists {
-    /// Replaces the lists in force, and returns whether any is newer.
+    /// Replaces the current lists, and returns whether any is newer.
     fn replace(&mut self, lists: Vec<List>) -> bool {
         let has_newer = lists
             .iter()
             .any(|list| self.is_newer(list.issuer, &list.age));
         self.held = lists.into_iter().map(|list| (list.issuer, list)).collect();
+
         has_newer
     }
 
@@ -160,16 +186,18 @@ impl Lists {
     fn begin_advertising(&mut self, cx: &mut Context) {
         self.ticks = 2 * log10_ceil(cx.members.live() + 1);
         self.asked.retain(|_, request| request.is_open(cx.now));
+
         self.advertise(cx, FIRST_FANOUT);
         cx.plan_gossip();
     }
 
     fn advertise(&self, cx: &mut Context, fanout: usize) {
         let Some(heads) = self.heads() else { return };
-        for peer in cx
+
+        let peers = cx
             .members
-            .some_alive(&mut cx.io.rng, fanout, &BTreeSet::new())
-        {
+            .some_alive(&mut cx.io.rng, fanout, &BTreeSet::new());
+        for peer in peers {
             cx.send_part(&peer, kind::LISTS, &heads);
         }
     }
@@ -190,77 +218,91 @@ impl Lists {
     }
 
     fn heads(&self) -> Option<ListHeads> {
-        let lists = self
+        let heads: Vec<_> = self
             .held
             .values()
             .filter(|list| !list.is_alias)
-            .take(ISSUERS_MAX);
-        let heads: Vec<_> = lists
+            .take(ISSUERS_MAX)
             .map(|list| ListHead {
                 issuer: list.issuer,
                 age: list.age.clone(),
             })
             .collect();
-        (!heads.is_empty()).then_some(ListHeads { heads })
+        if heads.is_empty() {
+            return None;
+        }
+
+        Some(ListHeads { heads })
     }
 
     pub(super) fn on_need_list(&mut self, cx: &mut Context, peer: &NodeId, need: NeedList) {
-        self.on_need_piece(
-            cx,
-            peer,
-            NeedPiece {
-                issuer: need.issuer,
-                index: 0,
-            },
-        );
+        let first_piece = NeedPiece {
+            issuer: need.issuer,
+            index: 0,
+        };
+        self.on_need_piece(cx, peer, first_piece);
     }
 
     /// Sends a piece of a long list, or all of a short one.
     pub(super) fn on_need_piece(&mut self, cx: &mut Context, peer: &NodeId, need: NeedPiece) {
         let NeedPiece { issuer, index } = need;
-        let Some(List {
-            age, bytes: list, ..
-        }) = self.held.get(&issuer).cloned()
-        else {
+        let Some(current) = self.held.get(&issuer).cloned() else {
             return;
         };
+
         let key = (issuer, peer.clone());
-        let is_long = list.len() > limits::LIST_LEN_MAX;
-        let is_repeated = self.served.get(&key).is_some_and(|(sent, piece, at)| {
-            *sent == age && (index <= *piece || !is_long) && cx.now.time.since(*at) < SERVE_EVERY
-        });
-        if is_repeated {
+        if self.is_repeated_request(&key, &current, index, cx.now.time) {
             cx.io.counters.lists_withheld += 1;
             return;
         }
-        self.served.insert(key, (age.clone(), index, cx.now.time));
+
+        let served = ServedPiece {
+            age: current.age.clone(),
+            index,
+            sent_at: cx.now.time,
+        };
+        self.served.insert(key, served);
         if index == 0 {
             cx.io.counters.lists_served += 1;
         }
-        let mut pieces = list.chunks(PIECE_LEN);
-        if !is_long {
+
+        let list = current.bytes;
+        if list.len() <= limits::LIST_LEN_MAX {
             cx.send_part(peer, kind::LIST, &TheList { issuer, list });
-        } else if let Some(piece) = pieces.nth(index as usize) {
-            let is_last = pieces.next().is_none();
-            let bytes = list.slice_ref(piece);
-            cx.send_part(
-                peer,
-                kind::LIST_PIECE,
-                &ListPiece {
-                    issuer,
-                    age,
-                    index,
-                    last: is_last,
-                    bytes,
-                },
-            );
+            return;
         }
+
+        let mut chunks = list.chunks(PIECE_LEN);
+        let Some(chunk) = chunks.nth(index as usize) else {
+            return;
+        };
+        let is_last = chunks.next().is_none();
+
+        let piece = ListPiece {
+            issuer,
+            age: current.age,
+            index,
+            last: is_last,
+            bytes: list.slice_ref(chunk),
+        };
+        cx.send_part(peer, kind::LIST_PIECE, &piece);
+    }
+
+    /// Whether a peer has just been sent this piece of the list, or a later one.
+    fn is_repeated_request(&self, key: &(u64, NodeId), list: &List, index: u32, now: Time) -> bool {
+        let Some(served) = self.served.get(key) else {
+            return false;
+        };
+
+        let is_long = list.bytes.len() > limits::LIST_LEN_MAX;
+        let is_later_piece = is_long && index > served.index;
+        served.age == list.age && !is_later_piece && now.since(served.sent_at) < SERVE_EVERY
     }
 }
 
 /// Fetching newer lists.
 impl Lists {
-    /// Requests the advertised lists that are newer than ours.
+    /// Requests the advertised lists that are newer than the current ones.
     pub(super) fn on_heads(
         &mut self,
         cx: &mut Context,
@@ -268,96 +310,89 @@ impl Lists {
         crypto: &dyn CoreCrypto,
         offer: &ListHeads,
     ) -> Result<(), Malformed> {
-        if offer.heads.len() > ISSUERS_MAX
-            || offer.heads.iter().any(|head| head.age.len() > AGE_LEN_MAX)
-        {
+        let is_within_limits = offer.heads.len() <= ISSUERS_MAX
+            && offer.heads.iter().all(|head| head.age.len() <= AGE_LEN_MAX);
+        if !is_within_limits {
             return Err(Malformed(
                 "more revocation lists than a node may have, or one with too long a number",
             ));
         }
+
         for head in &offer.heads {
             if self.is_newer(head.issuer, &head.age) && crypto.trusts_issuer(head.issuer) {
                 self.request(cx, peer, head);
             }
         }
+
         Ok(())
     }
 
     fn request(&mut self, cx: &mut Context, peer: &NodeId, head: &ListHead) {
         self.asked.retain(|_, request| request.is_open(cx.now));
-        // Retries run on a timer. If each advertisement renewed the request, one peer could shut
-        // out all others. But a request for a list that has arrived meanwhile holds up nothing.
-        let is_unmet = |request: &Asked| self.is_newer(head.issuer, &request.promised);
-        let is_asked = self
-            .asked
-            .get(&(head.issuer, peer.clone()))
-            .is_some_and(is_unmet);
-        let is_awaited = |((issuer, _), request): (&(u64, NodeId), &Asked)| {
-            *issuer == head.issuer && cx.now.time.since(request.first) < WAIT && is_unmet(request)
-        };
-        let is_distrusted = self
-            .distrusted
-            .get(peer)
-            .is_some_and(|at| cx.now.time.since(*at) < DISTRUST);
-        if is_distrusted
-            || is_asked
-            || self.asked.iter().any(is_awaited)
-            || self.asked.len() >= ISSUERS_MAX
-        {
+
+        let key = (head.issuer, peer.clone());
+        if !self.may_request(&key, cx.now.time) {
             return;
         }
 
-        let key = (head.issuer, peer.clone());
         let request = Asked {
             follows_another: self.asked.contains_key(&key),
             ..Asked::new(head.age.clone(), cx.now)
         };
         self.asked.insert(key, request);
-        cx.send_part(
-            peer,
-            kind::NEED_LIST,
-            &NeedList {
-                issuer: head.issuer,
-            },
-        );
+
+        let issuer = head.issuer;
+        cx.send_part(peer, kind::NEED_LIST, &NeedList { issuer });
         cx.plan_gossip();
+    }
+
+    /// Whether an advertisement may start a request for an issuer's list from a peer.
+    fn may_request(&self, key: &(u64, NodeId), now: Time) -> bool {
+        let (issuer, peer) = key;
+
+        let distrusted_since = self.distrusted.get(peer);
+        if distrusted_since.is_some_and(|since| now.since(*since) < DISTRUST) {
+            return false;
+        }
+
+        // Retries run on a timer. If each advertisement renewed the request, one peer could shut
+        // out all others. But a request for a list that has arrived meanwhile holds up nothing.
+        let is_unanswered = |request: &Asked| self.is_newer(*issuer, &request.promised);
+        if self.asked.get(key).is_some_and(is_unanswered) {
+            return false;
+        }
+
+        let has_recent_request = self.asked.iter().any(|((other_issuer, _), request)| {
+            other_issuer == issuer && now.since(request.first) < WAIT && is_unanswered(request)
+        });
+        !has_recent_request && self.asked.len() < ISSUERS_MAX
     }
 
     fn ask_again(&mut self, cx: &mut Context) {
         for (&(issuer, ref peer), request) in self.asked.iter_mut() {
-            let is_lacking = self
-                .held
-                .get(&issuer)
-                .is_none_or(|current| current.age < request.promised);
-            let wait = if request.pieces == 0 {
-                WAIT
-            } else {
-                PIECE_WAIT
-            };
-            // A second copy would only queue behind the first.
-            let is_arriving = request
-                .arriving
-                .is_some_and(|at| cx.now.time.since(at) < limits::FRAME);
-            if is_lacking
-                && !is_arriving
-                && request.times < TIMES_MAX
-                && cx.now.time.since(request.last) >= wait
-            {
-                request.last = cx.now.time;
-                request.times += 1;
-                match request.pieces {
-                    0 => cx.send_part(peer, kind::NEED_LIST, &NeedList { issuer }),
-                    index => cx.send_part(peer, kind::NEED_PIECE, &NeedPiece { issuer, index }),
-                }
+            let current = self.held.get(&issuer);
+            let is_missing = current.is_none_or(|current| current.age < request.promised);
+            if !is_missing || !request.is_retry_due(cx.now.time) {
+                continue;
+            }
+
+            request.last = cx.now.time;
+            request.times += 1;
+
+            match request.pieces {
+                0 => cx.send_part(peer, kind::NEED_LIST, &NeedList { issuer }),
+                index => cx.send_part(peer, kind::NEED_PIECE, &NeedPiece { issuer, index }),
             }
         }
     }
 
-    /// Keeps the requests to a peer open while its bytes arrive. Other peers are still asked, or a
-    /// revoked node could hold back the list by sending slowly.
+    /// Keeps the requests to a peer open while its bytes arrive. Other peers still get requests, or
+    /// a revoked node could hold back the list by sending slowly.
     pub(super) fn note_arriving(&mut self, peer: &NodeId, now: Now) {
-        for (_, request) in self.asked.iter_mut().filter(|((_, of), _)| of == peer) {
-            request.arriving = Some(now.time);
+        for ((_, sender), request) in self.asked.iter_mut() {
+            if sender == peer {
+                request.arriving = Some(now.time);
+            }
         }
     }
 
@@ -370,14 +405,13 @@ impl Lists {
             return;
         }
 
-        let is_next = self
-            .asked
-            .get(&key)
-            .is_some_and(|request| request.is_open(cx.now) && request.pieces == piece.index);
-        if !is_next {
+        let is_expected =
+            |request: &Asked| request.is_open(cx.now) && request.pieces == piece.index;
+        if !self.asked.get(&key).is_some_and(is_expected) {
             cx.io.counters.lists_unasked += 1;
             return;
         }
+
         let Some(mut request) = self.asked.remove(&key) else {
             return;
         };
@@ -385,34 +419,45 @@ impl Lists {
             self.distrust(cx, peer);
             return;
         }
-        let mut downloads = self.asked.iter().filter(|(_, other)| other.pieces > 0);
-        let is_busy =
-            downloads.clone().count() >= DOWNLOADS_MAX || downloads.any(|((_, of), _)| of == peer);
-        let is_replaced = piece.age != request.promised;
-        if is_busy || is_replaced {
-            // A busy node asks again. Otherwise the request lapses, so that the peer cannot start
-            // over at will.
-            if is_replaced {
-                request.times = TIMES_MAX;
-            }
+
+        // The request for a replaced list lapses, so that the peer cannot start over at will.
+        if piece.age != request.promised {
+            request.times = TIMES_MAX;
             self.asked.insert(key, request);
             return;
         }
+
+        // A busy node requests the piece again later.
+        if !self.has_download_capacity(peer) {
+            self.asked.insert(key, request);
+            return;
+        }
+
         request.bytes.extend_from_slice(&piece.bytes);
         if piece.last || !self.is_newer(issuer, &request.promised) {
             self.pass_to_host(cx, peer, issuer, request.promised, request.bytes.into());
             return;
         }
+
         let index = piece.index + 1;
-        self.asked.insert(
-            key,
-            Asked {
-                pieces: index,
-                bytes: request.bytes,
-                ..Asked::new(request.promised, cx.now)
-            },
-        );
+        let next_request = Asked {
+            pieces: index,
+            bytes: request.bytes,
+            ..Asked::new(request.promised, cx.now)
+        };
+        self.asked.insert(key, next_request);
         cx.send_part(peer, kind::NEED_PIECE, &NeedPiece { issuer, index });
+    }
+
+    /// Whether another list may be fetched in pieces from a peer.
+    fn has_download_capacity(&self, peer: &NodeId) -> bool {
+        let mut senders = self
+            .asked
+            .iter()
+            .filter(|(_, request)| request.pieces > 0)
+            .map(|((_, sender), _)| sender);
+
+        senders.clone().count() < DOWNLOADS_MAX && senders.all(|sender| sender != peer)
     }
 
     /// Passes a list to the host, but only if it was requested from this peer.
@@ -424,46 +469,47 @@ impl Lists {
         }
 
         let request = self.asked.remove(&key);
-        let Some(Asked {
-            promised: advertised_age,
-            ..
-        }) = request.filter(|request| request.is_open(cx.now))
-        else {
+        let Some(request) = request.filter(|request| request.is_open(cx.now)) else {
             cx.io.counters.lists_unasked += 1;
             return;
         };
+
         if offer.list.len() > limits::LIST_LEN_MAX {
             self.distrust(cx, peer);
             return;
         }
-        self.pass_to_host(cx, peer, offer.issuer, advertised_age, offer.list);
+
+        self.pass_to_host(cx, peer, offer.issuer, request.promised, offer.list);
     }
 
-    /// Whether a peer sends the list in force while a newer one is requested from it. That answers
+    /// Whether a peer sends the current list while a newer one is requested from it. That answers
     /// an earlier request, so the later one stays open.
     fn is_late_answer(&self, key: &(u64, NodeId), is_sent: impl Fn(&List) -> bool) -> bool {
-        let Some((request, current)) = self.asked.get(key).zip(self.held.get(&key.0)) else {
+        let (issuer, _) = key;
+        let (Some(request), Some(current)) = (self.asked.get(key), self.held.get(issuer)) else {
             return false;
         };
+
         request.follows_another && current.age < request.promised && is_sent(current)
     }
 
     fn pass_to_host(&self, cx: &mut Context, peer: &NodeId, issuer: u64, age: Bytes, bytes: Bytes) {
         // Another peer may have sent it meanwhile.
-        if self.is_newer(issuer, &age) {
-            let list = List {
-                issuer,
-                age,
-                bytes,
-                is_alias: false,
-            };
-            cx.io.outputs.push_back(Output::List {
-                from: peer.clone(),
-                list,
-            });
-        } else {
+        if !self.is_newer(issuer, &age) {
             cx.io.counters.lists_known += 1;
+            return;
         }
+
+        let list = List {
+            issuer,
+            age,
+            bytes,
+            is_alias: false,
+        };
+        cx.io.outputs.push_back(Output::List {
+            from: peer.clone(),
+            list,
+        });
     }
 
     fn is_newer(&self, issuer: u64, age: &Bytes) -> bool {
@@ -472,7 +518,7 @@ impl Lists {
             .is_none_or(|current| current.age < *age)
     }
 
-    /// Counts an invalid list, and stops asking its sender.
+    /// Counts an invalid list, and stops sending requests to its sender.
     fn distrust(&mut self, cx: &mut Context, peer: &NodeId) {
         cx.io.counters.lists_bad += 1;
         if cx.members.get(peer).is_some() {
@@ -485,7 +531,7 @@ impl Lists {
         self.distrusted
             .retain(|_, since| now.time.since(*since) < DISTRUST);
         self.served
-            .retain(|_, (.., at)| now.time.since(*at) < SERVE_EVERY);
+            .retain(|_, served| now.time.since(served.sent_at) < SERVE_EVERY);
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]

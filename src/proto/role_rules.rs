@@ -26,20 +26,24 @@ impl RoleRules {
 
     /// The names of the types whose records are orders once roles are on.
     pub(crate) fn guarded(&self) -> impl Iterator<Item = &str> {
-        let built_in = BuiltIn::ALL.iter().filter(|of| of.is_guarded());
-        built_in
-            .map(|of| of.name())
-            .chain(self.further.iter().map(String::as_str))
+        let built_in = BuiltIn::ALL
+            .iter()
+            .filter(|built_in| built_in.is_guarded())
+            .map(|built_in| built_in.name());
+
+        built_in.chain(self.further.iter().map(String::as_str))
     }
 
     #[inline]
     pub(crate) fn guards(&self, name: &str) -> bool {
-        self.is_on()
-            && (BuiltIn::named(name).is_some_and(BuiltIn::is_guarded)
-                || self.further.contains(name))
+        if !self.is_on() {
+            return false;
+        }
+
+        BuiltIn::named(name).is_some_and(BuiltIn::is_guarded) || self.further.contains(name)
     }
 
-    /// Whether only signed records tell this node anything about a type: a peer's coverage of its
+    /// Whether this node learns about a type only from signed records: a peer's coverage of its
     /// dots does not count.
     #[inline]
     pub(crate) fn enforces(&self, name: &str) -> bool {
@@ -48,17 +52,18 @@ impl RoleRules {
 
     #[inline]
     pub(crate) fn signs(&self, name: &str) -> bool {
-        self.is_on()
-            && (BuiltIn::named(name).is_some_and(BuiltIn::is_signed) || self.further.contains(name))
+        if !self.is_on() {
+            return false;
+        }
+
+        BuiltIn::named(name).is_some_and(BuiltIn::is_signed) || self.further.contains(name)
     }
 
     /// Whether coverage counts. A false one would hide orders, and would later make them look
     /// deleted.
     pub(crate) fn believes(&self, covers: &Covers) -> bool {
-        !covers
-            .vectors
-            .iter()
-            .any(|dots| self.enforces(&dots.state_type.name))
+        let mut vectors = covers.vectors.iter();
+        vectors.all(|dots| !self.enforces(&dots.state_type.name))
     }
 
     /// Adds the types that roles sign.
@@ -68,13 +73,14 @@ impl RoleRules {
             Signed::Types(names) if self.is_on() => names,
             signed => return signed,
         };
-        names.extend(
-            BuiltIn::ALL
-                .iter()
-                .filter(|of| of.is_signed())
-                .map(|of| of.name().into()),
-        );
+
+        let built_in = BuiltIn::ALL
+            .iter()
+            .filter(|built_in| built_in.is_signed())
+            .map(|built_in| built_in.name().into());
+        names.extend(built_in);
         names.extend(self.further.iter().cloned());
+
         Signed::Types(names)
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct Refused {
 }
 
 impl Refused {
-    /// Merges a batch, and notes the dots that stay unknown. Returns `None` if the type is not
+    /// Merges a batch, and records the dots that stay unknown. Returns `None` if the type is not
     /// replicated here.
     fn restore_records(
         &mut self,
@@ -56,14 +56,13 @@ impl Refused {
         written_ms: u64,
     ) -> Option<Vec<Effect>> {
         let state_type = store.kept_type(&batch.state_type)?;
+        let name = state_type.as_str();
         let mut refused_seqs: Vec<u64> = Vec::new();
-        if cx.config.requires_signatures(state_type.as_str())
-            && !cx.config.roles.enforces(state_type.as_str())
-        {
-            // Peers would refuse records from before the type required signatures. Orders stay, to
-            // be adopted.
+
+        // Peers would refuse records from before the type required signatures. Orders stay, to be
+        // adopted. Local records stay too, since they are signed when sent.
+        if cx.config.requires_signatures(name) && !cx.config.roles.enforces(name) {
             batch.records.retain(|record| {
-                // Signed when sent.
                 let is_acceptable = !record.proof.is_empty() || batch.source == cx.config.node_id;
                 if !is_acceptable {
                     refused_seqs.push(record.seq);
@@ -71,45 +70,50 @@ impl Refused {
                 is_acceptable
             });
         }
-        refused_seqs.extend(guesses.deduct_downtime(&state_type, &mut batch, written_ms, cx.now));
+
+        let dropped = guesses.deduct_downtime(&state_type, &mut batch, written_ms, cx.now);
+        refused_seqs.extend(dropped);
+
         let mut effects = Vec::new();
-        refused_seqs.extend(store.merge(&batch, cx.now, &mut effects).refused);
+        let outcome = store.merge(&batch, cx.now, &mut effects);
+        refused_seqs.extend(outcome.refused);
+
         if !refused_seqs.is_empty() {
-            self.dots
-                .entry(batch.entry_key())
-                .or_default()
-                .union(&refused_seqs.into_iter().collect());
+            let dots = self.dots.entry(batch.entry_key()).or_default();
+            dots.union(&refused_seqs.into_iter().collect());
         }
+
         Some(effects)
     }
 
     /// Restores a version vector, without the dots of refused records.
     fn restore_covers(&self, store: &mut Store, covers: &Covers, spent: &SpentDates, now: Now) {
-        // No peer may have the records of a wrong epoch. Those that they superseded would count as
-        // deleted.
-        let wrong = self
+        // No peer may have the records of a wrong epoch. The records that they superseded would
+        // count as deleted.
+        let skipped_types: BTreeSet<_> = self
             .dots
             .keys()
-            .filter(|(.., epoch)| is_future(*epoch, now.wall_ms));
-        let wrong: BTreeSet<_> = wrong.map(|(state_type, ..)| state_type.clone()).collect();
+            .filter(|(.., epoch)| is_future(*epoch, now.wall_ms))
+            .map(|(state_type, ..)| state_type.clone())
+            .collect();
+
         for (dots, floor) in covers.vectors.iter().zip(&covers.floors) {
-            let Some((state_type, known)) = store
-                .kept_dots(dots)
-                .filter(|(state_type, _)| !wrong.contains(state_type))
-            else {
+            let Some((state_type, mut covered)) = store.kept_dots(dots) else {
                 continue;
             };
-            let known = self
-                .dots
-                .get(&dots.entry_key())
-                .map_or(known.clone(), |failures| known.minus(failures));
-            store.cover(
-                &state_type,
-                &Vector::from([((dots.source.clone(), dots.epoch), known)]),
-                now,
-            );
+            if skipped_types.contains(&state_type) {
+                continue;
+            }
+
+            if let Some(refused) = self.dots.get(&dots.entry_key()) {
+                covered = covered.minus(refused);
+            }
+
+            let vector = Vector::from([((dots.source.clone(), dots.epoch), covered)]);
+            store.cover(&state_type, &vector, now);
             store.raise_floor(&state_type, &dots.source, dots.epoch, *floor);
         }
+
         store.take_spent(&covers.vectors, spent, now);
     }
 }
@@ -118,23 +122,25 @@ impl Refused {
 fn coverage(store: &Store, state_type: &StateType) -> Covers {
     let mut covers = Covers::default();
     for ((source, epoch), ranges) in store.vector(state_type) {
-        covers.floors.push(store.floor(state_type, &source, epoch));
-        covers
-            .vectors
-            .push(Dots::new(state_type, &source, epoch, ranges.to_wire()));
+        let floor = store.floor(state_type, &source, epoch);
+        covers.floors.push(floor);
+
+        let dots = Dots::new(state_type, &source, epoch, ranges.to_wire());
+        covers.vectors.push(dots);
     }
+
     covers
 }
 
 impl Protocol {
     /// The addresses of the other live members.
     pub(crate) fn peer_addresses(&self) -> BTreeSet<SocketAddr> {
-        let live = self
-            .cx
+        self.cx
             .members
             .others()
-            .filter(|(_, member)| member.is_live());
-        live.map(|(_, member)| member.body.address).collect()
+            .filter(|(_, member)| member.is_live())
+            .map(|(_, member)| member.body.address)
+            .collect()
     }
 
     /// The addresses of members that left. Empty while this node is leaving: the whole cluster may
@@ -143,12 +149,13 @@ impl Protocol {
         if self.swim.leave.has_begun() {
             return BTreeSet::new();
         }
-        let left = self
-            .cx
+
+        self.cx
             .members
             .others()
-            .filter(|(_, member)| member.body.left);
-        left.map(|(_, member)| member.body.address).collect()
+            .filter(|(_, member)| member.body.left)
+            .map(|(_, member)| member.body.address)
+            .collect()
     }
 
     /// The epoch and the greatest version seen.
@@ -158,10 +165,9 @@ impl Protocol {
 
     /// Hashes of the member table and the store, to detect whether a snapshot is stale.
     pub(crate) fn hashes(&self) -> (u64, u64) {
-        (
-            self.cx.members.hash(),
-            self.store.digest_all(&BTreeSet::new()),
-        )
+        let members_hash = self.cx.members.hash();
+        let store_hash = self.store.digest_all(&BTreeSet::new());
+        (members_hash, store_hash)
     }
 
     pub(crate) fn kept_types(&self) -> Vec<StateType> {
@@ -176,32 +182,30 @@ impl Protocol {
         now: Now,
     ) -> Slice {
         let bygone = self.cx.io.counters.records_bygone;
-        if *progress.bygone.get_or_insert(bygone) != bygone
-            || self.sync_state.is_purging(state_type)
-        {
+        let bygone_at_start = *progress.bygone.get_or_insert(bygone);
+        if bygone != bygone_at_start || self.sync_state.is_purging(state_type) {
             return Slice::Void;
         }
+
         let (batches, has_more) = self.store.delta(state_type, &progress.dots, SLICE_LEN, now);
         let mut packet = Packet::new();
         for batch in &batches {
             // Gaps below the last record were superseded by records in this snapshot.
             let last = batch.records.last().map_or(1, |record| record.seq);
-            let covered = self
-                .store
-                .ranges(state_type, &batch.source, batch.epoch)
-                .within(1, last);
-            progress
-                .dots
-                .entry((batch.source.clone(), batch.epoch))
-                .or_default()
-                .union(&covered);
+            let ranges = self.store.ranges(state_type, &batch.source, batch.epoch);
+            let covered = ranges.within(1, last);
+            let key = (batch.source.clone(), batch.epoch);
+            progress.dots.entry(key).or_default().union(&covered);
+
             let chains = &self.signatures.chains;
             chains.add_all(&self.cx, batch, &mut progress.chains, &mut packet);
             packet.push(kind::RECORDS, batch);
         }
+
         if has_more {
             return Slice::Some(packet.into_bytes());
         }
+
         // Taken under the same lock as the last records, so that the vector covers only what was
         // written.
         let covers = coverage(&self.store, state_type);
@@ -215,17 +219,17 @@ impl Protocol {
     pub(crate) fn closing_slice(&self, now: Now) -> Bytes {
         let mut packet = Packet::new();
         let mut written_chains = BTreeSet::new();
+
         for batch in self.restored.guesses.lapsed(&self.store) {
-            self.signatures
-                .chains
-                .add_all(&self.cx, &batch, &mut written_chains, &mut packet);
+            let chains = &self.signatures.chains;
+            chains.add_all(&self.cx, &batch, &mut written_chains, &mut packet);
             packet.push(kind::LAPSED, &batch);
         }
-        let retired = self
-            .restored
-            .file
-            .retired(&self.cx.io, &self.store, &self.sync_state, now);
+
+        let file = &self.restored.file;
+        let retired = file.retired(&self.cx.io, &self.store, &self.sync_state, now);
         packet.push(kind::RETIRED, &retired);
+
         packet.into_bytes()
     }
 
@@ -234,7 +238,7 @@ impl Protocol {
         self.store.witness_clock(version, now);
     }
 
-    /// Restores a slice of a file that was written at that wall time.
+    /// Restores a slice of a file that was written at the wall time `written_ms`.
     pub(crate) fn restore(
         &mut self,
         slice: &Bytes,
@@ -243,13 +247,16 @@ impl Protocol {
         now: Now,
     ) -> Result<(), Malformed> {
         self.enter(now);
+
         // Running exchanges rely on version vectors that this makes stale.
         self.sync.reset_all(&mut self.cx.io);
         self.restored.file.note_restored(written_ms);
         self.sync_state.note_change(now.time);
+
         if self.cx.config.roles.is_on() {
             review_soon(&mut self.cx); // the last review saw none of these records
         }
+
         let result = self.restore_parts(slice, written_ms, failures);
         failures.is_incomplete |= result.is_err();
         result
@@ -268,21 +275,21 @@ impl Protocol {
                     let Chain { node_id, chain } = codec::decode(&body)?;
                     if self.crypto.has_issued(&node_id, &chain) {
                         let key = (node_id, chain_hash(&chain));
-                        self.signatures
-                            .chains
-                            .keep(&self.store, &self.cx.members, &key, chain);
+                        let chains = &mut self.signatures.chains;
+                        chains.keep(&self.store, &self.cx.members, &key, chain);
                     }
                 }
                 kind::SPENT => spent = codec::decode(&body)?,
                 kind::RECORDS | kind::LAPSED => {
                     // The time to live of a lapsed record is the wall time of its expiry.
                     let written_ms = if kind == kind::LAPSED { 0 } else { written_ms };
+                    let batch = codec::decode_records(&body)?;
+
                     let store = &mut self.store;
                     let guesses = &mut self.restored.guesses;
-                    let batch = codec::decode_records(&body)?;
-                    if let Some(effects) =
-                        failures.restore_records(&self.cx, store, guesses, batch, written_ms)
-                    {
+                    let effects =
+                        failures.restore_records(&self.cx, store, guesses, batch, written_ms);
+                    if let Some(effects) = effects {
                         self.perform_effects(effects);
                     }
                 }
@@ -294,16 +301,15 @@ impl Protocol {
                     }
                 }
                 kind::RETIRED => {
-                    self.restored.file.restore(
-                        &mut self.store,
-                        &codec::decode(&body)?,
-                        self.cx.now,
-                    );
+                    let retired = codec::decode(&body)?;
+                    let file = &mut self.restored.file;
+                    file.restore(&mut self.store, &retired, self.cx.now);
                 }
                 _ if kind >= codec::OPTIONAL_FROM => {}
                 _ => return Err(Malformed("a part that does not belong in a snapshot")),
             }
         }
+
         Ok(())
     }
 }
@@ -324,26 +330,24 @@ mod tests {
     }
 
     fn write(core: &mut Protocol, key: &str, value: &str, ms: u64) {
-        core.broadcast(
-            &"routes".into(),
-            key,
-            text(value),
-            Options::default(),
-            at(ms),
-        )
-        .unwrap();
+        let state_type = "routes".into();
+        core.broadcast(&state_type, key, text(value), Options::default(), at(ms))
+            .unwrap();
     }
 
     /// Restores one core's snapshot into another.
     fn pass_on(from: &Protocol, to: &mut Protocol, ms: u64) {
-        let (state_type, mut progress, mut failures) =
-            ("routes".into(), Written::default(), Refused::default());
+        let state_type = "routes".into();
+        let mut progress = Written::default();
+        let mut failures = Refused::default();
+
         loop {
             let (slice, is_last) = match from.snapshot_slice(&state_type, &mut progress, at(ms)) {
                 Slice::Some(slice) => (slice, false),
                 Slice::Last(slice) => (slice, true),
                 Slice::Void => panic!("nothing was dropped"),
             };
+
             to.restore(&slice, at(ms).wall_ms, &mut failures, at(ms))
                 .unwrap();
             if is_last {
@@ -356,23 +360,22 @@ mod tests {
     fn a_restored_snapshot_has_the_same_records_and_version_vector() {
         let mut before = core("a");
         for number in 0..10_000 {
-            write(
-                &mut before,
-                &format!("k{}", number % 3_000),
-                &format!("v{number}"),
-                1,
-            );
+            let key = format!("k{}", number % 3_000);
+            write(&mut before, &key, &format!("v{number}"), 1);
         }
         before.remove(&"routes".into(), "k7", at(2));
+
         let mut after = core_with("a", |config| config.epoch += 5_000);
         pass_on(&before, &mut after, 6_000);
         drain(&mut after);
+
         assert_eq!(after.states(&"routes".into()).len(), 2_999);
         assert_eq!(
             after.fingerprint().1,
             before.fingerprint().1,
             "no peer would find a difference"
         );
+
         // The restored node writes under its own dots.
         write(&mut after, "k7", "again", 6_001);
         assert_eq!(after.states(&"routes".into()).len(), 3_000);
@@ -381,14 +384,19 @@ mod tests {
     #[test]
     fn signed_records_come_with_the_certificates_of_their_writers() {
         let signed = |name: &str| core_with(name, |config| config.signed = Signed::All);
-        let (mut before, mut after, mut later) = (signed("a"), signed("b"), signed("c"));
+        let mut before = signed("a");
+        let mut after = signed("b");
+        let mut later = signed("c");
         write(&mut before, "k", "v", 1);
         drain(&mut before);
+
         pass_on(&before, &mut after, 2);
         assert_eq!(after.states(&"routes".into()).len(), 1);
+
         // The chains survive a second snapshot.
         pass_on(&after, &mut later, 3);
         assert_eq!(later.fingerprint().1, before.fingerprint().1);
+
         // Unsigned records of a signed type are not restored.
         let mut unsigned = core("d");
         write(&mut unsigned, "old", "v", 1);
@@ -404,36 +412,40 @@ mod tests {
             config.roles.mode = Roles::Report;
             config.roles.further.insert("routes".into());
         });
-        let orphan_count = |core: &Protocol| {
-            let setting = &core.states(&StateType::per_node("lb-roles"))[0];
-            setting.value.decode::<serde_json::Value>().unwrap()["orphans"].take()
-        };
+
         after.handle_timeout(at(1));
-        assert_eq!(orphan_count(&after), 0);
+        assert_eq!(published_orphans(&after), 0);
+
         pass_on(&before, &mut after, 2);
         after.handle_timeout(at(200));
-        assert_eq!(orphan_count(&after), 1);
+        assert_eq!(published_orphans(&after), 1);
+    }
+
+    fn published_orphans(core: &Protocol) -> serde_json::Value {
+        let states = core.states(&StateType::per_node("lb-roles"));
+        let mut setting = states[0].value.decode::<serde_json::Value>().unwrap();
+        setting["orphans"].take()
     }
 
     #[test]
     fn a_write_during_a_snapshot_is_either_included_or_not_covered() {
-        let (mut before, mut after) = (core("a"), core("b"));
+        let mut before = core("a");
+        let mut after = core("b");
         for number in 0..9_000 {
-            write(
-                &mut before,
-                &format!("k{number}"),
-                &format!("{number:0100}"),
-                1,
-            );
+            let value = format!("{number:0100}");
+            write(&mut before, &format!("k{number}"), &value, 1);
         }
-        let (state_type, mut progress, mut failures) =
-            ("routes".into(), Written::default(), Refused::default());
+
+        let state_type = "routes".into();
+        let mut progress = Written::default();
+        let mut failures = Refused::default();
         let mut slices = 0;
         loop {
             let slice = before.snapshot_slice(&state_type, &mut progress, at(2));
             let (Slice::Some(bytes) | Slice::Last(bytes)) = &slice else {
                 panic!("nothing was dropped")
             };
+
             after
                 .restore(bytes, at(2).wall_ms, &mut failures, at(2))
                 .unwrap();
@@ -441,10 +453,12 @@ mod tests {
                 break;
             }
             slices += 1;
+
             // One key is already in the snapshot, the other not yet.
             write(&mut before, "k3", &format!("later {slices}"), 2);
             write(&mut before, "k8999", &format!("later {slices}"), 2);
         }
+
         assert!(slices > 2, "{slices}");
         assert_eq!(after.fingerprint().1, before.fingerprint().1);
     }

@@ -1,5 +1,5 @@
-//! How far this replica is in sync. Push-pull advances it; it stands below all rooms, so that each
-//! may read it.
+//! The progress of this replica's sync. Push-pull advances it. It lies below all layers, so that
+//! each may read it.
 
 use std::collections::VecDeque;
 

@@ -32,11 +32,11 @@ impl Time {
 
     /// Time elapsed since `earlier`; zero if that is in the future.
     pub(crate) const fn since(self, earlier: Self) -> Duration {
-        Duration::from_micros(if self.0 > earlier.0 {
-            self.0.abs_diff(earlier.0)
-        } else {
-            0
-        })
+        if self.0 <= earlier.0 {
+            return Duration::ZERO;
+        }
+
+        Duration::from_micros(self.0.abs_diff(earlier.0))
     }
 }
 
@@ -44,10 +44,8 @@ impl Add<Duration> for Time {
     type Output = Self;
 
     fn add(self, duration: Duration) -> Self {
-        Self(
-            self.0
-                .saturating_add(i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)),
-        )
+        let micros = i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
+        Self(self.0.saturating_add(micros))
     }
 }
 
@@ -61,10 +59,8 @@ impl Sub<Duration> for Time {
     type Output = Self;
 
     fn sub(self, duration: Duration) -> Self {
-        Self(
-            self.0
-                .saturating_sub(i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)),
-        )
+        let micros = i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
+        Self(self.0.saturating_sub(micros))
     }
 }
 
@@ -103,7 +99,7 @@ pub(crate) fn wall_ms(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).map_or(0, millis)
 }
 
-/// The whole milliseconds of a span, saturating.
+/// The whole milliseconds of a duration, saturating.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -33,7 +33,7 @@ pub(crate) enum Timer {
     Overlay,
     /// Probe the next untested port.
     PortTest,
-    /// A member that joined or restarted is past its start.
+    /// A member that joined or restarted has finished its warm-up.
     Settled(NodeId),
     /// Spread a death that a closed port revealed.
     ReportDeath(NodeId),
@@ -44,7 +44,7 @@ pub(crate) enum Timer {
     Dial(NodeId),
     /// Dial a member that may have restarted.
     DialMissing(NodeId),
-    /// Dial members that have been gone for long.
+    /// Dial members that have been absent for a long time.
     DialAbsent,
     /// Contact a seed again, or ping its member.
     Seed(u64),
@@ -82,7 +82,7 @@ pub(crate) enum Timer {
     Review,
 }
 
-/// The length of `Timers::few`: enough for a node of a healthy cluster.
+/// The maximum length of `Timers::few`: enough for a node of a healthy cluster.
 const FEW: usize = 16;
 
 /// Invariant: a timer is in `few` or in `due`, never in both.
@@ -92,17 +92,19 @@ pub(crate) struct Timers {
     /// in two trees.
     few: Vec<(Time, Timer)>,
     due: BTreeSet<(Time, Timer)>,
-    /// Invariant: holds exactly the pairs of `due`.
+    /// Invariant: contains exactly the pairs of `due`.
     at: BTreeMap<Timer, Time>,
 }
 
 impl Timers {
     pub(crate) fn set(&mut self, timer: Timer, deadline: Time) {
         self.clear(&timer);
+
         let entry = (deadline, timer);
         if self.few.len() < FEW {
-            let later = self.few.iter().rposition(|other| *other > entry);
-            self.few.insert(later.map_or(0, |later| later + 1), entry);
+            let last_later = self.few.iter().rposition(|other| *other > entry);
+            let index = last_later.map_or(0, |index| index + 1);
+            self.few.insert(index, entry);
         } else {
             self.at.insert(entry.1.clone(), deadline);
             self.due.insert(entry);
@@ -125,9 +127,10 @@ impl Timers {
     }
 
     pub(crate) fn at(&self, timer: &Timer) -> Option<Time> {
-        self.place(timer)
-            .map(|index| self.few[index].0)
-            .or_else(|| self.at.get(timer).copied())
+        match self.place(timer) {
+            Some(index) => Some(self.few[index].0),
+            None => self.at.get(timer).copied(),
+        }
     }
 
     fn place(&self, timer: &Timer) -> Option<usize> {
@@ -135,24 +138,23 @@ impl Timers {
     }
 
     pub(crate) fn next(&self) -> Option<Time> {
-        self.few
-            .last()
-            .into_iter()
-            .chain(self.due.first())
-            .map(|(deadline, _)| *deadline)
-            .min()
+        let candidates = self.few.last().into_iter().chain(self.due.first());
+        candidates.map(|(deadline, _)| *deadline).min()
     }
 
     pub(crate) fn pop_due(&mut self, now: Time) -> Option<Timer> {
         if self.next()? > now {
             return None;
         }
-        if let Some((_, timer)) = self
+
+        let tree_first = self.due.first();
+        let from_list = self
             .few
-            .pop_if(|last| self.due.first().is_none_or(|first| *last < *first))
-        {
+            .pop_if(|last| tree_first.is_none_or(|first| *last < *first));
+        if let Some((_, timer)) = from_list {
             return Some(timer);
         }
+
         let (_, timer) = self.due.pop_first()?;
         self.at.remove(&timer);
         Some(timer)
@@ -167,6 +169,7 @@ impl Timers {
             .filter(|(_, timer)| matches(timer))
             .cloned()
             .collect();
+
         for (deadline, timer) in postponed {
             self.set(timer, deadline + delay);
         }
@@ -188,6 +191,7 @@ mod tests {
         timers.set(Timer::Period, ms(1));
         timers.set(Timer::Gossip, ms(2));
         timers.set_by(Timer::Period, ms(5));
+
         assert_eq!(timers.next(), Some(ms(1)));
         assert_eq!(timers.pop_due(ms(0)), None);
         assert_eq!(timers.pop_due(ms(9)), Some(Timer::Period));
@@ -197,24 +201,29 @@ mod tests {
 
     #[test]
     fn many_timers_behave_like_one_map() {
-        let (mut timers, mut model) = (Timers::default(), BTreeMap::new());
+        let mut timers = Timers::default();
+        let mut model = BTreeMap::new();
         let mut rng = fastrand::Rng::with_seed(1);
+
         for _ in 0..5_000 {
-            let (timer, deadline) = (Timer::Seed(rng.u64(..4 * FEW as u64)), ms(rng.u64(..20)));
+            let timer = Timer::Seed(rng.u64(..4 * FEW as u64));
+            let deadline = ms(rng.u64(..20));
             assert_eq!(timers.at(&timer), model.get(&timer).copied());
+
             if rng.u8(..3) > 0 {
                 timers.set(timer.clone(), deadline);
                 model.insert(timer, deadline);
-            } else if let Some((deadline, first)) = model
+                continue;
+            }
+
+            let earliest = model
                 .iter()
                 .map(|(timer, deadline)| (*deadline, timer.clone()))
-                .min()
-            {
-                model.remove(&first);
-                assert_eq!(
-                    (timers.next(), timers.pop_due(deadline)),
-                    (Some(deadline), Some(first))
-                );
+                .min();
+            if let Some((deadline, timer)) = earliest {
+                model.remove(&timer);
+                assert_eq!(timers.next(), Some(deadline));
+                assert_eq!(timers.pop_due(deadline), Some(timer));
             }
         }
     }
@@ -224,10 +233,10 @@ mod tests {
         let mut timers = Timers::default();
         timers.set(Timer::Gossip, ms(1));
         timers.set(Timer::Leave, ms(1));
+
         timers.put_off(Duration::from_millis(4), |timer| *timer == Timer::Leave);
-        assert_eq!(
-            (timers.at(&Timer::Gossip), timers.at(&Timer::Leave)),
-            (Some(ms(1)), Some(ms(5)))
-        );
+
+        assert_eq!(timers.at(&Timer::Gossip), Some(ms(1)));
+        assert_eq!(timers.at(&Timer::Leave), Some(ms(5)));
     }
 }

@@ -6,15 +6,15 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::NodeId;
 use crate::proto::membership::table::claims::ClaimCheck;
-use crate::proto::{CoreCrypto, EntryKey, Io, Now, Protocol, Ranges, Time};
+use crate::proto::{CoreCrypto, EntryKey, Io, Member, Now, Protocol, Ranges, Time};
 use crate::util::small_map::SmallMap;
 use crate::wire::Wants;
 
-/// The most entries in each map. Data beyond that is counted each time it arrives.
+/// The maximum number of entries in each map. Data beyond that is counted each time it arrives.
 const REMEMBERED_MAX: usize = 4_096;
-/// The most ranges per entry.
+/// The maximum number of ranges per entry.
 const RANGES_MAX: usize = 1_024;
-/// Refused data is requested again after this long, since it may have been re-signed.
+/// The time after which refused data is requested again, since it may have been re-signed.
 const ASK_AGAIN: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug, Default)]
@@ -58,22 +58,24 @@ impl UnknownRoots {
         }
     }
 
-    /// Notes a chain and returns whether it is new.
+    /// Remembers a chain and returns whether it is new.
     pub(super) fn note_chain(&mut self, key: (NodeId, u64), now: Time) -> bool {
         if self.chains.len() >= REMEMBERED_MAX && !self.chains.contains_key(&key) {
             return true;
         }
-        self.chains.insert(key, now).is_none()
+
+        let previous = self.chains.insert(key, now);
+        previous.is_none()
     }
 
     /// Whether the chain arrived recently. Hash collisions can be crafted, so this must only
     /// suppress requests.
     pub(super) fn has_met(&self, node: &NodeId, chain_hash: u64, now: Time) -> bool {
-        let met = self.chains.get(&(node.clone(), chain_hash));
-        met.is_some_and(|met| now.since(*met) < ASK_AGAIN)
+        let last_seen = self.chains.get(&(node.clone(), chain_hash));
+        last_seen.is_some_and(|seen_at| now.since(*seen_at) < ASK_AGAIN)
     }
 
-    /// Notes a refused record and returns whether it is new.
+    /// Remembers a refused record and returns whether it is new.
     pub(super) fn note_record(
         &mut self,
         peer: &NodeId,
@@ -83,18 +85,19 @@ impl UnknownRoots {
     ) -> bool {
         let sender_key = (peer.clone(), key.clone());
         if self.refused.len() < REMEMBERED_MAX || self.refused.contains_key(&sender_key) {
-            let fresh = || Refused {
+            let refused = self.refused.entry(sender_key).or_insert_with(|| Refused {
                 dots: Ranges::default(),
                 since: now,
                 stays: None,
-            };
-            let refused = self.refused.entry(sender_key).or_insert_with(fresh);
+            });
             refused.dots.insert(seq);
             refused.dots.truncate(RANGES_MAX);
         }
+
         if self.counted.len() >= REMEMBERED_MAX && !self.counted.contains_key(&key) {
             return true;
         }
+
         let counted = self.counted.entry(key).or_default();
         let is_new = counted.insert(seq);
         counted.truncate(RANGES_MAX);
@@ -107,18 +110,18 @@ impl UnknownRoots {
         &self,
         peer: &NodeId,
     ) -> impl Iterator<Item = (&EntryKey, &Ranges, u64)> {
-        let of_peer = self
-            .refused
+        self.refused
             .iter()
-            .filter(move |((sender, _), _)| sender == peer);
-        of_peer.filter_map(|((_, key), refused)| Some((key, &refused.dots, refused.stays?)))
+            .filter(move |((sender, _), _)| sender == peer)
+            .filter_map(|((_, key), refused)| Some((key, &refused.dots, refused.stays?)))
     }
 
-    /// Notes the peer's record hashes.
+    /// Stores the peer's record hashes.
     pub(super) fn note_stays(&mut self, peer: &NodeId, wants: &Wants) {
         if self.refused.is_empty() {
             return;
         }
+
         for (dots, hash) in wants.vectors.iter().zip(&wants.stays) {
             let key = dots.entry_key();
             if let Some(refused) = self.refused.get_mut(&(peer.clone(), key)) {
@@ -139,18 +142,21 @@ impl Protocol {
     /// partition.
     pub(super) fn on_roots_changed(&mut self) {
         self.unknown = UnknownRoots::default();
-        let is_lost = |id: &NodeId, hash: u64| {
-            self.cx
-                .members
-                .chain(hash)
-                .is_some_and(|chain| self.crypto.is_of_unknown_root(id, &chain))
-        };
-        let lost = self.cx.members.ids_where(|m| {
-            !m.is_live() && m.body.left && is_lost(&m.body.node_id, m.signed.chain_hash)
-        });
-        for id in lost {
+
+        let members = &self.cx.members;
+        let unverifiable = members.ids_where(|member| self.has_left_under_unknown_root(member));
+        for id in unverifiable {
             self.remove_member(&id);
         }
+    }
+
+    fn has_left_under_unknown_root(&self, member: &Member) -> bool {
+        if member.is_live() || !member.body.left {
+            return false;
+        }
+
+        let chain = self.cx.members.chain(member.signed.chain_hash);
+        chain.is_some_and(|chain| self.crypto.is_of_unknown_root(&member.body.node_id, &chain))
     }
 }
 
@@ -163,31 +169,30 @@ mod tests {
     fn refused_records_are_suppressed_only_for_their_sender_and_for_a_time() {
         let mut roots = UnknownRoots::default();
         let key = (StateType::shared("routes"), id("a"), 7);
-        assert!(
-            roots.note_record(&id("m"), key.clone(), 1, Time::ZERO),
-            "it counts"
-        );
-        assert!(
-            !roots.note_record(&id("b"), key.clone(), 1, Time::ZERO),
-            "once"
-        );
+
+        let is_new = roots.note_record(&id("m"), key.clone(), 1, Time::ZERO);
+        assert!(is_new, "it counts");
+        let is_new = roots.note_record(&id("b"), key.clone(), 1, Time::ZERO);
+        assert!(!is_new, "once");
+
         let suppressed = |roots: &UnknownRoots, peer: &str| roots.spared_by(&id(peer)).count();
         assert_eq!(suppressed(&roots, "m"), 0, "it has not sent its hash yet");
+
         let dots = Dots {
             state_type: (&key.0).into(),
             source: id("a"),
             epoch: 7,
             ranges: vec![(1, 1)],
         };
-        roots.note_stays(
-            &id("m"),
-            &Wants {
-                vectors: vec![dots],
-                stays: vec![5],
-                ..Wants::default()
-            },
-        );
-        assert_eq!((suppressed(&roots, "m"), suppressed(&roots, "b")), (1, 0));
+        let wants = Wants {
+            vectors: vec![dots],
+            stays: vec![5],
+            ..Wants::default()
+        };
+        roots.note_stays(&id("m"), &wants);
+        assert_eq!(suppressed(&roots, "m"), 1);
+        assert_eq!(suppressed(&roots, "b"), 0);
+
         roots.sweep(Time::ZERO + ASK_AGAIN);
         assert_eq!(suppressed(&roots, "m"), 0);
     }

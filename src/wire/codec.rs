@@ -10,7 +10,7 @@ use crate::wire::{
     decoder,
     hello::VERSION_MAX,
     limits,
-    message::{ReadRecord, RecordBatch},
+    message::{ReadRecord, RecordBatch, WireRecord},
 };
 
 /// The first byte of a packet, unless its receiver is known to support a newer version.
@@ -74,7 +74,7 @@ impl Packet {
         self.set_body_len(start);
     }
 
-    /// Writes the length of the body that begins at `from` into the byte before it. Moves the body
+    /// Writes the length of the body that begins at `start` into the byte before it. Moves the body
     /// if one byte is too few.
     fn set_body_len(&mut self, start: usize) {
         let len = self.bytes.len() - start;
@@ -85,13 +85,15 @@ impl Packet {
         }
     }
 
-    /// Adds a large part of roughly `about` bytes. Its length is padded to three bytes, so that the
-    /// body is allocated once and never moved.
+    /// Adds a large part of roughly `estimated_len` bytes. Its length is padded to three bytes, so
+    /// that the body is allocated once and never moved.
     pub(crate) fn push_long<T: Serialize>(&mut self, kind: u8, body: &T, estimated_len: usize) {
         self.bytes.reserve(estimated_len);
         self.bytes.extend_from_slice(&[kind, 0x80, 0x80, 0]);
+
         let start = self.bytes.len();
         encode_into(&mut self.bytes, body);
+
         let len = self.bytes.len() - start;
         debug_assert!(len < 1 << 21, "a frame is shorter");
         for (index, byte) in self.bytes[start - 3..start].iter_mut().enumerate() {
@@ -102,7 +104,9 @@ impl Packet {
     /// Adds a part whose body is the concatenation of these slices.
     pub(crate) fn push_raw(&mut self, kind: u8, body: &[&[u8]]) {
         self.bytes.push(kind);
-        put_varint(&mut self.bytes, body.iter().map(|slice| slice.len()).sum());
+        let len = body.iter().map(|slice| slice.len()).sum();
+        put_varint(&mut self.bytes, len);
+
         for slice in body {
             self.bytes.extend_from_slice(slice);
         }
@@ -152,40 +156,44 @@ fn check_bounds(bytes: &[u8]) -> Result<(), Malformed> {
 /// Returns a name that ends its frame, without the fields that a later version may add behind a
 /// zero byte.
 pub(crate) fn last_name(bytes: &[u8]) -> Option<&str> {
-    str::from_utf8(bytes.split(|byte| *byte == 0).next()?).ok()
+    let name = bytes.split(|byte| *byte == 0).next()?;
+    str::from_utf8(name).ok()
 }
 
 /// Decodes records without copying: keys and values are slices of `body`. A frame carries a
 /// thousand records, and allocating for each takes longer than storing it.
 pub(crate) fn decode_records(body: &Bytes) -> Result<RecordBatch, Malformed> {
-    let RecordBatch {
-        state_type,
-        source,
-        epoch,
-        records,
-        carried,
-    } = decode(body)?;
-    let keep = |record: ReadRecord<'_>| {
-        let key = ByteString::try_from(body.slice_ref(record.key.as_bytes()))
-            .expect("it was just read as a text");
-        record.with_parts(
-            key,
-            body.slice_ref(record.value),
-            body.slice_ref(record.proof),
-        )
-    };
+    let batch: RecordBatch<ReadRecord<'_>> = decode(body)?;
+    let records = batch
+        .records
+        .into_iter()
+        .map(|record| share_record(body, &record))
+        .collect();
+
     Ok(RecordBatch {
-        state_type,
-        source,
-        epoch,
-        records: records.into_iter().map(keep).collect(),
-        carried,
+        state_type: batch.state_type,
+        source: batch.source,
+        epoch: batch.epoch,
+        records,
+        carried: batch.carried,
     })
+}
+
+/// Converts a record that borrows from `body` into one that shares its buffer.
+#[inline]
+fn share_record(body: &Bytes, record: &ReadRecord<'_>) -> WireRecord {
+    let key = body.slice_ref(record.key.as_bytes());
+    let key = ByteString::try_from(key).expect("it was just read as a text");
+    let value = body.slice_ref(record.value);
+    let proof = body.slice_ref(record.proof);
+
+    record.with_parts(key, value, proof)
 }
 
 /// Splits a packet into parts. Fails as a whole if any part's framing is malformed.
 pub(crate) fn parts(packet: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
-    parts_up_to(u8::try_from(VERSION_MAX).unwrap_or(u8::MAX), packet)
+    let newest = u8::try_from(VERSION_MAX).unwrap_or(u8::MAX);
+    parts_up_to(newest, packet)
 }
 
 /// Like [`parts`], accepting packet versions up to `newest`.
@@ -206,12 +214,15 @@ pub(crate) fn bare_parts(bytes: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
     while offset < bytes.len() {
         let kind = bytes[offset];
         let (len, width) = varint(&bytes[offset + 1..])?;
+
         let start = offset + 1 + width;
-        let to = start.checked_add(len).filter(|to| *to <= bytes.len());
-        let to = to.ok_or(Malformed("a part claims more than follows"))?;
-        parts.push((kind, bytes.slice(start..to)));
-        offset = to;
+        let end = start.checked_add(len).filter(|end| *end <= bytes.len());
+        let end = end.ok_or(Malformed("a part claims more than follows"))?;
+
+        parts.push((kind, bytes.slice(start..end)));
+        offset = end;
     }
+
     Ok(parts)
 }
 
@@ -220,6 +231,7 @@ pub(crate) fn head_and_rest(body: &Bytes) -> Result<(Bytes, Bytes), Malformed> {
     let (len, width) = varint(body)?;
     let end = width.checked_add(len).filter(|end| *end <= body.len());
     let end = end.ok_or(Malformed("a head claims more than follows"))?;
+
     Ok((body.slice(width..end), body.slice(end..)))
 }
 
@@ -239,6 +251,7 @@ fn put_varint(bytes: &mut Vec<u8>, mut value: usize) {
     bytes.push(value.to_le_bytes()[0]);
 }
 
+/// Returns the value of a LEB128 number, and its length in bytes.
 fn varint(bytes: &[u8]) -> Result<(usize, usize), Malformed> {
     let mut value = 0_usize;
     for (index, byte) in bytes.iter().take(4).enumerate() {
@@ -247,6 +260,7 @@ fn varint(bytes: &[u8]) -> Result<(usize, usize), Malformed> {
             return Ok((value, index + 1));
         }
     }
+
     Err(Malformed("a length that never ends"))
 }
 
@@ -259,17 +273,19 @@ mod tests {
     #[test]
     fn parts_round_trip() {
         proptest!(|(bodies: Vec<(u8, Vec<u8>)>)| {
-            let mut packet = Packet::new();
-            for (kind, body) in &bodies {
-                packet.push_raw(*kind, &[body]);
-            }
-            let out = parts(&packet.into_bytes()).unwrap();
-            prop_assert_eq!(out.len(), bodies.len());
-            for ((kind, body), (kind_out, body_out)) in bodies.iter().zip(&out) {
-                prop_assert_eq!(kind, kind_out);
-                prop_assert_eq!(&body[..], &body_out[..]);
-            }
-        });
+                    let mut packet = Packet::new();
+                    for (kind, body) in &bodies {
+                        packet.push_raw(*kind, &[body]);
+                    }
+
+        let decoded = parts(&packet.into_bytes()).unwrap();
+
+        prop_assert_eq!(decoded.len(), bodies.len());
+        for ((kind, body), (decoded_kind, decoded_body)) in bodies.iter().zip(&decoded) {
+        prop_assert_eq!(kind, decoded_kind);
+        prop_assert_eq!(&body[..], &decoded_body[..]);
+        }
+                });
     }
 
     #[test]
@@ -278,6 +294,7 @@ mod tests {
             let body = "x".repeat(len);
             let mut expected = Packet::new();
             expected.push_raw(7, &[&encode(&body)]);
+
             assert_eq!(Packet::of(7, &body).into_bytes(), expected.into_bytes());
         }
     }
@@ -297,6 +314,7 @@ mod tests {
     fn a_body_with_trailing_bytes_is_refused() {
         let mut body = encode(&(1_u8, "x"));
         assert_eq!(decode::<(u8, String)>(&body), Ok((1, "x".into())));
+
         body.push(0);
         assert_eq!(
             decode::<(u8, String)>(&body),

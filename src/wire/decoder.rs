@@ -77,15 +77,17 @@ impl<'de> Decoder<'de> {
         let [NIL, rest @ ..] = self.rest else {
             return false;
         };
+
         self.rest = rest;
         true
     }
 
-    /// Consumes the map around a variant and its contents. A variant without contents is a bare
+    /// Consumes the map around a variant and its contents. A variant without contents is only a
     /// name.
     fn take_variant_map(&mut self) -> Result<bool> {
         let start = self.rest;
         let has_contents = matches!(self.token()?, WireToken::Map(1));
+
         if !has_contents {
             self.rest = start;
         }
@@ -101,27 +103,36 @@ impl<'de> Decoder<'de> {
     #[cold]
     fn skip_fields(&mut self, count: u32) -> Result<()> {
         self.is_extended = true;
-        (0..count).try_for_each(|_| self.skip_value())
+
+        for _ in 0..count {
+            self.skip_value()?;
+        }
+        Ok(())
     }
 
     fn visit_fields<V: Visitor<'de>>(&mut self, len: u32, visitor: V) -> Result<V::Value> {
         let mut remaining = len;
-        let value = visitor.visit_seq(Elements {
+        let elements = Elements {
             decoder: self,
             left: &mut remaining,
-        })?;
+        };
+        let value = visitor.visit_seq(elements)?;
+
         if remaining > 0 {
             self.skip_fields(remaining)?;
         }
+
         Ok(value)
     }
 
     fn visit_array<V: Visitor<'de>>(&mut self, len: u32, visitor: V) -> Result<V::Value> {
         let mut remaining = len;
-        let value = visitor.visit_seq(Elements {
+        let elements = Elements {
             decoder: self,
             left: &mut remaining,
-        })?;
+        };
+        let value = visitor.visit_seq(elements)?;
+
         if remaining == 0 {
             Ok(value)
         } else {
@@ -131,10 +142,12 @@ impl<'de> Decoder<'de> {
 
     fn visit_map<V: Visitor<'de>>(&mut self, len: u32, visitor: V) -> Result<V::Value> {
         let mut remaining = len;
-        let value = visitor.visit_map(Elements {
+        let elements = Elements {
             decoder: self,
             left: &mut remaining,
-        })?;
+        };
+        let value = visitor.visit_map(elements)?;
+
         if remaining == 0 {
             Ok(value)
         } else {
@@ -271,6 +284,7 @@ impl<'de> SeqAccess<'de> for Elements<'_, 'de> {
         if *self.left == 0 {
             return Ok(None);
         }
+
         *self.left -= 1;
         seed.deserialize(&mut *self.decoder).map(Some)
     }

@@ -4,7 +4,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 
 use crate::wire::{codec, limits::CHANNEL_LEN_MAX};
 
-/// The longest head, in bytes, with room for the fields of later versions.
+/// The longest head, in bytes, with space for the fields of later versions.
 pub(crate) const HEAD_LEN_MAX: usize = 1024;
 
 /// The header of a direct message: one byte for `wants_answer`, then the channel's name.
@@ -25,11 +25,17 @@ impl Head {
 
     /// Returns `None` for an invalid channel or an unknown first byte.
     pub(crate) fn decode(head: &[u8]) -> Option<Self> {
-        let (wants, channel) = head.split_first().filter(|(wants, _)| **wants <= 1)?;
+        let (flag, channel) = head.split_first()?;
+        let wants_answer = match flag {
+            0 => false,
+            1 => true,
+            _ => return None,
+        };
+
         let channel = codec::last_name(channel).filter(|name| is_channel(name))?;
         Some(Self {
             channel: channel.into(),
-            wants_answer: *wants == 1,
+            wants_answer,
         })
     }
 }
@@ -67,6 +73,7 @@ impl Outcome {
             Self::NoHandler,
             Self::Busy,
         ];
+
         outcomes
             .into_iter()
             .find(|outcome| *outcome as u8 == byte)
@@ -87,17 +94,20 @@ mod tests {
             };
             let bytes = head.encode();
             assert_eq!(Head::decode(&bytes), Some(head));
+
             let too_long = [&bytes[..], &[b'x'; CHANNEL_LEN_MAX]].concat();
             assert_eq!(Head::decode(&too_long), None);
         }
-        for bad in [
+
+        let invalid_heads = [
             &b""[..],
             b"\x00",
             b"\x01",
             b"\x02cfg",
             b"\x00\xff",
             b"\x00a\nb",
-        ] {
+        ];
+        for bad in invalid_heads {
             assert_eq!(Head::decode(bad), None, "{bad:x?}");
         }
     }
@@ -108,6 +118,7 @@ mod tests {
             channel: "purge".into(),
             wants_answer: true,
         };
+
         assert_eq!(Head::decode(b"\x01purge\x00\xff\x00later"), Some(head));
         assert_eq!(Head::decode(b"\x01\x00later"), None);
     }

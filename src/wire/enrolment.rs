@@ -16,13 +16,13 @@ pub(crate) const ANSWER_LEN_MAX: usize = 17 << 20;
 /// The time for a request and its answer, after the handshake.
 pub(crate) const REQUEST: Duration = Duration::from_secs(5);
 
-/// A request for a certificate. The client's certificate says for whom.
+/// A request for a certificate. The client's certificate identifies the subject.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EnrolRequest {
     /// A signing request (PKCS #10) in DER. Empty in a renewal, whose key the handshake has proved.
     pub(crate) csr: Bytes,
     /// The client only wants to know whether it would be refused, so the issuer logs nothing. The
-    /// answer's chain then lacks the client's certificate.
+    /// answer's chain then omits the client's certificate.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_trial: bool,
 }
@@ -43,7 +43,7 @@ pub(crate) struct EnrolAnswer {
     /// Empty in a refusal.
     pub(crate) chain: Vec<Bytes>,
     pub(crate) reason: String,
-    /// Asking again would change nothing.
+    /// Repeating the request would change nothing.
     pub(crate) is_final: bool,
     /// Members to join through.
     pub(crate) seeds: Vec<SocketAddr>,
@@ -67,35 +67,31 @@ mod tests {
 
     #[test]
     fn the_bytes_of_version_1_stay() {
-        assert_eq!(
-            encode(&EnrolRequest {
-                csr: "r".into(),
-                is_trial: false
-            }),
-            b"\x91\xc4\x01r"
-        );
+        let request = EnrolRequest {
+            csr: "r".into(),
+            is_trial: false,
+        };
+        let request_bytes = b"\x91\xc4\x01r";
+        assert_eq!(encode(&request), request_bytes);
+        assert!(!decode::<EnrolRequest>(request_bytes).unwrap().is_trial);
+
         let refusal = EnrolAnswer {
             reason: "no".into(),
             is_final: true,
             ..EnrolAnswer::default()
         };
-        assert_eq!(encode(&refusal), b"\x96\x90\xa2no\xc3\x90\x90\x90");
-        assert_eq!(
-            decode::<EnrolAnswer>(b"\x96\x90\xa2no\xc3\x90\x90\x90").unwrap(),
-            refusal
-        );
-        assert!(!decode::<EnrolRequest>(b"\x91\xc4\x01r").unwrap().is_trial);
+        let refusal_bytes = b"\x96\x90\xa2no\xc3\x90\x90\x90";
+        assert_eq!(encode(&refusal), refusal_bytes);
+        assert_eq!(decode::<EnrolAnswer>(refusal_bytes).unwrap(), refusal);
     }
 
     #[test]
     fn new_elements_come_last_where_every_reader_skips_them() {
         assert_eq!(encode(&EnrolRequest::trial()), b"\x92\xc4\x00\xc3");
-        assert_eq!(
-            decode::<EnrolRequest>(b"\x93\xc4\x01r\xc2\xa5later")
-                .unwrap()
-                .csr,
-            "r"
-        );
+
+        let extended = decode::<EnrolRequest>(b"\x93\xc4\x01r\xc2\xa5later").unwrap();
+        assert_eq!(extended.csr, "r");
+
         let roles = FleetRoles {
             mode: Roles::Enforce,
             ..FleetRoles::default()

@@ -3,48 +3,58 @@
 
 use serde::Serialize;
 
-use crate::wire::{codec, limits::head};
+use crate::wire::{codec, limits::msgpack::head};
 
-/// Two fields: a number, and a map that holds a text, bytes and nil.
+/// Two fields: a number, and a map that contains a string, bytes and nil.
 const MORE: &[u8] = b"\x2a\x81\xa1k\x93\xa1x\xc4\x01\xff\xc0";
 
 pub(crate) fn with_more_fields<T: Serialize>(value: &T) -> Vec<u8> {
+    let plain = codec::encode(value);
+    let named = rmp_serde::to_vec_named(value).unwrap();
+
     let mut out = Vec::new();
-    extend(
-        &mut &codec::encode(value)[..],
-        &mut &rmp_serde::to_vec_named(value).unwrap()[..],
-        &mut out,
-    );
+    extend(&mut &plain[..], &mut &named[..], &mut out);
     out
 }
 
 /// Copies one value. A struct is an array in the `plain` encoding and a map in the `named` one.
 fn extend(plain: &mut &[u8], named: &mut &[u8], out: &mut Vec<u8>) {
     let (header, children) = take(plain);
-    if header == take(named).0 {
+    let (named_header, _) = take(named);
+
+    let is_struct = header != named_header;
+    if !is_struct {
         out.extend(header);
         for _ in 0..children {
             extend(plain, named, out);
         }
         return;
     }
+
     let mut fields = Vec::new();
     let mut keys = Vec::new();
     for _ in 0..children {
-        keys.push(str::from_utf8(&take(named).0[1..]).unwrap());
+        // A key is a short string, whose first byte is its marker.
+        let (key, _) = take(named);
+        keys.push(str::from_utf8(&key[1..]).unwrap());
         extend(plain, named, &mut fields);
     }
+
     // Only the last field can be omitted.
     let omitted: &[u8] = match keys[..] {
         [.., "ttl_ms", "value"] => b"\xc4\x00",
         ["claim", .., "disabled"] => b"\xa1n",
         _ => b"",
     };
-    let len = u8::try_from(children).unwrap() + u8::from(!omitted.is_empty()) + 2;
-    out.extend([&[0xdc, 0, len], &fields[..], omitted, MORE].concat());
+
+    let field_count = u8::try_from(children).unwrap() + u8::from(!omitted.is_empty()) + 2;
+    out.extend([0xdc, 0, field_count]);
+    out.extend(fields);
+    out.extend(omitted);
+    out.extend(MORE);
 }
 
-/// Takes a scalar, or the header of an array or map, and returns it with its number of children.
+/// Consumes a scalar, or the header of an array or map, and returns it with its number of children.
 fn take<'a>(bytes: &mut &'a [u8]) -> (&'a [u8], u64) {
     let (end, children) = head(bytes, 0).unwrap();
     (bytes.split_off(..end).unwrap(), children)

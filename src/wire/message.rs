@@ -75,9 +75,9 @@ pub(crate) mod kind {
     /// as `ttl_ms`.
     pub(crate) const LAPSED: u8 = 170;
     pub(crate) const LEASES: u8 = 171;
-    /// The `Dots` of orders without a valid signer, which most members lack.
+    /// The `Dots` of orders without a valid signer, which most members are missing.
     pub(crate) const OVERRULE: u8 = 172;
-    /// The `Span` to which a backlog of hand-offs is on its way.
+    /// The `Span` to which a backlog of hand-offs is in flight.
     pub(crate) const IN_TRANSIT: u8 = 173;
     pub(crate) const MORE_TYPES: u8 = 174;
 
@@ -339,6 +339,7 @@ impl<K, B> WireRecord<K, B> {
             ttl_ms,
             ..
         } = *self;
+
         WireRecord {
             seq,
             key,
@@ -550,7 +551,7 @@ pub(crate) struct CoreHello {
     pub(crate) claim: SignedClaim,
     /// The greatest version seen.
     pub(crate) clock: u64,
-    /// Types this node does not keep.
+    /// Types this node does not replicate.
     pub(crate) disabled: Vec<TypeName>,
     /// Types whose records must be signed.
     #[serde(default, skip_serializing_if = "Signed::is_none")]
@@ -563,7 +564,7 @@ pub(crate) struct ExchangeOpen {
     pub(crate) clock: u64,
     pub(crate) members: u64,
     pub(crate) types: Vec<(TypeName, u64)>,
-    /// Types this node does not keep, which may have changed since the hello.
+    /// Types this node does not replicate, which may have changed since the hello.
     pub(crate) disabled: Vec<TypeName>,
 }
 
@@ -604,7 +605,7 @@ pub(crate) enum RowStatus {
 }
 
 impl RowStatus {
-    /// Whether the member is gone without a signed claim, and so may return without a new
+    /// Whether the member is absent without a signed claim, and so may return without a new
     /// incarnation.
     pub(crate) fn is_gone_unsigned(self) -> bool {
         matches!(self, Self::Dead | Self::Closed)
@@ -629,14 +630,14 @@ pub(crate) struct Wants {
     /// For each entry of `vectors`, a hash of its stored records, excluding tombstones and expiring
     /// records.
     pub(crate) stays: Vec<u64>,
-    /// The whole member table, if it differs.
+    /// The complete member table, if it differs.
     pub(crate) members: Option<Vec<MemberRow>>,
     /// Whether this is the last frame.
     pub(crate) last: bool,
 }
 
-/// The version vector of a type. Sent after the whole delta, or replicas with equal vectors could
-/// differ for ever.
+/// The version vector of a type. Sent after the complete delta, or replicas with equal vectors
+/// could differ indefinitely.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Covers {
     pub(crate) vectors: Vec<Dots>,
@@ -651,8 +652,7 @@ pub(crate) struct SpentDates {
     pub(crate) wall_ms: Vec<Option<u64>>,
 }
 
-/// The wall time at which the last node went away that stayed away for long. Follows
-/// [`ExchangeOpen`].
+/// The wall time at which the latest long absence of a node began. Follows [`ExchangeOpen`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Absence {
     pub(crate) wall_ms: u64,

@@ -39,18 +39,19 @@ pub(crate) struct StreamId(pub(crate) u64);
 pub(crate) enum StreamEvent {
     /// The peer opened it.
     Opened,
-    /// A frame arrived whole.
+    /// A complete frame arrived.
     Frame(Bytes),
-    /// This many bytes of the next frame have arrived. Reported only while a frame takes long.
+    /// The number of bytes of the next frame that have arrived. Reported only while a frame takes
+    /// long.
     Receiving(usize),
     /// The peer is still acknowledging the bytes of earlier frames. Reported only while they take
     /// long.
     Sending,
-    /// The oldest queued frame was passed to the connection, so there is room for another.
+    /// The oldest queued frame was passed to the connection, so there is capacity for another.
     Sent,
     /// The peer will send no more frames.
     Finished,
-    /// The stream is gone: reset, refused, timed out, or its connection closed. Nothing follows.
+    /// The stream has ended: reset, refused, timed out, or its connection closed. Nothing follows.
     Lost,
 }
 

@@ -20,15 +20,15 @@ use crate::{
 
 /// Shorter runs are not worth packing.
 const RECORDS_MIN: usize = 16;
-/// The longest prefix that a key takes from its predecessor, and the least mean size of a record.
+/// The longest prefix that a key takes from its predecessor, and the minimum mean size of a record.
 /// Together they bound the memory that a sender can make a reader use.
 const PREFIX_MAX: u8 = 64;
 const MEAN_LEN_MIN: usize = 8;
 
 /// A record's sequence number, version, timestamp, time to live, key length and value length.
 type Numbers = [u64; 6];
-/// The usual step of each number. Bit `n` of a record's first byte is set if number `n` takes
-/// another.
+/// The usual step of each number. Bit `n` of a record's first byte is set if number `n` has a
+/// different step.
 const STEPS: Numbers = [1, 1, 0, 0, 0, 0];
 const DELETED: u8 = 1 << 6;
 const HAS_TTL: u8 = 1 << 7;
@@ -51,30 +51,23 @@ pub(crate) fn push<K: AsRef<str>, B: AsRef<[u8]>>(
     packet: &mut Packet,
     batch: &RecordBatch<WireRecord<K, B>>,
 ) -> bool {
-    let RecordBatch {
-        state_type,
-        source,
-        epoch,
-        records,
-        carried,
-    } = batch;
-    if records.len() < RECORDS_MIN
-        || records
-            .iter()
-            .any(|record| !record.proof.as_ref().is_empty())
-    {
+    let records = &batch.records;
+    let is_signed = |record: &WireRecord<K, B>| !record.proof.as_ref().is_empty();
+    if records.len() < RECORDS_MIN || records.iter().any(is_signed) {
         return false;
     }
+
     let bytes = pack(records);
     if bytes.len() < records.len() * MEAN_LEN_MIN {
         return false;
     }
+
     let body = PackedBatch {
-        state_type: state_type.clone(),
-        source: source.clone(),
-        epoch: *epoch,
+        state_type: batch.state_type.clone(),
+        source: batch.source.clone(),
+        epoch: batch.epoch,
         records: serde_bytes::Bytes::new(&bytes),
-        carried: carried.clone(),
+        carried: batch.carried.clone(),
     };
     packet.push_long(kind::PACKED, &body, bytes.len() + 256);
     true
@@ -84,6 +77,7 @@ fn pack<K: AsRef<str>, B: AsRef<[u8]>>(records: &[WireRecord<K, B>]) -> Vec<u8> 
     let mut bytes = Vec::with_capacity(records.len() * 64);
     let mut previous = Numbers::default();
     let mut previous_key: &[u8] = &[];
+
     for record in records {
         let key = record.key.as_ref().as_bytes();
         let value = record.value.as_ref();
@@ -96,11 +90,20 @@ fn pack<K: AsRef<str>, B: AsRef<[u8]>>(records: &[WireRecord<K, B>]) -> Vec<u8> 
             key.len() as u64,
             value.len() as u64,
         ];
+
+        // The flags are written once the steps are known.
         let prefix = shared_prefix(key, previous_key);
         let flags_offset = bytes.len();
         bytes.extend_from_slice(&[0, prefix]);
-        let mut flags =
-            (u8::from(record.deleted) * DELETED) | (u8::from(record.ttl_ms.is_some()) * HAS_TTL);
+
+        let mut flags = 0;
+        if record.deleted {
+            flags |= DELETED;
+        }
+        if record.ttl_ms.is_some() {
+            flags |= HAS_TTL;
+        }
+
         for index in 0..STEPS.len() {
             let step = numbers[index].wrapping_sub(previous[index]);
             if step != STEPS[index] {
@@ -109,29 +112,33 @@ fn pack<K: AsRef<str>, B: AsRef<[u8]>>(records: &[WireRecord<K, B>]) -> Vec<u8> 
             }
         }
         bytes[flags_offset] = flags;
+
         bytes.extend_from_slice(&key[prefix.into()..]);
         bytes.extend_from_slice(value);
+
         previous = numbers;
         previous_key = key;
     }
+
     bytes
 }
 
 /// The number of leading bytes that two keys share, up to `PREFIX_MAX`.
-fn shared_prefix(one: &[u8], other: &[u8]) -> u8 {
+fn shared_prefix(key: &[u8], other: &[u8]) -> u8 {
     const WORD: usize = size_of::<u64>();
-    let words = one
-        .as_chunks::<WORD>()
-        .0
-        .iter()
-        .zip(other.as_chunks::<WORD>().0);
-    let whole = WORD * words.take_while(|(one, other)| one == other).count();
-    let rest = one[whole..]
-        .iter()
-        .zip(&other[whole..])
-        .take_while(|(one, other)| one == other)
-        .count();
-    u8::try_from(whole + rest).map_or(PREFIX_MAX, |len| len.min(PREFIX_MAX))
+
+    // Compare a word at a time, and then the remaining bytes.
+    let (key_words, _) = key.as_chunks::<WORD>();
+    let (other_words, _) = other.as_chunks::<WORD>();
+    let offset = WORD * equal_prefix_len(key_words, other_words);
+    let len = offset + equal_prefix_len(&key[offset..], &other[offset..]);
+
+    u8::try_from(len).map_or(PREFIX_MAX, |len| len.min(PREFIX_MAX))
+}
+
+#[inline]
+fn equal_prefix_len<T: PartialEq>(first: &[T], second: &[T]) -> usize {
+    first.iter().zip(second).take_while(|(a, b)| a == b).count()
 }
 
 /// Zigzag and LEB128, so that a small step back is short too.
@@ -153,6 +160,7 @@ fn take_step(bytes: &mut &[u8]) -> Result<u64, Malformed> {
             return Ok((zigzag >> 1) ^ (zigzag & 1).wrapping_neg());
         }
     }
+
     Err(Malformed("a packed number that never ends"))
 }
 
@@ -167,11 +175,9 @@ fn take<'a>(bytes: &mut &'a [u8], len: u64) -> Result<&'a [u8], Malformed> {
 pub(crate) fn decode(body: &Bytes) -> Result<RecordBatch, Malformed> {
     let (batch, keys) = unpack(body)?;
     let keys = ByteString::from(keys);
-    resolve(
-        batch,
-        |range| Some(keys.slice_ref(keys.get(range)?)),
-        |value| body.slice_ref(value),
-    )
+
+    let to_key = |range| Some(keys.slice_ref(keys.get(range)?));
+    resolve(batch, to_key, |value| body.slice_ref(value))
 }
 
 /// Decodes a packed batch into records that borrow from it, and from `keys`.
@@ -182,30 +188,28 @@ pub(crate) fn decode_in_place<'a>(
     let (batch, all_keys) = unpack(body)?;
     *keys = all_keys;
     let keys = &*keys;
+
     resolve(batch, |range| keys.get(range), |value| value)
 }
 
-/// A batch whose keys are ranges of one text.
+/// A batch whose keys are ranges of one string.
 type Unpacked<'a> = RecordBatch<WireRecord<Range<usize>, &'a [u8]>>;
 
 fn unpack(body: &[u8]) -> Result<(Unpacked<'_>, String), Malformed> {
-    let PackedBatch {
-        state_type,
-        source,
-        epoch,
-        records: bytes,
-        carried,
-    } = codec::decode(body)?;
-    let mut rest: &[u8] = bytes;
-    let records_max = bytes.len() / MEAN_LEN_MIN;
+    let packed: PackedBatch<'_> = codec::decode(body)?;
+    let mut rest: &[u8] = packed.records;
+
+    let records_max = rest.len() / MEAN_LEN_MIN;
     let mut records = Vec::with_capacity(records_max / 4);
-    let mut keys = Vec::with_capacity(bytes.len());
+    let mut keys = Vec::with_capacity(rest.len());
     let mut numbers = Numbers::default();
-    let mut key = 0..0;
+    let mut previous_key = 0..0;
+
     while !rest.is_empty() {
         if records.len() == records_max {
             return Err(Malformed("more packed records than their size allows"));
         }
+
         let &[flags, prefix] = take(&mut rest, 2)? else {
             return Err(CUT);
         };
@@ -218,62 +222,64 @@ fn unpack(body: &[u8]) -> Result<(Unpacked<'_>, String), Malformed> {
             *number = number.wrapping_add(step);
         }
         let [seq, version, timestamp_ms, ttl_ms, key_len, value_len] = numbers;
-        if prefix > PREFIX_MAX || usize::from(prefix) > key.len() || u64::from(prefix) > key_len {
+
+        let fits_both_keys =
+            usize::from(prefix) <= previous_key.len() && u64::from(prefix) <= key_len;
+        if prefix > PREFIX_MAX || !fits_both_keys {
             return Err(BAD_KEY);
         }
-        keys.extend_from_within(key.start..key.start + usize::from(prefix));
-        keys.extend_from_slice(take(&mut rest, key_len - u64::from(prefix))?);
-        key = key.end..keys.len();
-        let deleted = flags & DELETED != 0;
-        let ttl_ms = (flags & HAS_TTL != 0).then_some(ttl_ms);
-        let key = key.clone();
+
+        // The key is a prefix of the previous key, followed by its own suffix.
+        let suffix = take(&mut rest, key_len - u64::from(prefix))?;
+        keys.extend_from_within(previous_key.start..previous_key.start + usize::from(prefix));
+        keys.extend_from_slice(suffix);
+        let key = previous_key.end..keys.len();
+        previous_key = key.clone();
+
         let value = take(&mut rest, value_len)?;
+        let has_ttl = flags & HAS_TTL != 0;
         records.push(WireRecord {
             seq,
             key,
             version,
             timestamp_ms,
-            deleted,
-            ttl_ms,
+            deleted: flags & DELETED != 0,
+            ttl_ms: has_ttl.then_some(ttl_ms),
             value,
             proof: &[],
         });
     }
+
     let keys = String::from_utf8(keys).map_err(|_| BAD_KEY)?;
-    Ok((
-        RecordBatch {
-            state_type,
-            source,
-            epoch,
-            records,
-            carried,
-        },
-        keys,
-    ))
+    let batch = RecordBatch {
+        state_type: packed.state_type,
+        source: packed.source,
+        epoch: packed.epoch,
+        records,
+        carried: packed.carried,
+    };
+    Ok((batch, keys))
 }
 
+/// Converts the key range and the value of each record to their final types.
 fn resolve<'a, K, B: Default>(
-    RecordBatch {
-        state_type,
-        source,
-        epoch,
-        records,
-        carried,
-    }: Unpacked<'a>,
+    batch: Unpacked<'a>,
     to_key: impl Fn(Range<usize>) -> Option<K>,
     to_value: impl Fn(&'a [u8]) -> B,
 ) -> Result<RecordBatch<WireRecord<K, B>>, Malformed> {
     // Collected in place, if the sizes allow it.
-    let records = records.into_iter().map(|record| {
+    let records = batch.records.into_iter().map(|record| {
         let key = to_key(record.key.clone()).ok_or(BAD_KEY)?;
         Ok(record.with_parts(key, to_value(record.value), B::default()))
     });
+    let records = records.collect::<Result<_, _>>()?;
+
     Ok(RecordBatch {
-        state_type,
-        source,
-        epoch,
-        records: records.collect::<Result<_, _>>()?,
-        carried,
+        state_type: batch.state_type,
+        source: batch.source,
+        epoch: batch.epoch,
+        records,
+        carried: batch.carried,
     })
 }
 
@@ -285,16 +291,15 @@ mod tests {
     use crate::wire::version_1;
 
     fn record(seq: u64, key: &str, value: Vec<u8>) -> WireRecord {
-        let (key, value, proof) = (key.into(), value.into(), Bytes::new());
         WireRecord {
             seq,
-            key,
+            key: key.into(),
             version: seq,
             timestamp_ms: 5,
             deleted: false,
             ttl_ms: None,
-            value,
-            proof,
+            value: value.into(),
+            proof: Bytes::new(),
         }
     }
 
@@ -313,55 +318,53 @@ mod tests {
     }
 
     fn run(value_len: usize) -> RecordBatch {
-        batch(
-            (0..100)
-                .map(|seq| record(seq, &format!("{seq:016x}"), vec![1; value_len]))
-                .collect(),
-        )
+        let records = (0..100)
+            .map(|seq| record(seq, &format!("{seq:016x}"), vec![1; value_len]))
+            .collect();
+        batch(records)
     }
 
     fn parts_of(batch: &RecordBatch) -> Option<Bytes> {
         let mut packet = Packet::new();
-        push(&mut packet, batch).then(|| packet.into_parts())
+        let was_packed = push(&mut packet, batch);
+        was_packed.then(|| packet.into_parts())
     }
 
     /// A body with these packed bytes, and a field of a later version.
     fn body_with(records: &[u8]) -> Bytes {
-        let RecordBatch {
-            state_type,
-            source,
-            epoch,
-            carried,
-            ..
-        } = batch(Vec::new());
-        codec::encode(&(
-            state_type,
-            source,
-            epoch,
-            serde_bytes::Bytes::new(records),
-            carried,
+        let batch = batch(Vec::new());
+        let records = serde_bytes::Bytes::new(records);
+        let fields = (
+            batch.state_type,
+            batch.source,
+            batch.epoch,
+            records,
+            batch.carried,
             "later",
-        ))
-        .into()
+        );
+
+        codec::encode(&fields).into()
+    }
+
+    prop_compose! {
+        fn any_record()(
+            [seq, version, timestamp_ms] in any::<[u64; 3]>(),
+            deleted in any::<bool>(),
+            ttl_ms in any::<Option<u64>>(),
+            value in any::<Vec<u8>>(),
+            key in "(k{70})?[aäö]{0,4}",
+        ) -> WireRecord {
+            WireRecord { version, timestamp_ms, deleted, ttl_ms, ..record(seq, &key, value) }
+        }
     }
 
     #[test]
     fn any_records_are_unpacked_as_they_were() {
-        let fields = (
-            any::<([u64; 3], bool, Option<u64>, Vec<u8>)>(),
-            "(k{70})?[aäö]{0,4}",
-        );
-        let records = fields.prop_map(
-            |(([seq, version, timestamp_ms], deleted, ttl_ms, value), key)| WireRecord {
-                version,
-                timestamp_ms,
-                deleted,
-                ttl_ms,
-                ..record(seq, &key, value)
-            },
-        );
-        proptest!(ProptestConfig::with_cases(32), |(records in prop::collection::vec(records, 0..20))| {
-            prop_assert_eq!(decode(&body_with(&pack(&records))), Ok(batch(records)));
+        let any_records = prop::collection::vec(any_record(), 0..20);
+
+        proptest!(ProptestConfig::with_cases(32), |(records in any_records)| {
+            let body = body_with(&pack(&records));
+            prop_assert_eq!(decode(&body), Ok(batch(records)));
         });
     }
 
@@ -372,6 +375,7 @@ mod tests {
             timestamp_ms: 4,
             ..record(2, "ac", vec![8])
         };
+
         assert_eq!(
             pack(&[record(1, "ab", vec![7]), second]),
             b"\x34\0\x0a\x04\x02ab\x07\x8c\x01\x01\x80\x01c\x08"
@@ -380,41 +384,46 @@ mod tests {
 
     #[test]
     fn signed_short_and_tiny_runs_stay_unpacked() {
-        let (mut signed, mut short) = (run(32), run(32));
+        let mut signed = run(32);
         signed.records[99].proof = Bytes::from_static(b"proof");
+        let mut short = run(32);
         short.records.truncate(RECORDS_MIN - 1);
-        assert_eq!(
-            [signed, short, run(1)].map(|batch| parts_of(&batch)),
-            [None, None, None]
-        );
+        let tiny = run(1);
+
+        assert_eq!(parts_of(&signed), None);
+        assert_eq!(parts_of(&short), None);
+        assert_eq!(parts_of(&tiny), None);
         assert!(parts_of(&run(32)).unwrap().len() < 100 * 36);
     }
 
     #[test]
     fn a_relay_unpacks_for_wire_version_1() {
-        let relayed = version_1::without_unknown_fields(&parts_of(&run(32)).unwrap());
-        assert_eq!(
-            codec::bare_parts(&relayed),
-            Ok(vec![(kind::RECORDS, codec::encode(&run(32)).into())])
-        );
+        let packed = parts_of(&run(32)).unwrap();
+
+        let relayed = version_1::without_unknown_fields(&packed);
+
+        let expected = vec![(kind::RECORDS, codec::encode(&run(32)).into())];
+        assert_eq!(codec::bare_parts(&relayed), Ok(expected));
     }
 
     #[test]
     fn malformed_runs_are_refused() {
         let split_character = b"\x30\0\x02\x0a\xc3value\0\0\xa4value";
-        for bytes in [
+        let malformed_runs = [
             &[0; 64][..],
             &[0xff; 64],
             b"\x10\x01\x10abcdefg",
             b"\x20\0\x7eshort",
             split_character,
-        ] {
+        ];
+        for bytes in malformed_runs {
             assert!(decode(&body_with(bytes)).is_err(), "{bytes:x?}");
         }
-        let good = pack(&run(9).records);
-        proptest!(|(at in 0..good.len(), flipped in 1..=u8::MAX)| {
-            let mut bytes = good.clone();
-            bytes[at] ^= flipped;
+
+        let valid = pack(&run(9).records);
+        proptest!(|(index in 0..valid.len(), flipped_bits in 1..=u8::MAX)| {
+            let mut bytes = valid.clone();
+            bytes[index] ^= flipped_bits;
             prop_assert_ne!(decode(&body_with(&bytes)), Ok(run(9)));
         });
     }

@@ -3,21 +3,21 @@
 
 use std::time::Duration;
 
-/// A shortest round trip of this length leads to another site.
+/// A path whose shortest round trip is no shorter leads to another site.
 pub(crate) const FAR: Duration = Duration::from_millis(10);
 
 /// The state of a connection, as QUIC sees it. The time since an event that has not happened is the
 /// connection's age.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PathReport {
-    /// An authenticated packet arrived at most this long ago.
+    /// An upper bound on the time since an authenticated packet arrived.
     pub(crate) since_arrival: Duration,
     /// The time since the peer acknowledged a packet, which shows that both directions work.
     pub(crate) since_ack: Duration,
-    /// The time since it acknowledged a full packet, such as those of a stream.
+    /// The time since the peer acknowledged a full packet, such as those of a stream.
     pub(crate) since_delivery: Duration,
     /// The time within which a packet should be answered at present.
     pub(crate) answer_within: Duration,
-    /// Packets wait in a queue on the way.
+    /// Packets wait in a queue on the path.
     pub(crate) is_queued: bool,
 }

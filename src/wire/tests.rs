@@ -4,7 +4,7 @@
 use std::{fmt::Debug, net::SocketAddr};
 
 use bytes::Bytes;
-use proptest::prelude::*;
+use proptest::{prelude::*, sample::Index};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
@@ -35,15 +35,18 @@ fn node() -> impl Strategy<Value = NodeId> {
 }
 
 fn bytes() -> impl Strategy<Value = Bytes> {
-    prop_oneof![9 => prop::collection::vec(any::<u8>(), 0..40), 1 => prop::collection::vec(any::<u8>(), 250..300)]
-        .prop_map(Bytes::from)
+    let short = prop::collection::vec(any::<u8>(), 0..40);
+    let long = prop::collection::vec(any::<u8>(), 250..300);
+    prop_oneof![9 => short, 1 => long].prop_map(Bytes::from)
 }
 
 fn ranges() -> impl Strategy<Value = WireRanges> {
     prop::collection::vec((number(), number()), 0..5)
 }
 
-fn some<T: Debug + Clone>(element: impl Strategy<Value = T>) -> impl Strategy<Value = Option<T>> {
+fn optional<T: Debug + Clone>(
+    element: impl Strategy<Value = T>,
+) -> impl Strategy<Value = Option<T>> {
     prop::option::of(element)
 }
 
@@ -55,265 +58,366 @@ fn type_name() -> impl Strategy<Value = TypeName> {
     (".{0,20}", any::<bool>()).prop_map(|(name, per_node)| TypeName { name, per_node })
 }
 
-fn digests() -> impl Strategy<Value = Digests> {
-    (number(), number(), any::<bool>()).prop_map(|(state, members, settled)| Digests {
-        state,
-        members,
-        settled,
-    })
+prop_compose! {
+    fn digests()(state in number(), members in number(), settled in any::<bool>()) -> Digests {
+        Digests { state, members, settled }
+    }
 }
 
 fn address() -> impl Strategy<Value = SocketAddr> {
     any::<SocketAddr>().prop_map(|address| SocketAddr::new(address.ip(), address.port()))
 }
 
-fn claim_body() -> impl Strategy<Value = ClaimBody> {
-    let tags = prop::collection::btree_map(".{0,9}", ".{0,9}", 0..4);
-    (
-        node(),
-        number(),
-        number(),
-        any::<bool>(),
-        address(),
-        some(".{0,9}"),
-        tags,
-    )
-        .prop_map(
-            |(node_id, epoch, incarnation, left, address, zone, tags)| ClaimBody {
-                node_id,
-                epoch,
-                incarnation,
-                left,
-                address,
-                zone,
-                tags,
-            },
-        )
+prop_compose! {
+    fn claim_body()(
+        node_id in node(),
+        epoch in number(),
+        incarnation in number(),
+        left in any::<bool>(),
+        address in address(),
+        zone in optional(".{0,9}"),
+        tags in prop::collection::btree_map(".{0,9}", ".{0,9}", 0..4),
+    ) -> ClaimBody {
+        ClaimBody { node_id, epoch, incarnation, left, address, zone, tags }
+    }
 }
 
-fn signed() -> impl Strategy<Value = SignedClaim> {
-    (bytes(), bytes(), number(), some(bytes())).prop_map(|(body, signature, chain_hash, chain)| {
-        SignedClaim {
-            body,
-            signature,
-            chain_hash,
-            chain,
-        }
-    })
+prop_compose! {
+    fn signed_claim()(
+        body in bytes(),
+        signature in bytes(),
+        chain_hash in number(),
+        chain in optional(bytes()),
+    ) -> SignedClaim {
+        SignedClaim { body, signature, chain_hash, chain }
+    }
 }
 
-fn accusation() -> impl Strategy<Value = Accusation> {
-    (node(), number(), number(), any::<bool>(), node()).prop_map(
-        |(node_id, epoch, incarnation, dead, accuser)| Accusation {
-            node_id,
-            epoch,
-            incarnation,
-            dead,
-            accuser,
-        },
-    )
+prop_compose! {
+    fn accusation()(
+        node_id in node(),
+        epoch in number(),
+        incarnation in number(),
+        dead in any::<bool>(),
+        accuser in node(),
+    ) -> Accusation {
+        Accusation { node_id, epoch, incarnation, dead, accuser }
+    }
 }
 
-fn head() -> impl Strategy<Value = SpreadHead> {
-    let span =
-        (some(".{0,9}"), number(), number()).prop_map(|(zone, lo, hi)| Span { zone, lo, hi });
-    (number(), node(), number(), number(), span).prop_map(
-        |(handoff, origin, epoch, number, span)| SpreadHead {
-            handoff,
-            origin,
-            epoch,
-            number,
-            span,
-        },
-    )
+prop_compose! {
+    fn span()(zone in optional(".{0,9}"), lo in number(), hi in number()) -> Span {
+        Span { zone, lo, hi }
+    }
 }
 
-fn dots() -> impl Strategy<Value = Vec<Dots>> {
-    many((type_name(), node(), number(), ranges()).prop_map(
-        |(state_type, source, epoch, ranges)| Dots {
-            state_type,
-            source,
-            epoch,
-            ranges,
-        },
-    ))
+prop_compose! {
+    fn head()(
+        handoff in number(),
+        origin in node(),
+        epoch in number(),
+        number in number(),
+        span in span(),
+    ) -> SpreadHead {
+        SpreadHead { handoff, origin, epoch, number, span }
+    }
 }
 
-fn record() -> impl Strategy<Value = WireRecord> {
-    (
-        number(),
-        ".{0,20}",
-        number(),
-        number(),
-        any::<bool>(),
-        some(number()),
-        bytes(),
-        bytes(),
-    )
-        .prop_map(
-            |(seq, key, version, timestamp_ms, deleted, ttl_ms, value, proof)| WireRecord {
-                seq,
-                key: key.into(),
-                version,
-                timestamp_ms,
-                deleted,
-                ttl_ms,
-                value,
-                proof,
-            },
-        )
+prop_compose! {
+    fn dots()(
+        state_type in type_name(),
+        source in node(),
+        epoch in number(),
+        ranges in ranges(),
+    ) -> Dots {
+        Dots { state_type, source, epoch, ranges }
+    }
 }
 
-fn batch() -> impl Strategy<Value = RecordBatch> {
-    (type_name(), node(), number(), many(record()), ranges()).prop_map(
-        |(state_type, source, epoch, records, carried)| RecordBatch {
-            state_type,
-            source,
-            epoch,
-            records,
-            carried,
-        },
-    )
+prop_compose! {
+    fn record()(
+        seq in number(),
+        key in ".{0,20}",
+        version in number(),
+        timestamp_ms in number(),
+        deleted in any::<bool>(),
+        ttl_ms in optional(number()),
+        value in bytes(),
+        proof in bytes(),
+    ) -> WireRecord {
+        WireRecord { seq, key: key.into(), version, timestamp_ms, deleted, ttl_ms, value, proof }
+    }
 }
 
-fn rows() -> impl Strategy<Value = Vec<MemberRow>> {
-    let standing = prop::sample::select(vec![
+prop_compose! {
+    fn batch()(
+        state_type in type_name(),
+        source in node(),
+        epoch in number(),
+        records in many(record()),
+        superseded in ranges(),
+    ) -> RecordBatch {
+        RecordBatch { state_type, source, epoch, records, carried: superseded }
+    }
+}
+
+fn row_status() -> impl Strategy<Value = RowStatus> {
+    prop::sample::select(vec![
         RowStatus::Alive,
         RowStatus::Suspect,
         RowStatus::Dead,
         RowStatus::Left,
         RowStatus::Closed,
-    ]);
-    many(
-        (node(), number(), number(), number(), standing, number()).prop_map(
-            |(node_id, epoch, incarnation, claim, standing, since_ms)| MemberRow {
-                node_id,
-                epoch,
-                incarnation,
-                claim,
-                standing,
-                since_ms,
-            },
-        ),
-    )
+    ])
 }
 
-fn wants() -> impl Strategy<Value = Wants> {
-    let types = (
-        many(type_name()),
-        many(number()),
-        many(type_name()),
-        many(number()),
-    );
-    let sums = (type_name(), node(), number(), ranges());
-    let sums = many(
-        sums.prop_map(|(state_type, source, epoch, blocks)| DotSums {
-            state_type,
-            source,
+prop_compose! {
+    fn row()(
+        node_id in node(),
+        epoch in number(),
+        incarnation in number(),
+        claim in number(),
+        status in row_status(),
+        since_ms in number(),
+    ) -> MemberRow {
+        MemberRow { node_id, epoch, incarnation, claim, standing: status, since_ms }
+    }
+}
+
+prop_compose! {
+    fn dot_sums()(
+        state_type in type_name(),
+        source in node(),
+        epoch in number(),
+        blocks in ranges(),
+    ) -> DotSums {
+        DotSums { state_type, source, epoch, blocks }
+    }
+}
+
+prop_compose! {
+    fn wants()(
+        types in many(type_name()),
+        digests in many(number()),
+        compared in many(type_name()),
+        held in many(dots()),
+        sums in many(dot_sums()),
+        vectors in many(dots()),
+        stays in many(number()),
+        members in optional(many(row())),
+        last in any::<bool>(),
+    ) -> Wants {
+        Wants { types, digests, compared, held, sums, vectors, stays, members, last }
+    }
+}
+
+prop_compose! {
+    fn introduction()(
+        versions in any::<(u16, u16)>(),
+        cluster in ".{0,9}",
+        node_id in node(),
+        epoch in number(),
+        incarnation in number(),
+        zone in optional(".{0,9}"),
+        listen in optional(address()),
+        your_epoch in number(),
+        core in bytes(),
+    ) -> Introduction {
+        Introduction {
+            versions,
+            cluster,
+            node_id,
             epoch,
-            blocks,
-        }),
-    );
-    (types, dots(), sums, dots(), some(rows()), any::<bool>()).prop_map(
-        |((types, digests, compared, stays), held, sums, vectors, members, last)| Wants {
-            types,
-            digests,
-            compared,
-            held,
-            sums,
-            vectors,
-            stays,
-            members,
-            last,
-        },
-    )
+            incarnation,
+            zone,
+            listen,
+            your_epoch,
+            core,
+        }
+    }
 }
 
-fn introduction() -> impl Strategy<Value = Introduction> {
-    let numbers = (number(), number(), number());
-    (
-        any::<(u16, u16)>(),
-        ".{0,9}",
-        node(),
-        numbers,
-        some(".{0,9}"),
-        some(address()),
-        bytes(),
-    )
-        .prop_map(
-            |(versions, cluster, node_id, (epoch, incarnation, your_epoch), zone, listen, core)| {
-                Introduction {
-                    versions,
-                    cluster,
-                    node_id,
-                    epoch,
-                    incarnation,
-                    zone,
-                    listen,
-                    your_epoch,
-                    core,
-                }
-            },
-        )
+prop_compose! {
+    fn ping_req()(seq in number(), target in node(), nack_ms in any::<u32>()) -> PingReq {
+        PingReq { seq, target, nack_ms }
+    }
+}
+
+prop_compose! {
+    fn solicit()(node_id in node(), epoch in number(), incarnation in number()) -> Solicit {
+        Solicit { node_id, epoch, incarnation }
+    }
+}
+
+prop_compose! {
+    fn forget()(node_id in node(), epoch in number(), incarnation in number()) -> Forget {
+        Forget { node_id, epoch, incarnation }
+    }
+}
+
+prop_compose! {
+    fn ask_held()(
+        ticket in number(),
+        state_type in type_name(),
+        source in node(),
+        epoch in number(),
+        seq in number(),
+    ) -> AskHeld {
+        AskHeld { ticket, state_type, source, epoch, seq }
+    }
+}
+
+prop_compose! {
+    fn held_by()(ticket in number(), node_id in node(), holds in any::<bool>()) -> HeldBy {
+        HeldBy { ticket, node_id, holds }
+    }
+}
+
+prop_compose! {
+    fn list_piece()(
+        issuer in number(),
+        age in bytes(),
+        index in any::<u32>(),
+        last in any::<bool>(),
+        bytes in bytes(),
+    ) -> ListPiece {
+        ListPiece { issuer, age, index, last, bytes }
+    }
+}
+
+fn routes_type() -> TypeName {
+    TypeName {
+        name: "routes".into(),
+        per_node: false,
+    }
+}
+
+prop_compose! {
+    fn retired()(
+        times in any::<Vec<(u64, u64)>>(),
+        as_of_ms in any::<(u64, u64)>(),
+        is_unchecked in any::<bool>(),
+    ) -> Retired {
+        Retired { types: vec![(routes_type(), times)], as_of_ms, is_unchecked }
+    }
+}
+
+prop_compose! {
+    fn lease_hashes()(hash in number()) -> LeaseHashes {
+        LeaseHashes { types: vec![(routes_type(), hash)] }
+    }
+}
+
+prop_compose! {
+    fn covers()(vectors in many(dots()), floors in many(number())) -> Covers {
+        Covers { vectors, floors }
+    }
+}
+
+prop_compose! {
+    fn exchange_open()(
+        clock in number(),
+        members in number(),
+        types in many((type_name(), number())),
+        disabled in many(type_name()),
+    ) -> ExchangeOpen {
+        ExchangeOpen { clock, members, types, disabled }
+    }
+}
+
+fn signed_types() -> impl Strategy<Value = Signed> {
+    prop_oneof![
+        Just(Signed::None),
+        Just(Signed::All),
+        prop::collection::btree_set(".{0,9}", 0..4).prop_map(Signed::Types),
+    ]
+}
+
+prop_compose! {
+    fn core_hello()(
+        claim in signed_claim(),
+        clock in number(),
+        disabled in many(type_name()),
+        signed in signed_types(),
+    ) -> CoreHello {
+        CoreHello { claim, clock, disabled, signed }
+    }
+}
+
+prop_compose! {
+    fn lease()(ends_ms in number(), value in bytes()) -> Lease {
+        Lease { ends_ms, value }
+    }
+}
+
+prop_compose! {
+    fn proof()(chain_hash in number(), lease in optional(lease()), signature in bytes()) -> Proof {
+        Proof { chain_hash, lease, signature }
+    }
+}
+
+prop_compose! {
+    fn need_chain()(node_id in node(), chain_hash in number()) -> NeedChain {
+        NeedChain { node_id, chain_hash }
+    }
 }
 
 /// A corruption of encoded bytes.
 #[derive(Clone, Debug)]
 struct Damage {
-    cut: Option<prop::sample::Index>,
-    flips: Vec<(prop::sample::Index, u8)>,
+    truncation: Option<Index>,
+    flips: Vec<(Index, u8)>,
     /// Inserted bytes: headers with excessive lengths, or random ones.
-    put: Option<(prop::sample::Index, Vec<u8>)>,
+    insertion: Option<(Index, Vec<u8>)>,
     tail: Vec<u8>,
 }
 
-fn damage() -> impl Strategy<Value = Damage> {
-    let claims: Vec<Vec<u8>> = [
-        &b"\xdd\xff\xff\xff\xff"[..],
-        b"\xdf\x7f\xff\xff\xff",
-        b"\xc6\xff\xff\xff\xff",
-        b"\xdb\xff\xff\xff\xf0",
-        b"\xdc\xff\xff",
-        b"\xc9\x7f\xff\xff\xff\x01",
-    ]
-    .iter()
-    .map(|claim| claim.to_vec())
-    .collect();
-    let put = prop_oneof![
-        prop::sample::select(claims),
-        prop::collection::vec(any::<u8>(), 1..6)
+prop_compose! {
+    fn damage()(
+        truncation in prop::option::weighted(0.3, any::<Index>()),
+        flips in prop::collection::vec(any::<(Index, u8)>(), 0..4),
+        insertion in prop::option::weighted(0.3, (any::<Index>(), inserted_bytes())),
+        tail in prop::collection::vec(any::<u8>(), 0..3),
+    ) -> Damage {
+        Damage { truncation, flips, insertion, tail }
+    }
+}
+
+fn inserted_bytes() -> impl Strategy<Value = Vec<u8>> {
+    let excessive_headers = vec![
+        b"\xdd\xff\xff\xff\xff".to_vec(),
+        b"\xdf\x7f\xff\xff\xff".to_vec(),
+        b"\xc6\xff\xff\xff\xff".to_vec(),
+        b"\xdb\xff\xff\xff\xf0".to_vec(),
+        b"\xdc\xff\xff".to_vec(),
+        b"\xc9\x7f\xff\xff\xff\x01".to_vec(),
     ];
-    let flip = (any::<prop::sample::Index>(), any::<u8>());
-    (
-        prop::option::weighted(0.3, any::<prop::sample::Index>()),
-        prop::collection::vec(flip, 0..4),
-        prop::option::weighted(0.3, (any::<prop::sample::Index>(), put)),
-        prop::collection::vec(any::<u8>(), 0..3),
-    )
-        .prop_map(|(cut, flips, put, tail)| Damage {
-            cut,
-            flips,
-            put,
-            tail,
-        })
+
+    prop_oneof![
+        prop::sample::select(excessive_headers),
+        prop::collection::vec(any::<u8>(), 1..6)
+    ]
 }
 
 impl Damage {
-    fn of(&self, bytes: &[u8]) -> Vec<u8> {
+    fn apply_to(&self, bytes: &[u8]) -> Vec<u8> {
         let mut bytes = bytes.to_vec();
-        if let Some(cut) = &self.cut {
-            bytes.truncate(cut.index(bytes.len() + 1));
+        if let Some(end) = &self.truncation {
+            bytes.truncate(end.index(bytes.len() + 1));
         }
+
         for (index, value) in &self.flips {
             if !bytes.is_empty() {
                 let index = index.index(bytes.len());
                 bytes[index] = *value;
             }
         }
-        if let Some((index, inserted)) = &self.put {
+
+        if let Some((index, inserted)) = &self.insertion {
             let index = index.index(bytes.len() + 1);
             bytes.splice(index..index, inserted.iter().copied());
         }
+
         bytes.extend(&self.tail);
         bytes
     }
@@ -324,37 +428,48 @@ fn check_decoded<T>(bytes: &[u8]) -> Result<(), TestCaseError>
 where
     T: Serialize + DeserializeOwned + PartialEq + Debug,
 {
-    if let Ok(value) = codec::decode::<T>(bytes) {
-        let encoded = codec::encode(&value);
-        // A struct that came as a map may lack its optional fields: one byte each.
-        prop_assert!(
-            encoded.len() <= bytes.len() + 3,
-            "{} bytes out of {}",
-            encoded.len(),
-            bytes.len()
-        );
-        prop_assert_eq!(codec::decode::<T>(&encoded), Ok(value));
-    }
+    let Ok(value) = codec::decode::<T>(bytes) else {
+        return Ok(());
+    };
+
+    // A struct that came as a map may be missing its optional fields: one byte each.
+    let encoded = codec::encode(&value);
+    prop_assert!(
+        encoded.len() <= bytes.len() + 3,
+        "{} bytes out of {}",
+        encoded.len(),
+        bytes.len()
+    );
+    prop_assert_eq!(codec::decode::<T>(&encoded), Ok(value));
     Ok(())
 }
 
-fn check<T>(of: impl Strategy<Value = T>)
+/// Checks a type's values: intact, with unknown fields, truncated, too long, and damaged.
+fn check<T>(values: impl Strategy<Value = T>)
 where
     T: Serialize + DeserializeOwned + PartialEq + Debug,
 {
-    proptest!(|(value in of, damages in prop::collection::vec(damage(), 16))| {
-        let good = codec::encode(&value);
-        prop_assert_eq!(&codec::decode::<T>(&good).expect("it decodes"), &value);
-        let later = with_more_fields(&value);
-        prop_assert!(rmp_serde::from_slice::<T>(&later).is_err(), "version 1 refuses unknown fields");
-        prop_assert_eq!(&codec::decode::<T>(&later).expect("unknown fields are skipped"), &value);
-        check_decoded::<T>(&damages[0].of(&later))?;
-        for cut in 0..good.len() {
-            prop_assert!(codec::decode::<T>(&good[..cut]).is_err(), "cut at {} of {}", cut, good.len());
+    proptest!(|(value in values, damages in prop::collection::vec(damage(), 16))| {
+        let valid = codec::encode(&value);
+        prop_assert_eq!(&codec::decode::<T>(&valid).expect("it decodes"), &value);
+
+        let extended = with_more_fields(&value);
+        let by_version_1 = rmp_serde::from_slice::<T>(&extended);
+        prop_assert!(by_version_1.is_err(), "version 1 refuses unknown fields");
+        let decoded = codec::decode::<T>(&extended).expect("unknown fields are skipped");
+        prop_assert_eq!(&decoded, &value);
+        check_decoded::<T>(&damages[0].apply_to(&extended))?;
+
+        for len in 0..valid.len() {
+            let result = codec::decode::<T>(&valid[..len]);
+            prop_assert!(result.is_err(), "cut at {} of {}", len, valid.len());
         }
-        prop_assert!(codec::decode::<T>(&[&good[..], b"\0"].concat()).is_err());
+
+        let too_long = [&valid[..], b"\0"].concat();
+        prop_assert!(codec::decode::<T>(&too_long).is_err());
+
         for damage in damages {
-            check_decoded::<T>(&damage.of(&good))?;
+            check_decoded::<T>(&damage.apply_to(&valid))?;
         }
     });
 }
@@ -370,25 +485,19 @@ fn records_decoded_without_copying_round_trip() {
 
 #[test]
 fn a_missing_field_and_a_longer_tuple_are_refused() {
-    assert!(codec::decode::<Ping>(&codec::encode(&(1, (2, 3), "later"))).is_err());
-    assert!(
-        codec::decode::<Dots>(&codec::encode(&(("t", false), "a", 1, [(1, 2)], "later"))).is_ok()
-    );
-    assert!(
-        codec::decode::<Dots>(&codec::encode(&(
-            ("t", false),
-            "a",
-            1,
-            [(1, 2, 3)],
-            "later"
-        )))
-        .is_err()
-    );
+    let missing_field = codec::encode(&(1, (2, 3), "later"));
+    assert!(codec::decode::<Ping>(&missing_field).is_err());
+
+    let extra_field = codec::encode(&(("t", false), "a", 1, [(1, 2)], "later"));
+    assert!(codec::decode::<Dots>(&extra_field).is_ok());
+
+    let longer_tuple = codec::encode(&(("t", false), "a", 1, [(1, 2, 3)], "later"));
+    assert!(codec::decode::<Dots>(&longer_tuple).is_err());
 }
 
 #[test]
 fn a_claim_shows_its_wire_version_and_version_1_reads_it() {
-    proptest!(|(body in claim_body(), signed in signed(), version in 1..4_u16)| {
+    proptest!(|(body in claim_body(), signed in signed_claim(), version in 1..4_u16)| {
         let signed = SignedClaim { body: body.encode(version), ..signed };
         prop_assert_eq!(version_1::is_later_claim(&signed.body), version >= 2);
         prop_assert_eq!(rmp_serde::from_slice::<ClaimBody>(&signed.body).unwrap(), body);
@@ -397,10 +506,9 @@ fn a_claim_shows_its_wire_version_and_version_1_reads_it() {
 
 #[test]
 fn a_packet_cut_within_a_part_is_refused_and_the_parts_of_a_damaged_one_are_within_it() {
-    let part = (
-        any::<u8>(),
-        prop_oneof![Just(0), Just(127), Just(128), 0..20_usize, Just(16_384)],
-    );
+    let body_len = prop_oneof![Just(0), Just(127), Just(128), 0..20_usize, Just(16_384)];
+    let part = (any::<u8>(), body_len);
+
     proptest!(|(
         sizes in prop::collection::vec(part, 0..6),
         damages in prop::collection::vec(damage(), 16),
@@ -409,32 +517,59 @@ fn a_packet_cut_within_a_part_is_refused_and_the_parts_of_a_damaged_one_are_with
         for (kind, len) in &sizes {
             packet.push_raw(*kind, &[&vec![7; *len]]);
         }
-        let good = packet.into_bytes();
-        let parts = codec::parts(&good).expect("it is whole");
-        prop_assert_eq!(parts.iter().map(|(kind, body)| (*kind, body.len())).collect::<Vec<_>>(), sizes);
-        let mut end = 1;
-        for (_, body) in &parts {
-            let head = if body.len() < 128 { 2 } else if body.len() < 16_384 { 3 } else { 4 };
-            prop_assert!(codec::parts(&good.slice(..=end)).is_err(), "cut after its kind");
-            end += head + body.len();
-            prop_assert!(codec::parts(&good.slice(..end)).is_ok());
-            prop_assert!(codec::parts(&good.slice(..end - 1)).is_err(), "cut before its end");
-        }
-        prop_assert_eq!(end, good.len());
+        let valid = packet.into_bytes();
+
+        let parts = codec::parts(&valid).expect("it is whole");
+        let decoded_sizes: Vec<_> = parts.iter().map(|(kind, body)| (*kind, body.len())).collect();
+        prop_assert_eq!(decoded_sizes, sizes);
+
+        check_truncations(&valid, &parts)?;
         for damage in damages {
-            let bytes = Bytes::from(damage.of(&good));
-            let Ok(parts) = codec::parts(&bytes) else { continue };
-            // Each part has a kind and a length besides its body, and nothing lies between them.
-            let (mut rest, mut total) = (Packet::new(), 0);
-            for (kind, body) in &parts {
-                total += 2 + body.len();
-                rest.push_raw(*kind, &[body]);
-            }
-            prop_assert!(total < bytes.len());
-            prop_assert!(rest.len() <= bytes.len());
-            prop_assert_eq!(codec::parts(&rest.into_bytes()), Ok(parts));
+            check_damaged_packet(&damage.apply_to(&valid).into())?;
         }
     });
+}
+
+/// Checks that a packet may end after each of its parts, but not within one.
+fn check_truncations(packet: &Bytes, parts: &[(u8, Bytes)]) -> Result<(), TestCaseError> {
+    let is_valid_up_to = |len| codec::parts(&packet.slice(..len)).is_ok();
+
+    let mut end = 1;
+    for (_, body) in parts {
+        prop_assert!(!is_valid_up_to(end + 1), "cut after its kind");
+
+        let header_len = match body.len() {
+            0..128 => 2,
+            128..16_384 => 3,
+            _ => 4,
+        };
+        end += header_len + body.len();
+        prop_assert!(is_valid_up_to(end));
+        prop_assert!(!is_valid_up_to(end - 1), "cut before its end");
+    }
+
+    prop_assert_eq!(end, packet.len());
+    Ok(())
+}
+
+/// Checks that the parts of a damaged packet, if it has any, are no larger than the packet.
+fn check_damaged_packet(bytes: &Bytes) -> Result<(), TestCaseError> {
+    let Ok(parts) = codec::parts(bytes) else {
+        return Ok(());
+    };
+
+    // Each part has a kind and a length besides its body, and nothing lies between them.
+    let mut rebuilt = Packet::new();
+    let mut total = 0;
+    for (kind, body) in &parts {
+        total += 2 + body.len();
+        rebuilt.push_raw(*kind, &[body]);
+    }
+
+    prop_assert!(total < bytes.len());
+    prop_assert!(rebuilt.len() <= bytes.len());
+    prop_assert_eq!(codec::parts(&rebuilt.into_bytes()), Ok(parts));
+    Ok(())
 }
 
 mod slow {
@@ -444,144 +579,55 @@ mod slow {
     fn every_message_round_trips_and_a_damaged_one_is_refused_or_small() {
         check((number(), digests()).prop_map(|(seq, digests)| Ping { seq, digests }));
         check((number(), digests()).prop_map(|(seq, digests)| Ack { seq, digests }));
-        check(
-            (number(), node(), any::<u32>()).prop_map(|(seq, target, nack_ms)| PingReq {
-                seq,
-                target,
-                nack_ms,
-            }),
-        );
+        check(ping_req());
         check(number().prop_map(|seq| Nack { seq }));
         check(number().prop_map(|seq| Reached { seq }));
+
         check(node().prop_map(|node_id| NeedClaim { node_id }));
-        check(number().prop_map(|ticket| Held { ticket }));
-        check(prop::collection::vec(number(), 0..9).prop_map(|handoffs| Took { handoffs }));
-        check(
-            (node(), number(), number()).prop_map(|(node_id, epoch, incarnation)| Solicit {
-                node_id,
-                epoch,
-                incarnation,
-            }),
-        );
-        check(
-            (node(), number(), number()).prop_map(|(node_id, epoch, incarnation)| Forget {
-                node_id,
-                epoch,
-                incarnation,
-            }),
-        );
-        let ask_held = || {
-            (number(), type_name(), node(), number(), number()).prop_map(
-                |(ticket, state_type, source, epoch, seq)| AskHeld {
-                    ticket,
-                    state_type,
-                    source,
-                    epoch,
-                    seq,
-                },
-            )
-        };
-        check(ask_held());
-        check((node(), ask_held()).prop_map(|(target, ask)| AskHeldOf { target, ask }));
-        check(
-            (number(), node(), any::<bool>()).prop_map(|(ticket, node_id, holds)| HeldBy {
-                ticket,
-                node_id,
-                holds,
-            }),
-        );
+        check(accusation());
+        check(solicit());
+        check(forget());
         check(node().prop_map(|node_id| Conflict { node_id }));
         check(address().prop_map(|address| SeenAt { address }));
-        check(any::<bool>().prop_map(|synced| SyncStatus { synced }));
+
         check(head());
-        check(accusation());
+        check(prop::collection::vec(number(), 0..9).prop_map(|handoffs| Took { handoffs }));
+
+        check(ask_held());
+        check(number().prop_map(|ticket| Held { ticket }));
+        check((node(), ask_held()).prop_map(|(target, ask)| AskHeldOf { target, ask }));
+        check(held_by());
+
         let list_head = (number(), bytes()).prop_map(|(issuer, age)| ListHead { issuer, age });
         check(many(list_head).prop_map(|heads| ListHeads { heads }));
         check(number().prop_map(|issuer| NeedList { issuer }));
         check((number(), bytes()).prop_map(|(issuer, list)| TheList { issuer, list }));
         check((number(), any::<u32>()).prop_map(|(issuer, index)| NeedPiece { issuer, index }));
-        let piece = |(issuer, age, (index, last), bytes)| ListPiece {
-            issuer,
-            age,
-            index,
-            last,
-            bytes,
-        };
-        check((number(), bytes(), any::<(u32, bool)>(), bytes()).prop_map(piece));
+        check(list_piece());
+
+        check(any::<bool>().prop_map(|synced| SyncStatus { synced }));
         check(any::<Vec<(u16, u64)>>().prop_map(|buckets| Collected { buckets }));
-        let types = |times| {
-            vec![(
-                TypeName {
-                    name: "routes".into(),
-                    per_node: false,
-                },
-                times,
-            )]
-        };
-        let retired = move |(times, as_of_ms, is_unchecked)| Retired {
-            types: types(times),
-            as_of_ms,
-            is_unchecked,
-        };
-        check(any::<(Vec<(u64, u64)>, (u64, u64), bool)>().prop_map(retired));
+        check(retired());
         check(number().prop_map(|wall_ms| WallClock { wall_ms }));
-        let of = || TypeName {
-            name: "routes".into(),
-            per_node: false,
-        };
-        check(number().prop_map(move |hash| LeaseHashes {
-            types: vec![(of(), hash)],
-        }));
+        check(lease_hashes());
     }
 
     #[test]
     fn every_large_message_round_trips_and_a_damaged_one_is_refused_or_small() {
         check(claim_body());
-        check(signed());
-        check(batch());
-        check(dots().prop_map(|dots| DotList { dots }));
-        check(wants());
-        check((dots(), many(number())).prop_map(|(vectors, floors)| Covers { vectors, floors }));
-        check(dots().prop_map(|dots| Bygone { dots }));
-        let types = many((type_name(), number()));
-        check((number(), number(), types, many(type_name())).prop_map(
-            |(clock, members, types, disabled)| ExchangeOpen {
-                clock,
-                members,
-                types,
-                disabled,
-            },
-        ));
-        let signed_types = prop_oneof![
-            Just(Signed::None),
-            Just(Signed::All),
-            prop::collection::btree_set(".{0,9}", 0..4).prop_map(Signed::Types),
-        ];
-        check(
-            (signed(), number(), many(type_name()), signed_types).prop_map(
-                |(claim, clock, disabled, signed)| CoreHello {
-                    claim,
-                    clock,
-                    disabled,
-                    signed,
-                },
-            ),
-        );
-        let lease = some((number(), bytes()).prop_map(|(ends_ms, value)| Lease { ends_ms, value }));
-        check(
-            (number(), lease, bytes()).prop_map(|(chain_hash, lease, signature)| Proof {
-                chain_hash,
-                lease,
-                signature,
-            }),
-        );
-        check(
-            (node(), number()).prop_map(|(node_id, chain_hash)| NeedChain {
-                node_id,
-                chain_hash,
-            }),
-        );
-        check((node(), bytes()).prop_map(|(node_id, chain)| Chain { node_id, chain }));
+        check(signed_claim());
+        check(core_hello());
         check(introduction());
+
+        check(batch());
+        check(proof());
+        check(need_chain());
+        check((node(), bytes()).prop_map(|(node_id, chain)| Chain { node_id, chain }));
+
+        check(many(dots()).prop_map(|dots| DotList { dots }));
+        check(exchange_open());
+        check(wants());
+        check(covers());
+        check(many(dots()).prop_map(|dots| Bygone { dots }));
     }
 }

@@ -27,9 +27,11 @@ impl ClaimBody {
     pub(crate) fn encode(&self, version: u16) -> Bytes {
         let mut bytes = codec::encode(self);
         debug_assert_eq!(bytes[0], SEVEN_FIELDS);
+
         if version >= 2 {
             bytes.splice(..1, SEVEN_FIELDS_WIDE);
         }
+
         bytes.into()
     }
 }
@@ -50,6 +52,7 @@ pub(crate) fn without_unknown_fields(payload: &Bytes) -> Bytes {
             packet.push(kind::RECORDS, &batch);
             continue;
         }
+
         let stripped = match kind {
             kind::CLAIM => known_fields::<SignedClaim>(&body),
             kind::ACCUSATION => known_fields::<Accusation>(&body),
@@ -60,10 +63,12 @@ pub(crate) fn without_unknown_fields(payload: &Bytes) -> Bytes {
         };
         packet.push_raw(kind, &[stripped.as_deref().unwrap_or(&body)]);
     }
+
     packet.into_parts()
 }
 
 /// Encodes an already validated body again if it has unknown fields.
 fn known_fields<'a, T: Deserialize<'a> + Serialize>(body: &'a [u8]) -> Option<Vec<u8>> {
-    decoder::if_extended::<T>(body).map(|known| codec::encode(&known))
+    let value = decoder::if_extended::<T>(body)?;
+    Some(codec::encode(&value))
 }

@@ -11,22 +11,23 @@ use crate::proto::records::signing::{SIGNED_MAX, sign_ahead};
 use crate::proto::{Protocol, Store, Time, Timer, store::SendLane};
 use crate::wire::{Packet, kind, packed};
 
-/// Consecutive updates are batched for this long: the most that batching adds to the latency of a
-/// write.
+/// The interval in which consecutive updates are batched, and thus the maximum latency that
+/// batching adds to a write.
 pub(super) const BATCH_TIME: Duration = Duration::from_millis(1);
-/// The most bulk bytes in flight. Further writes wait in the outbox, where newer values replace
-/// them.
+/// The maximum number of bulk bytes in flight. Further writes wait in the outbox, where newer
+/// values replace them.
 const BULK_AHEAD: usize = 6 * BULK_LEN;
-/// The most batches per flush, which bounds how long it blocks the core; the rest follows after
-/// `BATCH_TIME`.
+/// The maximum number of batches per flush, which bounds how long it blocks the core. The rest
+/// follows after `BATCH_TIME`.
 const FLUSH_MAX: usize = 32;
-/// A flush also ends after this many records, of which a bulk batch has hundreds.
+/// The number of records after which a flush also ends. A bulk batch has hundreds.
 const RECORDS_MAX: u64 = 1_024;
-/// The most flushes for which a bulk batch waits to be signed. That is enough for the smallest
-/// records. Without a limit, keys that change faster than they are signed would never be sent.
+/// The maximum number of flushes for which a bulk batch waits to be signed. That is enough for the
+/// smallest records. Without a limit, keys that change faster than they are signed would never be
+/// sent.
 const SIGNING_STEPS_MAX: usize = 9;
-/// Above this many unacknowledged hand-offs, new writes wait in the outbox, which keeps only a
-/// key's latest value.
+/// The limit of unacknowledged hand-offs. Above it, new writes wait in the outbox, which keeps only
+/// a key's latest value.
 const PENDING_MAX: usize = 4_096;
 
 #[derive(Clone, Debug, Default)]
@@ -48,20 +49,21 @@ impl Batcher {
         !self.waiting.is_empty()
     }
 
-    /// Takes a batch out of the bulk window, so that a far or silent relay does not hold up the
+    /// Removes a batch from the bulk window, so that a far or silent relay does not hold up the
     /// others.
     pub(super) fn release(&mut self, batch: &Arc<Batch>) {
         self.bulk
             .retain(|other| !std::ptr::eq(other.as_ptr(), Arc::as_ptr(batch)));
     }
 
-    /// Whether there is something to send, and room for it beside `pending` unacknowledged
+    /// Whether there is something to send, and capacity for it beside `pending` unacknowledged
     /// hand-offs.
     fn may_flush(&self, store: &Store, pending: usize) -> bool {
         // Membership and urgent updates do not wait for acks of ordinary ones.
         if self.has_updates() || store.next_lane() == Some(SendLane::Urgent) {
             return pending <= PENDING_MAX * 2;
         }
+
         store.has_unspread()
             && pending <= PENDING_MAX
             && !(store.is_next_bulk() && self.is_bulk_window_full())
@@ -70,11 +72,14 @@ impl Batcher {
     /// Whether urgent records may go ahead of the flush, which they do at most once per
     /// `BATCH_TIME`. An opened circuit would otherwise wait behind a flood of tracked flows.
     fn may_flush_urgent(&self, store: &Store, pending: usize, now: Time) -> bool {
-        store.next_lane() == Some(SendLane::Urgent)
-            && self
-                .flushed_urgent
-                .is_none_or(|flushed| now.since(flushed) >= BATCH_TIME)
-            && pending <= PENDING_MAX * 2
+        if store.next_lane() != Some(SendLane::Urgent) {
+            return false;
+        }
+
+        let has_interval_passed = self
+            .flushed_urgent
+            .is_none_or(|flushed_at| now.since(flushed_at) >= BATCH_TIME);
+        has_interval_passed && pending <= PENDING_MAX * 2
     }
 
     /// Whether the next batch is bulk, and may wait for another flush.
@@ -83,23 +88,28 @@ impl Batcher {
     }
 
     fn is_bulk_window_full(&self) -> bool {
-        let ahead = self
+        let in_flight: usize = self
             .bulk
             .iter()
             .filter_map(Weak::upgrade)
-            .map(|batch| batch.payload.len());
-        ahead.sum::<usize>() > BULK_AHEAD - BULK_LEN
+            .map(|batch| batch.payload.len())
+            .sum();
+
+        in_flight > BULK_AHEAD - BULK_LEN
     }
 
-    /// Takes the membership updates that fit in one batch, and returns whether they are urgent.
+    /// Moves the membership updates that fit in one batch to `payload`, and returns whether they
+    /// are urgent.
     fn take_updates(&mut self, payload: &mut Packet) -> bool {
         while let Some(part) = self.waiting.front() {
             if !payload.is_empty() && payload.len() + part.len() > BATCH_LEN {
                 return self.urgent;
             }
+
             payload.push_parts(part);
             self.waiting.pop_front();
         }
+
         std::mem::take(&mut self.urgent)
     }
 }
@@ -115,20 +125,26 @@ impl Spreader {
 impl Protocol {
     /// Flushes now, or `BATCH_TIME` after the previous flush if that was recent.
     pub(in crate::proto) fn plan_flush(&mut self) {
-        let now = self.cx.now;
+        let now = self.cx.now.time;
         let batcher = &self.spreader.batcher;
-        let Some(flushed) = batcher
+
+        let recent_flush = batcher
             .flushed
-            .filter(|flushed| now.time.since(*flushed) < BATCH_TIME)
-        else {
+            .filter(|flushed_at| now.since(*flushed_at) < BATCH_TIME);
+        let Some(flushed_at) = recent_flush else {
             self.flush();
             return;
         };
-        self.cx.io.timers.set_by(Timer::Flush, flushed + BATCH_TIME);
-        if batcher.may_flush_urgent(&self.store, self.spreader.pending(), now.time)
-            && let Some(batch) = self.next_batch()
-        {
-            self.spreader.batcher.flushed_urgent = Some(now.time);
+
+        let next_flush = flushed_at + BATCH_TIME;
+        self.cx.io.timers.set_by(Timer::Flush, next_flush);
+
+        if !batcher.may_flush_urgent(&self.store, self.spreader.pending(), now) {
+            return;
+        }
+
+        if let Some(batch) = self.next_batch() {
+            self.spreader.batcher.flushed_urgent = Some(now);
             self.delegate(&batch, None, None);
         }
     }
@@ -137,48 +153,51 @@ impl Protocol {
         for (batch, route) in std::mem::take(&mut self.spreader.second_copies.waiting) {
             self.hand_off(&batch, route, true);
         }
+
         let signed_before = self.cx.io.counters.records_signed;
         let spread_before = self.cx.io.counters.records_spread;
         for _ in 0..FLUSH_MAX {
             let counters = &self.cx.io.counters;
-            let signed =
-                usize::try_from(counters.records_signed - signed_before).unwrap_or(usize::MAX);
-            if signed >= SIGNED_MAX || counters.records_spread - spread_before >= RECORDS_MAX {
+            let signed = counters.records_signed - signed_before;
+            let signed = usize::try_from(signed).unwrap_or(usize::MAX);
+            let spread = counters.records_spread - spread_before;
+            if signed >= SIGNED_MAX || spread >= RECORDS_MAX {
                 break;
             }
-            if !self
-                .spreader
-                .batcher
-                .may_flush(&self.store, self.spreader.pending())
-            {
+
+            let pending = self.spreader.pending();
+            if !self.spreader.batcher.may_flush(&self.store, pending) {
                 return; // the next ack flushes again
             }
+
             // Shorter batches would be simpler, but only long ones may run ahead of a far relay's
             // acks.
-            if self.spreader.batcher.may_await_signatures(&self.store)
-                && sign_ahead(self, BULK_LEN, SIGNED_MAX - signed)
-            {
-                self.spreader.batcher.signing_steps += 1;
-                self.spreader.batcher.flushed = Some(self.cx.now.time);
-                break;
+            if self.spreader.batcher.may_await_signatures(&self.store) {
+                let needs_another_step = sign_ahead(self, BULK_LEN, SIGNED_MAX - signed);
+                if needs_another_step {
+                    self.spreader.batcher.signing_steps += 1;
+                    self.spreader.batcher.flushed = Some(self.cx.now.time);
+                    break;
+                }
             }
-            // Peers' records may have superseded all that waited.
+
+            // Peers' records may have superseded all queued writes.
             let Some(batch) = self.next_batch() else {
                 continue;
             };
             self.spreader.batcher.flushed = Some(self.cx.now.time);
             self.delegate(&batch, None, None);
         }
-        self.cx
-            .io
-            .timers
-            .set_by(Timer::Flush, self.cx.now.time + BATCH_TIME);
+
+        let next_flush = self.cx.now.time + BATCH_TIME;
+        self.cx.io.timers.set_by(Timer::Flush, next_flush);
     }
 
     /// Builds the next batch: membership updates first, then as many records as fit.
     fn next_batch(&mut self) -> Option<Arc<Batch>> {
         let mut payload = Packet::new();
         let mut urgent = self.spreader.batcher.take_updates(&mut payload);
+
         let has_urgent_records = self.store.next_lane() == Some(SendLane::Urgent);
         let may_wait = !has_urgent_records && payload.is_empty();
         let is_bulk = self.store.is_next_bulk();
@@ -187,47 +206,54 @@ impl Protocol {
             (true, false) => 0, // keep membership updates in a datagram
             (false, _) => BATCH_LEN,
         };
+
         let mut has_local_writes = false;
         while payload.len() < limit * 2 / 3 || payload.is_empty() {
             // Do not pad an urgent batch with ordinary records.
             if has_urgent_records && self.store.next_lane() != Some(SendLane::Urgent) {
                 break;
             }
+
             // A record of a backlog could push a small batch from its datagram onto the stream.
             if !is_bulk && self.store.is_next_bulk() {
                 break;
             }
-            let take = if is_bulk {
-                Store::take_backlog
+
+            let capacity = limit.saturating_sub(payload.len());
+            let next = if is_bulk {
+                self.store.take_backlog(capacity, self.cx.now)
             } else {
-                Store::take_unspread
+                self.store.take_unspread(capacity, self.cx.now)
             };
-            let Some((mut batch, is_urgent)) = take(
-                &mut self.store,
-                limit.saturating_sub(payload.len()),
-                self.cx.now,
-            ) else {
+            let Some((mut batch, is_urgent)) = next else {
                 break;
             };
-            if !self.sign_unspread(&mut batch, is_urgent) {
-                break; // spread once the key has signed it
+
+            let is_signed = self.sign_unspread(&mut batch, is_urgent);
+            if !is_signed {
+                break; // sent once the key has signed it
             }
+
             urgent |= is_urgent;
             has_local_writes = true;
             self.cx.io.counters.records_spread += batch.records.len() as u64;
+
             let may_pack = is_bulk && self.cx.config.versions.1 >= 2;
             let was_packed = may_pack && packed::push(&mut payload, &batch);
             if !was_packed {
                 payload.push(kind::RECORDS, &batch);
             }
         }
+
         if payload.is_empty() {
             return None;
         }
+
         let batcher = &mut self.spreader.batcher;
         if may_wait && is_bulk {
             batcher.signing_steps = 0;
         }
+
         batcher.number += 1;
         self.cx.io.counters.batches_spread += 1;
         let batch = Arc::new(Batch {
@@ -240,10 +266,12 @@ impl Protocol {
             may_wait,
             repetitions: 0,
         });
+
         batcher.bulk.retain(|batch| batch.strong_count() > 0);
         if is_bulk {
             batcher.bulk.push(Arc::downgrade(&batch));
         }
+
         Some(batch)
     }
 }

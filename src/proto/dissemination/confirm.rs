@@ -18,17 +18,19 @@ use crate::util::backoff;
 use crate::wire::{AskHeld, AskHeldOf, Held, HeldBy, kind};
 use crate::{Holders, NodeId, NodeStatus, StateType, util::small_map::SmallMap};
 
-/// The wait for the first poll in a burst; otherwise that goes with the write. Twice this wait
-/// follows before the second poll, which repairs losses and serves older members.
+/// The delay of the first poll in a burst. Outside a burst, the first poll goes with the write. The
+/// second poll follows after twice this delay; it repairs losses and serves older members.
 const FIRST_WAIT: Duration = Duration::from_millis(2);
 /// The longest interval between polls, which bounds how late a delivery is noticed.
 const ASK_MAX: Duration = Duration::from_millis(500);
 /// From this poll on, which comes after a second, a silent member may be out of reach.
 const LATE_POLL: u32 = 9;
-/// Up to this many running confirmations, a write and its poll do not wait for the next batch.
+/// The maximum number of running confirmations at which a write and its poll do not wait for the
+/// next batch.
 const UNBATCHED_MAX: usize = 8;
-/// Up to this many running confirmations, a poll is repeated even while it is in flight, which
-/// hides a loss. Their polls fill about two datagrams, and more would hold up the records.
+/// The maximum number of running confirmations at which a poll is repeated even while it is in
+/// flight, which hides a loss. Their polls fill about two datagrams, and more would hold up the
+/// records.
 const REDUNDANT_MAX: usize = 64;
 
 /// The running confirmations, by ticket. The host limits their number.
@@ -79,10 +81,8 @@ impl Confirm {
     }
 
     fn plan_poll(&self, cx: &mut Context) {
-        cx.io.timers.set(
-            Timer::Confirm(self.ask.ticket),
-            (cx.now.time + self.wait).min(self.ends),
-        );
+        let poll_at = (cx.now.time + self.wait).min(self.ends);
+        cx.io.timers.set(Timer::Confirm(self.ask.ticket), poll_at);
     }
 }
 
@@ -93,21 +93,22 @@ fn replicas<'a>(
     is_unverified: impl Fn(&Member) -> bool,
 ) -> impl Iterator<Item = &'a NodeId> {
     let others = members.others().filter(move |(_, member)| {
-        let may_live = member.is_live() || is_unverified(member);
-        may_live && !member.notes().disabled.contains(state_type)
+        let may_be_alive = member.is_live() || is_unverified(member);
+        may_be_alive && !member.notes().disabled.contains(state_type)
     });
     others.map(|(id, _)| id)
 }
 
 impl Confirms {
-    fn ask_through(&mut self, cx: &mut Context, helper: NodeId, target: NodeId, ask: &AskHeld) {
-        let request = AskHeldOf {
+    fn ask_through(&mut self, cx: &mut Context, helper: NodeId, target: NodeId, request: &AskHeld) {
+        let forwarded = AskHeldOf {
             target,
-            ask: ask.clone(),
+            ask: request.clone(),
         };
-        cx.send_bundled(&helper, kind::ASK_HELD_OF, &request);
-        if let Some(confirm) = self.0.get_mut(&ask.ticket) {
-            confirm.forwarded.insert((request.target, helper));
+        cx.send_bundled(&helper, kind::ASK_HELD_OF, &forwarded);
+
+        if let Some(confirm) = self.0.get_mut(&request.ticket) {
+            confirm.forwarded.insert((forwarded.target, helper));
         }
     }
 }
@@ -124,8 +125,9 @@ impl Protocol {
         now: Now,
     ) {
         self.enter(now);
+
         let Some((source, epoch, seq)) = self.store.last_dot(state_type, key) else {
-            // A poll names a dot, so no member can be asked. Any of them may have the key.
+            // A poll names a dot, so no member can be polled. Any of them may have the key.
             let is_unverified = |member: &Member| self.swim.isolation.is_doubted(member);
             let others = replicas(&self.cx.members, state_type, is_unverified);
             let holders = Holders {
@@ -133,10 +135,9 @@ impl Protocol {
                 silent: others.cloned().collect(),
                 ..Holders::default()
             };
-            self.cx
-                .io
-                .outputs
-                .push_back(Output::Confirmed { ticket, holders });
+
+            let output = Output::Confirmed { ticket, holders };
+            self.cx.io.outputs.push_back(output);
             return;
         };
 
@@ -190,16 +191,11 @@ impl Protocol {
         let request = confirm.ask.clone();
         let poll = confirm.asked;
         for node in self.members_to_poll(ticket) {
-            if !self.cx.is_meshed()
-                && self
-                    .cx
-                    .members
-                    .get(&node)
-                    .is_some_and(|m| !m.linked && m.status == NodeStatus::Alive)
-            {
+            if !self.cx.is_meshed() && is_alive_but_unlinked(&self.cx.members, &node) {
                 self.cx.dial(&node);
             }
             self.cx.send_bundled(&node, kind::ASK_HELD, &request);
+
             if let Some(helper) = self.helper_to_ask(&node, poll) {
                 self.confirms
                     .ask_through(&mut self.cx, helper, node, &request);
@@ -215,10 +211,11 @@ impl Protocol {
         let members = &self.cx.members;
         let confirm = &self.confirms.0[&ticket];
         let is_burst = self.confirms.0.len() > REDUNDANT_MAX;
+        let is_in_flight = |id| members.get(id).is_some_and(|to| confirm.is_in_flight(to));
 
         confirm
             .unconfirmed(members, |member| self.swim.isolation.is_doubted(member))
-            .filter(|id| !is_burst || members.get(id).is_none_or(|to| !confirm.is_in_flight(to)))
+            .filter(|id| !is_burst || !is_in_flight(*id))
             .cloned()
             .collect()
     }
@@ -226,16 +223,14 @@ impl Protocol {
     /// The helper for a member that is out of reach. Helpers take turns, so a lost one costs one
     /// poll.
     fn helper_to_ask(&mut self, id: &NodeId, poll: u32) -> Option<NodeId> {
-        let member = self
-            .cx
-            .members
-            .get(id)
-            .filter(|member| member.is_live() && !member.is_direct())?;
+        let member = self.cx.members.get(id)?;
+        if !member.is_live() || member.is_direct() {
+            return None;
+        }
+
         let place = RingPlace::of(member);
-        let mut helpers = self
-            .swim
-            .indirect
-            .helpers_into(&self.cx, std::slice::from_ref(&place));
+        let places = std::slice::from_ref(&place);
+        let mut helpers = self.swim.indirect.helpers_into(&self.cx, places);
         if helpers.is_empty() && self.zone_helper(id).is_some() {
             // In the overlay, only some members of a zone have paths.
             let part = self.cx.members.part_of(&place.zone);
@@ -243,6 +238,7 @@ impl Protocol {
             helpers = self.swim.indirect.helpers_into(&self.cx, &ring[part]);
             self.cx.members.put_ring(ring);
         }
+
         match helpers.len() {
             0 if poll >= LATE_POLL => neighbour_to_ask(&mut self.cx, id),
             0 => None,
@@ -254,8 +250,10 @@ impl Protocol {
         let Some(confirm) = self.confirms.0.get(&ticket) else {
             return;
         };
+
+        let is_unverified = |member: &Member| self.swim.isolation.is_doubted(member);
         let has_all = confirm
-            .unconfirmed(&self.cx.members, |m| self.swim.isolation.is_doubted(m))
+            .unconfirmed(&self.cx.members, is_unverified)
             .next()
             .is_none();
         if has_all && self.sync_state.knows_members() {
@@ -268,29 +266,30 @@ impl Protocol {
         let Some(mut confirm) = self.confirms.0.remove(&ticket) else {
             return;
         };
-        let unconfirmed = confirm
-            .unconfirmed(&self.cx.members, |member| {
-                self.swim.isolation.is_doubted(member)
-            })
-            .cloned();
-        let (lacking, mut silent): (BTreeSet<_>, BTreeSet<_>) =
-            unconfirmed.partition(|node| confirm.is_lacking(node));
+
+        let is_unverified = |member: &Member| self.swim.isolation.is_doubted(member);
+        let (missing, mut silent): (BTreeSet<_>, BTreeSet<_>) = confirm
+            .unconfirmed(&self.cx.members, is_unverified)
+            .cloned()
+            .partition(|node| confirm.is_lacking(node));
+
         if !self.sync_state.knows_members() {
-            silent.extend(confirm.reached.take(&self.me)); // its own copy may be the only one
+            // This node's copy may be the only one.
+            let me = confirm.reached.take(&self.me);
+            silent.extend(me);
         }
+
         let holders = Holders {
             confirmed: confirm.reached,
-            lacking,
+            lacking: missing,
             silent,
             second_hand: confirm.second_hand,
         };
-        self.cx
-            .io
-            .outputs
-            .push_back(Output::Confirmed { ticket, holders });
+        let output = Output::Confirmed { ticket, holders };
+        self.cx.io.outputs.push_back(output);
     }
 
-    /// Takes a member's own answer to a poll.
+    /// Handles a member's own answer to a poll.
     pub(in crate::proto) fn on_poll_answer(
         &mut self,
         from: &NodeId,
@@ -306,6 +305,7 @@ impl Protocol {
             self.spreader.polls.pass_back(&mut self.cx, from, answer);
             return;
         };
+
         if holds {
             confirm.reached.insert(from.clone());
             confirm.second_hand.remove(from);
@@ -315,12 +315,13 @@ impl Protocol {
         }
     }
 
-    /// Takes an answer that a helper has passed on.
+    /// Handles an answer that a helper has passed on.
     pub(in crate::proto) fn on_held_by(&mut self, from: &NodeId, answer: HeldBy) {
         let Some(confirm) = self.confirms.0.get_mut(&answer.ticket) else {
             self.spreader.polls.pass_back(&mut self.cx, from, answer);
             return;
         };
+
         let HeldBy {
             ticket,
             node_id,
@@ -328,9 +329,16 @@ impl Protocol {
         } = answer;
         if !confirm.forwarded.contains(&(node_id.clone(), from.clone())) {
             self.cx.io.counters.answers_ignored += 1;
-        } else if !holds {
+            return;
+        }
+
+        if !holds {
             confirm.lacking.insert(node_id, confirm.asked);
-        } else if confirm.reached.insert(node_id.clone()) {
+            return;
+        }
+
+        let is_new = confirm.reached.insert(node_id.clone());
+        if is_new {
             confirm.second_hand.insert(node_id, from.clone());
             self.end_confirm_if_all(ticket);
         }
@@ -340,4 +348,10 @@ impl Protocol {
     pub(in crate::proto) fn running_confirms(&self) -> impl DoubleEndedIterator<Item = &u64> {
         self.confirms.0.keys()
     }
+}
+
+fn is_alive_but_unlinked(members: &Members, id: &NodeId) -> bool {
+    members
+        .get(id)
+        .is_some_and(|member| !member.linked && member.status == NodeStatus::Alive)
 }

@@ -1,7 +1,7 @@
-//! Follows up bulk for another zone with a push-pull, since a slow relay keeps its share from the
-//! whole zone.
+//! Follows up bulk for another zone with a push-pull, since a slow relay withholds its share from
+//! the whole zone.
 //!
-//! The push-pull would carry again whatever is still on its way. So it waits while the zone *keeps
+//! The push-pull would carry again whatever is still in flight. So it waits while the zone *keeps
 //! pace*: its relays acknowledge at the rate of an ordinary link. The zone's timer is the only
 //! state.
 
@@ -14,26 +14,28 @@ use crate::wire::Span;
 
 /// The bytes per millisecond, 2 Mbit/s, below which another path may well be faster.
 const ORDINARY_RATE: usize = 250;
-/// The longest pause that earlier acks excuse. The largest value takes this long at that rate.
+/// The longest gap between acks that earlier acks can make up for. It is the transfer time of the
+/// largest value at `ORDINARY_RATE`.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The round trips in which QUIC's slow start sends the largest value.
 const SLOW_START: u32 = 5;
 
-/// Gives a zone the time to acknowledge its first long batch. The least round trip counts: a slow
-/// relay's includes its queue.
+/// Gives a zone the time to acknowledge its first long batch. The shortest round trip counts: a
+/// slow relay's includes its queue.
 pub(super) fn plan(cx: &mut Context, span: &Span) {
-    let relays = cx
+    let rtt = cx
         .members
         .others()
-        .filter(|(_, member)| member.can_relay() && member.is_within(span));
-    let rtt = relays
+        .filter(|(_, member)| member.can_relay() && member.is_within(span))
         .filter_map(|(_, member)| Some(member.rtt()?.smooth))
         .min()
         .unwrap_or_default();
-    let wait = PAUSE_MAX.max(rtt.min(PAUSE_MAX) * (SLOW_START + 1));
-    cx.io
-        .timers
-        .set(Timer::FollowUp(span.zone.clone()), cx.now.time + wait);
+
+    let slow_start = rtt.min(PAUSE_MAX) * (SLOW_START + 1);
+    let delay = PAUSE_MAX.max(slow_start);
+
+    let timer = Timer::FollowUp(span.zone.clone());
+    cx.io.timers.set(timer, cx.now.time + delay);
 }
 
 /// Postpones a zone's follow-up by the time that an acknowledged batch has earned.
@@ -42,6 +44,7 @@ pub(super) fn note_ack(io: &mut Io, handoff: &Handoff) {
     let Some(deadline) = io.timers.at(&timer) else {
         return;
     };
+
     let earned = Duration::from_millis((handoff.batch.payload.len() / ORDINARY_RATE) as u64);
     let latest = deadline.max(io.entered + PAUSE_MAX);
     io.timers.set(timer, latest.min(deadline + earned));
@@ -53,7 +56,7 @@ pub(super) fn keeps_pace(io: &Io, span: &Span) -> bool {
 
 impl Spreader {
     /// Returns the peer for a follow-up that is due: a relay that has all that was sent to it.
-    /// Without one, it waits again.
+    /// Without one, the timer is set again.
     pub(in crate::proto) fn follow_up(
         &self,
         cx: &mut Context,
@@ -65,12 +68,13 @@ impl Spreader {
             hi: u64::MAX,
         };
         let relay = self.streams.quickest(&mut cx.members, &span)?;
+
         if self.streams.is_long(&relay) {
-            cx.io
-                .timers
-                .set(Timer::FollowUp(span.zone), cx.now.time + PAUSE_MAX);
+            let timer = Timer::FollowUp(span.zone);
+            cx.io.timers.set(timer, cx.now.time + PAUSE_MAX);
             return None;
         }
+
         Some(relay)
     }
 }

@@ -12,9 +12,9 @@ use crate::wire::{AskHeld, AskHeldOf, HeldBy, kind};
 
 /// The first ticket of a forwarded poll. The host numbers this node's own confirmations from zero.
 const FIRST_TICKET: u64 = 1 << 63;
-/// The most unanswered polls; the oldest is dropped, and its sender polls again.
+/// The maximum number of unanswered polls. The oldest is dropped, and its sender polls again.
 const POLLS_MAX: usize = 4_096;
-/// Ten of the asker's longest intervals between polls, so it has asked again by then.
+/// Ten of the requester's longest intervals between polls, so it has polled again by then.
 const POLL_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The unanswered polls, by this node's ticket.
@@ -27,7 +27,7 @@ pub(super) struct ForwardedPolls {
 #[derive(Clone, Debug)]
 struct ForwardedPoll {
     asker: NodeId,
-    /// The asker's ticket.
+    /// The requester's ticket.
     ticket: u64,
     target: NodeId,
     /// The only peer that may answer: the target, or a member of its zone.
@@ -46,33 +46,31 @@ impl ForwardedPolls {
         self.count += 1;
         let ticket = FIRST_TICKET + self.count;
         self.open.insert(ticket, poll);
+
         if self.open.len() > POLLS_MAX {
             self.open.pop_first();
             io.counters.helps_refused += 1;
         }
+
         ticket
     }
 
     /// Passes an answer back if it belongs to a forwarded poll.
     pub(super) fn pass_back(&mut self, cx: &mut Context, from: &NodeId, answer: HeldBy) {
-        let is_awaited =
-            |poll: &ForwardedPoll| poll.next_hop == *from && poll.target == answer.node_id;
-        let Some(poll) = self
-            .open
-            .get(&answer.ticket)
-            .filter(|poll| is_awaited(poll))
-        else {
+        let Some(poll) = self.open.get(&answer.ticket) else {
             return;
         };
-        cx.send_bundled(
-            &poll.asker,
-            kind::HELD_BY,
-            &HeldBy {
-                ticket: poll.ticket,
-                ..answer
-            },
-        );
-        // A member that lacks the record answers again when that arrives.
+        if poll.next_hop != *from || poll.target != answer.node_id {
+            return;
+        }
+
+        let forwarded = HeldBy {
+            ticket: poll.ticket,
+            ..answer
+        };
+        cx.send_bundled(&poll.asker, kind::HELD_BY, &forwarded);
+
+        // A member that is missing the record answers again when that arrives.
         if answer.holds {
             self.open.remove(&answer.ticket);
         }
@@ -82,10 +80,11 @@ impl ForwardedPolls {
 /// A connected member of the remote zone of an unconnected member, which may be behind NAT. That
 /// neighbour forwards only to the member itself, so a poll cannot loop.
 pub(super) fn neighbour_to_ask(cx: &mut Context, id: &NodeId) -> Option<NodeId> {
-    let member = cx
-        .members
-        .get(id)
-        .filter(|m| !m.is_direct() && m.body.zone != cx.members.me().body.zone)?;
+    let member = cx.members.get(id)?;
+    if member.is_direct() || member.body.zone == cx.members.me().body.zone {
+        return None;
+    }
+
     let neighbours = cx
         .members
         .ids_where(|other| other.body.zone == member.body.zone && other.can_relay());
@@ -95,11 +94,13 @@ pub(super) fn neighbour_to_ask(cx: &mut Context, id: &NodeId) -> Option<NodeId> 
 impl Protocol {
     pub(in crate::proto) fn on_ask_held_of(&mut self, from: &NodeId, request: AskHeldOf) {
         let AskHeldOf { target, ask: query } = request;
+
         let is_allowed = self.swim.indirect.take_forward_token(from, self.cx.now);
         if !is_allowed || target == self.me || !self.cx.members.is_live(&target) {
             self.cx.io.counters.helps_refused += 1;
             return;
         }
+
         let next_hop = neighbour_to_ask(&mut self.cx, &target).unwrap_or_else(|| target.clone());
         let poll = ForwardedPoll {
             asker: from.clone(),
@@ -112,11 +113,13 @@ impl Protocol {
             ticket: self.spreader.polls.insert(&mut self.cx.io, poll),
             ..query
         };
+
         if next_hop != target {
             let request = AskHeldOf { target, ask: query };
             self.cx.send_bundled(&next_hop, kind::ASK_HELD_OF, &request);
             return;
         }
+
         if !self.cx.members.is_linked(&target) {
             self.cx.dial(&target);
         }

@@ -1,5 +1,5 @@
 //! Gossip, the fallback for the relays: each tick sends changed version vector entries to a few
-//! peers, which pull the records that they lack.
+//! peers, which pull the records that they are missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{ops::Range, time::Duration};
@@ -13,30 +13,31 @@ use crate::wire::{DotList, Dots, Packet, kind, limits};
 
 /// Gives the relays time to deliver before a change is gossiped.
 pub(super) const NEWS_AGE: Duration = Duration::from_millis(30);
-/// The wait before a pull from another site. Its digest may have overtaken the records, and a copy
-/// is dear on that link.
+/// The delay of a pull from another site. Its digest may have overtaken the records, and a copy is
+/// expensive on that link.
 const FAR_PULL_WAIT: Duration = Duration::from_secs(1);
-/// The most digests that wait for such a pull.
+/// The maximum number of digests that wait for such a pull.
 const FAR_PULLS_MAX: usize = 64;
-/// The most ranges in each of them.
+/// The maximum number of ranges in each of them.
 const FAR_RANGES_MAX: usize = 1_024;
-/// The most ranges per entry. A digest is a hint and need not be complete.
+/// The maximum number of ranges per entry. A digest is a hint and need not be complete.
 const RANGES_MAX: usize = 8;
 /// The longest reply to a pull, in bytes. It bounds what one small request can cause; push-pull
 /// brings the rest.
 const REPLY_LEN: usize = 64 * 1024;
 /// The share of ticks whose partners are drawn from all zones. Under steady writes, they halve the
-/// time to repair an update that a short cut between zones has lost.
+/// time to repair an update that a brief partition between zones has lost.
 const CROSS_ZONE_PERCENT: u8 = 2;
-/// The random peers that the opposite member replaces. Every node is opposite to one other, whereas
-/// two random digests from each node miss one node in seven.
+/// The number of random peers that the opposite member replaces. Every node is opposite to one
+/// other, whereas two random digests from each node miss one node in seven.
 const OPPOSITE_COUNTS_AS: usize = 2;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Gossip {
     /// Version vector entries that changed since they were last gossiped.
     news: BTreeMap<EntryKey, ChangedEntry>,
-    /// The dots that far peers have announced and this node lacked, with the time to pull them.
+    /// The dots that far peers have announced and this node was missing, with the time to pull
+    /// them.
     far_pulls: SmallMap<NodeId, (Time, DotList)>,
 }
 
@@ -65,6 +66,7 @@ impl Gossip {
         if self.news.is_empty() {
             cx.plan_gossip();
         }
+
         let entry = self.news.entry(key).or_insert(ChangedEntry {
             since: cx.now.time,
             was_repaired: false,
@@ -72,23 +74,23 @@ impl Gossip {
         entry.was_repaired |= path != RecordPath::Spread;
     }
 
-    /// Keeps a far peer's digest for later, unless an earlier one waits. A digest is only a hint.
+    /// Stores a far peer's digest for later, unless an earlier one is waiting. A digest is only a
+    /// hint.
     fn defer_pull(&mut self, peer: &NodeId, missing: DotList, now: Time) {
-        let ranges: usize = missing.dots.iter().map(|dots| dots.ranges.len()).sum();
-        if self.far_pulls.len() < FAR_PULLS_MAX && ranges <= FAR_RANGES_MAX {
-            self.far_pulls
-                .entry(peer.clone())
-                .or_insert((now + FAR_PULL_WAIT, missing));
+        let range_count: usize = missing.dots.iter().map(|dots| dots.ranges.len()).sum();
+        if self.far_pulls.len() >= FAR_PULLS_MAX || range_count > FAR_RANGES_MAX {
+            return;
         }
+
+        let pull = (now + FAR_PULL_WAIT, missing);
+        self.far_pulls.entry(peer.clone()).or_insert(pull);
     }
 
     fn take_due_pull(&mut self, now: Time) -> Option<(NodeId, DotList)> {
-        let peer = self
-            .far_pulls
-            .iter()
-            .find(|(_, (due, _))| *due <= now)?
-            .0
-            .clone();
+        let mut pulls = self.far_pulls.iter();
+        let (peer, _) = pulls.find(|(_, (pull_at, _))| *pull_at <= now)?;
+        let peer = peer.clone();
+
         let (_, missing) = self.far_pulls.remove(&peer)?;
         Some((peer, missing))
     }
@@ -97,16 +99,20 @@ impl Gossip {
         if self.news.is_empty() {
             return;
         }
+
         let peers = self.choose_peers(cx);
         if peers.is_empty() {
             return;
         }
-        let list = self.take_digest(store, cx.now);
-        if !list.dots.is_empty() {
-            cx.io.counters.gossip_sent += peers.len() as u64;
-            for peer in peers {
-                cx.send_part(&peer, kind::NEWS, &list);
-            }
+
+        let digest = self.take_digest(store, cx.now);
+        if digest.dots.is_empty() {
+            return;
+        }
+
+        cx.io.counters.gossip_sent += peers.len() as u64;
+        for peer in peers {
+            cx.send_part(&peer, kind::NEWS, &digest);
         }
     }
 
@@ -114,44 +120,50 @@ impl Gossip {
         let own_zone = cx.members.part_of(&cx.members.my_zone().clone());
         let opposite = opposite_member(cx, own_zone.clone());
         let crosses_zones = own_zone.is_empty() || cx.io.rng.u8(..100) < CROSS_ZONE_PERCENT;
+
         let has_repairs = self.news.values().any(|entry| entry.was_repaired);
         let mut count = cx.config.gossip_fanout;
         if opposite.is_some() && !crosses_zones && !has_repairs {
             count = count.saturating_sub(OPPOSITE_COUNTS_AS);
         }
+
         let candidates = if crosses_zones {
             0..cx.members.ring().len()
         } else {
             own_zone
         };
         let chosen = BTreeSet::from_iter(opposite);
-        let mut peers = cx
-            .members
-            .some_alive_within(&mut cx.io.rng, candidates, count, &chosen);
+        let rng = &mut cx.io.rng;
+        let members = &mut cx.members;
+        let mut peers = members.some_alive_within(rng, candidates, count, &chosen);
         peers.extend(chosen);
         peers
     }
 
-    /// Takes the entries that are due and fit in a datagram.
+    /// Dequeues the entries that are old enough and fit in a datagram.
     fn take_digest(&mut self, store: &Store, now: Now) -> DotList {
-        let mut list = DotList { dots: Vec::new() };
-        let mut size = 0;
-        let mut sent = Vec::new();
         // Oldest first, so that busy sources cannot starve the others.
-        let aged = self
+        let mut ready: Vec<_> = self
             .news
             .iter()
-            .filter(|(_, entry)| now.time.since(entry.since) >= NEWS_AGE);
-        let mut aged: Vec<_> = aged.map(|(key, entry)| (entry.since, key)).collect();
-        aged.cold_sort();
-        for (_, key) in aged {
+            .filter(|(_, entry)| now.time.since(entry.since) >= NEWS_AGE)
+            .map(|(key, entry)| (entry.since, key))
+            .collect();
+        ready.cold_sort();
+
+        let mut list = DotList { dots: Vec::new() };
+        let mut size = 0;
+        let mut sent_keys = Vec::new();
+        for (_, key) in ready {
             let (state_type, source, epoch) = key;
             let ranges = store.ranges(state_type, source, *epoch).last(RANGES_MAX);
+
             size += 40 + state_type.as_str().len() + source.as_str().len() + 18 * ranges.len();
             if size > limits::DATAGRAM_LEN_MAX && !list.dots.is_empty() {
                 break; // the rest on the next tick
             }
-            sent.push(key.clone());
+
+            sent_keys.push(key.clone());
             list.dots.push(Dots {
                 state_type: state_type.into(),
                 source: source.clone(),
@@ -159,9 +171,11 @@ impl Gossip {
                 ranges,
             });
         }
-        for key in sent {
+
+        for key in sent_keys {
             self.news.remove(&key);
         }
+
         list
     }
 }
@@ -172,12 +186,13 @@ fn opposite_member(cx: &mut Context, zone: Range<usize>) -> Option<NodeId> {
     if zone.is_empty() || !cx.is_meshed() {
         return None;
     }
-    let mine = cx.members.me().place;
+
+    let my_place = cx.members.me().place;
     let others = &cx.members.ring()[zone];
-    let next = others.partition_point(|other| other.hash < mine);
-    let opposite = others[(next + others.len() / 2) % others.len()]
-        .node_id
-        .clone();
+    let next = others.partition_point(|other| other.hash < my_place);
+    let index = (next + others.len() / 2) % others.len();
+    let opposite = others[index].node_id.clone();
+
     cx.members.can_relay(&opposite).then_some(opposite)
 }
 
@@ -187,11 +202,14 @@ impl Protocol {
         if self.swim.leave.has_begun() {
             return;
         }
+
         self.repeat_lists();
+
         if let Some((peer, list)) = self.gossip.take_due_pull(self.cx.now.time) {
             let (missing, count) = self.missing_dots(&peer, &list);
             self.pull(&peer, &missing, count);
         }
+
         self.gossip.send_digest(&mut self.cx, &self.store);
         if !self.gossip.news.is_empty() || !self.gossip.far_pulls.is_empty() {
             self.cx.plan_gossip();
@@ -213,42 +231,48 @@ impl Protocol {
     fn missing_dots(&mut self, from: &NodeId, list: &DotList) -> (DotList, u64) {
         let mut missing = Vec::new();
         let mut count = 0_u64;
+
         for dots in &list.dots {
-            let kept = self
-                .store
-                .kept_type(&dots.state_type)
-                .filter(|of| self.cx.signs_alike(of, from));
-            let Some(state_type) = kept else { continue };
-            let Some(theirs) = Ranges::from_wire(&dots.ranges) else {
+            let Some(state_type) = self.store.kept_type(&dots.state_type) else {
+                continue;
+            };
+            if !self.cx.signs_alike(&state_type, from) {
+                continue;
+            }
+
+            let Some(remote) = Ranges::from_wire(&dots.ranges) else {
                 self.cx.io.counters.malformed += 1;
                 continue;
             };
-            if self.cx.members.is_impersonated(
+
+            let is_impersonated = self.cx.members.is_impersonated(
                 &self.store,
                 &dots.source,
                 dots.epoch,
                 &state_type,
-                &theirs,
-            ) {
+                &remote,
+            );
+            if is_impersonated {
                 self.raise_epoch_for_records(from, dots.epoch);
                 continue;
             }
-            if self
-                .spreader
-                .in_transit
-                .may_bring(&self.cx, &state_type, from)
-            {
+
+            let in_transit = &self.spreader.in_transit;
+            if in_transit.may_bring(&self.cx, &state_type, from) {
                 continue;
             }
-            let lacking = theirs.minus(self.store.ranges(&state_type, &dots.source, dots.epoch));
-            count = count.saturating_add(lacking.count());
-            if !lacking.is_empty() {
+
+            let local = self.store.ranges(&state_type, &dots.source, dots.epoch);
+            let remote_only = remote.minus(local);
+            count = count.saturating_add(remote_only.count());
+            if !remote_only.is_empty() {
                 missing.push(Dots {
-                    ranges: lacking.to_wire(),
+                    ranges: remote_only.to_wire(),
                     ..dots.clone()
                 });
             }
         }
+
         (DotList { dots: missing }, count)
     }
 
@@ -256,6 +280,7 @@ impl Protocol {
         if count == 0 {
             return;
         }
+
         self.cx.io.counters.gossip_useful += 1;
         if count <= limits::PULL_MAX {
             self.cx.send_part(from, kind::PULL, missing);
@@ -269,24 +294,30 @@ impl Protocol {
         let mut packet = Packet::new();
         let mut is_incomplete = false;
         let mut count = 0_u64;
+
         for dots in &list.dots {
-            let kept = self
-                .store
-                .kept_type(&dots.state_type)
-                .filter(|of| !self.sync_state.is_purging(of));
-            let Some(state_type) =
-                kept.filter(|of| !self.spreader.in_transit.may_bring(&self.cx, of, from))
-            else {
+            let Some(state_type) = self.store.kept_type(&dots.state_type) else {
                 continue;
             };
+            if self.sync_state.is_purging(&state_type) {
+                continue;
+            }
+
+            let in_transit = &self.spreader.in_transit;
+            if in_transit.may_bring(&self.cx, &state_type, from) {
+                continue;
+            }
+
             let Some(requested) = Ranges::from_wire(&dots.ranges) else {
                 continue;
             };
+
             count = count.saturating_add(requested.count());
             if count > limits::PULL_MAX || packet.len() > REPLY_LEN {
                 is_incomplete = true;
                 break;
             }
+
             let (batch, has_absent_dots) = self.store.records_at(
                 &state_type,
                 &dots.source,
@@ -296,15 +327,20 @@ impl Protocol {
                 self.cx.now,
             );
             is_incomplete |= has_absent_dots;
-            if let Some(mut batch) = batch
-                && self.sign_batch(&mut batch)
-            {
+
+            let Some(mut batch) = batch else {
+                continue;
+            };
+            let is_signed = self.sign_batch(&mut batch);
+            if is_signed {
                 packet.push(kind::RECORDS, &batch);
             }
         }
+
         if is_incomplete {
             packet.push_raw(kind::GONE, &[]);
         }
+
         if !packet.is_empty() {
             self.cx.io.counters.pulls_served += 1;
             self.cx.send(from, packet);

@@ -2,7 +2,7 @@
 //! peers.
 //!
 //! Between zones, that is one more hand-off. Sites that share a zone are mixed on the ring, so a
-//! relay among them hands parts of its range back. It says so with `kind::NEEDS_HELP`, and its
+//! relay among them hands parts of its range back. It reports that with `kind::NEEDS_HELP`, and its
 //! helpers then stop using it as a relay.
 
 use std::time::Duration;
@@ -13,15 +13,15 @@ use crate::proto::{Context, Members, Now, Time};
 use crate::util::cold::ColdSort as _;
 use crate::wire::Span;
 
-/// How long a peer counts as needing help. It says so again whenever it probes a path, at least
-/// every 40 s.
+/// The time for which a peer counts as needing help. The peer repeats its request whenever it
+/// probes a path, at least every 40 s.
 const NEEDS_HELP_FOR: Duration = Duration::from_secs(60);
 
-/// The peers' reports that they cannot reach some members of their own zone. Each is noted with its
-/// member.
+/// The peers' reports that they cannot reach some members of their own zone. Each is stored with
+/// its member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::proto) struct HelpRequests {
-    /// The latest `needs_help_until` of any member, which spares a look-up while nobody needs help.
+    /// The latest `needs_help_until` of any member, which saves a look-up while nobody needs help.
     until: Time,
 }
 
@@ -38,15 +38,17 @@ impl HelpRequests {
     }
 
     pub(super) fn needs_help(self, cx: &Context, id: &NodeId) -> bool {
-        self.is_any_recent(cx.now)
-            && cx
-                .members
-                .get(id)
-                .is_some_and(|member| cx.now.time < member.notes().needs_help_until)
+        if !self.is_any_recent(cx.now) {
+            return false;
+        }
+
+        cx.members
+            .get(id)
+            .is_some_and(|member| cx.now.time < member.notes().needs_help_until)
     }
 
     /// Whether a range comes from a relay that cannot reach it, so that an earlier hand-off of it
-    /// was in vain.
+    /// was unsuccessful.
     pub(super) fn is_handed_back(self, cx: &Context, from: &NodeId, span: &Span) -> bool {
         self.needs_help(cx, from) && !cx.members.me().is_within(span)
     }
@@ -71,9 +73,12 @@ pub(super) fn route_through_helpers(
             routes.push(route);
             continue;
         }
-        // An older origin takes nothing back.
+
+        // An origin of an older version does not accept its own batch back, so it comes last.
         helpers.cold_sort_by_key(|helper| *helper == batch.origin);
-        for helper in helpers.into_iter().take(1 + usize::from(batch.urgent)) {
+
+        let copies = if batch.urgent { 2 } else { 1 };
+        for helper in helpers.into_iter().take(copies) {
             let detour = Route {
                 to: helper,
                 span: route.span.clone(),
@@ -85,6 +90,7 @@ pub(super) fn route_through_helpers(
             }
         }
     }
+
     detours
 }
 
@@ -100,6 +106,7 @@ impl Handoff {
         if members.is_direct(relay) && !self.tried.contains(relay) {
             return None;
         }
+
         helpers_into(&self.span)
             .into_iter()
             .min_by_key(|helper| self.last_attempt_at(helper))
@@ -108,8 +115,11 @@ impl Handoff {
 
 /// Whether a hand-off gives a part of this node's own zone to a member outside that part.
 pub(super) fn is_handing_back(members: &Members, to: &NodeId, span: &Span) -> bool {
-    span.zone == members.me().body.zone
-        && members
-            .get(to)
-            .is_some_and(|member| !member.is_within(span))
+    if span.zone != members.me().body.zone {
+        return false;
+    }
+
+    members
+        .get(to)
+        .is_some_and(|member| !member.is_within(span))
 }

@@ -1,9 +1,9 @@
-//! Keeps gossip and push-pull from fetching records that are still on their way.
+//! Keeps gossip and push-pull from fetching records that are still in flight.
 //!
 //! While a link carries a backlog, the replicas at its two ends differ, and every pair of nodes
-//! would send the difference over it again. On a thin link the backlog would then never end. So the
-//! sender announces the range that the backlog is for. Until that notice expires, nodes start no
-//! routine repair between the range and the sender's zone.
+//! would send the difference over it again. On a low-bandwidth link the backlog would then never
+//! end. So the sender announces the range that the backlog is for. Until that notice expires, nodes
+//! start no routine repair between the range and the sender's zone.
 
 use std::time::Duration;
 
@@ -14,12 +14,13 @@ use crate::{NodeId, StateType, util::small_map::SmallMap};
 
 /// The interval between notices for one range.
 const EVERY: Duration = Duration::from_secs(1);
-/// The time for which a notice holds. It outlasts one that is lost.
+/// The time for which a notice is valid. It is long enough to bridge a lost notice.
 const HOLDS: Duration = EVERY.saturating_mul(3);
-/// The most ranges with a notice. It also bounds the notices a second in the whole cluster.
+/// The maximum number of ranges with a notice. It also bounds the notices per second in the whole
+/// cluster.
 const SPANS_MAX: usize = 16;
-/// Notices are obeyed for this long, and then ignored for `REST`. So neither a liar nor a lasting
-/// overload ends repairs.
+/// The time for which a series of notices is honoured. They are then ignored for `REST`, so neither
+/// a malicious peer nor a lasting overload ends repairs.
 const OBEYED: Duration = Duration::from_secs(120);
 const REST: Duration = Duration::from_secs(30);
 
@@ -27,35 +28,44 @@ const REST: Duration = Duration::from_secs(30);
 pub(in crate::proto) struct InTransit {
     /// The time of the latest notice for each range, and for each zone that sends to it.
     spans: SmallMap<(Span, Option<String>), Time>,
-    /// The first and the latest notice of a series without a rest.
+    /// The first and the latest notice of a series without a gap of `REST`.
     series: Option<(Time, Time)>,
 }
 
 impl InTransit {
-    /// Takes a notice, and returns whether there was room for it.
+    /// Stores a notice, and returns whether it was accepted.
     pub(in crate::proto) fn note(&mut self, cx: &Context, span: Span, sender: &NodeId) -> bool {
         let now = cx.now.time;
         let Some(sender) = cx.members.get(sender) else {
             return false;
         };
-        let is_valid = span
-            .zone
-            .as_ref()
-            .is_none_or(|zone| zone.len() <= limits::ZONE_LEN_MAX);
+
         let link = (span, sender.body.zone.clone());
         self.spans
-            .retain(|other, at| *other != link && now.since(*at) < HOLDS);
+            .retain(|other, noticed_at| *other != link && now.since(*noticed_at) < HOLDS);
+
+        let zone = link.0.zone.as_ref();
+        let is_valid = zone.is_none_or(|zone| zone.len() <= limits::ZONE_LEN_MAX);
         if self.spans.len() >= SPANS_MAX || !is_valid {
             return false;
         }
+
         self.spans.insert(link, now);
-        self.series = match self.series {
-            Some((first, last)) if now.since(last) < REST && now.since(first) < OBEYED + REST => {
-                Some((first, now))
-            }
-            _ => Some((now, now)),
-        };
+        self.extend_series(now);
         true
+    }
+
+    /// Adds a notice to the current series, or starts another if that one is over.
+    fn extend_series(&mut self, now: Time) {
+        if let Some((first, last)) = &mut self.series {
+            let is_continuous = now.since(*last) < REST;
+            if is_continuous && now.since(*first) < OBEYED + REST {
+                *last = now;
+                return;
+            }
+        }
+
+        self.series = Some((now, now));
     }
 
     /// Whether a peer and this node may differ in a type only by a backlog. Urgent records never
@@ -67,35 +77,45 @@ impl InTransit {
     /// Whether the notices began so recently that a far peer may have opened its exchange without
     /// knowing of them. Only the sender's side counts, since the other must accept a `follow_up`.
     pub(in crate::proto) fn has_just_separated(&self, cx: &Context, peer: &NodeId) -> bool {
+        let now = cx.now.time;
         let is_new = self
             .series
-            .is_some_and(|(first, _)| cx.now.time.since(first) < HOLDS);
-        is_new
-            && cx.members.is_far(peer)
-            && cx
-                .members
-                .get(peer)
-                .is_some_and(|peer| self.leads(cx.members.me(), peer, cx.now.time))
+            .is_some_and(|(first, _)| now.since(first) < HOLDS);
+        if !is_new || !cx.members.is_far(peer) {
+            return false;
+        }
+
+        let me = cx.members.me();
+        cx.members
+            .get(peer)
+            .is_some_and(|peer| self.leads(me, peer, now))
     }
 
-    /// Whether records are on their way to only one of this node and a peer.
+    /// Whether records are in flight to only one of this node and a peer.
     pub(in crate::proto) fn separates(&self, cx: &Context, peer: &NodeId) -> bool {
         let me = cx.members.me();
         let now = cx.now.time;
-        self.series
-            .is_some_and(|(first, _)| now.since(first) < OBEYED)
-            && cx
-                .members
-                .get(peer)
-                .is_some_and(|peer| self.leads(me, peer, now) || self.leads(peer, me, now))
+
+        let is_honoured = self
+            .series
+            .is_some_and(|(first, _)| now.since(first) < OBEYED);
+        if !is_honoured {
+            return false;
+        }
+
+        cx.members
+            .get(peer)
+            .is_some_and(|peer| self.leads(me, peer, now) || self.leads(peer, me, now))
     }
 
-    /// Whether a backlog is on its way from the zone of one member to another member.
+    /// Whether a backlog is in flight from the zone of one member to another member.
     fn leads(&self, from: &Member, to: &Member, now: Time) -> bool {
-        let mut current = self.spans.iter().filter(|(_, at)| now.since(**at) < HOLDS);
-        current.any(|((span, zone), _)| {
-            to.is_within(span) && !from.is_within(span) && from.body.zone == *zone
-        })
+        self.spans
+            .iter()
+            .filter(|(_, noticed_at)| now.since(**noticed_at) < HOLDS)
+            .any(|((span, zone), _)| {
+                to.is_within(span) && !from.is_within(span) && from.body.zone == *zone
+            })
     }
 }
 
@@ -104,21 +124,28 @@ impl Spreader {
     /// slow relay's.
     pub(super) fn announce_transit(&mut self, cx: &mut Context, span: &Span) {
         let link = (span.clone(), cx.members.my_zone().clone());
-        if self
-            .in_transit
-            .spans
-            .get(&link)
-            .is_some_and(|at| cx.now.time.since(*at) < EVERY)
-        {
+        let last_notice = self.in_transit.spans.get(&link);
+        if last_notice.is_some_and(|noticed_at| cx.now.time.since(*noticed_at) < EVERY) {
             return;
         }
-        let is_link_full = follow_up::keeps_pace(&cx.io, span)
-            || self
-                .streams
-                .quickest(&mut cx.members, span)
-                .is_some_and(|relay| self.streams.is_long(&relay));
-        if is_link_full && self.in_transit.note(cx, span.clone(), cx.members.my_id()) {
+
+        if !self.is_link_full(cx, span) {
+            return;
+        }
+
+        let was_accepted = self.in_transit.note(cx, span.clone(), cx.members.my_id());
+        if was_accepted {
             self.queue(Packet::of(kind::IN_TRANSIT, span), false);
         }
+    }
+
+    /// Whether the backlog for a range is due to the link, and not to one slow relay.
+    fn is_link_full(&self, cx: &mut Context, span: &Span) -> bool {
+        if follow_up::keeps_pace(&cx.io, span) {
+            return true;
+        }
+
+        let quickest = self.streams.quickest(&mut cx.members, span);
+        quickest.is_some_and(|relay| self.streams.is_long(&relay))
     }
 }

@@ -1,5 +1,5 @@
-//! The member's side of a confirmed write. A poll can overtake its record, so it is kept until that
-//! arrives.
+//! The member's side of a confirmed write. A poll can overtake its record, so it is stored until
+//! that arrives.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -7,14 +7,21 @@ use crate::NodeId;
 use crate::proto::{Context, Store, Time};
 use crate::wire::{AskHeld, Held, kind, limits};
 
-/// The maximum number of kept polls: those of one member's longest burst. It bounds the work after
-/// each batch. The oldest is dropped, and its sender polls again.
+/// The maximum number of pending polls: those of one member's longest burst. It bounds the work
+/// after each batch. The oldest is dropped, and its sender polls again.
 const KEPT_MAX: usize = limits::CONFIRMS_MAX;
-/// Twice the asker's longest interval between polls.
+/// Twice the requester's longest interval between polls.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Default)]
-pub(in crate::proto) struct KeptPolls(VecDeque<(NodeId, AskHeld, Time)>);
+pub(in crate::proto) struct KeptPolls(VecDeque<PendingPoll>);
+
+#[derive(Clone, Debug)]
+struct PendingPoll {
+    requester: NodeId,
+    request: AskHeld,
+    received_at: Time,
+}
 
 impl KeptPolls {
     pub(in crate::proto) fn on_poll(
@@ -22,44 +29,56 @@ impl KeptPolls {
         cx: &mut Context,
         store: &Store,
         from: &NodeId,
-        ask: AskHeld,
+        request: AskHeld,
     ) {
+        let ticket = request.ticket;
         self.0
-            .retain(|(asker, kept, _)| kept.ticket != ask.ticket || asker != from);
-        let answer = Held { ticket: ask.ticket };
-        if holds(store, &ask) {
+            .retain(|poll| poll.request.ticket != ticket || poll.requester != *from);
+
+        let answer = Held { ticket };
+        if holds(store, &request) {
             cx.send_bundled(from, kind::HELD, &answer);
             return;
         }
+
         cx.send_bundled(from, kind::LACKED, &answer); // older versions skip it
+
         if self.0.len() == KEPT_MAX {
             self.0.pop_front();
         }
-        self.0.push_back((from.clone(), ask, cx.now.time));
+        self.0.push_back(PendingPoll {
+            requester: from.clone(),
+            request,
+            received_at: cx.now.time,
+        });
     }
 
     /// Answers the polls for the records of `source` that have arrived.
     pub(in crate::proto) fn answer(&mut self, cx: &mut Context, store: &Store, source: &NodeId) {
-        self.0.retain(|(asker, ask, since)| {
-            if cx.now.time.since(*since) > AGE_MAX {
+        self.0.retain(|poll| {
+            if cx.now.time.since(poll.received_at) > AGE_MAX {
                 return false;
             }
-            if ask.source != *source || !holds(store, ask) {
+            if poll.request.source != *source || !holds(store, &poll.request) {
                 return true;
             }
 
-            // A later process of the asker uses the same tickets for other records.
-            let member = cx.members.get(asker);
-            if member.is_some_and(|member| member.since <= *since) {
-                cx.send_bundled(asker, kind::HELD, &Held { ticket: ask.ticket });
+            // A later process of the requester uses the same tickets for other records.
+            let member = cx.members.get(&poll.requester);
+            if member.is_some_and(|member| member.since <= poll.received_at) {
+                let ticket = poll.request.ticket;
+                cx.send_bundled(&poll.requester, kind::HELD, &Held { ticket });
             }
+
             false
         });
     }
 }
 
-fn holds(store: &Store, ask: &AskHeld) -> bool {
-    store
-        .kept_type(&ask.state_type)
-        .is_some_and(|of| store.holds(&of, &ask.source, ask.epoch, ask.seq))
+fn holds(store: &Store, request: &AskHeld) -> bool {
+    let Some(state_type) = store.kept_type(&request.state_type) else {
+        return false;
+    };
+
+    store.holds(&state_type, &request.source, request.epoch, request.seq)
 }

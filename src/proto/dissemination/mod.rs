@@ -3,12 +3,12 @@
 //!
 //! - This file: sending a hand-off.
 //! - `batching`: the origin's side. `relaying`: the receiver's side.
-//! - `loss_detection`: whether a hand-off is lost or still on its way. `streams`: the backlog of
-//!   each relay.
-//! - `second_copies`: small updates for other zones. `follow_up`: bulk that a slow relay keeps from
-//!   its zone.
+//! - `loss_detection`: whether a hand-off is lost or still in flight.
+//! - `streams`: the backlog of each relay.
+//! - `second_copies`: small updates for other zones. `follow_up`: bulk that a slow relay withholds
+//!   from its zone.
 //! - `in_transit`: notices that keep repairs from repeating a backlog.
-//! - `retries`: what a hand-off's sender does with the ack, or without it.
+//! - `retries`: handling a hand-off's ack, or its timeout.
 //! - `relays`: splitting the ring and choosing a relay for each range.
 //! - `helpers`: ranges that only another member can reach.
 //! - `gossip`: digests that repair what the relays lose.
@@ -44,7 +44,7 @@ use self::{
     streams::{LONG, RelayStreams},
 };
 use crate::NodeId;
-use crate::proto::{Context, Io, Protocol, Time, Timer, membership::Swim};
+use crate::proto::{Context, Io, Members, Protocol, Time, Timer, membership::Swim};
 use crate::wire::{Packet, Span, SpreadHead, Took, codec, kind, limits, version_1};
 
 /// Payload bytes that fit in a datagram with the headers.
@@ -56,11 +56,11 @@ const BULK_LEN: usize = 32 * 1024;
 const STREAMED_FROM: usize = 1_350;
 /// The bytes that a writer sends ahead of a far relay's acks: the window of a QUIC stream.
 const FAR_AHEAD: usize = 1 << 20;
-/// The most hand-offs that `datagram_bytes` looks at. So many of the shortest are a long backlog in
-/// each of three zones.
+/// The maximum number of hand-offs that `datagram_bytes` scans. Even the shortest ones then add up
+/// to a long backlog in each of three zones.
 const CROWD_MAX: usize = 512;
-/// From this many ranges of one batch on, upstream relays are timing out on acks that are merely
-/// late. Each of their retries starts another tree, so retrying those in turn would grow
+/// Once a batch has arrived with this number of ranges, upstream relays are timing out on acks that
+/// are merely late. Each of their retries starts another tree, so retrying those in turn would grow
 /// exponentially with the depth.
 const SPANS_RETRIED: usize = 3;
 
@@ -72,7 +72,7 @@ struct Batch {
     payload: Bytes,
     urgent: bool,
     has_local_writes: bool,
-    /// It has only ordinary writes of this node, which orders and pings may overtake.
+    /// The batch has only ordinary writes of this node, which orders and pings may overtake.
     may_wait: bool,
     /// The number of its ranges that this node has served. Counted only in the overlay, whose trees
     /// are deep.
@@ -80,8 +80,8 @@ struct Batch {
 }
 
 impl Batch {
-    /// Whether it is one datagram of ordinary records. An urgent batch needs ranges that have two
-    /// relays.
+    /// Whether the batch is one datagram of ordinary records. An urgent batch needs ranges that
+    /// have two relays.
     fn is_light(&self) -> bool {
         !self.urgent
             && self.payload.len() <= BATCH_LEN
@@ -116,7 +116,7 @@ struct Handoff {
     due: Time,
     /// The position of its end in the relay's stream, if it went there.
     stream_end: Option<u64>,
-    /// It has waited in a stream for longer than a round trip.
+    /// The batch has waited in a stream for longer than a round trip.
     is_backlog: bool,
     /// A copy for a single suspect, which no other relay can take over.
     leaf: bool,
@@ -148,15 +148,14 @@ pub(super) struct Spreader {
 impl Spreader {
     /// Acknowledges the hand-offs of the message that has just been handled.
     pub(super) fn acknowledge(&mut self, cx: &mut Context, to: &NodeId) {
-        if !self.taken.is_empty() {
-            cx.send_part(
-                to,
-                kind::TOOK,
-                &Took {
-                    handoffs: std::mem::take(&mut self.taken),
-                },
-            );
+        if self.taken.is_empty() {
+            return;
         }
+
+        let ack = Took {
+            handoffs: std::mem::take(&mut self.taken),
+        };
+        cx.send_part(to, kind::TOOK, &ack);
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
@@ -167,6 +166,7 @@ impl Spreader {
                 .filter(|handoff| handoff.is_backlog)
                 .count()
         );
+
         self.polls.sweep(now);
         self.retries.sweep(now);
         self.seen.sweep(now);
@@ -187,8 +187,8 @@ impl Spreader {
         !self.batcher.has_updates() && self.handoffs.is_empty()
     }
 
-    /// The hand-offs that hold up new batches. A thin link's backlog must not delay the writes for
-    /// other nodes.
+    /// The number of hand-offs that hold up new batches. The backlog of a low-bandwidth link must
+    /// not delay the writes for other nodes.
     fn pending(&self) -> usize {
         self.handoffs.len() - self.backlogged
     }
@@ -207,11 +207,12 @@ impl Spreader {
 
     /// Arranges the repairs around a long batch that has gone to a far relay.
     fn note_far_bulk(&mut self, cx: &mut Context, relay: &NodeId, span: &Span) {
-        // New batches must not put off the follow-up of overdue ones.
+        // New batches must not postpone the follow-up of overdue ones.
         let has_pending_follow_up = self.backlogged > 0 && follow_up::keeps_pace(&cx.io, span);
         if span.zone != *cx.members.my_zone() && !has_pending_follow_up {
             follow_up::plan(cx, span);
         }
+
         if self.streams.backlog(relay) > loss_detection::LARGE {
             self.announce_transit(cx, span); // a push-pull may be about to send it all again
         }
@@ -219,12 +220,16 @@ impl Spreader {
 
     /// The bytes of the unacknowledged datagrams that match.
     fn datagram_bytes(&self, matches: impl Fn(&Handoff) -> bool) -> usize {
-        let recent = self.handoffs.values().rev().take(CROWD_MAX);
-        let theirs = recent.filter(|handoff| handoff.stream_end.is_none() && matches(handoff));
-        theirs.map(|handoff| handoff.batch.payload.len()).sum()
+        self.handoffs
+            .values()
+            .rev()
+            .take(CROWD_MAX)
+            .filter(|handoff| handoff.stream_end.is_none() && matches(handoff))
+            .map(|handoff| handoff.batch.payload.len())
+            .sum()
     }
 
-    /// Whether so many datagrams are on their way to a range that further ones would delay pings
+    /// Whether so many datagrams are in flight to a range that further ones would delay pings
     /// and orders.
     fn is_crowded(&self, span: &Span) -> bool {
         self.datagram_bytes(|handoff| handoff.span == *span) >= LONG
@@ -232,15 +237,15 @@ impl Spreader {
 }
 
 impl Protocol {
-    fn hand_off(&mut self, batch: &Arc<Batch>, Route { to, span, leaf }: Route, may_detour: bool) {
+    fn hand_off(&mut self, batch: &Arc<Batch>, route: Route, may_detour: bool) {
+        let Route { to, span, leaf } = route;
+
         self.spreader.last_handoff += 1;
-        self.spreader.retries.earn();
         let number = self.spreader.last_handoff;
-        let wait = self.swim.timeouts.before_retry(&self.cx).until_review(
-            &self.cx.members,
-            &to,
-            batch.payload.len(),
-        );
+        self.spreader.retries.earn();
+
+        let timeouts = self.swim.timeouts.before_retry(&self.cx);
+        let timeout = timeouts.until_review(&self.cx.members, &to, batch.payload.len());
         let stream_end = send_handoff(
             &mut self.spreader,
             &self.swim,
@@ -250,22 +255,25 @@ impl Protocol {
             &to,
             &span,
         );
-        let sent = self.cx.now.time;
-        let mut due = sent + wait;
+
+        let sent_at = self.cx.now.time;
+        let mut review_at = sent_at + timeout;
         if batch.payload.len() >= LONG && self.cx.members.is_far(&to) {
             self.spreader.note_far_bulk(&mut self.cx, &to, &span);
             if self.spreader.streams.backlog(&to) < FAR_AHEAD {
-                due = sent + batching::BATCH_TIME; // a review makes room for the next batch
+                // A review frees the bulk window for the next batch.
+                review_at = sent_at + batching::BATCH_TIME;
             }
         }
+
         let handoff = Handoff {
             batch: Arc::clone(batch),
             span,
             to,
             tried: Vec::new(),
-            sent,
-            wait,
-            due,
+            sent: sent_at,
+            wait: timeout,
+            due: review_at,
             stream_end,
             is_backlog: false,
             leaf,
@@ -276,7 +284,8 @@ impl Protocol {
     }
 }
 
-/// Returns the position of the batch's end in the relay's stream, if it went there.
+/// Sends a hand-off, and returns the position of the batch's end in the relay's stream, if it went
+/// there.
 fn send_handoff(
     disseminator: &mut Spreader,
     swim: &Swim,
@@ -286,7 +295,45 @@ fn send_handoff(
     to: &NodeId,
     span: &Span,
 ) -> Option<u64> {
-    let mut packet = Packet::new();
+    let packet = handoff_packet(swim, &cx.members, number, batch, to, span);
+    cx.io.counters.handoffs += 1;
+
+    if cx.members.get(to).is_some_and(|member| !member.linked) {
+        cx.dial(to);
+    }
+
+    // On a stream, ordinary writes do not delay the datagrams of pings and orders.
+    let prefers_stream =
+        batch.may_wait && span.zone != *cx.members.my_zone() && disseminator.is_crowded(span);
+    if !batch.needs_stream() && !prefers_stream {
+        cx.send(to, packet);
+        return None;
+    }
+
+    if disseminator.streams.backlog(to) >= limits::BACKLOG_LEN_MAX {
+        return None; // the hand-off times out like a lost datagram
+    }
+
+    if cx.members.can_relay(to) {
+        cx.send_on_stream(to, packet);
+    } else {
+        cx.send(to, packet); // a suspect is not worth the memory of a backlog
+    }
+
+    let stream_end = disseminator
+        .streams
+        .push(to, batch.payload.len(), cx.now.time);
+    Some(stream_end)
+}
+
+fn handoff_packet(
+    swim: &Swim,
+    members: &Members,
+    number: u64,
+    batch: &Batch,
+    to: &NodeId,
+    span: &Span,
+) -> Packet {
     let head = codec::encode(&SpreadHead {
         handoff: number,
         origin: batch.origin.clone(),
@@ -294,40 +341,22 @@ fn send_handoff(
         number: batch.number,
         span: span.clone(),
     });
-    let is_version_1 = cx.members.get(to).is_some_and(|member| !member.speaks_v2());
+
+    let is_version_1 = members.get(to).is_some_and(|member| !member.speaks_v2());
     let payload = if is_version_1 {
         &version_1::without_unknown_fields(&batch.payload)
     } else {
         &batch.payload
     };
-    if swim.indirect.has_paths()
-        && is_handing_back(&cx.members, to, span)
-        && swim.indirect.has_paths_into_own_zone(&cx.members)
-    {
+
+    let needs_help = swim.indirect.has_paths()
+        && is_handing_back(members, to, span)
+        && swim.indirect.has_paths_into_own_zone(members);
+
+    let mut packet = Packet::new();
+    if needs_help {
         packet.push_raw(kind::NEEDS_HELP, &[]);
     }
     packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, payload]);
-    cx.io.counters.handoffs += 1;
-    if cx.members.get(to).is_some_and(|member| !member.linked) {
-        cx.dial(to);
-    }
-    let yields =
-        batch.may_wait && span.zone != *cx.members.my_zone() && disseminator.is_crowded(span);
-    if !batch.needs_stream() && !yields {
-        cx.send(to, packet);
-        return None;
-    }
-    if disseminator.streams.backlog(to) >= limits::BACKLOG_LEN_MAX {
-        return None; // it times out like a lost datagram
-    }
-    if cx.members.can_relay(to) {
-        cx.send_on_stream(to, packet);
-    } else {
-        cx.send(to, packet); // a suspect is not worth the memory of a backlog
-    }
-    Some(
-        disseminator
-            .streams
-            .push(to, batch.payload.len(), cx.now.time),
-    )
+    packet
 }

@@ -11,13 +11,14 @@ use crate::proto::inbox::{self, Part};
 use crate::proto::{Context, Now, Protocol, Time, records::path::RecordPath};
 use crate::wire::{Malformed, Span, SpreadHead, codec};
 
-/// Above this many unacknowledged hand-offs, this node refuses to relay.
+/// The limit of unacknowledged hand-offs, above which this node refuses to relay.
 const HANDOFFS_MAX: usize = 65_536;
 /// How long a batch is remembered to suppress duplicates.
 const SEEN_FOR: Duration = Duration::from_secs(5);
-/// Bounds the memory for that; the oldest batches are forgotten first.
+/// The maximum number of remembered batches. The oldest are forgotten first.
 const SEEN_MAX: usize = 65_536;
-/// The most ranges served per batch, which bounds the hand-offs that one batch can cause here.
+/// The maximum number of ranges served per batch, which bounds the hand-offs that one batch can
+/// cause here.
 const SPANS_MAX: usize = 64;
 
 /// A delivered batch: origin, epoch, number, and a payload hash, since a relay could forge the
@@ -34,15 +35,24 @@ pub(super) struct SeenBatches {
 impl SeenBatches {
     /// Forgets batches that are too old to arrive again, or too many.
     pub(super) fn sweep(&mut self, now: Time) {
-        while let Some((at, old)) = self.order.front()
-            && (now.since(*at) > SEEN_FOR || self.order.len() > SEEN_MAX)
-        {
-            self.spans.remove(old);
+        while let Some((seen_at, key)) = self.order.front() {
+            let is_expired = now.since(*seen_at) > SEEN_FOR;
+            if !is_expired && self.order.len() <= SEEN_MAX {
+                break;
+            }
+
+            self.spans.remove(key);
             self.order.pop_front();
         }
+
         if self.order.is_empty() {
             self.order.shrink_to_fit();
         }
+    }
+
+    /// The ranges of a batch that this node has served.
+    fn served_spans(&self, key: &Seen) -> &[Span] {
+        self.spans.get(key).map_or(&[], Vec::as_slice)
     }
 }
 
@@ -50,23 +60,18 @@ impl Spreader {
     /// Remembers a batch of this node's own while parts of it may come back. Any other batch in its
     /// name is forged, and relaying that would get it blamed.
     pub(super) fn remember_own(&mut self, cx: &Context, batch: &Batch) {
-        if self.help_requests.is_any_recent(cx.now) {
-            let key = (
-                batch.origin.clone(),
-                batch.epoch,
-                batch.number,
-                cx.members.hash_of(&batch.payload),
-            );
-            self.remember(
-                key,
-                Span {
-                    zone: None,
-                    lo: 1,
-                    hi: 0,
-                },
-                cx.now,
-            );
+        if !self.help_requests.is_any_recent(cx.now) {
+            return;
         }
+
+        let hash = cx.members.hash_of(&batch.payload);
+        let key = (batch.origin.clone(), batch.epoch, batch.number, hash);
+        let empty_span = Span {
+            zone: None,
+            lo: 1,
+            hi: 0,
+        };
+        self.remember(key, empty_span, cx.now);
     }
 
     fn remember(&mut self, key: Seen, span: Span, now: Now) {
@@ -75,6 +80,7 @@ impl Spreader {
             self.seen.order.push_back((now.time, key));
         }
         spans.push(span);
+
         self.retries.sweep(now.time);
         self.seen.sweep(now.time);
     }
@@ -82,11 +88,17 @@ impl Spreader {
 
 /// Whether a range needs no hand-offs, given the ranges of its batch that this node has served.
 fn is_served(span: &Span, served: &[Span]) -> bool {
+    if is_repeated(span, served) {
+        return true;
+    }
+
     // A part of an earlier range may return on a detour, so the first few are served again. Later
     // ones come from retries upstream, and would multiply the copies in an overloaded overlay.
-    let covers =
-        |other: &Span| other.zone == span.zone && other.lo <= span.lo && span.hi <= other.hi;
-    is_repeated(span, served) || served.len() >= SPANS_RETRIED && served.iter().any(covers)
+    served.len() >= SPANS_RETRIED && served.iter().any(|other| covers(other, span))
+}
+
+fn covers(outer: &Span, inner: &Span) -> bool {
+    outer.zone == inner.zone && outer.lo <= inner.lo && inner.hi <= outer.hi
 }
 
 /// Whether this very range has been served, or too many of its batch.
@@ -104,87 +116,89 @@ impl Protocol {
         let (head, payload) = codec::head_and_rest(body)?;
         let head: SpreadHead = codec::decode(&head)?;
         let mut parts = inbox::spread_parts(&payload)?;
-        let is_foreign =
-            |part: &Part| matches!(part, Part::Records(batch) if batch.source != *from);
-        if head.origin == *from && parts.iter().any(is_foreign) {
-            // A node originates only its own records.
-            self.cx
-                .io
-                .on_violation(from, "a record of another node in a batch of its own");
+
+        // A node originates only its own records.
+        if head.origin == *from && has_foreign_records(&parts, from) {
+            let reason = "a record of another node in a batch of its own";
+            self.cx.io.on_violation(from, reason);
             return Ok(());
         }
+
         if self.spreader.handoffs.len() > HANDOFFS_MAX {
             self.cx.io.counters.handoffs_refused += 1;
             return Ok(()); // without an ack, another relay gets the range
         }
-        let key = (
-            head.origin.clone(),
-            head.epoch,
-            head.number,
-            self.cx.members.hash_of(&payload),
-        );
-        let spans = self
-            .spreader
-            .seen
-            .spans
-            .get(&key)
-            .map_or(&[][..], Vec::as_slice);
-        let known = !spans.is_empty();
-        let repetitions = if self.cx.is_meshed() { 0 } else { spans.len() };
-        let is_needless = if known
-            && self
-                .spreader
-                .help_requests
-                .is_handed_back(&self.cx, from, &head.span)
-        {
-            is_repeated(&head.span, spans)
-        } else {
-            is_served(&head.span, spans) || head.origin == self.me
-        };
+
+        let hash = self.cx.members.hash_of(&payload);
+        let key = (head.origin.clone(), head.epoch, head.number, hash);
+        let served = self.spreader.seen.served_spans(&key);
+        let is_duplicate = !served.is_empty();
+        let spans_served = if self.cx.is_meshed() { 0 } else { served.len() };
+        let is_needless = self.is_needless_handoff(from, &head, served);
+
         for notice in parts.extract_if(.., |part| matches!(part, Part::InTransit(_))) {
-            // It concerns the origin's link, and not the relay's.
+            // The notice concerns the origin's link, and not the relay's.
             self.deliver(&head.origin, notice);
         }
+
         if is_needless {
             self.cx.io.counters.duplicates += 1;
-        } else if !known && !self.verify_for_relay(from, &mut parts) {
-            // Keep the valid records. Relaying would get this node blamed, and without an ack an
-            // honest sender retries.
-            self.cx.io.counters.batches_withheld += 1;
-            self.deliver_all(from, parts);
+            self.spreader.taken.push(head.handoff);
             return Ok(());
+        }
+
+        if is_duplicate {
+            self.cx.io.counters.duplicates += 1;
         } else {
-            if known {
-                self.cx.io.counters.duplicates += 1;
-            }
-            self.spreader.remember(key, head.span.clone(), self.cx.now);
-            let batch = Arc::new(Batch {
-                origin: head.origin,
-                epoch: head.epoch,
-                number: head.number,
-                payload,
-                urgent: false,
-                has_local_writes: false,
-                may_wait: false,
-                repetitions,
-            });
-            // Relay first, so that the next hop need not wait for the merge.
-            self.delegate(&batch, Some(&head.span), Some(from));
-            if !known {
+            let may_relay = self.verify_for_relay(from, &mut parts);
+            if !may_relay {
+                // Keep the valid records. Relaying would get this node blamed, and without an ack
+                // an honest sender retries.
+                self.cx.io.counters.batches_withheld += 1;
                 self.deliver_all(from, parts);
+                return Ok(());
             }
         }
+
+        self.spreader.remember(key, head.span.clone(), self.cx.now);
+        let batch = Arc::new(Batch {
+            origin: head.origin,
+            epoch: head.epoch,
+            number: head.number,
+            payload,
+            urgent: false,
+            has_local_writes: false,
+            may_wait: false,
+            repetitions: spans_served,
+        });
+
+        // Relay first, so that the next hop need not wait for the merge.
+        self.delegate(&batch, Some(&head.span), Some(from));
+        if !is_duplicate {
+            self.deliver_all(from, parts);
+        }
+
         self.spreader.taken.push(head.handoff);
         Ok(())
     }
 
+    /// Whether a hand-off needs only an ack, given the ranges of its batch that were `served`.
+    fn is_needless_handoff(&self, from: &NodeId, head: &SpreadHead, served: &[Span]) -> bool {
+        let help_requests = self.spreader.help_requests;
+        if !served.is_empty() && help_requests.is_handed_back(&self.cx, from, &head.span) {
+            return is_repeated(&head.span, served);
+        }
+
+        is_served(&head.span, served) || head.origin == self.me
+    }
+
     /// Verifies the records in `parts`, and returns whether all may be relayed. Other parts are
-    /// delivered at once, since a claim may carry the certificate that signed the records.
+    /// delivered immediately, since a claim may carry the certificate that signed the records.
     fn verify_for_relay(&mut self, from: &NodeId, parts: &mut Vec<Part>) -> bool {
-        let wanted = |part: &Part| matches!(part, Part::Records(batch) if self.cx.config.signs(&batch.state_type.name));
-        if self.cx.config.signs_nothing() || !parts.iter().any(wanted) {
+        if self.cx.config.signs_nothing() || !parts.iter().any(|part| self.has_signed_type(part)) {
             return true;
         }
+
         let mut is_all_valid = true;
         for part in std::mem::take(parts) {
             match part {
@@ -196,7 +210,12 @@ impl Protocol {
                 part => self.deliver(from, part),
             }
         }
+
         is_all_valid
+    }
+
+    fn has_signed_type(&self, part: &Part) -> bool {
+        matches!(part, Part::Records(batch) if self.cx.config.signs(&batch.state_type.name))
     }
 
     /// Applies parts whose record signatures have been checked.
@@ -217,6 +236,13 @@ impl Protocol {
     }
 }
 
+/// Whether the parts include records that `origin` did not write.
+fn has_foreign_records(parts: &[Part], origin: &NodeId) -> bool {
+    parts
+        .iter()
+        .any(|part| matches!(part, Part::Records(batch) if batch.source != *origin))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -225,6 +251,7 @@ mod tests {
     fn a_part_of_a_served_range_is_served_again_only_among_the_first_ranges() {
         let span = |lo, hi| Span { zone: None, lo, hi };
         let served = [span(0, 9), span(20, 29), span(40, 49)];
+
         assert!(!is_served(&span(2, 5), &served[..SPANS_RETRIED - 1]));
         assert!(is_served(&span(2, 5), &served));
         assert!(!is_served(&span(5, 10), &served), "it reaches further");

@@ -1,24 +1,25 @@
-//! Takes the acks of hand-offs, and passes a range that is not acknowledged in time to another
+//! Handles the acks of hand-offs, and passes a range that is not acknowledged in time to another
 //! relay.
 
 use std::time::Duration;
 
 use super::{
     Handoff, SPANS_RETRIED, Spreader, follow_up,
-    relays::{avoid_dial, choose_relay},
+    relays::{avoid_dial, choose_relay, is_alive},
     send_handoff,
     streams::LONG,
 };
 use crate::proto::membership::{Swim, detection::closed_port::PortCue, table::members};
 use crate::proto::{Context, Io, Members, Protocol, Time, Timer, output::CoreDecision};
 use crate::wire::{Span, Took};
-use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
+use crate::{NodeId, util::small_map::SmallMap};
 
 /// Attempts per range before it is left to gossip; this bounds the copies to an unreachable range.
 const TRIES_MAX: usize = 5;
-/// Timed-out hand-offs remembered, so that a late ack still yields a round-trip sample.
+/// The number of timed-out hand-offs that are remembered, so that a late ack still yields a
+/// round-trip sample.
 const LATE_MAX: usize = 1_024;
-/// The most acks in a message; more than any message has parts.
+/// The maximum number of acks in a message. No message has as many parts.
 const TOOK_MAX: usize = 1_024;
 /// The retry budget earned per hand-off, capped at `REPEATS_SAVED` retries. Higher loss means
 /// overload, which retries would worsen; gossip and push-pull deliver the rest.
@@ -56,20 +57,21 @@ impl Retries {
             .retain(|_, (sent_at, _)| now.since(*sent_at) < LATE_KEPT);
     }
 
-    /// Takes a retry from the budget, and returns whether there was one.
+    /// Deducts a retry from the budget, and returns whether there was one.
     fn spend(&mut self) -> bool {
         let Some(remaining) = self.budget.checked_sub(1_000) else {
             return false;
         };
+
         self.budget = remaining;
         true
     }
 
     pub(super) fn note_timeout(&mut self, number: u64, handoff: &Handoff) {
-        self.late.insert(
-            (number, handoff.to.clone()),
-            (handoff.sent, handoff.stream_end.is_some()),
-        );
+        let key = (number, handoff.to.clone());
+        let is_streamed = handoff.stream_end.is_some();
+        self.late.insert(key, (handoff.sent, is_streamed));
+
         if self.late.len() > LATE_MAX {
             self.late.pop_first(); // the oldest has the lowest number
         }
@@ -86,10 +88,12 @@ impl Retries {
         now: Time,
     ) -> Option<Duration> {
         let (sent_at, is_streamed) = self.late.remove(&(number, from.clone()))?;
+
         // A stream delivers even after an outage, whose length says nothing about the path (Karn's
         // rule).
-        let took = now.since(sent_at);
-        (!is_streamed || took < ping_timeout).then_some(took)
+        let elapsed = now.since(sent_at);
+        let is_valid_sample = !is_streamed || elapsed < ping_timeout;
+        is_valid_sample.then_some(elapsed)
     }
 }
 
@@ -100,26 +104,26 @@ impl Spreader {
         self.streams.forget(member);
     }
 
-    /// Since when timed-out batches may have been waiting in the stream to a peer, as in an outage.
+    /// The time since which timed-out batches may have been waiting in the stream to a peer, as in
+    /// an outage.
     pub(in crate::proto) fn backlog_since(&self, peer: &NodeId) -> Option<Time> {
-        let streamed = self
-            .retries
+        self.retries
             .late
             .iter()
-            .filter(|((_, relay), (_, is_streamed))| *is_streamed && relay == peer);
-        streamed.map(|(_, (sent_at, _))| *sent_at).min()
+            .filter(|((_, relay), (_, is_streamed))| *is_streamed && relay == peer)
+            .map(|(_, (sent_at, _))| *sent_at)
+            .min()
     }
 
-    /// Times out the hand-offs to a disconnected peer at once, or a restarted relay would delay its
-    /// range.
+    /// Times out the hand-offs to a disconnected peer immediately, or a restarted relay would delay
+    /// its range.
     pub(in crate::proto) fn hurry_handoffs_to(&mut self, cx: &mut Context, peer: &NodeId) {
         self.streams.clear(peer);
-        for (number, _) in self
-            .handoffs
-            .iter()
-            .filter(|(_, handoff)| handoff.to == *peer)
-        {
-            cx.io.timers.set(Timer::Handoff(*number), cx.now.time);
+
+        for (number, handoff) in &self.handoffs {
+            if handoff.to == *peer {
+                cx.io.timers.set(Timer::Handoff(*number), cx.now.time);
+            }
         }
     }
 
@@ -129,6 +133,7 @@ impl Spreader {
         if handoff.to != *from && !handoff.tried.contains(from) {
             return None;
         }
+
         io.timers.clear(&Timer::Handoff(number));
         if handoff.to == *from {
             self.streams.note_ack(handoff, io.entered);
@@ -136,20 +141,25 @@ impl Spreader {
         if handoff.batch.payload.len() >= LONG {
             follow_up::note_ack(io, handoff);
         }
+
         self.streams.release(handoff);
         self.take_handoff(number)
     }
 
-    /// Notes that a hand-off has timed out. Fails with the reason if it gets no retry.
+    /// Records that a hand-off has timed out. Fails with the reason if it gets no retry.
     fn time_out(&mut self, number: u64, handoff: &mut Handoff) -> Result<(), &'static str> {
         self.retries.note_timeout(number, handoff);
         handoff.tried.push(handoff.to.clone());
+
         if handoff.tried.len() >= TRIES_MAX || handoff.batch.repetitions >= SPANS_RETRIED {
             return Err("it has had all its attempts");
         }
-        if !self.retries.spend() {
+
+        let has_budget = self.retries.spend();
+        if !has_budget {
             return Err("so many are lost that the budget for retries is used up");
         }
+
         Ok(())
     }
 }
@@ -162,14 +172,9 @@ impl Handoff {
     /// Cycles through relays already tried: the last may be dead, while the first only lost a
     /// packet.
     fn tried_longest_ago(&self, members: &Members) -> Option<NodeId> {
-        let is_alive = |id: &&NodeId| {
-            members
-                .get(id)
-                .is_some_and(|member| member.status == NodeStatus::Alive)
-        };
         self.tried
             .iter()
-            .filter(is_alive)
+            .filter(|id| is_alive(members, id))
             .min_by_key(|id| self.last_attempt_at(id))
             .cloned()
     }
@@ -181,25 +186,35 @@ impl Protocol {
             self.cx.io.counters.malformed += 1;
             return;
         }
+
+        for number in &ack.handoffs {
+            self.on_handoff_ack(from, *number);
+        }
+
+        self.resume_spreading();
+    }
+
+    /// Ends an acknowledged hand-off, and samples its round trip.
+    fn on_handoff_ack(&mut self, from: &NodeId, number: u64) {
         let now = self.cx.now.time;
         let ping_timeout = self.cx.config.ping_timeout;
-        for number in &ack.handoffs {
-            if let Some(took) = self
-                .spreader
-                .retries
-                .on_late_ack(from, *number, ping_timeout, now)
-            {
-                self.swim.timeouts.note_ack(&mut self.cx, from, took);
-            }
-            if let Some(handoff) = self.spreader.end_handoff(&mut self.cx.io, from, *number)
-                && handoff.tried.is_empty()
-                && !handoff.is_backlog
-            {
-                let took = now.since(handoff.sent);
-                self.swim.timeouts.note_ack(&mut self.cx, from, took);
-            }
+
+        let retries = &mut self.spreader.retries;
+        let late_sample = retries.on_late_ack(from, number, ping_timeout, now);
+        if let Some(elapsed) = late_sample {
+            self.swim.timeouts.note_ack(&mut self.cx, from, elapsed);
         }
-        self.resume_spreading();
+
+        let io = &mut self.cx.io;
+        let Some(handoff) = self.spreader.end_handoff(io, from, number) else {
+            return;
+        };
+
+        // A hand-off that has timed out before yields only a late sample.
+        if handoff.tried.is_empty() && !handoff.is_backlog {
+            let elapsed = now.since(handoff.sent);
+            self.swim.timeouts.note_ack(&mut self.cx, from, elapsed);
+        }
     }
 
     /// Continues a flush or a leave after a hand-off has ended or timed out.
@@ -207,6 +222,7 @@ impl Protocol {
         if self.store.has_unspread() || self.spreader.batcher.has_updates() {
             self.plan_flush();
         }
+
         self.end_leave_if_spread();
     }
 
@@ -215,6 +231,7 @@ impl Protocol {
         let silent_relay = handoff.to.clone();
         self.cx.io.counters.handoffs_lost += 1;
         self.check_port(&silent_relay, PortCue::MissedHandoff);
+
         match self.spreader.time_out(number, &mut handoff) {
             Ok(()) if self.cx.members.is_linked(&silent_relay) => {
                 self.retry(number, handoff, "the ack is overdue");
@@ -229,6 +246,7 @@ impl Protocol {
                 self.spreader.streams.release(&handoff);
             }
         }
+
         self.probe_silent(&silent_relay);
     }
 
@@ -239,6 +257,7 @@ impl Protocol {
         } else {
             next_relay(&self.swim, &mut self.cx, &handoff)
         };
+
         if !self.cx.members.is_live(&next) {
             self.spreader.streams.release(&handoff);
             let reason = "the relay is gone, and its range has no other member";
@@ -248,14 +267,17 @@ impl Protocol {
             });
             return;
         }
+
         if is_copy_useful(&mut self.spreader, &self.cx, &handoff, &next) {
             self.spreader.streams.release(&handoff);
             let relay = std::mem::replace(&mut handoff.to, next.clone());
-            self.cx.io.explain(CoreDecision::HandoffRepeated {
+            let decision = CoreDecision::HandoffRepeated {
                 relay,
                 next,
                 why: reason,
-            });
+            };
+            self.cx.io.explain(decision);
+
             handoff.stream_end = send_handoff(
                 &mut self.spreader,
                 &self.swim,
@@ -268,23 +290,24 @@ impl Protocol {
         } else {
             self.probe_silent(&next);
         }
+
         let timeouts = self.swim.timeouts.before_retry(&self.cx);
-        handoff.wait =
-            timeouts.until_review(&self.cx.members, &handoff.to, handoff.batch.payload.len());
+        let len = handoff.batch.payload.len();
+        handoff.wait = timeouts.until_review(&self.cx.members, &handoff.to, len);
         handoff.sent = self.cx.now.time;
         handoff.due = handoff.sent + handoff.wait;
         self.spreader.await_ack(&mut self.cx.io, number, handoff);
     }
 
-    /// Probes a silent relay ahead of its turn, which finds a path that a NAT has dropped or that
+    /// Probes a silent relay ahead of schedule, which finds a path that a NAT has dropped or that
     /// works only one way.
     pub(super) fn probe_silent(&mut self, id: &NodeId) {
-        let cx = &self.cx;
-        let heard = cx
-            .members
-            .get(id)
-            .is_some_and(|m| m.is_heard_within(cx.config.ping_interval, cx.now.time));
-        if !heard {
+        let interval = self.cx.config.ping_interval;
+        let now = self.cx.now.time;
+
+        let member = self.cx.members.get(id);
+        let is_responsive = member.is_some_and(|member| member.is_heard_within(interval, now));
+        if !is_responsive {
             self.probe_now(id);
         }
     }
@@ -305,11 +328,14 @@ fn is_copy_useful(
     let Some(member) = cx.members.get(next) else {
         return false;
     };
+
     let is_long = stream.backlog() >= LONG;
     if handoff.tried.contains(next) {
-        // It may have refused the batch.
-        return !member.linked || !is_long && member.heard > Some(handoff.sent);
+        // The relay may have refused the batch.
+        let was_heard_since = member.heard > Some(handoff.sent);
+        return !member.linked || (!is_long && was_heard_since);
     }
+
     let is_responsive = member.is_heard_within(cx.config.ping_interval, cx.now.time);
     !is_long || is_responsive || !cx.members.is_far(next)
 }
@@ -317,15 +343,19 @@ fn is_copy_useful(
 fn next_relay(swim: &Swim, cx: &mut Context, handoff: &Handoff) -> NodeId {
     let ring = cx.members.take_ring();
     let candidates: Vec<_> = members::within(&ring, &handoff.span).iter().collect();
+
     let mut except = handoff.tried.clone();
     except.push(handoff.batch.origin.clone());
-    let untried = choose_relay(cx, &candidates, &except);
-    let other = untried.or_else(|| handoff.tried_longest_ago(&cx.members));
-    let mut next = other.unwrap_or_else(|| handoff.to.clone());
+
+    let mut next = choose_relay(cx, &candidates, &except)
+        .or_else(|| handoff.tried_longest_ago(&cx.members))
+        .unwrap_or_else(|| handoff.to.clone());
+
     let helpers_into = |span: &Span| swim.indirect.helpers_into(cx, members::within(&ring, span));
     if let Some(helper) = handoff.next_helper(&cx.members, &next, helpers_into) {
         next = helper;
     }
+
     avoid_dial(
         cx,
         &ring,
@@ -334,6 +364,7 @@ fn next_relay(swim: &Swim, cx: &mut Context, handoff: &Handoff) -> NodeId {
         &mut next,
         handoff.may_detour,
     );
+
     cx.members.put_ring(ring);
     next
 }

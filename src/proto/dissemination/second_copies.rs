@@ -7,10 +7,10 @@ use super::{Batch, Route, Spreader};
 use crate::NodeId;
 use crate::proto::Time;
 
-/// A writer is lightly loaded while its small batches are this far apart on average. The copies
-/// stay below 1.2 Mbit/s.
+/// A writer is lightly loaded while the average interval between its small batches is no shorter.
+/// The copies stay below 1.2 Mbit/s.
 const APART: Duration = Duration::from_millis(10);
-/// The batches that may come at once.
+/// The number of batches that may come in a burst.
 const BURST: u32 = 20;
 /// The unacknowledged bytes from which a relay gets no copy. Losses can shrink a congestion window
 /// to little more.
@@ -18,7 +18,7 @@ const IN_FLIGHT_MAX: usize = 4 * 1024;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct SecondCopies {
-    /// Each batch moves this on by `APART`, so it runs ahead of the clock under a heavy load.
+    /// Each batch advances this time by `APART`, so it runs ahead of the clock under a heavy load.
     busy_until: Time,
     /// Copies for a zone's only relay. They wait for the next flush, or they would share a packet
     /// with the first.
@@ -31,6 +31,7 @@ impl SecondCopies {
         if !batch.has_local_writes || batch.needs_stream() {
             return false;
         }
+
         let limit = now + APART * BURST;
         self.busy_until = (self.busy_until.max(now) + APART).min(limit);
         self.busy_until < limit

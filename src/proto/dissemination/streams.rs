@@ -9,7 +9,7 @@ use crate::proto::{Member, Members, Time, membership::table::members::within};
 use crate::util::small_map::SmallMap;
 use crate::wire::Span;
 
-/// From this many bytes on, a batch or a backlog is *long*: it takes half a second at 256 kbit/s.
+/// The length from which a batch or a backlog is *long*: it takes half a second at 256 kbit/s.
 pub(super) const LONG: usize = 16 * 1024;
 
 #[derive(Clone, Debug, Default)]
@@ -19,9 +19,9 @@ pub(super) struct RelayStreams(SmallMap<NodeId, RelayStream>);
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RelayStream {
     sent: u64,
-    /// Nothing up to here is awaited any more.
+    /// No hand-off up to this position is pending any more.
     passed: u64,
-    /// The hand-offs that refer to this stream. Without any, it has no backlog.
+    /// The number of hand-offs that refer to this stream. Without any, it has no backlog.
     awaited: usize,
     /// When the relay last acknowledged a hand-off, or the backlog began.
     pub(super) moved: Time,
@@ -43,6 +43,7 @@ impl RelayStreams {
         if stream.backlog() == 0 {
             stream.moved = now;
         }
+
         stream.awaited += 1;
         stream.sent += len as u64;
         stream.sent
@@ -56,21 +57,23 @@ impl RelayStreams {
             .filter(|stream| stream.passed < end && end <= stream.sent)
     }
 
-    /// Notes a ping to a hand-off's relay, unless there was one or an ack within `quiet`. Returns
-    /// whether it did.
+    /// Records a ping to a hand-off's relay, unless there was a ping or an ack within `interval`.
+    /// Returns whether the ping is to be sent.
     pub(super) fn take_ping(&mut self, handoff: &Handoff, interval: Duration, now: Time) -> bool {
         let Some(stream) = self.holding(handoff) else {
             return false;
         };
+
         let is_due = now.since(stream.pinged.max(stream.moved)) >= interval;
         if is_due {
             stream.pinged = now;
         }
+
         is_due
     }
 
-    /// Notes the relay's ack of a hand-off, which shows that all earlier ones have left the stream
-    /// too.
+    /// Handles the relay's ack of a hand-off, which shows that all earlier ones have left the
+    /// stream too.
     pub(super) fn note_ack(&mut self, handoff: &Handoff, now: Time) {
         if let Some((stream, end)) = self.holding(handoff).zip(handoff.stream_end) {
             stream.passed = end;
@@ -80,14 +83,17 @@ impl RelayStreams {
 
     /// Stops waiting for a hand-off that has ended, or goes to another relay.
     pub(super) fn release(&mut self, handoff: &Handoff) {
-        if handoff.stream_end.is_some()
-            && let Some(stream) = self.0.get_mut(&handoff.to)
-        {
-            // The relay may have been forgotten meanwhile.
-            stream.awaited = stream.awaited.saturating_sub(1);
-            if stream.awaited == 0 {
-                stream.passed = stream.sent;
-            }
+        if handoff.stream_end.is_none() {
+            return;
+        }
+        let Some(stream) = self.0.get_mut(&handoff.to) else {
+            return;
+        };
+
+        // The relay may have been forgotten meanwhile.
+        stream.awaited = stream.awaited.saturating_sub(1);
+        if stream.awaited == 0 {
+            stream.passed = stream.sent;
         }
     }
 
@@ -119,6 +125,7 @@ impl RelayStreams {
             .filter(|id| members.can_relay(id));
         let quickest = relays.min_by_key(|id| self.delay(members, id)).cloned();
         members.put_ring(ring);
+
         quickest
     }
 
@@ -129,6 +136,7 @@ impl RelayStreams {
             .get(relay)
             .and_then(Member::rtt)
             .map_or(Duration::ZERO, |rtt| rtt.smooth);
+
         rtt + Duration::from_micros(self.backlog(relay) as u64) // at 8 Mbit/s
     }
 }

@@ -73,13 +73,14 @@ impl Context {
         }
     }
 
-    /// Takes the next output. The bundles come last.
+    /// Dequeues the next output. The bundles come last.
     pub(in crate::proto) fn next_output(&mut self) -> Option<Output> {
         if self.io.outputs.is_empty()
             && let Some((to, bundle)) = self.io.bundles.pop_first()
         {
             self.send(&to, bundle);
         }
+
         self.io.outputs.pop_front()
     }
 
@@ -95,22 +96,28 @@ impl Context {
     /// an older build.
     pub(in crate::proto) fn version_with(&self, peer: &NodeId) -> u8 {
         let (oldest, newest) = self.io.versions;
-        let linked = self.members.get(peer).filter(|member| member.linked);
-        u8::try_from(linked.map_or(oldest, |member| member.speaks.clamp(oldest, newest)))
-            .unwrap_or(u8::MAX)
+        let version = match self.members.get(peer) {
+            Some(member) if member.linked => member.speaks.clamp(oldest, newest),
+            _ => oldest,
+        };
+
+        u8::try_from(version).unwrap_or(u8::MAX)
     }
 
-    /// Asks for the next gossip tick. Ticks without work are skipped, so that an idle node sleeps.
+    /// Schedules the next gossip tick. Ticks without work are skipped, so that an idle node sleeps.
     /// The others keep their phase, or all nodes would tick together after an update.
     pub(in crate::proto) fn plan_gossip(&mut self) {
-        let interval = self.config.gossip_interval;
-        let passed =
-            self.now.time.since(self.io.gossiped).as_micros() % interval.as_micros().max(1);
-        let rest =
-            interval.saturating_sub(Duration::from_micros(passed.try_into().unwrap_or(u64::MAX)));
-        if self.io.timers.at(&Timer::Gossip).is_none() {
-            self.io.timers.set(Timer::Gossip, self.now.time + rest);
+        if self.io.timers.at(&Timer::Gossip).is_some() {
+            return;
         }
+
+        let interval = self.config.gossip_interval;
+        let since_tick = self.now.time.since(self.io.gossiped);
+        let phase_micros = since_tick.as_micros() % interval.as_micros().max(1);
+        let phase = Duration::from_micros(phase_micros.try_into().unwrap_or(u64::MAX));
+
+        let next_tick = self.now.time + interval.saturating_sub(phase);
+        self.io.timers.set(Timer::Gossip, next_tick);
     }
 
     pub(in crate::proto) fn event_data(
@@ -119,11 +126,7 @@ impl Context {
         id: Option<NodeId>,
         data: EventData,
     ) {
-        self.io.outputs.push_back(Output::Event(ClusterEvent::new(
-            kind,
-            id,
-            self.now.wall(),
-            data,
-        )));
+        let event = ClusterEvent::new(kind, id, self.now.wall(), data);
+        self.io.outputs.push_back(Output::Event(event));
     }
 }

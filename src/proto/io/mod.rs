@@ -57,7 +57,7 @@ impl Io {
         self.outputs.push_back(Output::Decided(decision));
     }
 
-    /// A random part of `span`.
+    /// A random duration of at most `max`.
     pub(super) fn jitter(&mut self, max: Duration) -> Duration {
         let micros = u64::try_from(max.as_micros()).unwrap_or(u64::MAX);
         Duration::from_micros(self.rng.u64(0..=micros))

@@ -5,7 +5,8 @@ use std::time::Duration;
 use crate::proto::{Now, Protocol};
 use crate::wire::{RecordBatch, WireRecord};
 
-/// Further samples are dropped. Reached only if the host never collects them, as in the simulator.
+/// The maximum number of buffered samples. Further ones are dropped, which happens only if the host
+/// never collects them, as in the simulator.
 const WAITING_MAX: usize = 1_024;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -33,13 +34,13 @@ impl Sample {
             .iter()
             .map(|record| record.timestamp_ms)
             .max()?;
+
         // Clock skew can make the delay negative.
-        Some(Self::Spread(Duration::from_millis(
-            now.wall_ms.saturating_sub(newest),
-        )))
+        let delay_ms = now.wall_ms.saturating_sub(newest);
+        Some(Self::Spread(Duration::from_millis(delay_ms)))
     }
 
-    /// Adds the sample to those that wait for the driver, unless there are too many.
+    /// Adds the sample to the buffer for the driver, unless that is full.
     pub(in crate::proto) fn keep_in(self, buffer: &mut Vec<Self>) {
         if buffer.len() < WAITING_MAX {
             buffer.push(self);

@@ -30,6 +30,7 @@ fn shapes(len: u32) -> Vec<Shape> {
         map: (0..len).map(|key| (key, len - key)).collect(),
     };
     let address = "[2001:db8::7]:443".parse().unwrap();
+
     vec![
         Shape::Unit,
         Shape::Newtype(address),
@@ -52,11 +53,13 @@ fn every_shape_is_read_at_every_width_of_its_length() {
 fn every_marker_means_what_it_means_to_rmp_serde() {
     let byte = prop_oneof![0_u8..3, 0xa0_u8..0xa3, any::<u8>()];
     proptest!(|(rest in prop::collection::vec(byte, 0..16))| {
-        for marker in 0..=u8::MAX {
-            let bytes = [&[marker], &rest[..]].concat();
-            prop_assert_eq!(from_slice::<Json>(&bytes).ok(), rmp_serde::from_slice::<Json>(&bytes).ok());
-        }
-    });
+            for marker in 0..=u8::MAX {
+                let bytes = [&[marker], &rest[..]].concat();
+    let actual = from_slice::<Json>(&bytes).ok();
+    let expected = rmp_serde::from_slice::<Json>(&bytes).ok();
+    prop_assert_eq!(actual, expected);
+            }
+        });
 }
 
 #[test]
@@ -85,11 +88,13 @@ fn appended_fields_are_skipped_and_noticed() {
     struct Known {
         first: u8,
     }
+
     let with_extension = b"\x92\x92\x01\xd4\x05\x00\x07";
     assert_eq!(
         if_extended(with_extension),
         Some((Known { first: 1 }, 7_u8))
     );
+
     assert_eq!(if_extended::<Known>(b"\x91\x01"), None);
     assert_eq!(
         from_slice::<Known>(b"\xdd\xff\xff\xff\xff\x01\x02"),

@@ -17,7 +17,7 @@ pub(super) enum WireToken<'a> {
 }
 
 impl<'a> WireToken<'a> {
-    /// Consumes the first token of `rest`. Returns `None` if it is cut short, reserved or an
+    /// Consumes the first token of `rest`. Returns `None` if it is truncated, reserved or an
     /// extension.
     pub(super) fn take(rest: &mut &'a [u8]) -> Option<Self> {
         let [marker] = chunk(rest)?;
@@ -29,9 +29,9 @@ impl<'a> WireToken<'a> {
             NIL => Self::Nil,
             0xc2 => Self::Bool(false),
             0xc3 => Self::Bool(true),
-            0xc4 => Self::Bytes(body(u8::from_be_bytes(chunk(rest)?).into(), rest)?),
-            0xc5 => Self::Bytes(body(u16::from_be_bytes(chunk(rest)?).into(), rest)?),
-            0xc6 => Self::Bytes(body(u32::from_be_bytes(chunk(rest)?), rest)?),
+            0xc4 => Self::Bytes(prefixed_by_u8(rest)?),
+            0xc5 => Self::Bytes(prefixed_by_u16(rest)?),
+            0xc6 => Self::Bytes(prefixed_by_u32(rest)?),
             0xca => Self::Float(f32::from_be_bytes(chunk(rest)?).into()),
             0xcb => Self::Float(f64::from_be_bytes(chunk(rest)?)),
             0xcc => Self::Unsigned(u8::from_be_bytes(chunk(rest)?).into()),
@@ -42,9 +42,9 @@ impl<'a> WireToken<'a> {
             0xd1 => Self::Signed(i16::from_be_bytes(chunk(rest)?).into()),
             0xd2 => Self::Signed(i32::from_be_bytes(chunk(rest)?).into()),
             0xd3 => Self::Signed(i64::from_be_bytes(chunk(rest)?)),
-            0xd9 => Self::Text(body(u8::from_be_bytes(chunk(rest)?).into(), rest)?),
-            0xda => Self::Text(body(u16::from_be_bytes(chunk(rest)?).into(), rest)?),
-            0xdb => Self::Text(body(u32::from_be_bytes(chunk(rest)?), rest)?),
+            0xd9 => Self::Text(prefixed_by_u8(rest)?),
+            0xda => Self::Text(prefixed_by_u16(rest)?),
+            0xdb => Self::Text(prefixed_by_u32(rest)?),
             0xdc => Self::Array(u16::from_be_bytes(chunk(rest)?).into()),
             0xdd => Self::Array(u32::from_be_bytes(chunk(rest)?)),
             0xde => Self::Map(u16::from_be_bytes(chunk(rest)?).into()),
@@ -53,6 +53,24 @@ impl<'a> WireToken<'a> {
             0xc1 | 0xc7..=0xc9 | 0xd4..=0xd8 => return None,
         })
     }
+}
+
+#[inline]
+fn prefixed_by_u8<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = u8::from_be_bytes(chunk(rest)?);
+    body(len.into(), rest)
+}
+
+#[inline]
+fn prefixed_by_u16<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = u16::from_be_bytes(chunk(rest)?);
+    body(len.into(), rest)
+}
+
+#[inline]
+fn prefixed_by_u32<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = u32::from_be_bytes(chunk(rest)?);
+    body(len, rest)
 }
 
 fn chunk<const LEN: usize>(rest: &mut &[u8]) -> Option<[u8; LEN]> {
