@@ -37,10 +37,15 @@ pub(in crate::proto) struct Timeouts {
 /// Evidence that concerns several parts.
 impl Timeouts {
     /// Takes the time that the ack of a ping or a hand-off took.
-    pub(in crate::proto) fn note_ack(&mut self, cx: &mut Context, from: &NodeId, took: Duration) {
+    pub(in crate::proto) fn note_ack(
+        &mut self,
+        cx: &mut Context,
+        from: &NodeId,
+        elapsed: Duration,
+    ) {
         self.overload
-            .note_ack(&cx.members, from, took, cx.io.entered);
-        cx.members.note_rtt(from, took);
+            .note_ack(&cx.members, from, elapsed, cx.io.entered);
+        cx.members.note_rtt(from, elapsed);
     }
 }
 
@@ -75,15 +80,15 @@ impl Timeouts {
 
     /// The wait for a probe's direct ack, and the longest wait for the whole probe.
     pub(super) fn for_probe(&self, cx: &Context, target: &NodeId) -> (Duration, Duration) {
-        let any = self.for_any_ack(&cx.config);
-        let direct = if cx.members.is_linked(target) {
+        let max_timeout = self.for_any_ack(&cx.config);
+        let direct_timeout = if cx.members.is_linked(target) {
             self.for_ack(cx, target)
         } else {
-            any
+            max_timeout
         };
         (
-            direct,
-            (direct + any).min(cx.config.ping_interval * self.awareness.factor()),
+            direct_timeout,
+            (direct_timeout + max_timeout).min(cx.config.ping_interval * self.awareness.factor()),
         )
     }
 }
@@ -121,14 +126,14 @@ impl Timeouts {
     /// The wait before a hand-off is repeated. It grows under overload, except in a full mesh,
     /// whose trees are too shallow for retries to multiply.
     pub(in crate::proto) fn before_retry(&self, cx: &Context) -> RetryWait {
-        let busy = if cx.is_meshed() {
+        let overload_delay = if cx.is_meshed() {
             Duration::ZERO
         } else {
             self.overload.delay(cx.io.entered)
         };
         RetryWait {
             review_by: cx.config.gossip_interval / 2,
-            busy,
+            busy: overload_delay,
         }
     }
 }
@@ -156,9 +161,9 @@ impl RetryWait {
     }
 
     /// Adds the allowances to the time that a path needs.
-    pub(in crate::proto) fn after(self, path: Duration, len: usize) -> Duration {
-        let bulk = Duration::from_millis((len / RETRY_BYTES_PER_MS) as u64);
-        path.clamp(RETRY_MIN, RETRY_MAX) + bulk + self.busy
+    pub(in crate::proto) fn after(self, path_time: Duration, len: usize) -> Duration {
+        let transfer_time = Duration::from_millis((len / RETRY_BYTES_PER_MS) as u64);
+        path_time.clamp(RETRY_MIN, RETRY_MAX) + transfer_time + self.busy
     }
 
     /// The time until a hand-off is first reviewed. On a far path that is long before its ack is

@@ -23,8 +23,8 @@ pub(in crate::proto) struct WrongClocks(SmallMap<NodeId, Time>);
 impl WrongClocks {
     /// Warns if a node's clock has just shown a time that is far from this node's.
     pub(in crate::proto) fn compare(&mut self, cx: &mut Context, node: &NodeId, wall_ms: u64) {
-        let by_ms = wall_ms.abs_diff(cx.now.wall_ms);
-        if by_ms < DIFFERENCE_MIN_MS {
+        let difference_ms = wall_ms.abs_diff(cx.now.wall_ms);
+        if difference_ms < DIFFERENCE_MIN_MS {
             return;
         }
         cx.io.counters.clock_differences += 1;
@@ -32,7 +32,7 @@ impl WrongClocks {
         named.retain(|_, at| cx.now.time.since(*at) < NAMED_EVERY);
         if named.len() < NAMED_MAX && !named.contains_key(node) {
             named.insert(node.clone(), cx.now.time);
-            let by = Duration::from_millis(by_ms);
+            let by = Duration::from_millis(difference_ms);
             let is_ahead = wall_ms > cx.now.wall_ms;
             cx.io.outputs.push_back(Output::ClockDiffers {
                 node: node.clone(),

@@ -115,12 +115,12 @@ impl PortChecks {
     }
 
     /// Starts a check, if the budget of its cue allows.
-    fn begin(&mut self, cx: &mut Context, id: &NodeId, cue: PortCue) {
-        if !self.budgets[cue as usize].take(&cx.members.me().body.node_id, cx.now.time) {
+    fn begin(&mut self, cx: &mut Context, id: &NodeId, reason: PortCue) {
+        if !self.budgets[reason as usize].take(&cx.members.me().body.node_id, cx.now.time) {
             return;
         }
         let probe = self.next_probe();
-        let is_reported = cue == PortCue::Report;
+        let is_reported = reason == PortCue::Report;
         let check = PortCheck {
             stage: Stage::FirstProbe,
             tries: 0,
@@ -168,8 +168,8 @@ impl Swim {
 
 impl Protocol {
     /// Starts to check a member's port, if a refusal would mean anything.
-    pub(in crate::proto) fn check_port(&mut self, id: &NodeId, cue: PortCue) {
-        let is_reported = cue == PortCue::Report;
+    pub(in crate::proto) fn check_port(&mut self, id: &NodeId, reason: PortCue) {
+        let is_reported = reason == PortCue::Report;
         if let Some(check) = self.swim.ports.running.get_mut(id) {
             check.is_reported |= is_reported;
             return;
@@ -184,7 +184,7 @@ impl Protocol {
             && !self.swim.leave.has_begun()
             && may_check(&self.cx, &self.swim.lost, id)
         {
-            self.swim.ports.begin(&mut self.cx, id, cue);
+            self.swim.ports.begin(&mut self.cx, id, reason);
         }
     }
 

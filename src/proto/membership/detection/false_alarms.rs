@@ -36,7 +36,7 @@ impl FalseAlarms {
     pub(in crate::proto::membership) fn recent(&self, now: Time) -> u32 {
         self.0
             .iter()
-            .map(|(_, at)| u32::from(now.since(*at) < REMEMBERED))
+            .map(|(_, cleared_at)| u32::from(now.since(*cleared_at) < REMEMBERED))
             .sum()
     }
 }

@@ -57,8 +57,8 @@ impl LatePing {
 /// Whether a connection that has not answered a ping is merely slow, so that another one would be
 /// no better. Without this, a node on a thin line delays the small writes of its zone by half as
 /// much again during a load.
-pub(super) fn is_merely_slow(path: PathReport, waited: Duration) -> bool {
-    path.since_ack < waited || path.is_queued && waited < path.answer_within
+pub(super) fn is_merely_slow(path: PathReport, elapsed: Duration) -> bool {
+    path.since_ack < elapsed || path.is_queued && elapsed < path.answer_within
 }
 
 /// Returns the start of the member's grace, which is now unless one has begun since its last

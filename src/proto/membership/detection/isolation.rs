@@ -42,14 +42,14 @@ impl Isolation {
         self.heard
     }
 
-    pub(in crate::proto) fn note_heard(&mut self, at: Time) {
-        self.heard = at;
+    pub(in crate::proto) fn note_heard(&mut self, time: Time) {
+        self.heard = time;
     }
 
     /// Stops counting a member's death, or a few quick restarts would look like the loss of a
     /// majority.
     pub(in crate::proto) fn forget_death(&mut self, id: &NodeId) {
-        self.deaths.retain(|(_, dead)| dead != id);
+        self.deaths.retain(|(_, dead_id)| dead_id != id);
     }
 
     /// Whether a member was declared dead during the current isolation.

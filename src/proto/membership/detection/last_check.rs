@@ -84,10 +84,10 @@ impl LastChecks {
     }
 
     /// Abandons the running checks, to begin them again at `until`.
-    pub(super) fn postpone(&mut self, io: &mut Io, prober: &mut Prober, until: Time) {
+    pub(super) fn postpone(&mut self, io: &mut Io, prober: &mut Prober, restart_at: Time) {
         for suspect in self.suspects().cloned().collect::<Vec<_>>() {
             self.take(io, prober, &suspect);
-            io.timers.set(Timer::Suspicion(suspect), until);
+            io.timers.set(Timer::Suspicion(suspect), restart_at);
         }
     }
 
@@ -103,12 +103,12 @@ impl LastChecks {
         suspect: &NodeId,
         paths: PathReports<'_>,
     ) -> Option<Time> {
-        let late = LatePing {
+        let late_ping = LatePing {
             sent: self.0.get(suspect)?.begun,
             counts_from: cx.members.get(suspect)?.since,
             excuses_for: suspicion::shortest(&cx.config, cx.members.live()),
         };
-        late.grant_grace(cx, suspect, paths(suspect))
+        late_ping.grant_grace(cx, suspect, paths(suspect))
     }
 
     fn take(&mut self, io: &mut Io, prober: &mut Prober, suspect: &NodeId) -> Option<Check> {
@@ -135,12 +135,12 @@ impl Check {
     /// The time by which all witnesses should have answered. A queue on the way can outlast the
     /// ping timeout.
     fn answers_due(&self, paths: PathReports<'_>) -> Time {
-        let waits = self
+        let timeouts = self
             .witnesses
             .iter()
             .filter_map(paths)
             .map(|path| path.answer_within);
-        self.begun + waits.max().unwrap_or_default()
+        self.begun + timeouts.max().unwrap_or_default()
     }
 
     /// Interprets a suspect's silence. `has_helper` if this node reaches its zone only through a
@@ -148,14 +148,14 @@ impl Check {
     fn silence(
         &self,
         members: &Members,
-        lost: &LostZones,
+        lost_zones: &LostZones,
         suspect: &Member,
         has_helper: bool,
     ) -> Silence {
         if self.neighbours == 0 {
             return Silence::Death; // in the local zone, or alone in its zone
         }
-        if lost.contains(&suspect.body.zone) {
+        if lost_zones.contains(&suspect.body.zone) {
             return Silence::Death; // the zone has been lost for `dead_node_reclaim`
         }
         let is_heard =

@@ -150,7 +150,7 @@ impl Protocol {
     /// Keeps a member suspect while its zone is lost, regardless of accusations.
     pub(super) fn suspect_for_zone(&mut self, id: &NodeId) {
         let now = self.cx.now;
-        let Some(until) = self.swim.lost.excused_until(&self.cx, id) else {
+        let Some(deadline) = self.swim.lost.excused_until(&self.cx, id) else {
             return;
         };
         if self
@@ -177,7 +177,7 @@ impl Protocol {
         self.cx
             .io
             .timers
-            .set(Timer::Suspicion(id.clone()), until.max(now.time));
+            .set(Timer::Suspicion(id.clone()), deadline.max(now.time));
     }
 
     /// Recovers a lost zone when a member of it is heard. Suspects accused from within the zone get

@@ -31,25 +31,25 @@ impl Overload {
         &mut self,
         members: &Members,
         from: &NodeId,
-        took: Duration,
+        elapsed: Duration,
         now: Time,
     ) {
-        if took >= QUEUED
+        if elapsed >= QUEUED
             && let Some(path) = members.get(from).and_then(Member::rtt)
-            && took >= path.least * 2 + QUEUED
+            && elapsed >= path.least * 2 + QUEUED
         {
-            self.note_slow_ack(from, took.saturating_sub(path.least), now);
+            self.note_slow_ack(from, elapsed.saturating_sub(path.least), now);
         }
     }
 
     /// An overload takes two slow peers, since one may have been paused, or may stall on purpose.
-    fn note_slow_ack(&mut self, from: &NodeId, queued: Duration, now: Time) {
-        let previous = self.slow_ack.replace((from.clone(), queued, now));
+    fn note_slow_ack(&mut self, from: &NodeId, queue_time: Duration, now: Time) {
+        let previous = self.slow_ack.replace((from.clone(), queue_time, now));
         if let Some((other, before, at)) = previous
             && other != *from
             && now.since(at) < ACKS_MAX
         {
-            self.raise((queued.min(before) * 4).min(ACKS_MAX), now);
+            self.raise((queue_time.min(before) * 4).min(ACKS_MAX), now);
         }
     }
 

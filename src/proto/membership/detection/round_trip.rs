@@ -42,12 +42,12 @@ impl Rtt {
 impl Protocol {
     /// Takes the shortest round trip that the transport has seen, if it is news. The handshake's
     /// sample includes the time for signatures, and a member's first probe may be a minute away.
-    pub(crate) fn handle_round_trip(&mut self, peer: &NodeId, least: Duration) {
+    pub(crate) fn handle_round_trip(&mut self, peer: &NodeId, min_rtt: Duration) {
         if let Some(member) = self.cx.members.get(peer)
             && let Some(rtt) = member.rtt()
-            && least < rtt.least
+            && min_rtt < rtt.least
         {
-            self.cx.members.note_rtt(peer, least);
+            self.cx.members.note_rtt(peer, min_rtt);
         }
     }
 }
@@ -62,9 +62,9 @@ mod tests {
         let ms = Duration::from_millis;
         let mut a = core("a");
         a.handle_connected(&id("b"), &core("b").introduction(None), None, ms(80), at(0));
-        for (reported, expected) in [(90, 80), (1, 1), (25, 1)] {
-            a.handle_round_trip(&id("b"), ms(reported));
-            assert_eq!(a.node(&id("b")).unwrap().rtt, Some(ms(expected)));
+        for (reported_ms, expected_ms) in [(90, 80), (1, 1), (25, 1)] {
+            a.handle_round_trip(&id("b"), ms(reported_ms));
+            assert_eq!(a.node(&id("b")).unwrap().rtt, Some(ms(expected_ms)));
         }
     }
 }

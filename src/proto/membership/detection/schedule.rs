@@ -52,12 +52,12 @@ impl Schedule {
 /// both ends allows for early and late timers.
 pub(crate) fn offset(
     period: Duration,
-    (rank, place): (usize, u64),
+    (rank, position): (usize, u64),
     step: usize,
     nodes: usize,
 ) -> Duration {
     let half = u32::from(rank / step.min(nodes - step) % 2 == 1);
-    period * (16 + 128 * half + u32::from(place.to_le_bytes()[0] % 32)) / 256
+    period * (16 + 128 * half + u32::from(position.to_le_bytes()[0] % 32)) / 256
 }
 
 /// log10, rounded up; at least 1.

@@ -33,8 +33,8 @@ pub(crate) struct Suspicion {
 
 /// The minimum timeout: `suspicion-mult · max(1, log10 members) · ping-interval`.
 pub(crate) fn shortest(config: &ProtocolConfig, members: usize) -> Duration {
-    if let Some(fixed) = config.suspicion {
-        return fixed;
+    if let Some(fixed_timeout) = config.suspicion {
+        return fixed_timeout;
     }
     let members = f64::from(u32::try_from(members).unwrap_or(u32::MAX));
     let scale = members.max(1.0).log10().max(1.0);
@@ -73,9 +73,9 @@ impl Suspicion {
     /// Counts an earlier accusation that this node only forwarded, unless it is older than any
     /// suspicion gets. A node that heard the suspect last thus declares it dead together with the
     /// others.
-    pub(crate) fn note_forwarded(&mut self, at: Time) {
-        if self.since.since(at) < self.max {
-            self.accused = at;
+    pub(crate) fn note_forwarded(&mut self, accused_at: Time) {
+        if self.since.since(accused_at) < self.max {
+            self.accused = accused_at;
         }
     }
 

@@ -45,11 +45,11 @@ impl Members {
 
     /// The ring indexes of the local zone, or the whole ring if this node is alone in its zone.
     pub(in crate::proto) fn local_part(&mut self) -> Range<usize> {
-        let home = self.part_of(&self.my_zone().clone());
-        if home.is_empty() {
+        let local_range = self.part_of(&self.my_zone().clone());
+        if local_range.is_empty() {
             0..self.ring().len()
         } else {
-            home
+            local_range
         }
     }
 
@@ -65,12 +65,12 @@ impl Members {
 impl Context {
     /// The ring indexes to draw a push-pull partner from.
     pub(in crate::proto) fn part_to_compare_with(&mut self) -> Range<usize> {
-        let home = self.members.local_part();
+        let local_range = self.members.local_part();
         let all = 0..self.members.ring().len();
-        if home == all || self.io.rng.u8(..100) < REMOTE_PERCENT {
+        if local_range == all || self.io.rng.u8(..100) < REMOTE_PERCENT {
             all
         } else {
-            home
+            local_range
         }
     }
 
@@ -109,37 +109,44 @@ pub(super) struct RemoteTurn {
 impl RemoteTurn {
     /// The turn in a period, if it has one.
     pub(super) fn of(members: &mut Members, period: u64) -> Option<Self> {
-        let home = members.part_of(&members.my_zone().clone());
+        let local_range = members.part_of(&members.my_zone().clone());
         let me = RingPlace::of(members.me());
         let ring = members.ring();
-        if !period.is_multiple_of(REMOTE_EVERY) || home.is_empty() || home.len() == ring.len() {
+        if !period.is_multiple_of(REMOTE_EVERY)
+            || local_range.is_empty()
+            || local_range.len() == ring.len()
+        {
             return None; // a node alone in its zone probes remote members every period anyway
         }
-        let rank = ring[home.clone()].partition_point(|other| *other < me) as u64;
+        let rank = ring[local_range.clone()].partition_point(|other| *other < me) as u64;
         Some(Self {
             number: period / REMOTE_EVERY,
-            home,
+            home: local_range,
             rank,
         })
     }
 
     /// The target among the remote members that the overlay keeps.
     pub(super) fn target_among(&self, partners: Vec<NodeId>) -> Option<NodeId> {
-        let at = (self.number + self.rank) % partners.len() as u64;
-        partners.into_iter().nth(usize::try_from(at).ok()?)
+        let index = (self.number + self.rank) % partners.len() as u64;
+        partners.into_iter().nth(usize::try_from(index).ok()?)
     }
 
     /// The target among all remote members.
     pub(super) fn target_in_mesh(&self, members: &mut Members) -> Option<NodeId> {
         let ring = members.ring();
-        let home = &self.home;
-        let remote = (ring.len() - home.len()) as u64;
-        let nodes = home.len() as u64 + 1;
+        let local_range = &self.home;
+        let remote = (ring.len() - local_range.len()) as u64;
+        let nodes = local_range.len() as u64 + 1;
         // Rotate the pairs, so that a member is not always judged over the same bad path.
         let rank = (self.rank + (self.number.wrapping_mul(MIX) >> 32)) % nodes;
         let at =
             usize::try_from(self.number.wrapping_mul(nodes).wrapping_add(rank) % remote).ok()?;
-        let place = if at < home.start { at } else { at + home.len() };
+        let place = if at < local_range.start {
+            at
+        } else {
+            at + local_range.len()
+        };
         ring.get(place).map(|place| place.node_id.clone())
     }
 }
@@ -147,7 +154,7 @@ impl RemoteTurn {
 /// The answer for a remote node that missed a member's death and still waits for a confirmation.
 pub(super) fn confirm_for_remote(
     members: &Members,
-    asker: &NodeId,
+    requester: &NodeId,
     solicit: &Solicit,
 ) -> Option<Accusation> {
     let Solicit {
@@ -157,7 +164,7 @@ pub(super) fn confirm_for_remote(
     } = solicit;
     let is_remote = |zone: &Zone| {
         members
-            .get(asker)
+            .get(requester)
             .is_some_and(|asker| asker.body.zone != *zone)
     };
     let is_gone = match (members.get(node_id), members.forgotten(node_id)) {

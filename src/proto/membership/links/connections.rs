@@ -48,7 +48,7 @@ impl Dials {
     pub(in crate::proto) fn forget(&mut self, member: &Member) {
         let id = &member.body.node_id;
         self.links -= usize::from(member.linked);
-        self.due.retain(|due| due != id);
+        self.due.retain(|queued_id| queued_id != id);
     }
 
     /// Marks a member as connected, and cancels its planned dial.
@@ -235,17 +235,17 @@ impl Protocol {
     pub(crate) fn handle_dial_failed(
         &mut self,
         peer: &NodeId,
-        refused: Option<CloseCode>,
+        close_code: Option<CloseCode>,
         now: Now,
     ) {
         self.enter(now);
-        rejoin::stop_if_refused(&mut self.cx, peer, refused);
+        rejoin::stop_if_refused(&mut self.cx, peer, close_code);
         self.cx.members.note(peer, |member| {
             member.failed_dials = member.failed_dials.saturating_add(1);
         });
         self.swim.end_dial(&mut self.cx, peer);
         self.swim.plan_dial(&mut self.cx, peer);
-        if refused.is_none() {
+        if close_code.is_none() {
             self.look_for_path(peer);
         }
     }

@@ -129,9 +129,9 @@ impl Protocol {
         };
         let known = self.cx.members.get(peer).is_some();
         let was_forgotten = self.cx.members.forgotten(peer).is_some();
-        let claimed = self.on_claim(peer, &hello.claim, ClaimOrigin::Directly);
+        let outcome = self.on_claim(peer, &hello.claim, ClaimOrigin::Directly);
         // It has entered the cluster here, so no other member may know it.
-        if claimed == ClaimOutcome::News
+        if outcome == ClaimOutcome::News
             && introduction.your_epoch == 0
             && let Some(claim) = self.cx.members.claim_with_chain(peer)
         {
@@ -142,16 +142,16 @@ impl Protocol {
         }
         self.swim.dials.note_connected(&mut self.cx, peer);
         if hello.signed != self.cx.config.signed {
-            let differs = Output::SigningDiffers(peer.clone());
-            self.cx.io.outputs.push_back(differs);
+            let output = Output::SigningDiffers(peer.clone());
+            self.cx.io.outputs.push_back(output);
         }
         self.cx.members.note(peer, |member| {
             member.speaks = introduction.versions.1;
-            let notes = member.notes_mut();
-            notes.seen_at = None; // the peer reports it again
-            notes.rtt.get_or_insert(Rtt::sampled(None, rtt));
-            notes.disabled = hello.disabled.iter().map(Into::into).collect();
-            notes.signed_types = hello.signed;
+            let details = member.notes_mut();
+            details.seen_at = None; // the peer reports it again
+            details.rtt.get_or_insert(Rtt::sampled(None, rtt));
+            details.disabled = hello.disabled.iter().map(Into::into).collect();
+            details.signed_types = hello.signed;
         });
         self.swim.indirect.end(&mut self.cx.members, peer);
         self.hear(peer);
@@ -210,22 +210,22 @@ impl Context {
         &mut self,
         limit: &mut RateLimit,
         from: &NodeId,
-        seen: SeenAt,
+        report: SeenAt,
     ) {
         let known = self
             .members
             .get(from)
             .and_then(|member| member.notes().seen_at);
-        if known == Some(seen.address) || !limit.take(from, self.now.time) {
+        if known == Some(report.address) || !limit.take(from, self.now.time) {
             return;
         }
         self.members.note(from, |member| {
-            member.notes_mut().seen_at = Some(seen.address);
+            member.notes_mut().seen_at = Some(report.address);
         });
         if self.members.seen_elsewhere_by(from).is_some() {
             self.io.outputs.push_back(Output::SeenAt {
                 by: from.clone(),
-                address: seen.address,
+                address: report.address,
             });
         }
     }

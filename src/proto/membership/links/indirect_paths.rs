@@ -198,14 +198,14 @@ impl IndirectPaths {
         &'a self,
         members: &'a Members,
         member: &Member,
-        of_zone: impl FnOnce() -> Option<&'a NodeId>,
+        zone_helper: impl FnOnce() -> Option<&'a NodeId>,
     ) -> NodeInfo {
         let mut info = member.info();
         if self.has_paths() && member.is_live() && !member.is_direct() {
             info.reached_through = self
                 .helpers_of(members, &member.body.node_id)
                 .next()
-                .or_else(of_zone)
+                .or_else(zone_helper)
                 .cloned();
         }
         info
@@ -219,13 +219,13 @@ impl Protocol {
         id: &NodeId,
         helper: &NodeId,
         seq: u64,
-        awaited: Vec<NodeId>,
+        pending_helpers: Vec<NodeId>,
     ) {
         let path = IndirectPath {
             helpers: vec![helper.clone()],
             found: self.cx.now.time,
             seq,
-            awaited,
+            awaited: pending_helpers,
         };
         let is_new = self.swim.indirect.paths.insert(id.clone(), path).is_none();
         self.cx.members.note(id, |member| member.indirect = true);
@@ -335,13 +335,13 @@ impl Protocol {
 
 /// The members to probe after a new path to `id`: quiet ones of its zone, which the same cause may
 /// affect. The schedule would take minutes to reach them.
-fn follow_ups(cx: &Context, id: &NodeId, lacks_path: impl Fn(&Member) -> bool) -> Vec<NodeId> {
+fn follow_ups(cx: &Context, id: &NodeId, is_missing_path: impl Fn(&Member) -> bool) -> Vec<NodeId> {
     let Some(zone) = cx.members.get(id).map(|member| &member.body.zone) else {
         return Vec::new();
     };
     let is_quiet = |member: &Member| {
         member.body.zone == *zone
-            && lacks_path(member)
+            && is_missing_path(member)
             && !member.is_heard_within(cx.config.ping_interval, cx.now.time)
     };
     let mut quiet: Vec<_> = cx
@@ -360,15 +360,15 @@ fn follow_ups(cx: &Context, id: &NodeId, lacks_path: impl Fn(&Member) -> bool) -
 }
 
 /// Keeps the first occurrence of each id, and at most `most` ids.
-pub(super) fn distinct<'a>(ids: impl IntoIterator<Item = &'a NodeId>, most: usize) -> Vec<NodeId> {
-    let mut kept = Vec::new();
+pub(super) fn distinct<'a>(ids: impl IntoIterator<Item = &'a NodeId>, max: usize) -> Vec<NodeId> {
+    let mut unique_ids = Vec::new();
     for id in ids {
-        if kept.len() == most {
+        if unique_ids.len() == max {
             break;
         }
-        if !kept.contains(id) {
-            kept.push(id.clone());
+        if !unique_ids.contains(id) {
+            unique_ids.push(id.clone());
         }
     }
-    kept
+    unique_ids
 }

@@ -108,8 +108,8 @@ impl Overlay {
 
     /// Releases the connections that have been surplus for a whole sweep.
     fn release_surplus(&mut self, cx: &mut Context, sync_state: &SyncState) {
-        let is_held = self.held_until.is_some_and(|until| cx.now.time < until);
-        if is_held || !sync_state.is_synced() || !self.is_established(&cx.members) {
+        let is_retaining = self.held_until.is_some_and(|until| cx.now.time < until);
+        if is_retaining || !sync_state.is_synced() || !self.is_established(&cx.members) {
             return;
         }
         let surplus = cx
@@ -132,14 +132,14 @@ impl Protocol {
 
     /// Chooses the members to keep, and plans the dials that are missing.
     pub(in crate::proto) fn plan_overlay(&mut self) {
-        let chosen = self.choose_overlay();
+        let chosen_ids = self.choose_overlay();
         self.swim.overlay.revision = self.cx.members.revision();
         self.swim.overlay.kept = if self.cx.is_meshed() {
             BTreeSet::new()
         } else {
-            chosen.clone()
+            chosen_ids.clone()
         };
-        for id in &chosen {
+        for id in &chosen_ids {
             if !self.swim.dials.is_pending(&self.cx.io, id) {
                 self.swim.plan_dial(&mut self.cx, id);
             }
@@ -148,14 +148,16 @@ impl Protocol {
 
     /// The members to keep. Within a zone, two nodes with equal tables choose each other.
     pub(crate) fn choose_overlay(&mut self) -> BTreeSet<NodeId> {
-        let me = RingPlace::of(self.cx.members.me());
-        let home = self.cx.members.local_part();
-        let near = self.cx.reach();
+        let my_place = RingPlace::of(self.cx.members.me());
+        let local_range = self.cx.members.local_part();
+        let reach = self.cx.reach();
         let degree = degree(&self.cx.config);
-        let others = &self.cx.members.ring()[home];
-        let mut chosen: BTreeSet<_> = small_world(&me, others, near, degree).cloned().collect();
-        chosen.extend(self.cx.remote_partners());
-        chosen
+        let others = &self.cx.members.ring()[local_range];
+        let mut chosen_ids: BTreeSet<_> = small_world(&my_place, others, reach, degree)
+            .cloned()
+            .collect();
+        chosen_ids.extend(self.cx.remote_partners());
+        chosen_ids
     }
 
     /// Probes one of the alive members that a peer does not list. If the others have forgotten it,
@@ -218,7 +220,7 @@ pub(super) fn around(
 fn small_world<'a>(
     me: &RingPlace,
     others: &'a [RingPlace],
-    near: usize,
+    reach: usize,
     degree: usize,
 ) -> impl Iterator<Item = &'a NodeId> {
     let rank = others.partition_point(|other| other < me);
@@ -231,15 +233,15 @@ fn small_world<'a>(
     let weight = |distance: usize| (1_u64 << 24) / distance as u64;
     let total: u64 = (0..others.len())
         .map(distance)
-        .filter(|distance| *distance > near)
+        .filter(|distance| *distance > reach)
         .map(weight)
         .sum();
-    let far = degree.saturating_sub(near.saturating_mul(2)) as u64;
+    let far = degree.saturating_sub(reach.saturating_mul(2)) as u64;
     let is_chosen = move |(at, other): &(usize, &RingPlace)| {
         // The draw belongs to the pair, so it is the same at both ends, and a join changes few
         // choices.
         let draw = mine.wrapping_add(other.hash).wrapping_mul(MIX) >> 32;
-        distance(*at) <= near || (draw * total) >> 32 < far * weight(distance(*at))
+        distance(*at) <= reach || (draw * total) >> 32 < far * weight(distance(*at))
     };
     others
         .iter()
@@ -277,18 +279,18 @@ mod tests {
     #[test]
     fn choices_are_mutual_equally_many_at_any_size_and_stable_under_a_join() {
         for nodes in [40, 400] {
-            let chosen = choices(&ring(nodes));
+            let chosen_ids = choices(&ring(nodes));
             assert!(
-                chosen
+                chosen_ids
                     .iter()
-                    .all(|(a, b)| chosen.contains(&(b.clone(), a.clone())))
+                    .all(|(a, b)| chosen_ids.contains(&(b.clone(), a.clone())))
             );
             assert!(
-                (15 * nodes..17 * nodes).contains(&chosen.len()),
+                (15 * nodes..17 * nodes).contains(&chosen_ids.len()),
                 "{} of {nodes}",
-                chosen.len()
+                chosen_ids.len()
             );
-            assert!(choices(&ring(nodes + 1)).difference(&chosen).count() < 4 * 16);
+            assert!(choices(&ring(nodes + 1)).difference(&chosen_ids).count() < 4 * 16);
         }
     }
 }

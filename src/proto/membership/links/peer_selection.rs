@@ -19,8 +19,8 @@ impl Members {
         count: usize,
         except: &BTreeSet<NodeId>,
     ) -> Vec<NodeId> {
-        let whole = 0..self.ring().len();
-        self.some_alive_within(rng, whole, count, except)
+        let full_range = 0..self.ring().len();
+        self.some_alive_within(rng, full_range, count, except)
     }
 
     /// Picks up to `count` random alive members from a part of the ring; only connected ones, if
@@ -28,12 +28,12 @@ impl Members {
     pub(in crate::proto) fn some_alive_within(
         &mut self,
         rng: &mut Rng,
-        part: Range<usize>,
+        range: Range<usize>,
         count: usize,
         except: &BTreeSet<NodeId>,
     ) -> Vec<NodeId> {
         let places = self.take_ring();
-        let nodes = &places[part];
+        let nodes = &places[range];
         let mut some: Vec<NodeId> = Vec::new();
         let fits = |some: &[NodeId], id: &NodeId, linked: bool| {
             self.get(id)

@@ -45,18 +45,18 @@ impl Swim {
         if self.leave.has_begun() || cx.members.len() == cx.members.live() {
             return;
         }
-        let absent = latest_absent(cx);
-        let every = EVERY.max(cx.config.ping_interval);
-        let rounds = if absent.len() > ABSENT_PER_ROUND {
+        let absent_members = latest_absent(cx);
+        let interval = EVERY.max(cx.config.ping_interval);
+        let rounds = if absent_members.len() > ABSENT_PER_ROUND {
             2
         } else {
             1
         };
         cx.io
             .timers
-            .set(Timer::DialAbsent, cx.now.time + every * rounds);
-        let hears_nobody = cx.now.time.since(self.isolation.heard()) > every;
-        for (place, address) in absent {
+            .set(Timer::DialAbsent, cx.now.time + interval * rounds);
+        let hears_nobody = cx.now.time.since(self.isolation.heard()) > interval;
+        for (place, address) in absent_members {
             if hears_nobody || is_successor_of(&cx.members, &place) {
                 cx.io.outputs.push_back(Output::DialMissing {
                     to: place.node_id,
@@ -77,7 +77,7 @@ impl Protocol {
             return;
         };
         let status = member.status;
-        let linked = member.linked;
+        let is_connected = member.linked;
         let address = member.body.address;
         let is_over = match status {
             // A sole survivor's probes are void, so it suspects nobody for a long time.
@@ -98,7 +98,7 @@ impl Protocol {
             return;
         }
         // A member that left is still shutting down while its connection is open.
-        let is_leaving = status == NodeStatus::Left && linked;
+        let is_leaving = status == NodeStatus::Left && is_connected;
         if !is_leaving {
             self.cx.io.outputs.push_back(Output::DialMissing {
                 to: id.clone(),
@@ -108,7 +108,7 @@ impl Protocol {
         match status {
             NodeStatus::Suspect => self.ask_sign_of_life(id),
             // If the old process is alive after all, it refutes this.
-            NodeStatus::Dead if linked => self.cx.send_dead(id),
+            NodeStatus::Dead if is_connected => self.cx.send_dead(id),
             _ => {}
         }
         let next = shared_interval(&self.cx.members, EVERY);
@@ -125,18 +125,18 @@ impl Protocol {
             Timer::HealPartition,
             self.cx.now.time + self.cx.config.push_pull_interval / 4,
         );
-        let dead = self.cx.members.ids_where(Member::is_gone_unsigned);
-        let lost = self.swim.lost.pick_member(&mut self.cx);
+        let dead_ids = self.cx.members.ids_where(Member::is_gone_unsigned);
+        let lost_member = self.swim.lost.pick_member(&mut self.cx);
         if self.swim.leave.has_begun() {
             return;
         }
-        if let Some(id) = lost {
+        if let Some(id) = lost_member {
             self.cx.dial(&id);
         }
-        if dead.is_empty() {
+        if dead_ids.is_empty() {
             return;
         }
-        let id = &dead[self.cx.io.rng.usize(..dead.len())];
+        let id = &dead_ids[self.cx.io.rng.usize(..dead_ids.len())];
         if self.cx.members.is_linked(id) {
             self.cx.send_dead(id);
         } else {
@@ -146,9 +146,9 @@ impl Protocol {
 }
 
 /// Scales an interval so that about `DIALLERS` members act in each `every`.
-pub(super) fn shared_interval(members: &Members, every: Duration) -> Duration {
+pub(super) fn shared_interval(members: &Members, interval: Duration) -> Duration {
     let others = members.live().saturating_sub(1);
-    every * u32::try_from(others.div_ceil(DIALLERS).max(1)).unwrap_or(u32::MAX)
+    interval * u32::try_from(others.div_ceil(DIALLERS).max(1)).unwrap_or(u32::MAX)
 }
 
 /// Draws the delay before the first dial to a missing member.
@@ -161,7 +161,7 @@ fn first_wait(cx: &mut Context) -> Duration {
 /// Stops dialling after a permanent refusal: another node has the address, or this node is not
 /// trusted.
 pub(super) fn stop_if_refused(cx: &mut Context, id: &NodeId, code: Option<CloseCode>) {
-    let temporary = [
+    let temporary_codes = [
         CloseCode::LEFT,
         CloseCode::RESTARTING,
         CloseCode::DUPLICATE_CONNECTION,
@@ -169,7 +169,7 @@ pub(super) fn stop_if_refused(cx: &mut Context, id: &NodeId, code: Option<CloseC
         CloseCode::TOO_SLOW,
         CloseCode::TOO_MANY_CONNECTIONS,
     ];
-    if code.is_some_and(|code| !temporary.contains(&code)) {
+    if code.is_some_and(|code| !temporary_codes.contains(&code)) {
         cx.io.timers.clear(&Timer::DialMissing(id.clone()));
         cx.members.note(id, |member| member.refuses = true);
     }
@@ -184,16 +184,19 @@ pub(in crate::proto) fn plan_absent_dials(cx: &mut Context) {
 
 /// The members that went last, except those whose address a later member took.
 fn latest_absent(cx: &Context) -> Vec<(RingPlace, SocketAddr)> {
-    let (live, mut gone): (Vec<_>, Vec<_>) = cx
+    let (live_members, mut departed_members): (Vec<_>, Vec<_>) = cx
         .members
         .iter()
         .map(|(_, member)| member)
         .partition(|member| member.is_live());
-    let mut taken: BTreeSet<_> = live.iter().map(|member| member.body.address).collect();
-    gone.cold_sort_by_key(|member| Reverse(member.since));
-    let mut absent = Vec::new();
-    for member in gone {
-        let is_last_at_address = taken.insert(member.body.address);
+    let mut used_addresses: BTreeSet<_> = live_members
+        .iter()
+        .map(|member| member.body.address)
+        .collect();
+    departed_members.cold_sort_by_key(|member| Reverse(member.since));
+    let mut absent_members = Vec::new();
+    for member in departed_members {
+        let is_last_at_address = used_addresses.insert(member.body.address);
         let is_missing = cx
             .io
             .timers
@@ -201,13 +204,13 @@ fn latest_absent(cx: &Context) -> Vec<(RingPlace, SocketAddr)> {
             .is_some();
         let is_shutting_down = member.status != NodeStatus::Dead && member.linked;
         if is_last_at_address && !member.refuses && !is_missing && !is_shutting_down {
-            absent.push((RingPlace::of(member), member.body.address));
+            absent_members.push((RingPlace::of(member), member.body.address));
         }
-        if absent.len() == ABSENT_MAX {
+        if absent_members.len() == ABSENT_MAX {
             break;
         }
     }
-    absent
+    absent_members
 }
 
 /// Whether this node is among the first `SUCCESSORS` alive members after a ring position.

@@ -86,12 +86,12 @@ impl Seed {
                 backoff::after(self.refusals.saturating_sub(1), REFUSED_MIN, REFUSED_MAX)
             }
             Some(Answer::Silence) | None => {
-                let every = if cx.now.time.since(self.since) < LONG {
+                let interval = if cx.now.time.since(self.since) < LONG {
                     SILENT
                 } else {
                     SILENT_LONG
                 };
-                shared_interval(&cx.members, every)
+                shared_interval(&cx.members, interval)
             }
         }
     }

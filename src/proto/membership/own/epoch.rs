@@ -46,24 +46,24 @@ impl EpochGuard {
 
     /// Allows a raise above an epoch that a peer remembers, or defers it until the back-off is
     /// over.
-    fn allow_or_defer(&mut self, remembered: u64, now: Time) -> bool {
-        let allowed = self.allow_for_report(now);
-        if !allowed {
-            self.deferred = self.deferred.max(remembered);
+    fn allow_or_defer(&mut self, remembered_epoch: u64, now: Time) -> bool {
+        let is_allowed = self.allow_for_report(now);
+        if !is_allowed {
+            self.deferred = self.deferred.max(remembered_epoch);
         }
-        allowed
+        is_allowed
     }
 
     /// Allows a raise if the back-off is over, and then doubles the back-off.
     fn allow_for_report(&mut self, now: Time) -> bool {
-        let wait = match self.for_report {
-            Some((last, wait)) if now.since(last) < wait => return false,
-            Some((last, wait)) if now.since(last) < BACK_OFF_RESET => {
-                backoff::doubled(wait, BACK_OFF_MAX)
+        let delay = match self.for_report {
+            Some((raised_at, delay)) if now.since(raised_at) < delay => return false,
+            Some((raised_at, delay)) if now.since(raised_at) < BACK_OFF_RESET => {
+                backoff::doubled(delay, BACK_OFF_MAX)
             }
             _ => BACK_OFF_MIN,
         };
-        self.for_report = Some((now, wait));
+        self.for_report = Some((now, delay));
         true
     }
 }
@@ -88,36 +88,38 @@ impl Members {
 impl Protocol {
     /// Raises the epoch above a later one that a peer remembers: this node lost its state or its
     /// clock went back.
-    pub(in crate::proto) fn raise_epoch_for_peer(&mut self, remembered: u64) {
+    pub(in crate::proto) fn raise_epoch_for_peer(&mut self, remembered_epoch: u64) {
         let epoch = self.cx.members.me().body.epoch;
-        if remembered <= epoch || remembered >= self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS) {
+        if remembered_epoch <= epoch
+            || remembered_epoch >= self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS)
+        {
             return;
         }
         if self
             .swim
             .epoch_guard
-            .allow_or_defer(remembered, self.cx.now.time)
+            .allow_or_defer(remembered_epoch, self.cx.now.time)
         {
-            self.raise_epoch(remembered);
+            self.raise_epoch(remembered_epoch);
         }
     }
 
     pub(in crate::proto) fn raise_deferred_epoch(&mut self) {
-        let remembered = std::mem::take(&mut self.swim.epoch_guard.deferred);
-        self.raise_epoch_for_peer(remembered);
+        let remembered_epoch = std::mem::take(&mut self.swim.epoch_guard.deferred);
+        self.raise_epoch_for_peer(remembered_epoch);
     }
 
     /// Leaves an epoch that has foreign records: they are forged, or this node lost its state or
     /// its clock went back.
-    pub(crate) fn raise_epoch_for_records(&mut self, sender: &NodeId, used: u64) {
+    pub(crate) fn raise_epoch_for_records(&mut self, sender: &NodeId, used_epoch: u64) {
         let latest = self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS);
-        if used > latest || !self.swim.epoch_guard.allow_for_report(self.cx.now.time) {
+        if used_epoch > latest || !self.swim.epoch_guard.allow_for_report(self.cx.now.time) {
             return; // a later exchange reveals it again
         }
         self.cx.io.counters.impersonations += 1;
         let reason = format!("{sender} holds records of this node that this process did not write");
         self.cx.report_conflict(&reason);
-        self.raise_epoch(self.cx.members.me().body.epoch.max(used));
+        self.raise_epoch(self.cx.members.me().body.epoch.max(used_epoch));
     }
 
     pub(in crate::proto) fn raise_epoch(&mut self, above: u64) {

@@ -169,10 +169,10 @@ impl Protocol {
     }
 
     /// Notes the validity of this node's certificate.
-    pub(crate) fn note_own_term(&mut self, term: ChainTerm) {
+    pub(crate) fn note_own_term(&mut self, validity: ChainTerm) {
         self.cx
             .members
-            .note(&self.me.clone(), |member| member.term = Some(term));
+            .note(&self.me.clone(), |member| member.term = Some(validity));
     }
 
     /// Replaces this node's tags, which the caller has checked.

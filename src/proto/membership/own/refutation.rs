@@ -66,9 +66,9 @@ impl Protocol {
     }
 
     /// Refutes an accusation of this node's current or a later incarnation.
-    pub(in crate::proto) fn refute(&mut self, accused: u64, sender: &NodeId) {
+    pub(in crate::proto) fn refute(&mut self, accused_incarnation: u64, sender: &NodeId) {
         let mine = self.cx.members.me();
-        if mine.body.left || accused < mine.body.incarnation {
+        if mine.body.left || accused_incarnation < mine.body.incarnation {
             return;
         }
         // Ignore `accused`: a later incarnation is a lie, and must not drive this node's to its
@@ -85,10 +85,10 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn refute_now(&mut self) {
-        let Some(above) = self.swim.refutation.pending.take() else {
+        let Some(accused_incarnation) = self.swim.refutation.pending.take() else {
             return;
         };
-        if self.cx.members.me().body.incarnation > above {
+        if self.cx.members.me().body.incarnation > accused_incarnation {
             return; // another change has raised it meanwhile
         }
         self.swim.refutation.last = Some(self.cx.now.time);

@@ -210,15 +210,15 @@ impl Protocol {
         let now = self.cx.now;
         self.swim.isolation.note_heard(now.time);
         self.swim.disprove_refusal(&mut self.cx, id);
-        let mut was = NodeStatus::Alive;
-        let mut standing = RowStatus::Alive;
+        let mut old_status = NodeStatus::Alive;
+        let mut row_status = RowStatus::Alive;
         self.cx.members.note(id, |member| {
             member.heard = Some(now.time);
             member.heard_ms = now.wall_ms;
-            was = member.status;
-            standing = member.standing();
+            old_status = member.status;
+            row_status = member.standing();
         });
-        match standing {
+        match row_status {
             RowStatus::Suspect => {
                 self.swim.timeouts.false_alarms.note(id, now.time);
                 self.set_alive(id, "a message arrived from it");
@@ -229,7 +229,7 @@ impl Protocol {
                 self.cx.send_dead(id);
                 self.change_member(id, |core| core.set_alive(id, "it is reachable again"));
                 self.event(EventKind::NodeJoin, id, "it is reachable again");
-                self.after_revival(id, was);
+                self.after_revival(id, old_status);
             }
             RowStatus::Left => resend_leave_claim(&mut self.cx, id),
             RowStatus::Alive => {}
@@ -285,11 +285,11 @@ impl Protocol {
         self.swim.indirect.end(&mut self.cx.members, id);
         self.cx.io.counters.deaths += 1;
         self.note_death(id);
-        let is_doubtful = self.is_isolated();
+        let is_isolated = self.is_isolated();
         self.change_member(id, |core| {
             core.cx.members.update(id, now.time, |member| {
                 member.set_status(NodeStatus::Dead, cause, now.time);
-                member.doubted = is_doubtful;
+                member.doubted = is_isolated;
             });
         });
         self.event(EventKind::NodeDead, id, cause);
@@ -324,9 +324,9 @@ impl Protocol {
     }
 
     /// Follows up on a member becoming alive: syncs with it if it was dead or had left.
-    pub(super) fn after_revival(&mut self, id: &NodeId, was: NodeStatus) {
+    pub(super) fn after_revival(&mut self, id: &NodeId, old_status: NodeStatus) {
         self.end_isolation();
-        if matches!(was, NodeStatus::Dead | NodeStatus::Left) {
+        if matches!(old_status, NodeStatus::Dead | NodeStatus::Left) {
             self.cx.members.note_return(id);
             self.swim.overlay.replan(&mut self.cx);
             self.swim.isolation.forget_death(id);

@@ -25,9 +25,9 @@ pub(in crate::proto) struct Announcements(SmallMap<NodeId, Time>);
 
 impl Announcements {
     pub(in crate::proto) fn schedule(&mut self, cx: &mut Context, id: &NodeId) {
-        let at = cx.now.time + WAIT + cx.io.jitter(SPREAD);
-        self.0.entry(id.clone()).or_insert(at);
-        cx.io.timers.set_by(Timer::Announce, at);
+        let announce_at = cx.now.time + WAIT + cx.io.jitter(SPREAD);
+        self.0.entry(id.clone()).or_insert(announce_at);
+        cx.io.timers.set_by(Timer::Announce, announce_at);
     }
 
     /// Cancels an announcement because another node has spread the claim.
@@ -49,14 +49,14 @@ impl Announcements {
     }
 
     fn take_due(&mut self, now: Time) -> Vec<NodeId> {
-        let due = self
+        let due_ids = self
             .0
             .iter()
-            .filter(|(_, at)| **at <= now)
+            .filter(|(_, announce_at)| **announce_at <= now)
             .map(|(id, _)| id.clone())
             .collect();
-        self.0.retain(|_, at| *at > now);
-        due
+        self.0.retain(|_, announce_at| *announce_at > now);
+        due_ids
     }
 }
 
@@ -73,8 +73,8 @@ impl Protocol {
                 self.spread(Packet::of(kind::CLAIM, &claim), false);
             }
         }
-        if let Some(next) = self.swim.announcements.0.values().min() {
-            self.cx.io.timers.set(Timer::Announce, *next);
+        if let Some(next_at) = self.swim.announcements.0.values().min() {
+            self.cx.io.timers.set(Timer::Announce, *next_at);
         }
     }
 }

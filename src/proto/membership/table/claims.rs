@@ -53,7 +53,7 @@ impl ClaimRequests {
 
     pub(in crate::proto) fn sweep(&mut self, now: Time) {
         self.0
-            .retain(|_, asked| now.since(*asked) < REQUEST_AGE_MAX);
+            .retain(|_, requested_at| now.since(*requested_at) < REQUEST_AGE_MAX);
     }
 }
 
@@ -240,13 +240,13 @@ impl Protocol {
         let unverified = &mut self.swim.unverified;
         unverified.on_claim(&mut self.cx.io, &*self.crypto, &check, origin, is_verified);
         if !is_verified {
-            if let ClaimOrigin::Row(standing, age) = origin
+            if let ClaimOrigin::Row(row_status, age) = origin
                 && check.was_signed(&*self.crypto)
             {
                 if !news {
                     return ClaimOutcome::Nothing;
                 }
-                return self.on_revoked_claim(body, signed, &chain, standing, age);
+                return self.on_revoked_claim(body, signed, &chain, row_status, age);
             }
             self.unknown
                 .count_refused_claim(&mut self.cx.io, &*self.crypto, &check, now);
@@ -314,23 +314,26 @@ impl Protocol {
         body: ClaimBody,
         signed: &SignedClaim,
         chain: &Bytes,
-        mut standing: RowStatus,
+        mut row_status: RowStatus,
         mut age: Duration,
     ) -> ClaimOutcome {
         let now = self.cx.now;
-        let mut is_gone = standing.is_gone_unsigned() || body.left;
+        let mut has_departed = row_status.is_gone_unsigned() || body.left;
 
         // The sender is about to declare it dead. Until then this node would miss the member, whose
         // balancer may still run.
         let member = self.cx.members.get(&body.node_id);
-        let is_missed = member.is_none_or(|member| member.status == NodeStatus::Left);
-        if !is_gone && is_missed && self.crypto.crl_refusal(chain) == Some(CrlRefusal::Revoked) {
-            standing = RowStatus::Dead;
+        let would_be_missing = member.is_none_or(|member| member.status == NodeStatus::Left);
+        if !has_departed
+            && would_be_missing
+            && self.crypto.crl_refusal(chain) == Some(CrlRefusal::Revoked)
+        {
+            row_status = RowStatus::Dead;
             age = Duration::ZERO;
-            is_gone = true;
+            has_departed = true;
         }
 
-        if !is_gone
+        if !has_departed
             || self.cx.members.is_live(&body.node_id)
             || self.cx.members.len() >= MEMBERS_MAX
         {
@@ -340,10 +343,10 @@ impl Protocol {
         self.cx.members.keep_chain(signed.chain_hash, chain);
         let id = body.node_id.clone();
         if self.cx.members.get(&id).is_none() {
-            self.admit(body, signed, ClaimOrigin::Row(standing, age));
+            self.admit(body, signed, ClaimOrigin::Row(row_status, age));
             return ClaimOutcome::Nothing; // not worth spreading
         }
-        let dead = standing == RowStatus::Dead && !body.left;
+        let dead = row_status == RowStatus::Dead && !body.left;
         self.change_member(&id, |core| {
             core.cx.members.update(&id, now.time, |member| {
                 member.status = if dead {
@@ -408,10 +411,10 @@ impl Protocol {
         };
         let was = before.status;
         let old = before.body.clone();
-        if let ClaimOrigin::Row(standing, age) = origin
+        if let ClaimOrigin::Row(row_status, age) = origin
             && !body.left
             && matches!(
-                (was, standing),
+                (was, row_status),
                 (NodeStatus::Dead, RowStatus::Dead | RowStatus::Closed)
                     | (NodeStatus::Left, RowStatus::Closed)
             )
@@ -423,7 +426,7 @@ impl Protocol {
                     member.since = now.time - age;
                 });
             });
-            if standing == RowStatus::Closed && was == NodeStatus::Dead {
+            if row_status == RowStatus::Closed && was == NodeStatus::Dead {
                 self.note_left(&id, "a peer saw it leave");
             }
             return;
@@ -497,13 +500,14 @@ impl Protocol {
 
 /// Whether the claim, if true, changes anything. A stored epoch that this node would now refuse
 /// came from wrong clocks, and would outrank the member's claims for years.
-fn would_change(cx: &Context, body: &ClaimBody, text: &[u8], origin: ClaimOrigin) -> bool {
+fn would_change(cx: &Context, body: &ClaimBody, encoded_body: &[u8], origin: ClaimOrigin) -> bool {
     match (
         cx.members.get(&body.node_id),
         cx.members.forgotten(&body.node_id),
     ) {
         (Some(member), _) => {
-            member.is_superseded_by(body, text) || is_future(member.body.epoch, cx.now.wall_ms)
+            member.is_superseded_by(body, encoded_body)
+                || is_future(member.body.epoch, cx.now.wall_ms)
         }
         // A forgotten member that connects is readmitted; a relayed claim must be newer.
         (None, Some(forgotten)) if origin != ClaimOrigin::Directly => {
@@ -517,26 +521,27 @@ fn would_change(cx: &Context, body: &ClaimBody, text: &[u8], origin: ClaimOrigin
 /// The event, if any, and the cause for a member with the status `was` whose claim `new` replaces
 /// `old`.
 fn describe_change(
-    was: NodeStatus,
+    old_status: NodeStatus,
     old: &ClaimBody,
     new: &ClaimBody,
 ) -> (Option<EventKind>, &'static str) {
     if new.left {
         return (
-            (was != NodeStatus::Left).then_some(EventKind::NodeLeave),
+            (old_status != NodeStatus::Left).then_some(EventKind::NodeLeave),
             "it left gracefully",
         );
     }
-    let restarted = new.epoch != old.epoch;
-    let kind = match was {
+    let has_restarted = new.epoch != old.epoch;
+    let kind = match old_status {
         NodeStatus::Dead | NodeStatus::Left => Some(EventKind::NodeJoin),
         NodeStatus::Suspect => Some(EventKind::NodeAlive),
         NodeStatus::Alive => {
-            let same = (&old.address, &old.zone, &old.tags) == (&new.address, &new.zone, &new.tags);
-            (restarted || !same).then_some(EventKind::NodeUpdate)
+            let is_unchanged =
+                (&old.address, &old.zone, &old.tags) == (&new.address, &new.zone, &new.tags);
+            (has_restarted || !is_unchanged).then_some(EventKind::NodeUpdate)
         }
     };
-    let cause = match (restarted, was) {
+    let cause = match (has_restarted, old_status) {
         (true, _) => "it restarted",
         (false, NodeStatus::Dead) => "it refuted its death",
         (false, NodeStatus::Suspect) => "it refuted the suspicion",

@@ -12,8 +12,8 @@ use crate::{EventData, EventKind, NodeId};
 /// ends it.
 const CONFLICT_EVERY: Duration = Duration::from_secs(60);
 
-fn may_report(last: Option<Time>, now: Now) -> bool {
-    last.is_none_or(|last| now.time.since(last) >= CONFLICT_EVERY)
+fn may_report(reported_at: Option<Time>, now: Now) -> bool {
+    reported_at.is_none_or(|reported_at| now.time.since(reported_at) >= CONFLICT_EVERY)
 }
 
 impl Member {
@@ -86,8 +86,8 @@ impl Protocol {
     pub(super) fn on_own_claim(&mut self, sender: &NodeId, body: &ClaimBody, signed: &SignedClaim) {
         let now = self.cx.now;
         let me = self.cx.members.me();
-        let same_incarnation = me.is_doubled_by(body, &signed.body);
-        if rank(body) < rank(&me.body) && !same_incarnation || signed.body == me.signed.body() {
+        let has_same_incarnation = me.is_doubled_by(body, &signed.body);
+        if rank(body) < rank(&me.body) && !has_same_incarnation || signed.body == me.signed.body() {
             return;
         }
         let Some(chain) = self.cx.members.chain_for(signed) else {
@@ -115,12 +115,15 @@ impl Protocol {
             self.raise_epoch(body.epoch);
             return;
         }
-        let what = if same_incarnation {
+        let description = if has_same_incarnation {
             "two different claims were signed with its key under one incarnation: the key is used twice"
         } else {
             "another process signs as this node, with a later epoch: a second process under its id, or its clock went back"
         };
-        let reason = format!("{what} (reported by {sender}, address {})", body.address);
+        let reason = format!(
+            "{description} (reported by {sender}, address {})",
+            body.address
+        );
         self.cx.report_conflict(&reason);
         if self.swim.epoch_guard.allow_for_claim(now.time) {
             // Also for equal epochs: only the epoch separates the dots of two processes.

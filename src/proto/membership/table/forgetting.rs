@@ -12,8 +12,8 @@ use crate::{Error, EventKind, NodeId, NodeStatus};
 impl Member {
     /// Dead and left members can be forgotten, and suspects in a lost zone, which are not declared
     /// dead.
-    fn is_forgettable(&self, is_lost: bool) -> bool {
-        !self.is_live() || self.status == NodeStatus::Suspect && is_lost
+    fn is_forgettable(&self, is_zone_lost: bool) -> bool {
+        !self.is_live() || self.status == NodeStatus::Suspect && is_zone_lost
     }
 }
 

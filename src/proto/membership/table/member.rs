@@ -109,7 +109,7 @@ impl Member {
     pub(crate) fn new(
         body: ClaimBody,
         signed: &SignedClaim,
-        place: u64,
+        ring_position: u64,
         now: Time,
         wall_ms: u64,
     ) -> Self {
@@ -124,7 +124,7 @@ impl Member {
             heard_ms: wall_ms,
             linked: false,
             unsynced: false,
-            place,
+            place: ring_position,
             suspicion: None,
             port: PortTrust::Untested,
             failed_dials: 0,
@@ -158,9 +158,9 @@ impl Member {
 
     /// Drops the traces of accusations, which a new claim overrides.
     pub(crate) fn forget_accusations(&mut self) {
-        if let Some(notes) = &mut self.notes {
-            notes.suspected_since = None;
-            notes.warned = None;
+        if let Some(details) = &mut self.notes {
+            details.suspected_since = None;
+            details.warned = None;
         }
     }
 
@@ -201,7 +201,8 @@ impl Member {
     }
 
     pub(crate) fn is_heard_within(&self, span: Duration, now: Time) -> bool {
-        self.heard.is_some_and(|heard| now.since(heard) < span)
+        self.heard
+            .is_some_and(|last_heard| now.since(last_heard) < span)
     }
 
     /// Whether the last probe got no answer, and nothing has arrived since.
@@ -244,8 +245,8 @@ impl Member {
             zone: self.body.zone.clone(),
             tags: self.body.tags.clone(),
             rtt: self.rtt().map(|rtt| rtt.smooth),
-            certificate_end: self.term.map(|term| wall_time(term.end_ms)),
-            renew_by: self.term.map(|term| wall_time(term.renew_by_ms)),
+            certificate_end: self.term.map(|validity| wall_time(validity.end_ms)),
+            renew_by: self.term.map(|validity| wall_time(validity.renew_by_ms)),
         }
     }
 
@@ -253,7 +254,7 @@ impl Member {
     /// copies no other's tags.
     pub(crate) fn as_live(
         &self,
-        earlier: Option<&Arc<LiveMember>>,
+        previous: Option<&Arc<LiveMember>>,
         is_zone_lost: bool,
     ) -> Arc<LiveMember> {
         let ClaimBody {
@@ -265,7 +266,7 @@ impl Member {
             ..
         } = &self.body;
         let is_in_lost_zone = is_zone_lost && self.status == NodeStatus::Suspect;
-        if let Some(row) = earlier
+        if let Some(row) = previous
             && row.is_in_lost_zone == is_in_lost_zone
             && (row.status, row.epoch, row.address) == (self.status, *epoch, *address)
             && (&row.zone, &row.tags) == (zone, tags)
@@ -292,14 +293,14 @@ impl Member {
 
     /// Whether a claim supersedes the stored one. The bytes break ties, so nodes converge even if a
     /// key is shared.
-    pub(crate) fn is_superseded_by(&self, body: &ClaimBody, text: &[u8]) -> bool {
-        (rank(body), text) > (rank(&self.body), self.signed.body())
+    pub(crate) fn is_superseded_by(&self, body: &ClaimBody, encoded_body: &[u8]) -> bool {
+        (rank(body), encoded_body) > (rank(&self.body), self.signed.body())
     }
 
     /// Whether a claim differs from the stored one despite equal epoch and incarnation.
-    pub(crate) fn is_doubled_by(&self, body: &ClaimBody, text: &[u8]) -> bool {
+    pub(crate) fn is_doubled_by(&self, body: &ClaimBody, encoded_body: &[u8]) -> bool {
         (body.epoch, body.incarnation) == (self.body.epoch, self.body.incarnation)
-            && text != self.signed.body()
+            && encoded_body != self.signed.body()
     }
 
     pub(crate) fn standing(&self) -> RowStatus {

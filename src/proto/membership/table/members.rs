@@ -35,9 +35,9 @@ pub(crate) fn within<'a>(ring: &'a [RingPlace], span: &Span) -> &'a [RingPlace] 
 }
 
 pub(crate) fn part_within(ring: &[RingPlace], span: &Span) -> Range<usize> {
-    let from = ring.partition_point(|at| (&at.zone, at.hash) < (&span.zone, span.lo));
-    let to = ring.partition_point(|at| (&at.zone, at.hash) <= (&span.zone, span.hi));
-    from..to.max(from) // a peer may send an inverted span
+    let start = ring.partition_point(|place| (&place.zone, place.hash) < (&span.zone, span.lo));
+    let end = ring.partition_point(|place| (&place.zone, place.hash) <= (&span.zone, span.hi));
+    start..end.max(start) // a peer may send an inverted span
 }
 
 /// The last incarnation of a forgotten member. Only a newer claim or a handshake readmits the node.
@@ -186,8 +186,8 @@ impl Members {
             && let Some(ring) = &mut self.ring
         {
             let place = RingPlace::of(&member);
-            let at = ring.partition_point(|other| *other < place);
-            ring.insert(at, place);
+            let index = ring.partition_point(|other| *other < place);
+            ring.insert(index, place);
         }
         self.table.insert(id, Arc::new(member));
         self.changed = now;
@@ -239,9 +239,9 @@ impl Members {
             && let Some(ring) = &mut self.ring
         {
             let place = RingPlace::of(member);
-            let at = ring.partition_point(|other| *other < place);
-            if ring.get(at) == Some(&place) {
-                ring.remove(at);
+            let index = ring.partition_point(|other| *other < place);
+            if ring.get(index) == Some(&place) {
+                ring.remove(index);
             }
         }
     }
@@ -330,12 +330,12 @@ impl Members {
     }
 
     fn drop_unused_chains(&mut self) {
-        let used: BTreeSet<_> = self
+        let used_hashes: BTreeSet<_> = self
             .table
             .values()
             .map(|member| member.signed.chain_hash)
             .collect();
-        Arc::make_mut(&mut self.chains).retain(|hash, _| used.contains(hash));
+        Arc::make_mut(&mut self.chains).retain(|hash, _| used_hashes.contains(hash));
     }
 
     pub(crate) fn forgotten(&self, id: &NodeId) -> Option<Forgotten> {
@@ -348,13 +348,13 @@ impl Members {
         known.or_else(|| self.forgotten(id).map(|forgotten| forgotten.epoch))
     }
 
-    pub(crate) fn remember_forgotten(&mut self, last: &ClaimBody, now: Time) {
+    pub(crate) fn remember_forgotten(&mut self, last_claim: &ClaimBody, now: Time) {
         let forgotten = Forgotten {
-            epoch: last.epoch,
-            incarnation: last.incarnation,
+            epoch: last_claim.epoch,
+            incarnation: last_claim.incarnation,
             since: now,
         };
-        self.forgotten.insert(last.node_id.clone(), forgotten);
+        self.forgotten.insert(last_claim.node_id.clone(), forgotten);
         if self.forgotten.len() > FORGOTTEN_MAX {
             let oldest = self
                 .forgotten
@@ -371,9 +371,9 @@ impl Members {
         self.forgotten.remove(id);
     }
 
-    pub(crate) fn sweep_forgotten(&mut self, age: Duration, now: Time) {
+    pub(crate) fn sweep_forgotten(&mut self, ttl: Duration, now: Time) {
         self.forgotten
-            .retain(|_, forgotten| now.since(forgotten.since) < age);
+            .retain(|_, forgotten| now.since(forgotten.since) < ttl);
         if self.has_shrunk {
             self.has_shrunk = false;
             self.drop_unused_chains();

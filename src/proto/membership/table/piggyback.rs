@@ -24,34 +24,34 @@ impl Piggyback {
     pub(in crate::proto) fn queue<T: serde::Serialize>(
         &mut self,
         members: &Members,
-        about: &NodeId,
+        id: &NodeId,
         kind: u8,
         body: &T,
     ) {
         let mut packet = Packet::new();
         packet.push(kind, body);
         let part = packet.into_parts();
-        self.0.remove(about);
+        self.0.remove(id);
         if part.len() > UPDATE_LEN_MAX {
             return; // left to the relays
         }
-        let sends = 3 * schedule::log10_ceil(members.live() + 1);
-        self.0.insert(about.clone(), (part, sends));
+        let remaining_sends = 3 * schedule::log10_ceil(members.live() + 1);
+        self.0.insert(id.clone(), (part, remaining_sends));
     }
 
     /// Adds the updates that fit in the datagram, except one about its receiver.
     pub(in crate::proto) fn add_to(&mut self, packet: &mut Packet, to: &NodeId) {
-        self.0.retain(|about, (part, sends)| {
-            if about != to && packet.len() + part.len() <= limits::DATAGRAM_LEN_MAX {
+        self.0.retain(|id, (part, remaining_sends)| {
+            if id != to && packet.len() + part.len() <= limits::DATAGRAM_LEN_MAX {
                 packet.push_parts(part);
-                *sends -= 1;
+                *remaining_sends -= 1;
             }
-            *sends > 0
+            *remaining_sends > 0
         });
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
     pub(in crate::proto) fn updates(&self) -> impl ExactSizeIterator<Item = (&NodeId, &Bytes)> {
-        self.0.iter().map(|(about, (part, _))| (about, part))
+        self.0.iter().map(|(id, (part, _))| (id, part))
     }
 }

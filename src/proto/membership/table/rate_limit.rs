@@ -67,13 +67,13 @@ impl RateLimit {
 
     /// Forgets full buckets.
     pub(in crate::proto) fn sweep(&mut self, now: Time) {
-        let full: Vec<_> = self
+        let idle_senders: Vec<_> = self
             .left
             .keys()
             .filter(|sender| self.left(sender, now) >= self.full())
             .cloned()
             .collect();
-        for sender in full {
+        for sender in idle_senders {
             self.left.remove(&sender);
         }
     }

@@ -29,9 +29,9 @@ impl Members {
         let Some(rtt) = self.get(id).and_then(Member::rtt) else {
             return;
         };
-        let fresh = Rtt::sampled(None, rtt.least);
-        if fresh.bound() < rtt.bound() {
-            self.note(id, |member| member.notes_mut().rtt = Some(fresh));
+        let fresh_rtt = Rtt::sampled(None, rtt.least);
+        if fresh_rtt.bound() < rtt.bound() {
+            self.note(id, |member| member.notes_mut().rtt = Some(fresh_rtt));
         }
     }
 }

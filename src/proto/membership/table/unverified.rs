@@ -48,8 +48,8 @@ impl UnverifiedClaims {
 
         // Only a push-pull says that the node is live. A wrong signature is the sender's fault.
         let is_listed = matches!(origin, ClaimOrigin::Row(..));
-        let has_room = self.0.len() < NODES_MAX || self.0.contains_key(node);
-        if !is_listed || !has_room || !claim.names_chain() || !claim.is_by_key(crypto) {
+        let has_capacity = self.0.len() < NODES_MAX || self.0.contains_key(node);
+        if !is_listed || !has_capacity || !claim.names_chain() || !claim.is_by_key(crypto) {
             return;
         }
 
@@ -83,14 +83,14 @@ impl UnverifiedClaims {
 
     pub(in crate::proto) fn sweep(&mut self, cx: &mut Context) {
         let max_age = GRACE + cx.config.push_pull_interval * QUIET_INTERVALS;
-        let quiet: Vec<_> = self
+        let expired_nodes: Vec<_> = self
             .0
             .iter()
             .filter(|(_, refusals)| cx.now.time.since(refusals.last_at) > max_age)
             .map(|(node, _)| node.clone())
             .collect();
 
-        for node in &quiet {
+        for node in &expired_nodes {
             self.forget(&mut cx.io, node);
         }
     }

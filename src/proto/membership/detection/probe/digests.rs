@@ -36,11 +36,11 @@ impl Protocol {
 
 impl Context {
     /// Whether this node and a peer agree on signing a type. Only then do they compare its records.
-    pub(in crate::proto) fn signs_alike(&self, of: &StateType, peer: &NodeId) -> bool {
+    pub(in crate::proto) fn signs_alike(&self, state_type: &StateType, peer: &NodeId) -> bool {
         let theirs = self
             .members
             .get(peer)
-            .is_some_and(|peer| peer.notes().signed_types.covers(of.as_str()));
-        self.config.signed.covers(of.as_str()) == theirs
+            .is_some_and(|peer| peer.notes().signed_types.covers(state_type.as_str()));
+        self.config.signed.covers(state_type.as_str()) == theirs
     }
 }

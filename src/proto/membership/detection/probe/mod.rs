@@ -83,7 +83,7 @@ impl Prober {
     pub(super) fn cancel_check_pings(&mut self, suspect: &NodeId) {
         self.pings.retain(|_, ping| match &ping.why {
             PingPurpose::Check => ping.to != *suspect,
-            PingPurpose::CheckOther(of) | PingPurpose::CheckNeighbour(of) => of != suspect,
+            PingPurpose::CheckOther(id) | PingPurpose::CheckNeighbour(id) => id != suspect,
             _ => true,
         });
     }
@@ -154,11 +154,11 @@ impl Probe {
             member.notes_mut().probed = Some((outcome, cx.now.wall_ms));
         });
         let peer = self.target.clone();
-        let took = cx.now.time.since(self.since);
+        let elapsed = cx.now.time.since(self.since);
         cx.io.outputs.push_back(Output::Probed {
             peer,
             probe: self.seq,
-            took,
+            took: elapsed,
             outcome,
         });
     }
@@ -203,7 +203,7 @@ impl Protocol {
     pub(super) fn begin_probe(&mut self, target: &NodeId) -> u64 {
         let now = self.cx.now;
         self.cx.io.counters.probes += 1;
-        let (direct, whole) = self.swim.timeouts.for_probe(&self.cx, target);
+        let (direct_timeout, total_timeout) = self.swim.timeouts.for_probe(&self.cx, target);
         let seq = self.ping(target, PingPurpose::Probe, None);
         let probe = Probe {
             seq,
@@ -217,11 +217,11 @@ impl Protocol {
         self.cx
             .io
             .timers
-            .set(Timer::ProbeDirect(seq), now.time + direct);
+            .set(Timer::ProbeDirect(seq), now.time + direct_timeout);
         self.cx
             .io
             .timers
-            .set(Timer::ProbeEnd(seq), now.time + whole);
+            .set(Timer::ProbeEnd(seq), now.time + total_timeout);
         seq
     }
 
@@ -317,7 +317,7 @@ impl Protocol {
 
     /// Discards the probes and checks that ran while this process was paused, and extends
     /// suspicions by the pause.
-    pub(in crate::proto) fn on_late_wakeup(&mut self, late: Duration) {
+    pub(in crate::proto) fn on_late_wakeup(&mut self, lateness: Duration) {
         let now = self.cx.now;
         let swim = &mut self.swim;
         self.cx.io.counters.late_wakeups += 1;
@@ -330,7 +330,7 @@ impl Protocol {
             &mut swim.prober,
             now.time + self.cx.config.ping_interval,
         );
-        self.cx.io.timers.put_off(late, |timer| {
+        self.cx.io.timers.put_off(lateness, |timer| {
             matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_))
         });
     }

@@ -12,18 +12,18 @@ impl Protocol {
     pub(in crate::proto) fn ping(
         &mut self,
         to: &NodeId,
-        why: PingPurpose,
-        buddy: Option<&Accusation>,
+        purpose: PingPurpose,
+        accusation: Option<&Accusation>,
     ) -> u64 {
         self.swim.prober.last_ping += 1;
         let seq = self.swim.prober.last_ping;
         let Some(member) = self.cx.members.get(to) else {
             return seq;
         };
-        let linked = member.linked;
+        let is_connected = member.linked;
         // A mere sign of life must not cause a refutation, or a liar could flood the cluster with
         // them.
-        let may_refute = !matches!(why, PingPurpose::Sign);
+        let may_refute = !matches!(purpose, PingPurpose::Sign);
         let is_buddy = member.status == NodeStatus::Suspect && may_refute;
         let own = if is_buddy {
             self.cx.members.accusation(to, false)
@@ -39,20 +39,20 @@ impl Protocol {
             },
         );
         // The suspicion goes before other updates (Lifeguard's buddy system).
-        if let Some(accusation) = buddy.or(own.as_ref()) {
+        if let Some(accusation) = accusation.or(own.as_ref()) {
             packet.push(kind::ACCUSATION, accusation);
         }
         self.swim.piggyback.add_to(&mut packet, to);
-        if !linked {
+        if !is_connected {
             self.cx.dial(to);
         }
-        let pinged = Pinged {
+        let pending_ping = Pinged {
             to: to.clone(),
             sent: self.cx.now.time,
-            is_timed: linked,
-            why,
+            is_timed: is_connected,
+            why: purpose,
         };
-        self.swim.prober.pings.insert(seq, pinged);
+        self.swim.prober.pings.insert(seq, pending_ping);
         self.cx.send(to, packet);
         seq
     }
@@ -94,10 +94,10 @@ impl Protocol {
         self.cx.members.note(from, |member| member.missed = false);
         self.swim.indirect.end(&mut self.cx.members, from);
         if ping.is_timed {
-            let took = self.cx.now.time.since(ping.sent);
-            self.swim.timeouts.note_ack(&mut self.cx, from, took);
+            let elapsed = self.cx.now.time.since(ping.sent);
+            self.swim.timeouts.note_ack(&mut self.cx, from, elapsed);
             #[cfg(feature = "metrics")]
-            crate::proto::Sample::RoundTrip(took).keep_in(&mut self.samples);
+            crate::proto::Sample::RoundTrip(elapsed).keep_in(&mut self.samples);
         }
         match ping.why {
             PingPurpose::Probe => {
@@ -106,10 +106,14 @@ impl Protocol {
                 }
                 self.swim.timeouts.awareness.improve();
             }
-            PingPurpose::Help { asker, seq } => {
+            PingPurpose::Help {
+                asker: requester,
+                seq,
+            } => {
                 self.cx.io.timers.clear(&Timer::HelpNack(ack.seq));
                 self.cx.io.timers.clear(&Timer::HelpEnd(ack.seq));
-                self.cx.send_part(&asker, kind::REACHED, &Reached { seq });
+                self.cx
+                    .send_part(&requester, kind::REACHED, &Reached { seq });
             }
             PingPurpose::Solicited => self.cx.io.timers.clear(&Timer::SolicitEnd(ack.seq)),
             // `hear` has already ended the suspicion or noted that the zone is reachable.

@@ -57,11 +57,11 @@ impl Turns {
 
         let periods = timeouts.awareness.period_factor();
         let period = period(cx) + u64::from(periods);
-        let next = match self.timed_turn(cx, period) {
-            Some(turn) => start_of(cx, period) + turn.probes_at,
+        let next_start = match self.timed_turn(cx, period) {
+            Some(slot) => start_of(cx, period) + slot.probes_at,
             None => cx.now.time + cx.config.ping_interval * periods,
         };
-        cx.io.timers.set(Timer::Period, next);
+        cx.io.timers.set(Timer::Period, next_start);
         debug_assert!(self.expected.is_some() || cx.io.timers.at(&Timer::ExpectedPing).is_none());
         if self.expected.is_none() {
             self.expect_next_ping(cx, timeouts);
@@ -91,15 +91,15 @@ impl Turns {
         let current = period(cx);
         let last = self.expected.take().map_or(current, |(period, ..)| period);
         let period = (last + 1).clamp(current, current + 1);
-        let Some(turn) = self.timed_turn(cx, period) else {
+        let Some(slot) = self.timed_turn(cx, period) else {
             return;
         };
-        let due = start_of(cx, period) + turn.probed_at;
+        let expected_at = start_of(cx, period) + slot.probed_at;
         // One timeout is for the path, and one for the difference between the clocks.
-        let overdue = due + timeouts.for_ack(cx, &turn.prober) * 2;
-        if overdue > cx.now.time {
-            cx.io.timers.set(Timer::ExpectedPing, overdue);
-            self.expected = Some((period, turn.prober, due));
+        let deadline = expected_at + timeouts.for_ack(cx, &slot.prober) * 2;
+        if deadline > cx.now.time {
+            cx.io.timers.set(Timer::ExpectedPing, deadline);
+            self.expected = Some((period, slot.prober, expected_at));
         }
     }
 
@@ -173,9 +173,9 @@ pub(super) fn period(cx: &Context) -> u64 {
 
 /// Whether the wall clock has advanced as much as the monotonic one, give or take an eighth.
 fn has_kept_pace(before: Now, after: Now) -> bool {
-    let by_wall_clock = Duration::from_millis(after.wall_ms.saturating_sub(before.wall_ms));
-    let passed = after.time.since(before.time);
-    by_wall_clock.abs_diff(passed) <= passed / 8
+    let wall_elapsed = Duration::from_millis(after.wall_ms.saturating_sub(before.wall_ms));
+    let elapsed = after.time.since(before.time);
+    wall_elapsed.abs_diff(elapsed) <= elapsed / 8
 }
 
 fn period_ms(config: &ProtocolConfig) -> u64 {
