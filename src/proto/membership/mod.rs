@@ -1,6 +1,6 @@
 //! SWIM membership and failure detection, with the Lifeguard extensions: the member `table`, the
 //! `detection` of failures, this node's `own` membership, and the `links` to peers. `timeouts`
-//! decides how long to wait, and `wrong_clocks` names members with another time.
+//! decides how long to wait, and `wrong_clocks` reports members whose clocks differ.
 
 pub(super) mod detection;
 pub(crate) mod links;
@@ -10,7 +10,7 @@ pub(super) mod timeouts;
 pub(super) mod wrong_clocks;
 
 use crate::NodeId;
-use crate::proto::{Protocol, Time};
+use crate::proto::{Members, Protocol, Time};
 
 /// Membership state other than the member table. Each part keeps its fields private to its file.
 #[derive(Clone, Debug)]
@@ -78,29 +78,25 @@ impl Protocol {
         self.change_members(std::slice::from_ref(id), change);
     }
 
-    /// Forgets members that have been gone for `dead_node_reclaim`, and stale bookkeeping.
+    /// Forgets members that died or left `dead_node_reclaim` ago, and stale bookkeeping.
     pub(super) fn sweep_membership(&mut self) {
         let now = self.cx.now;
-        debug_assert_eq!(
-            self.swim.dials.links(),
-            self.cx
-                .members
-                .others()
-                .filter(|(_, member)| member.linked)
-                .count()
-        );
+        let members = &self.cx.members;
+
+        debug_assert_eq!(self.swim.dials.links(), count_connected(members));
+
         let reclaim = self.cx.config.dead_node_reclaim;
-        let gone = self
-            .cx
-            .members
+        let expired_ids = members
             .ids_where(|member| !member.is_live() && now.time.since(member.since) >= reclaim);
-        for id in gone {
+        for id in expired_ids {
             self.remove_member(&id);
         }
         self.end_isolation();
+
         self.swim.lost.sweep(&self.cx.members);
         self.sweep_overlay();
         self.sweep_paths();
+
         self.cx.members.sweep_forgotten(reclaim * 2, now.time);
         self.swim.prober.sweep(now.time);
         self.swim.claim_requests.sweep(now.time);
@@ -108,4 +104,8 @@ impl Protocol {
         self.swim.report_limit.sweep(now.time);
         self.swim.suspicion_limit.sweep(now.time);
     }
+}
+
+fn count_connected(members: &Members) -> usize {
+    members.others().filter(|(_, member)| member.linked).count()
 }

@@ -1,8 +1,8 @@
 //! Decides how long to wait for an ack, before an accusation, and before a retry.
 //!
 //! A path's `round_trip` gives the base. Local health (`awareness`), `overload` and `false_alarms`
-//! lengthen it. Other files report their evidence to these parts, and ask here for the resulting
-//! wait.
+//! lengthen it. Other files report their evidence to these parts, and query this module for the
+//! resulting wait.
 
 use std::time::Duration;
 
@@ -17,12 +17,12 @@ const ACK_MIN: Duration = Duration::from_millis(25);
 /// The shortest wait before a retry. A needless retry costs only a copy, so it may come sooner than
 /// an indirect ping.
 const RETRY_MIN: Duration = Duration::from_millis(2);
-/// The longest wait before a retry, whatever a paused or malicious relay has made of its round
+/// The longest wait before a retry, however much a paused or malicious relay has inflated its round
 /// trip.
 const RETRY_MAX: Duration = Duration::from_secs(4);
 /// The wait before a retry on a path that was not measured yet, which may need a handshake.
 const RETRY_UNMEASURED: Duration = Duration::from_millis(50);
-/// A retry waits a millisecond longer for this much payload, which allows for a link of about
+/// The payload that adds a millisecond to the wait before a retry, which allows for a link of about
 /// 130 Mbit/s.
 const RETRY_BYTES_PER_MS: usize = 16 * 1024;
 
@@ -36,15 +36,15 @@ pub(in crate::proto) struct Timeouts {
 
 /// Evidence that concerns several parts.
 impl Timeouts {
-    /// Takes the time that the ack of a ping or a hand-off took.
+    /// Handles the round trip of a ping or a hand-off.
     pub(in crate::proto) fn note_ack(
         &mut self,
         cx: &mut Context,
         from: &NodeId,
         elapsed: Duration,
     ) {
-        self.overload
-            .note_ack(&cx.members, from, elapsed, cx.io.entered);
+        let now = cx.io.entered;
+        self.overload.note_ack(&cx.members, from, elapsed, now);
         cx.members.note_rtt(from, elapsed);
     }
 }
@@ -54,7 +54,8 @@ impl Timeouts {
     /// The wait for a direct ack: the path's bound, stretched by local health, and at most the ping
     /// timeout.
     pub(super) fn for_ack(&self, cx: &Context, from: &NodeId) -> Duration {
-        (path_bound(cx, from) * self.awareness.factor()).min(cx.config.ping_timeout)
+        let timeout = path_bound(cx, from) * self.awareness.factor();
+        timeout.min(cx.config.ping_timeout)
     }
 
     /// The wait for an ack on any path, even after a handshake: the ping timeout, stretched by
@@ -74,8 +75,10 @@ impl Timeouts {
     ) -> Duration {
         let bound = |id| path_bound(cx, id);
         let to_helper = helpers.iter().map(bound).max().unwrap_or_default();
-        let from_there = to_helper + bound(target);
-        ((to_helper + from_there) * 2 * self.awareness.factor()).min(self.for_any_ack(&cx.config))
+        let helper_to_target = to_helper + bound(target);
+
+        let timeout = (to_helper + helper_to_target) * 2 * self.awareness.factor();
+        timeout.min(self.for_any_ack(&cx.config))
     }
 
     /// The wait for a probe's direct ack, and the longest wait for the whole probe.
@@ -86,38 +89,41 @@ impl Timeouts {
         } else {
             max_timeout
         };
-        (
-            direct_timeout,
-            (direct_timeout + max_timeout).min(cx.config.ping_interval * self.awareness.factor()),
-        )
+
+        let stretched_interval = cx.config.ping_interval * self.awareness.factor();
+        let total_timeout = (direct_timeout + max_timeout).min(stretched_interval);
+        (direct_timeout, total_timeout)
     }
 }
 
 /// Waits before an accusation, counted from the first ping.
 impl Timeouts {
-    /// The least silence after a probe. If its acks may be queued, the measured paths say nothing,
-    /// and a period passes.
+    /// The minimum wait after a probe. If its acks may be queued, the measured round trips do not
+    /// apply, and the wait is at least a period.
     pub(super) fn before_accusation(&self, cx: &Context, may_be_queued: bool) -> Duration {
-        let least = self.after_false_alarms(cx);
-        if may_be_queued {
-            least.max(cx.config.ping_interval + self.overload.delay(cx.io.entered))
-        } else {
-            least
+        let timeout = self.after_false_alarms(cx);
+        if !may_be_queued {
+            return timeout;
         }
+
+        let queued_timeout = cx.config.ping_interval + self.overload.delay(cx.io.entered);
+        timeout.max(queued_timeout)
     }
 
-    /// The least silence after a ping that a peer asked for. It may need a handshake, and so
+    /// The minimum wait after a ping that a peer requested. The ping may need a handshake, and so
     /// several round trips.
     pub(super) fn before_confirmation(&self, cx: &Context) -> Duration {
-        self.after_false_alarms(cx)
-            .max(cx.config.ping_timeout + self.overload.delay(cx.io.entered) * 2)
+        let timeout = cx.config.ping_timeout + self.overload.delay(cx.io.entered) * 2;
+        self.after_false_alarms(cx).max(timeout)
     }
 
-    /// A ping timeout for each false alarm but the first, which may be one member's fault. The cap
-    /// bounds what a liar gains by causing them.
+    /// A ping timeout for each false alarm but the first, which a single member may have caused.
+    /// The cap bounds what a malicious peer gains by causing them.
     fn after_false_alarms(&self, cx: &Context) -> Duration {
-        let alarms = self.false_alarms.recent(cx.io.entered).saturating_sub(1);
-        (cx.config.ping_timeout * alarms).min(suspicion::shortest(&cx.config, cx.members.live()))
+        let alarms = self.false_alarms.recent(cx.io.entered);
+        let delay = cx.config.ping_timeout * alarms.saturating_sub(1);
+        let max_delay = suspicion::shortest(&cx.config, cx.members.live());
+        delay.min(max_delay)
     }
 }
 
@@ -131,6 +137,7 @@ impl Timeouts {
         } else {
             self.overload.delay(cx.io.entered)
         };
+
         RetryWait {
             review_by: cx.config.gossip_interval / 2,
             busy: overload_delay,
@@ -138,7 +145,7 @@ impl Timeouts {
     }
 }
 
-/// The terms of the wait before a retry that are the same for all paths.
+/// The parameters of the wait before a retry that are the same for all paths.
 #[derive(Clone, Copy)]
 pub(in crate::proto) struct RetryWait {
     /// The latest time for the first review of a hand-off.
@@ -150,14 +157,12 @@ pub(in crate::proto) struct RetryWait {
 impl RetryWait {
     /// `2·srtt + 4·rttvar` of the path, plus the allowances for `len` bytes and for overload.
     pub(in crate::proto) fn of(self, members: &Members, to: &NodeId, len: usize) -> Duration {
-        let path = members
-            .get(to)
-            .filter(|member| member.linked)
-            .and_then(Member::rtt);
-        self.after(
-            path.map_or(RETRY_UNMEASURED, |rtt| rtt.smooth * 2 + rtt.var * 4),
-            len,
-        )
+        let member = members.get(to).filter(|member| member.linked);
+        let path_time = match member.and_then(Member::rtt) {
+            Some(rtt) => rtt.smooth * 2 + rtt.var * 4,
+            None => RETRY_UNMEASURED,
+        };
+        self.after(path_time, len)
     }
 
     /// Adds the allowances to the time that a path needs.
@@ -174,16 +179,16 @@ impl RetryWait {
         to: &NodeId,
         len: usize,
     ) -> Duration {
-        self.of(members, to, len)
-            .min(self.after(self.review_by, len))
+        let review_delay = self.after(self.review_by, len);
+        self.of(members, to, len).min(review_delay)
     }
 }
 
 /// The expected upper bound of a round trip, `srtt + 4·rttvar`; the ping timeout if there is no
 /// sample.
 pub(super) fn path_bound(cx: &Context, id: &NodeId) -> Duration {
-    cx.members
-        .get(id)
-        .and_then(Member::rtt)
-        .map_or(cx.config.ping_timeout, |rtt| rtt.bound().max(ACK_MIN))
+    match cx.members.get(id).and_then(Member::rtt) {
+        Some(rtt) => rtt.bound().max(ACK_MIN),
+        None => cx.config.ping_timeout,
+    }
 }

@@ -1,5 +1,5 @@
-//! Names the nodes whose wall clocks differ from this node's, by their exchanges and the timestamps
-//! of their records.
+//! Reports the nodes whose wall clocks differ from this node's, by their exchanges and the
+//! timestamps of their records.
 
 use std::time::Duration;
 
@@ -10,13 +10,14 @@ use crate::util::small_map::SmallMap;
 /// A smaller difference may be the time that a frame has spent on a slow link, or in a paused
 /// process.
 const DIFFERENCE_MIN_MS: u64 = 10 * 60 * 1_000;
-/// The interval between warnings about one node. A wrong clock lasts, and would otherwise fill the
-/// log.
+/// The interval between warnings about one node. A wrong clock persists, and would otherwise fill
+/// the log.
 const NAMED_EVERY: Duration = Duration::from_secs(3_600);
-/// The most nodes named in that interval. If this node's clock is the wrong one, all others differ.
+/// The maximum number of nodes reported in that interval. If this node's clock is the wrong one,
+/// all others differ.
 const NAMED_MAX: usize = 16;
 
-/// When each node was last named.
+/// The time of the last warning about each node.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct WrongClocks(SmallMap<NodeId, Time>);
 
@@ -27,18 +28,20 @@ impl WrongClocks {
         if difference_ms < DIFFERENCE_MIN_MS {
             return;
         }
+
         cx.io.counters.clock_differences += 1;
-        let named = &mut self.0;
-        named.retain(|_, at| cx.now.time.since(*at) < NAMED_EVERY);
-        if named.len() < NAMED_MAX && !named.contains_key(node) {
-            named.insert(node.clone(), cx.now.time);
-            let by = Duration::from_millis(difference_ms);
-            let is_ahead = wall_ms > cx.now.wall_ms;
-            cx.io.outputs.push_back(Output::ClockDiffers {
-                node: node.clone(),
-                by,
-                is_ahead,
-            });
+
+        let warnings = &mut self.0;
+        warnings.retain(|_, warned_at| cx.now.time.since(*warned_at) < NAMED_EVERY);
+        if warnings.len() >= NAMED_MAX || warnings.contains_key(node) {
+            return;
         }
+
+        warnings.insert(node.clone(), cx.now.time);
+        cx.io.outputs.push_back(Output::ClockDiffers {
+            node: node.clone(),
+            by: Duration::from_millis(difference_ms),
+            is_ahead: wall_ms > cx.now.wall_ms,
+        });
     }
 }

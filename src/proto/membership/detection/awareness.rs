@@ -1,7 +1,7 @@
 //! Local health (Lifeguard, LHA-Probe): a node that misses expected messages stretches its own
 //! timeouts.
 
-/// The greatest score, Lifeguard's S: intervals and time-outs are stretched at most ninefold.
+/// The maximum score, Lifeguard's S: intervals and timeouts are stretched at most ninefold.
 const SCORE_MAX: u32 = 8;
 
 /// The local health multiplier.
@@ -17,13 +17,14 @@ impl Awareness {
         self.score
     }
 
-    /// By how much to stretch time-outs.
+    /// The factor by which timeouts are stretched.
     pub(in crate::proto::membership) fn factor(&self) -> u32 {
         self.score + 1
     }
 
-    /// By how much to stretch the period. Late wake-ups do not count: they cancel the probes that
-    /// they spoil, and with long periods a busy moment would slow detection for most of a minute.
+    /// The factor by which the period is stretched. Late wake-ups do not count: they cancel the
+    /// probes that they affect, and with long periods a brief overload would slow detection for
+    /// most of a minute.
     pub(super) fn period_factor(&self) -> u32 {
         debug_assert!(self.missed <= self.score);
         self.missed + 1
@@ -33,13 +34,13 @@ impl Awareness {
         self.missed > 0
     }
 
-    /// A probe was answered.
+    /// Lowers the score after a probe was answered.
     pub(super) fn improve(&mut self) {
         self.score = self.score.saturating_sub(1);
         self.missed = self.missed.saturating_sub(1);
     }
 
-    /// Counts signs of a local fault: missed nacks, void probes and checks, refutations.
+    /// Counts signs of a local problem: missed nacks, void probes and checks, refutations.
     pub(in crate::proto) fn degrade(&mut self, signs: u32) {
         self.score = self.score.saturating_add(signs).min(SCORE_MAX);
         self.missed = self.missed.saturating_add(signs).min(SCORE_MAX);
@@ -57,10 +58,13 @@ mod tests {
     #[test]
     fn health_stays_within_its_bounds() {
         let mut health = Awareness::default();
+
         health.improve();
         assert_eq!(health.factor(), 1);
+
         health.degrade(u32::MAX);
         assert_eq!(health.factor(), 9);
+
         health.improve();
         assert_eq!(health.score(), 7);
     }

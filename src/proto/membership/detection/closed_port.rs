@@ -1,4 +1,4 @@
-//! Detects a killed process early. Its host refuses packets to its port, while that of a paused
+//! Detects a killed process early. Its host refuses packets to its port, while the host of a paused
 //! process stays silent.
 //!
 //! ICMP is not authenticated, so a refusal only starts a check. The member is declared dead if it
@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use super::{lost_zones::LostZones, probe::Prober, suspicion};
+use super::{lost_zones::LostZones, suspicion};
 use crate::proto::membership::Swim;
 use crate::proto::membership::table::{members::PortTrust, rate_limit::RateLimit};
 use crate::proto::{Context, Io, Member, Members, Now, Output, Protocol, Time, Timer};
@@ -20,7 +20,7 @@ const REOPEN: Duration = Duration::from_millis(150);
 /// How long the member is suspect after the pings, in case an ack is late. It adds to the time of
 /// detection.
 const GRACE: Duration = Duration::from_millis(25);
-/// The grace if under two helpers tried, whose silence is weaker evidence.
+/// The delay if fewer than two helpers tried, whose silence is weaker evidence.
 const GRACE_FEW_HELPERS: Duration = Duration::from_millis(250);
 /// The shortest wait for the answer to a port probe, so that scheduling delay does not use up the
 /// attempts.
@@ -28,26 +28,27 @@ const ANSWER_MIN: Duration = Duration::from_millis(50);
 /// The wait for the first pings, in multiples of the path's shortest round trip. An indirect ping
 /// takes about two.
 const ROUND_TRIPS: u32 = 8;
-/// Attempts at each stage that ends without a result. It bounds the packets of a check.
+/// The maximum number of attempts at a stage that ends without a result. It bounds the packets of a
+/// check.
 const TRIES: u32 = 3;
-/// Linux sends 50 ICMP errors at once and then one per millisecond, so further members spread their
-/// probes out.
+/// Linux sends 50 ICMP errors in a burst and then one per millisecond, so further members spread
+/// their probes out.
 const ICMP_BURST: usize = 32;
 const ICMP_EVERY: Duration = Duration::from_millis(1);
-/// Checks per second for each `PortCue`. It bounds the sockets and pings that a liar or an overload
-/// can cause.
+/// Checks per second for each `PortCue`. It bounds the sockets and pings that a malicious peer or
+/// an overload can cause.
 const CHECK_RATE: u32 = 2;
-/// Checks at once for each `PortCue`. If more processes are killed together, the rest are left to
-/// `suspicion`.
+/// The burst of checks for each `PortCue`. If more processes are killed together, the rest are left
+/// to `suspicion`.
 const CHECK_BURST: u32 = 16;
 
-/// The reason for probing a port. Each has its own budget, so that neither overload nor a liar
-/// exhausts the others.
+/// The reason for probing a port. Each has its own budget, so that neither overload nor a malicious
+/// peer exhausts the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::proto) enum PortCue {
     MissedPing,
-    /// A host sends each peer only six ICMP errors at once, which retries would use up before the
-    /// next ping.
+    /// A host sends each peer a burst of only six ICMP errors, which retries would use up before
+    /// the next ping.
     MissedHandoff,
     Report,
 }
@@ -98,27 +99,18 @@ impl PortChecks {
     }
 
     pub(super) fn awaits_pings(&self, id: &NodeId, seq: u64) -> bool {
-        self.running
-            .get(id)
-            .is_some_and(|check| check.stage == Stage::Pings(seq))
+        let check = self.running.get(id);
+        check.is_some_and(|check| check.stage == Stage::Pings(seq))
     }
 
-    pub(in crate::proto) fn end(&mut self, io: &mut Io, prober: &mut Prober, id: &NodeId) {
-        io.timers.clear(&Timer::PortCheck(id.clone()));
-        if let Some(PortCheck {
-            stage: Stage::Pings(seq),
-            ..
-        }) = self.running.remove(id)
-        {
-            prober.cancel_probe(io, seq);
-        }
-    }
-
-    /// Starts a check, if the budget of its cue allows.
+    /// Starts a check, if the budget for its reason allows.
     fn begin(&mut self, cx: &mut Context, id: &NodeId, reason: PortCue) {
-        if !self.budgets[reason as usize].take(&cx.members.me().body.node_id, cx.now.time) {
+        let budget = &mut self.budgets[reason as usize];
+        let has_budget = budget.take(&cx.members.me().body.node_id, cx.now.time);
+        if !has_budget {
             return;
         }
+
         let probe = self.next_probe();
         let is_reported = reason == PortCue::Report;
         let check = PortCheck {
@@ -128,41 +120,51 @@ impl PortChecks {
             refused: None,
             is_reported,
         };
-        let crowd = if is_reported {
+
+        // A report makes all members probe the port, which can exceed the host's ICMP burst.
+        let excess_probers = if is_reported {
             cx.members.live().saturating_sub(ICMP_BURST)
         } else {
             0
         };
-        let wait = cx
-            .io
-            .jitter(ICMP_EVERY * u32::try_from(crowd).unwrap_or(u32::MAX));
-        self.continue_at(&mut cx.io, id, check, cx.now.time + wait);
+        let max_delay = ICMP_EVERY * u32::try_from(excess_probers).unwrap_or(u32::MAX);
+        let delay = cx.io.jitter(max_delay);
+        self.continue_at(&mut cx.io, id, check, cx.now.time + delay);
     }
 
-    fn continue_at(&mut self, io: &mut Io, id: &NodeId, check: PortCheck, at: Time) {
+    fn continue_at(&mut self, io: &mut Io, id: &NodeId, check: PortCheck, deadline: Time) {
         self.running.insert(id.clone(), check);
-        io.timers.set(Timer::PortCheck(id.clone()), at);
+        io.timers.set(Timer::PortCheck(id.clone()), deadline);
     }
 }
 
 impl Swim {
-    /// Notes a sign of life, which shows a refusal before it to be false.
+    /// Handles a sign of life, which proves an earlier refusal false.
     pub(in crate::proto) fn disprove_refusal(&mut self, cx: &mut Context, id: &NodeId) {
-        if self
-            .ports
-            .running
-            .get(id)
-            .is_some_and(|check| check.refused.is_some())
-        {
+        let check = self.ports.running.get(id);
+        if check.is_some_and(|check| check.refused.is_some()) {
             self.distrust_port(cx, id);
         }
     }
 
     /// Ignores refusals at a member's address until it restarts or moves.
     pub(in crate::proto) fn distrust_port(&mut self, cx: &mut Context, id: &NodeId) {
-        cx.members
-            .note(id, |member| member.port = PortTrust::Misleads);
-        self.ports.end(&mut cx.io, &mut self.prober, id);
+        cx.members.note(id, |member| {
+            member.port = PortTrust::Misleads;
+        });
+        self.end_port_check(cx, id);
+    }
+
+    /// Ends the check of a member's port, and cancels its pings.
+    pub(in crate::proto) fn end_port_check(&mut self, cx: &mut Context, id: &NodeId) {
+        cx.io.timers.clear(&Timer::PortCheck(id.clone()));
+
+        let Some(check) = self.ports.running.remove(id) else {
+            return;
+        };
+        if let Stage::Pings(seq) = check.stage {
+            self.prober.cancel_probe(&mut cx.io, seq);
+        }
     }
 }
 
@@ -174,63 +176,64 @@ impl Protocol {
             check.is_reported |= is_reported;
             return;
         }
-        // For an untested port, the reporter's test stands in.
-        let is_tested = self
-            .cx
-            .members
-            .get(id)
-            .is_some_and(|member| member.port == PortTrust::Answers);
-        if (is_tested || is_reported)
-            && !self.swim.leave.has_begun()
-            && may_check(&self.cx, &self.swim.lost, id)
-        {
+
+        // For an untested port, this node relies on the reporter's test.
+        let member = self.cx.members.get(id);
+        let is_tested = member.is_some_and(|member| member.port == PortTrust::Answers);
+        if (is_tested || is_reported) && self.may_check_port(id) {
             self.swim.ports.begin(&mut self.cx, id, reason);
         }
     }
 
+    fn may_check_port(&self, id: &NodeId) -> bool {
+        !self.swim.leave.has_begun() && is_refusal_evidence(&self.cx, &self.swim.lost, id)
+    }
+
     /// Handles a peer's report of a closed port.
     pub(in crate::proto) fn on_port_closed(&mut self, from: &NodeId, report: &Solicit) {
-        let epoch = self
-            .cx
-            .members
-            .get(&report.node_id)
-            .map(|member| member.body.epoch);
-        if epoch == Some(report.epoch) && self.swim.report_limit.take(from, self.cx.now.time) {
+        let member = self.cx.members.get(&report.node_id);
+        if member.is_none_or(|member| member.body.epoch != report.epoch) {
+            return;
+        }
+
+        let is_allowed = self.swim.report_limit.take(from, self.cx.now.time);
+        if is_allowed {
             self.check_port(&report.node_id, PortCue::Report);
         }
     }
 
-    /// Takes the answer to an `Output::ProbePort`: from a QUIC endpoint if `is_open`, else the
+    /// Handles the answer to an `Output::ProbePort`: from a QUIC endpoint if `is_open`, else the
     /// host's refusal.
     pub(crate) fn handle_port(&mut self, id: &NodeId, probe: u64, is_open: bool, now: Now) {
         self.enter(now);
-        let Some(check) = self
-            .swim
-            .ports
-            .running
-            .get_mut(id)
-            .filter(|check| check.probe == probe)
-        else {
-            if self.swim.port_tests.end(&mut self.cx, probe) {
+
+        let check = self.swim.ports.running.get_mut(id);
+        let Some(check) = check.filter(|check| check.probe == probe) else {
+            let was_test = self.swim.port_tests.end(&mut self.cx, probe);
+            if was_test {
                 self.cx.note_port_test(id, is_open);
             }
             return;
         };
+
+        if is_open {
+            self.swim.end_port_check(&mut self.cx, id);
+            return;
+        }
+
         match check.stage {
-            _ if is_open => self
-                .swim
-                .ports
-                .end(&mut self.cx.io, &mut self.swim.prober, id),
             Stage::FirstProbe => {
                 check.stage = Stage::Pings(0);
                 check.tries = 0;
                 check.refused = Some(now.time);
+
                 if !check.is_reported
                     && let Some(member) = self.cx.members.get(id)
                 {
                     let report = member.solicitation();
                     self.spread(Packet::of(kind::PORT_CLOSED, &report), true);
                 }
+
                 self.continue_port_check(id);
             }
             Stage::LastProbe => self.continue_port_check(id),
@@ -238,62 +241,45 @@ impl Protocol {
         }
     }
 
-    /// Takes the next step of a check.
+    /// Runs the next step of a check.
     pub(in crate::proto) fn continue_port_check(&mut self, id: &NodeId) {
         let Some(mut check) = self.swim.ports.running.get(id).copied() else {
             return;
         };
-        let goes_on = check.tries < TRIES
-            && !self.swim.leave.has_begun()
-            && may_check(&self.cx, &self.swim.lost, id);
-        if !goes_on {
-            self.swim
-                .ports
-                .end(&mut self.cx.io, &mut self.swim.prober, id);
+        if check.tries >= TRIES || !self.may_check_port(id) {
+            self.swim.end_port_check(&mut self.cx, id);
             return;
         }
         let Some(member) = self.cx.members.get(id) else {
             return;
         };
+
         check.tries += 1;
-        let is_measured = member.linked || self.cx.is_meshed();
-        let least = if is_measured {
+
+        // The path to a member outside the overlay is not measured, so its zone gives an estimate.
+        let is_measured = !self.cx.needs_handshake(member);
+        let min_rtt = if is_measured {
             member.rtt().map(|rtt| rtt.least)
         } else {
             zone_round_trip(&self.cx.members, member)
         };
-        let estimate = match least {
-            Some(least) if !is_measured => least * ROUND_TRIPS,
+        let estimate = match min_rtt {
+            Some(min_rtt) if !is_measured => min_rtt * ROUND_TRIPS,
             _ => Duration::MAX,
         };
-        let wait = self
-            .swim
-            .timeouts
-            .for_ack(&self.cx, id)
-            .min(estimate)
-            .max(ANSWER_MIN);
-        let mut until = self.cx.now.time + wait * check.tries;
+
+        let ack_timeout = self.swim.timeouts.for_ack(&self.cx, id);
+        let timeout = ack_timeout.min(estimate).max(ANSWER_MIN);
+        let mut deadline = self.cx.now.time + timeout * check.tries;
+
         match check.stage {
             Stage::FirstProbe => probe_port(&mut self.cx, id, check.probe),
             Stage::Pings(_) => {
-                // One busy moment inflates a rarely used path's smoothed round trip for minutes.
-                let limit = match least {
-                    Some(least) if check.tries < TRIES => {
-                        Some((least * ROUND_TRIPS).max(REOPEN) * check.tries)
-                    }
-                    _ => None,
-                };
-                let seq = self.begin_probe(id);
-                self.ask_sign_of_life(id); // one lost packet must not decide
-                self.cx.io.timers.clear(&Timer::ProbeDirect(seq)); // the helpers are asked at once
-                self.ask_helpers(seq, limit);
+                let seq = self.send_port_check_pings(id, min_rtt, check.tries);
                 check.stage = Stage::Pings(seq);
-                until = self
-                    .cx
-                    .io
-                    .timers
-                    .at(&Timer::ProbeEnd(seq))
-                    .unwrap_or(self.cx.now.time);
+
+                let probe_end = self.cx.io.timers.at(&Timer::ProbeEnd(seq));
+                deadline = probe_end.unwrap_or(self.cx.now.time);
             }
             Stage::Grace => {
                 check.stage = Stage::LastProbe;
@@ -305,97 +291,111 @@ impl Protocol {
                 return;
             }
         }
-        self.swim
-            .ports
-            .continue_at(&mut self.cx.io, id, check, until);
+
+        let checks = &mut self.swim.ports;
+        checks.continue_at(&mut self.cx.io, id, check, deadline);
+    }
+
+    /// Sends direct and indirect pings concurrently, and returns the probe's sequence number.
+    fn send_port_check_pings(
+        &mut self,
+        id: &NodeId,
+        min_rtt: Option<Duration>,
+        attempt: u32,
+    ) -> u64 {
+        // A brief overload inflates a rarely used path's smoothed round trip for minutes.
+        let max_timeout = match min_rtt {
+            Some(min_rtt) if attempt < TRIES => {
+                let timeout = (min_rtt * ROUND_TRIPS).max(REOPEN);
+                Some(timeout * attempt)
+            }
+            _ => None,
+        };
+
+        // Ping twice, because one lost packet must not decide.
+        let seq = self.begin_probe(id);
+        self.ask_sign_of_life(id);
+
+        // The indirect pings do not wait for the direct ping's timeout.
+        self.cx.io.timers.clear(&Timer::ProbeDirect(seq));
+        self.ask_helpers(seq, max_timeout);
+
+        seq
     }
 
     /// Handles the failure of a check's pings, given the helpers and whether each sent a nack.
-    /// Without a nack, from the member's zone if that was asked, a firewall may be refusing this
+    /// Without a nack, from the member's zone if that was queried, a firewall may be refusing this
     /// node's packets to all of them.
     pub(super) fn on_port_pings_failed(&mut self, id: &NodeId, helpers: &SmallMap<NodeId, bool>) {
-        let Some((member, check)) = self.cx.members.get(id).zip(self.swim.ports.running.get(id))
-        else {
+        let Some(member) = self.cx.members.get(id) else {
             return;
         };
-        let members = &self.cx.members;
-        let is_remote = member.body.zone != *members.my_zone();
-        let needs_neighbour = is_remote
-            && members
-                .others()
-                .any(|(other, row)| row.is_live() && members.is_neighbour(other, member));
-        let counts = |helper| !needs_neighbour || members.is_neighbour(helper, member);
-        if members.live() == 2
-            || helpers
-                .iter()
-                .any(|(helper, nacked)| *nacked && counts(helper))
-        {
-            let late = self.cx.now.time
-                + if helpers.len() > 1 {
-                    GRACE
-                } else {
-                    GRACE_FEW_HELPERS
-                };
-            let until = check
-                .refused
-                .map_or(late, |refused| late.max(refused + REOPEN));
-            let check = PortCheck {
-                stage: Stage::Grace,
-                tries: 0,
-                ..*check
-            };
-            self.swim
-                .ports
-                .continue_at(&mut self.cx.io, id, check, until);
-            if let Some(accusation) = self.cx.members.accusation(id, false) {
-                self.suspect(&accusation, "its port is closed");
-                // Confirms peers' suspicions, should the check end without a death.
-                self.swim
-                    .piggyback
-                    .queue(&self.cx.members, id, kind::ACCUSATION, &accusation);
-            }
+        let Some(check) = self.swim.ports.running.get(id) else {
+            return;
+        };
+
+        let is_only_peer = self.cx.members.live() == 2;
+        if !is_only_peer && !has_conclusive_nack(&self.cx.members, member, helpers) {
+            return;
+        }
+
+        let grace = if helpers.len() > 1 {
+            GRACE
+        } else {
+            GRACE_FEW_HELPERS
+        };
+        let mut deadline = self.cx.now.time + grace;
+        if let Some(refused_at) = check.refused {
+            deadline = deadline.max(refused_at + REOPEN);
+        }
+
+        let check = PortCheck {
+            stage: Stage::Grace,
+            tries: 0,
+            ..*check
+        };
+        let checks = &mut self.swim.ports;
+        checks.continue_at(&mut self.cx.io, id, check, deadline);
+
+        if let Some(accusation) = self.cx.members.accusation(id, false) {
+            self.suspect(&accusation, "its port is closed");
+
+            // This confirms peers' suspicions, should the check end without a death.
+            self.swim.piggyback_accusation(&self.cx, &accusation);
         }
     }
 
     fn declare_killed(&mut self, id: &NodeId, check: PortCheck) {
-        self.swim
-            .ports
-            .end(&mut self.cx.io, &mut self.swim.prober, id);
-        if self
-            .cx
-            .members
-            .get(id)
-            .is_none_or(|member| member.status != NodeStatus::Suspect)
-        {
+        self.swim.end_port_check(&mut self.cx, id);
+        if !self.cx.members.has_status(id, NodeStatus::Suspect) {
             return;
         }
+
         self.set_dead(id, "its port is closed, and there was no answer to pings");
+
         // Peers without evidence of their own check a reported death for only one ping timeout. An
-        // earlier report would let one deceived node make them all take a pause for a death.
-        let mut wait = suspicion::shortest(&self.cx.config, self.cx.members.live())
-            .saturating_sub(self.cx.config.ping_timeout);
+        // earlier report would let one deceived node make them all mistake a pause for a death.
+        let ping_timeout = self.cx.config.ping_timeout;
+        let suspicion_timeout = suspicion::shortest(&self.cx.config, self.cx.members.live());
+        let mut delay = suspicion_timeout.saturating_sub(ping_timeout);
         if check.is_reported {
-            wait +=
-                self.cx.config.ping_timeout / 4 + self.cx.io.jitter(self.cx.config.ping_timeout);
+            delay += ping_timeout / 4 + self.cx.io.jitter(ping_timeout);
         }
-        self.cx
-            .io
-            .timers
-            .set(Timer::ReportDeath(id.clone()), self.cx.now.time + wait);
+
+        let timer = Timer::ReportDeath(id.clone());
+        self.cx.io.timers.set(timer, self.cx.now.time + delay);
     }
 
-    /// Spreads an early death, unless the member is back. A peer's report cancels the timer.
+    /// Spreads a death that a port check detected, unless the member is back. A peer's report
+    /// cancels the timer.
     pub(in crate::proto) fn report_death(&mut self, id: &NodeId) {
-        let is_dead = self
-            .cx
-            .members
-            .get(id)
-            .is_some_and(|member| member.status == NodeStatus::Dead);
-        if is_dead && let Some(accusation) = self.cx.members.accusation(id, true) {
+        if !self.cx.members.has_status(id, NodeStatus::Dead) {
+            return;
+        }
+
+        if let Some(accusation) = self.cx.members.accusation(id, true) {
             self.spread(Packet::of(kind::ACCUSATION, &accusation), false);
-            self.swim
-                .piggyback
-                .queue(&self.cx.members, id, kind::ACCUSATION, &accusation);
+            self.swim.piggyback_accusation(&self.cx, &accusation);
         }
     }
 }
@@ -411,25 +411,45 @@ pub(super) fn probe_port(cx: &mut Context, id: &NodeId, probe: u64) {
 }
 
 /// Whether a refusal at a member's port would be evidence of its death.
-fn may_check(cx: &Context, lost: &LostZones, id: &NodeId) -> bool {
-    cx.config.port_probes
-        && *id != cx.config.node_id
-        && cx.members.get(id).is_some_and(|member| {
-            member.is_live()
-                && member.port != PortTrust::Misleads
-                && !lost.contains(&member.body.zone)
-        })
+fn is_refusal_evidence(cx: &Context, lost_zones: &LostZones, id: &NodeId) -> bool {
+    if !cx.config.port_probes || *id == cx.config.node_id {
+        return false;
+    }
+    let Some(member) = cx.members.get(id) else {
+        return false;
+    };
+
+    let is_port_trusted = member.port != PortTrust::Misleads;
+    member.is_live() && is_port_trusted && !lost_zones.contains(&member.body.zone)
 }
 
-/// The median of the shortest round trips to a member's zone. It stands in for a member outside the
-/// overlay.
+/// Whether a helper has sent a nack. For a remote member with live neighbours, only a neighbour's
+/// nack counts.
+fn has_conclusive_nack(
+    members: &Members,
+    member: &Member,
+    helpers: &SmallMap<NodeId, bool>,
+) -> bool {
+    let is_remote = member.body.zone != *members.my_zone();
+    let mut live_peers = members.others().filter(|(_, peer)| peer.is_live());
+    let needs_neighbour = is_remote && live_peers.any(|(id, _)| members.is_neighbour(id, member));
+
+    helpers
+        .iter()
+        .filter(|(_, has_nacked)| **has_nacked)
+        .any(|(helper, _)| !needs_neighbour || members.is_neighbour(helper, member))
+}
+
+/// The median of the shortest round trips to a member's zone. It is the estimate for a member
+/// outside the overlay.
 fn zone_round_trip(members: &Members, member: &Member) -> Option<Duration> {
-    let zone = members
+    let mut round_trips: Vec<_> = members
         .others()
-        .filter(|(_, other)| other.body.zone == member.body.zone);
-    let mut paths: Vec<_> = zone
-        .filter_map(|(_, other)| Some(other.rtt()?.least))
+        .filter(|(_, other)| other.body.zone == member.body.zone)
+        .filter_map(|(_, other)| other.rtt())
+        .map(|rtt| rtt.least)
         .collect();
-    paths.sort_unstable();
-    paths.get(paths.len() / 2).copied()
+
+    round_trips.sort_unstable();
+    round_trips.get(round_trips.len() / 2).copied()
 }

@@ -7,7 +7,7 @@ use super::suspicion;
 use crate::proto::{Context, Member, Protocol, Time, time::wall_time};
 use crate::{ClusterView, EventData, EventKind, NodeId, NodeStatus};
 
-/// The most recent deaths remembered: one for each row of a full member table.
+/// The maximum number of deaths remembered: one for each row of a full member table.
 const DEATHS_MAX: usize = 65_536;
 
 #[derive(Clone, Debug, Default)]
@@ -22,10 +22,10 @@ pub(in crate::proto) struct Isolation {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CutOff {
-    /// Live members before the cut, and those still known to be alive.
+    /// The number of live members before the cut, and of those still known to be alive.
     before: usize,
     alive: usize,
-    /// Deaths from this time on are doubted.
+    /// Deaths from this time on are unverified.
     since: Time,
     wall_ms: u64,
 }
@@ -60,10 +60,14 @@ impl Isolation {
     /// The isolation that follows if nothing has arrived for the maximum suspicion timeout. Probes
     /// are not void from then on, or a sole survivor would never declare the others dead.
     pub(super) fn cut_off_by_silence(&self, cx: &Context) -> Option<CutOff> {
-        let before = cx.members.live();
-        let is_silent = cx.now.time.since(self.heard) >= suspicion::longest(&cx.config, before);
-        is_silent.then_some(CutOff {
-            before,
+        let live_before = cx.members.live();
+        let silence = cx.now.time.since(self.heard);
+        if silence < suspicion::longest(&cx.config, live_before) {
+            return None;
+        }
+
+        Some(CutOff {
+            before: live_before,
             alive: 0,
             since: self.heard,
             wall_ms: cx.now.wall_ms,
@@ -71,38 +75,49 @@ impl Isolation {
     }
 
     /// Emits `IsolationSuspected`; `end_isolation` emits its counterpart.
-    pub(super) fn report(&mut self, cx: &mut Context, alive: usize, before: usize) {
-        self.reported = Some(before);
-        cx.event_data(
-            EventKind::IsolationSuspected,
-            None,
-            EventData::Isolation { alive, before },
-        );
+    pub(super) fn report(&mut self, cx: &mut Context, live_now: usize, live_before: usize) {
+        self.reported = Some(live_before);
+
+        let data = EventData::Isolation {
+            alive: live_now,
+            before: live_before,
+        };
+        cx.event_data(EventKind::IsolationSuspected, None, data);
     }
 
     /// Counts a death. Returns an isolation if over half of the members died within the maximum
     /// suspicion timeout.
     fn count_death(&mut self, cx: &Context, id: &NodeId) -> Option<CutOff> {
-        let window = suspicion::longest(&cx.config, cx.members.live());
         self.deaths.push_back((cx.now.time, id.clone()));
-        while self
-            .deaths
-            .front()
-            .is_some_and(|(death, _)| cx.now.time.since(*death) > window)
-            || self.deaths.len() > DEATHS_MAX
-        {
-            self.deaths.pop_front();
+        self.drop_old_deaths(cx);
+
+        let live_now = cx.members.live().saturating_sub(1);
+        let &(since, _) = self.deaths.front()?;
+        let live_before = live_now + self.deaths.len();
+
+        let has_lost_majority = self.deaths.len() * 2 > live_before;
+        if self.cut_off.is_some() || !has_lost_majority {
+            return None;
         }
-        let alive = cx.members.live().saturating_sub(1);
-        let since = self.deaths.front()?.0;
-        let before = alive + self.deaths.len();
-        let is_new = self.cut_off.is_none() && self.deaths.len() * 2 > before;
-        is_new.then_some(CutOff {
-            before,
-            alive,
+
+        Some(CutOff {
+            before: live_before,
+            alive: live_now,
             since,
             wall_ms: cx.now.wall_ms,
         })
+    }
+
+    fn drop_old_deaths(&mut self, cx: &Context) {
+        let window = suspicion::longest(&cx.config, cx.members.live());
+
+        while let Some(&(died_at, _)) = self.deaths.front() {
+            let is_recent = cx.now.time.since(died_at) <= window;
+            if is_recent && self.deaths.len() <= DEATHS_MAX {
+                break;
+            }
+            self.deaths.pop_front();
+        }
     }
 
     /// Whether half of the members are back, or all missing ones have left or been forgotten.
@@ -110,9 +125,16 @@ impl Isolation {
         let Some(cut_off) = self.cut_off else {
             return false;
         };
-        let is_any_missing = cx.members.iter().any(|(_, member)| self.is_doubted(member));
-        (!is_any_missing || cx.members.live() * 2 >= cut_off.before)
-            && (cx.members.live() == 1 || self.cut_off_by_silence(cx).is_none())
+
+        let mut members = cx.members.iter();
+        let is_any_missing = members.any(|(_, member)| self.is_doubted(member));
+        let is_half_back = cx.members.live() * 2 >= cut_off.before;
+        if is_any_missing && !is_half_back {
+            return false;
+        }
+
+        let is_alone = cx.members.live() == 1;
+        is_alone || self.cut_off_by_silence(cx).is_none()
     }
 }
 
@@ -123,17 +145,22 @@ impl Protocol {
 
     /// Whether this node considers itself connected or isolated.
     pub(crate) fn view(&self) -> ClusterView {
-        let since = self.swim.isolation.cut_off.map(|cut_off| cut_off.wall_ms);
-        let since = since.or_else(|| self.swim.lost.majority_since_ms(&self.cx.members));
-        since.map_or(ClusterView::Connected, |since| {
-            ClusterView::Isolated(wall_time(since))
-        })
+        let since_ms = match self.swim.isolation.cut_off {
+            Some(cut_off) => Some(cut_off.wall_ms),
+            None => self.swim.lost.majority_since_ms(&self.cx.members),
+        };
+
+        match since_ms {
+            Some(since_ms) => ClusterView::Isolated(wall_time(since_ms)),
+            None => ClusterView::Connected,
+        }
     }
 
-    /// Fails static: if most members die together, this node is more likely cut off. Call before
-    /// the table shows the death, so that no register flaps.
+    /// Counts a death. If most members die together, this node is more likely cut off, and keeps
+    /// its state as it is. Call this before the table shows the death, so that no register flaps.
     pub(in crate::proto) fn note_death(&mut self, id: &NodeId) {
-        if let Some(cut_off) = self.swim.isolation.count_death(&self.cx, id) {
+        let cut_off = self.swim.isolation.count_death(&self.cx, id);
+        if let Some(cut_off) = cut_off {
             self.set_isolated(Some(cut_off));
         }
     }
@@ -145,38 +172,48 @@ impl Protocol {
             self.swim.isolation.deaths.clear();
             self.set_isolated(None);
         }
-        if let Some(before) = self.swim.isolation.reported
+
+        if let Some(live_before) = self.swim.isolation.reported
             && self.view() == ClusterView::Connected
         {
             self.swim.isolation.reported = None;
-            let alive = self.cx.members.live();
-            self.cx.event_data(
-                EventKind::IsolationEnded,
-                None,
-                EventData::Isolation { alive, before },
-            );
+
+            let live_now = self.cx.members.live();
+            let data = EventData::Isolation {
+                alive: live_now,
+                before: live_before,
+            };
+            self.cx.event_data(EventKind::IsolationEnded, None, data);
         }
     }
 
-    /// Starts or ends an isolation, during which the registers of doubted members stay visible.
+    /// Starts or ends an isolation, during which the registers of members whose deaths are
+    /// unverified stay visible.
     pub(super) fn set_isolated(&mut self, cut_off: Option<CutOff>) {
-        let dead = self
-            .cx
-            .members
-            .ids_where(|member| member.status == NodeStatus::Dead);
-        self.change_members(&dead, |core| {
-            if let Some(CutOff { since, .. }) = cut_off {
-                for id in &dead {
-                    core.cx
-                        .members
-                        .note(id, |member| member.doubted = member.since >= since);
+        let members = &self.cx.members;
+        let dead_ids = members.ids_where(|member| member.status == NodeStatus::Dead);
+
+        self.change_members(&dead_ids, |core| {
+            if let Some(cut_off) = cut_off {
+                for id in &dead_ids {
+                    core.cx.members.note(id, |member| {
+                        member.doubted = member.since >= cut_off.since;
+                    });
                 }
             }
             core.swim.isolation.cut_off = cut_off;
         });
         self.cx.members.touch();
-        if let Some(CutOff { alive, before, .. }) = cut_off {
-            self.swim.isolation.report(&mut self.cx, alive, before);
+
+        if let Some(CutOff {
+            alive: live_now,
+            before: live_before,
+            ..
+        }) = cut_off
+        {
+            self.swim
+                .isolation
+                .report(&mut self.cx, live_now, live_before);
         }
     }
 }

@@ -14,6 +14,7 @@ use super::lost_zones::LostZones;
 use super::probe::{PingPurpose, Prober};
 use super::suspicion::{self, Suspicion};
 use crate::NodeId;
+use crate::proto::membership::Swim;
 use crate::proto::{Context, Io, Member, Members, PathReports, Protocol, Time, Timer};
 use crate::util::small_map::SmallMap;
 
@@ -22,13 +23,13 @@ const CHECK_MIN: Duration = Duration::from_millis(50);
 /// Pings to a suspect that is checked before its minimum suspicion timeout. With a single short
 /// one, a false report and a pause of 200 ms were enough for a death.
 const EARLY_PINGS: usize = 3;
-/// The longest wait for a handshake with a suspect. It outlasts the repetition of a lost packet,
-/// which takes a second.
+/// The longest wait for a handshake with a suspect. It outlasts the retransmission of a lost
+/// packet, which takes a second.
 const DIAL_WAIT_MAX: Duration = Duration::from_millis(2_500);
 /// The size of the control group. Two must answer, so one may have failed too.
 const CHECK_OTHERS: usize = 3;
-/// Pings to each member from a node that has been missing messages. Its checks are void again and
-/// again, and with single pings one in 200 would pass by chance if it lost 80 % in each direction.
+/// Pings to each member from a node that has been missing messages. Its checks are repeatedly void,
+/// and with single pings one in 200 would pass by chance if it lost 80 % in each direction.
 const LOSSY_PINGS: usize = 3;
 
 /// The running checks, by suspect. Invariant: each has a `Timer::CheckEnd`.
@@ -44,7 +45,7 @@ struct Check {
     answered: usize,
     /// The number of members pinged in the suspect's zone, if that is remote.
     neighbours: usize,
-    /// The control group and those members.
+    /// The control group and the members pinged in the suspect's zone.
     witnesses: Vec<NodeId>,
 }
 
@@ -70,22 +71,10 @@ impl LastChecks {
         }
     }
 
-    /// Clears a member's suspicion timers and its last check.
-    pub(in crate::proto) fn clear_suspicion(
-        &mut self,
-        io: &mut Io,
-        prober: &mut Prober,
-        id: &NodeId,
-    ) {
-        for timer in [Timer::Suspicion, Timer::EarlyCheck, Timer::CheckEnd] {
-            io.timers.clear(&timer(id.clone()));
-        }
-        self.take(io, prober, id);
-    }
-
-    /// Abandons the running checks, to begin them again at `until`.
+    /// Abandons the running checks, to begin them again at `restart_at`.
     pub(super) fn postpone(&mut self, io: &mut Io, prober: &mut Prober, restart_at: Time) {
-        for suspect in self.suspects().cloned().collect::<Vec<_>>() {
+        let suspects: Vec<_> = self.suspects().cloned().collect();
+        for suspect in suspects {
             self.take(io, prober, &suspect);
             io.timers.set(Timer::Suspicion(suspect), restart_at);
         }
@@ -113,27 +102,44 @@ impl LastChecks {
 
     fn take(&mut self, io: &mut Io, prober: &mut Prober, suspect: &NodeId) -> Option<Check> {
         let check = self.0.remove(suspect)?;
+
         io.timers.clear(&Timer::CheckEnd(suspect.clone()));
         prober.cancel_check_pings(suspect);
         Some(check)
     }
 }
 
+impl Swim {
+    /// Clears a member's suspicion timers and its last check.
+    pub(in crate::proto) fn clear_suspicion(&mut self, cx: &mut Context, id: &NodeId) {
+        for timer in [Timer::Suspicion, Timer::EarlyCheck, Timer::CheckEnd] {
+            cx.io.timers.clear(&timer(id.clone()));
+        }
+        self.remove_last_check(cx, id);
+    }
+
+    fn remove_last_check(&mut self, cx: &mut Context, suspect: &NodeId) {
+        self.checks.take(&mut cx.io, &mut self.prober, suspect);
+    }
+}
+
 impl Check {
-    /// Whether the control group shows that the fault is not this node's.
-    fn is_valid(&self, suspicion: &Suspicion, live: usize, now: Time) -> bool {
+    /// Whether the control group shows that the problem is not this node's.
+    fn is_valid(&self, suspicion: &Suspicion, live_count: usize, now: Time) -> bool {
         if self.asked == 0 {
             // No control group: blame the suspect among two or three nodes, else wait for the
             // maximum timeout.
-            live <= 3 || suspicion.ends_at_most() <= now
-        } else {
-            // Two members must answer, and may miss one of their repeated pings.
-            self.answered + usize::from(self.pings > 1) >= self.asked.min(2) * self.pings
+            return live_count <= 3 || suspicion.ends_at_most() <= now;
         }
+
+        // Two members must answer, and may miss one of their repeated pings.
+        let required_acks = self.asked.min(2) * self.pings;
+        let tolerated_losses = usize::from(self.pings > 1);
+        self.answered + tolerated_losses >= required_acks
     }
 
-    /// The time by which all witnesses should have answered. A queue on the way can outlast the
-    /// ping timeout.
+    /// The time by which all pinged members should have answered. A queue on the path can outlast
+    /// the ping timeout.
     fn answers_due(&self, paths: PathReports<'_>) -> Time {
         let timeouts = self
             .witnesses
@@ -155,23 +161,35 @@ impl Check {
         if self.neighbours == 0 {
             return Silence::Death; // in the local zone, or alone in its zone
         }
+
         if lost_zones.contains(&suspect.body.zone) {
             return Silence::Death; // the zone has been lost for `dead_node_reclaim`
         }
-        let is_heard =
-            |other: &Member| other.body.zone == suspect.body.zone && other.heard > Some(self.begun);
-        if !has_helper && !members.others().any(|(_, other)| is_heard(other)) {
+
+        if !has_helper && !self.has_heard_zone(members, suspect) {
             return Silence::OfZone;
         }
-        // A zone behind a helper cannot answer this node, so the helper's verdict stands in for a
+
+        let Some(suspicion) = &suspect.suspicion else {
+            return Silence::Unconfirmed;
+        };
+
+        // A zone behind a helper cannot answer this node, so the helper's verdict replaces a
         // neighbour's.
-        let is_confirmed =
-            |suspicion: &Suspicion| suspicion.by_neighbour || has_helper && suspicion.reported_dead;
-        if suspect.suspicion.as_deref().is_some_and(is_confirmed) {
+        let is_confirmed_by_helper = has_helper && suspicion.reported_dead;
+        if suspicion.by_neighbour || is_confirmed_by_helper {
             Silence::Death
         } else {
             Silence::Unconfirmed
         }
+    }
+
+    /// Whether a message from the suspect's zone has arrived during the check.
+    fn has_heard_zone(&self, members: &Members, suspect: &Member) -> bool {
+        members
+            .others()
+            .filter(|(_, other)| other.body.zone == suspect.body.zone)
+            .any(|(_, other)| other.heard > Some(self.begun))
     }
 }
 
@@ -188,153 +206,164 @@ impl Protocol {
         let Some(suspicion) = &member.suspicion else {
             return;
         };
-        let excused = self.swim.lost.excused_until(&self.cx, suspect);
-        if let Some(until) = excused.filter(|until| now.time < *until) {
-            self.cx
-                .io
-                .timers
-                .set(Timer::Suspicion(suspect.clone()), until);
+
+        let excused_until = self.swim.lost.excused_until(&self.cx, suspect);
+        if let Some(deadline) = excused_until
+            && now.time < deadline
+        {
+            self.cx.set_suspicion_timer(suspect, deadline);
             return;
         }
+
         self.cx.io.counters.self_checks += 1;
-        // An early check is more patient: a false report plus a short pause or a lost packet must
+
+        // An early check is more thorough: a false report plus a short pause or a lost packet must
         // not cause a death.
         let is_early = suspicion.is_early(now.time);
         let is_direct = member.is_direct();
-        // A lost handshake is repeated only after a while, so a check that must dial outlasts a few
-        // repetitions.
-        let dials = !member.linked && !self.cx.is_meshed();
-        let to_dial = if dials {
+
+        // A lost handshake is retransmitted only after a delay, so a check that must dial outlasts
+        // a few retransmissions.
+        let dial_timeout = if self.cx.needs_handshake(member) {
             suspicion.ends().since(now.time).min(DIAL_WAIT_MAX)
         } else {
             Duration::ZERO
         };
-        let pings = if self.swim.timeouts.awareness.misses_messages() {
-            LOSSY_PINGS
-        } else {
-            1
-        };
+
+        let is_lossy = self.swim.timeouts.awareness.misses_messages();
+        let pings = if is_lossy { LOSSY_PINGS } else { 1 };
         let pings_to_suspect = if is_early { EARLY_PINGS } else { pings };
         for _ in 0..pings_to_suspect {
             self.ping(suspect, PingPurpose::Check, None);
         }
         self.swim.indirect.ask_for_refutation(&mut self.cx, suspect);
-        let others = pick_control_group(&mut self.cx, suspect);
+
+        let control_group = pick_control_group(&mut self.cx, suspect);
         let neighbours = self.cx.pick_neighbours(suspect, CHECK_OTHERS);
-        for other in others.iter().cycle().take(others.len() * pings) {
-            self.ping(other, PingPurpose::CheckOther(suspect.clone()), None);
+        for _ in 0..pings {
+            for peer in &control_group {
+                self.ping(peer, PingPurpose::CheckOther(suspect.clone()), None);
+            }
         }
-        // These pings judge a whole zone, so one lost or late packet must not decide.
+
+        // These pings evaluate a whole zone, so one lost or late packet must not decide.
         for neighbour in neighbours.iter().cycle().take(CHECK_OTHERS) {
-            self.ping(
-                neighbour,
-                PingPurpose::CheckNeighbour(suspect.clone()),
-                None,
-            );
+            let purpose = PingPurpose::CheckNeighbour(suspect.clone());
+            self.ping(neighbour, purpose, None);
         }
-        let mut wait = self.cx.config.ping_timeout;
+
         // Measured paths need less than the ping timeout, which would add half a second to each
         // detection.
+        let mut timeout = self.cx.config.ping_timeout;
         if is_direct && !is_early && neighbours.is_empty() {
-            let for_ack = |id| self.swim.timeouts.for_ack(&self.cx, id);
-            wait = wait.min(
-                others
-                    .iter()
-                    .map(for_ack)
-                    .fold(for_ack(suspect), Duration::max),
-            );
+            timeout = timeout.min(self.longest_ack_timeout(suspect, &control_group));
         }
+
         let check = Check {
             begun: now.time,
-            asked: others.len(),
+            asked: control_group.len(),
             pings,
             answered: 0,
             neighbours: neighbours.len(),
-            witnesses: [others, neighbours].concat(),
+            witnesses: [control_group, neighbours].concat(),
         };
         self.swim.checks.0.insert(suspect.clone(), check);
-        self.cx.io.timers.set(
-            Timer::CheckEnd(suspect.clone()),
-            now.time + wait.max(CHECK_MIN).max(to_dial),
-        );
+
+        let deadline = now.time + timeout.max(CHECK_MIN).max(dial_timeout);
+        set_check_timer(&mut self.cx, suspect, deadline);
+    }
+
+    fn longest_ack_timeout(&self, suspect: &NodeId, control_group: &[NodeId]) -> Duration {
+        let ack_timeout = |id| self.swim.timeouts.for_ack(&self.cx, id);
+        let group_timeouts = control_group.iter().map(ack_timeout);
+        group_timeouts.fold(ack_timeout(suspect), Duration::max)
     }
 
     /// Ends a check that the suspect did not answer.
     pub(in crate::proto) fn end_check(&mut self, suspect: &NodeId, paths: PathReports<'_>) {
-        if let Some(until) = self.swim.checks.grant_grace(&mut self.cx, suspect, paths) {
+        let grace_end = self.swim.checks.grant_grace(&mut self.cx, suspect, paths);
+        if let Some(deadline) = grace_end {
             self.ping(suspect, PingPurpose::Check, None);
-            self.cx
-                .io
-                .timers
-                .set(Timer::CheckEnd(suspect.clone()), until);
+            set_check_timer(&mut self.cx, suspect, deadline);
             return;
         }
+
         let now = self.cx.now;
+        let members = &self.cx.members;
         let Some(check) = self.swim.checks.0.get(suspect) else {
             return;
         };
-        let member = self.cx.members.get(suspect);
-        let Some((member, suspicion)) =
-            member.and_then(|member| Some((member, member.suspicion.as_ref()?)))
-        else {
-            self.swim
-                .checks
-                .take(&mut self.cx.io, &mut self.swim.prober, suspect);
+
+        let member = members.get(suspect);
+        let suspicion = member.and_then(|member| member.suspicion.as_ref());
+        let (Some(member), Some(suspicion)) = (member, suspicion) else {
+            self.swim.remove_last_check(&mut self.cx, suspect);
             return;
         };
-        let is_valid = check.is_valid(suspicion, self.cx.members.live(), now.time);
-        let silence = check.silence(
-            &self.cx.members,
-            &self.swim.lost,
-            member,
-            self.zone_helper(suspect).is_some(),
-        );
+
+        let is_valid = check.is_valid(suspicion, members.live(), now.time);
+        let has_helper = self.zone_helper(suspect).is_some();
+        let silence = check.silence(members, &self.swim.lost, member, has_helper);
         let is_connected = check.asked == 0 || check.answered > 0;
-        let answers_due = check.answers_due(paths);
-        if (!is_valid || silence == Silence::OfZone) && now.time < answers_due {
-            self.cx
-                .io
-                .timers
-                .set(Timer::CheckEnd(suspect.clone()), answers_due);
+
+        // Acks that are still queued could change either of these results.
+        let may_change = !is_valid || silence == Silence::OfZone;
+        let ack_deadline = check.answers_due(paths);
+        if may_change && now.time < ack_deadline {
+            set_check_timer(&mut self.cx, suspect, ack_deadline);
             return;
         }
-        self.swim
-            .checks
-            .take(&mut self.cx.io, &mut self.swim.prober, suspect);
+
+        self.swim.remove_last_check(&mut self.cx, suspect);
+
         if silence == Silence::OfZone && is_connected {
             self.lose_zone_of(suspect);
         } else if is_valid && silence == Silence::Unconfirmed {
-            // A death in a remote zone needs a confirmation from that zone, so ask again.
-            let wait = suspicion::shortest(&self.cx.config, self.cx.members.live());
-            self.cx
-                .io
-                .timers
-                .set(Timer::Suspicion(suspect.clone()), now.time + wait);
+            // A death in a remote zone needs a confirmation from that zone, so request one again.
+            let timeout = suspicion::shortest(&self.cx.config, self.cx.members.live());
+            self.cx.set_suspicion_timer(suspect, now.time + timeout);
             self.solicit(suspect);
         } else if is_valid {
             self.declare_dead(suspect);
         } else {
             self.cx.io.counters.self_checks_void += 1;
             self.swim.timeouts.awareness.degrade(1);
-            self.cx.io.timers.set(
-                Timer::Suspicion(suspect.clone()),
-                now.time + self.cx.config.ping_interval,
-            );
+
+            let retry_at = now.time + self.cx.config.ping_interval;
+            self.cx.set_suspicion_timer(suspect, retry_at);
         }
     }
 }
 
+impl Context {
+    /// Sets the time at which a suspect's last check begins.
+    pub(in crate::proto::membership) fn set_suspicion_timer(
+        &mut self,
+        suspect: &NodeId,
+        deadline: Time,
+    ) {
+        let timer = Timer::Suspicion(suspect.clone());
+        self.io.timers.set(timer, deadline);
+    }
+}
+
+fn set_check_timer(cx: &mut Context, suspect: &NodeId, deadline: Time) {
+    cx.io.timers.set(Timer::CheckEnd(suspect.clone()), deadline);
+}
+
 /// Picks the control group, from the local zone if that yields at least two.
 fn pick_control_group(cx: &mut Context, suspect: &NodeId) -> Vec<NodeId> {
-    let home = cx.members.local_part();
+    let members = &mut cx.members;
+    let rng = &mut cx.io.rng;
     let except = BTreeSet::from([suspect.clone()]);
-    let near = cx
-        .members
-        .some_alive_within(&mut cx.io.rng, home.clone(), CHECK_OTHERS, &except);
-    let is_all = home.len() == cx.members.ring().len();
-    if near.len() > 1 || is_all {
-        near
-    } else {
-        cx.members.some_alive(&mut cx.io.rng, CHECK_OTHERS, &except)
+
+    let local_range = members.local_part();
+    let local_group = members.some_alive_within(rng, local_range.clone(), CHECK_OTHERS, &except);
+
+    let covers_ring = local_range.len() == members.ring().len();
+    if local_group.len() > 1 || covers_ring {
+        return local_group;
     }
+
+    members.some_alive(rng, CHECK_OTHERS, &except)
 }

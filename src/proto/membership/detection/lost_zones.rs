@@ -1,11 +1,11 @@
-//! Tells a cut between zones from deaths. A wholly silent remote zone is *lost*: its members stay
-//! suspect.
+//! Distinguishes a partition between zones from deaths. A remote zone that is entirely silent is
+//! *lost*: its members stay suspect.
 
 use std::collections::BTreeSet;
 
 use super::suspicion::{self, Suspicion};
 use super::zones::Zone;
-use crate::proto::{Context, Member, MemberChange, Members, Protocol, Time, Timer};
+use crate::proto::{Context, Member, MemberChange, Members, Protocol, Time};
 use crate::{EventData, EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// Unreachable zones and when each was lost, in monotonic time and in milliseconds since 1970.
@@ -19,32 +19,31 @@ impl LostZones {
 
     /// Whether a member's zone is lost.
     pub(in crate::proto) fn contains_member(&self, members: &Members, id: &NodeId) -> bool {
-        members
-            .get(id)
-            .is_some_and(|member| self.contains(&member.body.zone))
+        let member = members.get(id);
+        member.is_some_and(|member| self.contains(&member.body.zone))
     }
 
     /// The earliest time at which a member of a lost zone can be declared dead.
     pub(super) fn excused_until(&self, cx: &Context, id: &NodeId) -> Option<Time> {
-        let (since, _) = self.0.get(&cx.members.get(id)?.body.zone)?;
-        Some(*since + cx.config.dead_node_reclaim)
+        let member = cx.members.get(id)?;
+        let &(lost_at, _) = self.0.get(&member.body.zone)?;
+        Some(lost_at + cx.config.dead_node_reclaim)
     }
 
-    /// Since when most live members have been in lost zones, in milliseconds since 1970.
+    /// The time since which most live members have been in lost zones, in milliseconds since 1970.
     pub(super) fn majority_since_ms(&self, members: &Members) -> Option<u64> {
-        let latest = self.0.values().map(|(_, wall_ms)| *wall_ms).max()?;
-        (self.live(members) * 2 > members.live()).then_some(latest)
+        let latest_ms = self.0.values().map(|(_, wall_ms)| *wall_ms).max()?;
+        let is_majority_lost = self.live(members) * 2 > members.live();
+        is_majority_lost.then_some(latest_ms)
     }
 
-    /// Restarts a lost zone's grace period, because a claim relayed by a third zone shows life
-    /// there.
+    /// Restarts a lost zone's grace period, because a claim relayed by a third zone shows that a
+    /// member there is alive.
     pub(in crate::proto) fn renew(&mut self, cx: &Context, id: &NodeId) {
-        if let Some((since, _)) = cx
-            .members
-            .get(id)
-            .and_then(|member| self.0.get_mut(&member.body.zone))
+        if let Some(member) = cx.members.get(id)
+            && let Some((lost_at, _)) = self.0.get_mut(&member.body.zone)
         {
-            *since = cx.now.time;
+            *lost_at = cx.now.time;
         }
     }
 
@@ -53,36 +52,38 @@ impl LostZones {
         if self.0.is_empty() {
             return None;
         }
-        let lost = cx
-            .members
-            .ids_where(|m| m.is_live() && !m.linked && self.contains(&m.body.zone));
-        if lost.is_empty() {
+
+        let candidates = cx.members.ids_where(|member| {
+            let is_unconnected = member.is_live() && !member.linked;
+            is_unconnected && self.contains(&member.body.zone)
+        });
+        if candidates.is_empty() {
             return None;
         }
-        Some(lost[cx.io.rng.usize(..lost.len())].clone())
+
+        let index = cx.io.rng.usize(..candidates.len());
+        Some(candidates[index].clone())
     }
 
     /// Picks an alive member to probe beside a scheduled target in a lost zone.
     ///
     /// A node that is alone in its zone probes all members in turn, and up to nine periods apart if
-    /// it hears nobody. The turns of a lost zone would hide a further death for over a minute.
+    /// it hears nobody. The probes of a lost zone would hide a further death for over a minute.
     pub(super) fn substitute_for(&self, cx: &mut Context, target: &NodeId) -> Option<NodeId> {
         // Outside a mesh, most members are watched by others and would need a handshake.
         if !self.contains_member(&cx.members, target) || !cx.is_meshed() {
             return None;
         }
 
-        cx.members
-            .some_alive(&mut cx.io.rng, 1, &BTreeSet::new())
-            .pop()
+        let mut picked_ids = cx.members.some_alive(&mut cx.io.rng, 1, &BTreeSet::new());
+        picked_ids.pop()
     }
 
     /// Forgets lost zones without members.
     pub(in crate::proto) fn sweep(&mut self, members: &Members) {
         self.0.retain(|zone, _| {
-            members
-                .others()
-                .any(|(_, member)| member.body.zone == *zone)
+            let mut others = members.others();
+            others.any(|(_, member)| member.body.zone == *zone)
         });
     }
 
@@ -103,47 +104,44 @@ impl Protocol {
     /// Marks a zone as lost. Its members stay suspect for up to `dead_node_reclaim`.
     pub(super) fn lose_zone_of(&mut self, id: &NodeId) {
         let now = self.cx.now;
-        let Some(zone) = self
-            .cx
-            .members
-            .get(id)
-            .map(|member| member.body.zone.clone())
-        else {
+        let Some(zone) = zone_of(&self.cx.members, id) else {
             return;
         };
+
         self.cx.io.counters.zones_lost += 1;
-        let nodes = self
-            .cx
-            .members
-            .ids_where(|member| member.body.zone == zone && member.is_live());
+        let zone_members = live_ids_in(&self.cx.members, &zone);
+
         // A zone that was lost before this node started gets only the rest of its time.
-        let silent = |member: &Member| match member.notes().suspected_since {
-            Some(since) if member.heard.is_none() => since,
-            _ => now.time,
-        };
-        let since = nodes
+        let lost_at = zone_members
             .iter()
             .filter_map(|id| self.cx.members.get(id))
-            .map(silent)
+            .map(|member| silent_since(member, now.time))
             .max()
             .unwrap_or(now.time);
-        self.swim.lost.0.insert(zone.clone(), (since, now.wall_ms));
-        for id in &nodes {
+        let lost_zones = &mut self.swim.lost.0;
+        lost_zones.insert(zone.clone(), (lost_at, now.wall_ms));
+
+        for id in &zone_members {
             self.suspect_for_zone(id);
-            self.cx
-                .members
-                .note(id, |member| member.since = member.since.min(since));
+            self.cx.members.note(id, |member| {
+                member.since = member.since.min(lost_at);
+            });
         }
-        let data = EventData::Zone {
-            zone,
-            nodes: nodes.len(),
-        };
+
+        let nodes = zone_members.len();
+        let data = EventData::Zone { zone, nodes };
         self.cx.event_data(EventKind::ZoneUnreachable, None, data);
-        let live = self.cx.members.live();
-        let lost = self.swim.lost.live(&self.cx.members);
-        if !self.is_isolated() && lost * 2 > live && (lost - nodes.len()) * 2 <= live {
-            self.swim.isolation.report(&mut self.cx, live - lost, live);
+
+        // Only the zone that completes the loss of the majority reports the isolation.
+        let live_count = self.cx.members.live();
+        let lost_count = self.swim.lost.live(&self.cx.members);
+        let is_majority = |count: usize| count * 2 > live_count;
+        if !self.is_isolated() && is_majority(lost_count) && !is_majority(lost_count - nodes) {
+            let reachable_count = live_count - lost_count;
+            let isolation = &mut self.swim.isolation;
+            isolation.report(&mut self.cx, reachable_count, live_count);
         }
+
         self.cx.members.touch();
     }
 
@@ -153,31 +151,20 @@ impl Protocol {
         let Some(deadline) = self.swim.lost.excused_until(&self.cx, id) else {
             return;
         };
-        if self
-            .cx
-            .members
-            .get(id)
-            .is_some_and(|member| member.status == NodeStatus::Alive)
-        {
-            let suspicion = Suspicion::new(
-                self.me.clone(),
-                &self.cx.config,
-                self.cx.members.live(),
-                now.time,
-            );
+
+        if self.cx.members.has_status(id, NodeStatus::Alive) {
+            let live_count = self.cx.members.live();
+            let suspicion = Suspicion::new(self.me.clone(), &self.cx.config, live_count, now.time);
+
             let cause = "its zone cannot be reached";
-            self.cx
-                .members
-                .update(id, now.time, |member| member.set_suspect(suspicion, cause));
+            self.cx.members.update(id, now.time, |member| {
+                member.set_suspect(suspicion, cause);
+            });
             self.event(EventKind::NodeSuspect, id, cause);
         }
-        self.swim
-            .checks
-            .clear_suspicion(&mut self.cx.io, &mut self.swim.prober, id);
-        self.cx
-            .io
-            .timers
-            .set(Timer::Suspicion(id.clone()), deadline.max(now.time));
+
+        self.swim.clear_suspicion(&mut self.cx, id);
+        self.cx.set_suspicion_timer(id, deadline.max(now.time));
     }
 
     /// Recovers a lost zone when a member of it is heard. Suspects accused from within the zone get
@@ -186,53 +173,53 @@ impl Protocol {
         if self.swim.lost.0.is_empty() {
             return;
         }
-        let Some(zone) = self
-            .cx
-            .members
-            .get(id)
-            .map(|member| member.body.zone.clone())
-        else {
+        let Some(zone) = zone_of(&self.cx.members, id) else {
             return;
         };
-        if self.swim.lost.0.remove(&zone).is_none() {
+
+        let was_lost = self.swim.lost.0.remove(&zone).is_some();
+        if !was_lost {
             return;
         }
-        let wait = suspicion::shortest(&self.cx.config, self.cx.members.live());
-        let nodes = self
-            .cx
-            .members
-            .ids_where(|member| member.body.zone == zone && member.is_live());
-        for id in &nodes {
-            let suspicion = self
-                .cx
-                .members
-                .get(id)
-                .and_then(|member| member.suspicion.as_ref());
-            match suspicion.map(|suspicion| suspicion.by_neighbour) {
-                Some(false) => {
-                    let cause = "its zone can be reached again";
-                    self.set_alive(id, cause);
-                    self.event(EventKind::NodeAlive, id, cause);
-                }
-                Some(true) => {
-                    let wait = wait + self.cx.io.jitter(wait);
-                    self.cx
-                        .io
-                        .timers
-                        .set(Timer::Suspicion(id.clone()), self.cx.now.time + wait);
-                }
-                None => {}
+
+        let timeout = suspicion::shortest(&self.cx.config, self.cx.members.live());
+        let zone_members = live_ids_in(&self.cx.members, &zone);
+        for id in &zone_members {
+            let member = self.cx.members.get(id);
+            let Some(suspicion) = member.and_then(|member| member.suspicion.as_ref()) else {
+                continue;
+            };
+
+            if suspicion.by_neighbour {
+                let delay = timeout + self.cx.io.jitter(timeout);
+                self.cx.set_suspicion_timer(id, self.cx.now.time + delay);
+            } else {
+                let cause = "its zone can be reached again";
+                self.set_alive(id, cause);
+                self.event(EventKind::NodeAlive, id, cause);
             }
         }
         self.cx.members.touch();
-        self.cx.event_data(
-            EventKind::ZoneReachable,
-            None,
-            EventData::Zone {
-                zone,
-                nodes: nodes.len(),
-            },
-        );
+
+        let nodes = zone_members.len();
+        let data = EventData::Zone { zone, nodes };
+        self.cx.event_data(EventKind::ZoneReachable, None, data);
         self.on_member(id, MemberChange::Returned);
+    }
+}
+
+fn zone_of(members: &Members, id: &NodeId) -> Option<Zone> {
+    members.get(id).map(|member| member.body.zone.clone())
+}
+
+fn live_ids_in(members: &Members, zone: &Zone) -> Vec<NodeId> {
+    members.ids_where(|member| member.body.zone == *zone && member.is_live())
+}
+
+/// The time at which peers began to suspect a member that this node has never heard, or else `now`.
+fn silent_since(member: &Member, now: Time) -> Time {
+    match member.notes().suspected_since {
+        Some(suspected_since) if member.heard.is_none() => suspected_since,
+        _ => now,
     }
 }

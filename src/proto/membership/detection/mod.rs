@@ -3,7 +3,7 @@
 //! `round_trip`, `awareness`, `overload` and `false_alarms` hold the evidence for
 //! `membership::timeouts`. `zones` picks peers by zone. `lost_zones` and `isolation` distinguish
 //! partitions from deaths. `closed_port` detects killed processes early, where `port_trust` allows
-//! it. `grace` spares members whose packets arrive.
+//! it. `grace` extends the timeouts of members whose packets still arrive.
 
 pub(super) mod awareness;
 pub(in crate::proto) mod closed_port;

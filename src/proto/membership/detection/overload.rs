@@ -11,10 +11,10 @@ use crate::proto::{Member, Members, Time};
 
 /// The shortest time for which a sign of overload counts.
 const LASTS_MIN: Duration = Duration::from_millis(750);
-/// An ack that takes this much longer than two of the path's shortest round trips has waited in a
-/// queue.
+/// An ack has waited in a queue if it takes this delay on top of two of the path's shortest round
+/// trips.
 const QUEUED: Duration = Duration::from_millis(50);
-/// The most that slow acks delay anything. Gossip repairs losses meanwhile.
+/// The maximum delay that slow acks can cause. Gossip repairs losses meanwhile.
 const ACKS_MAX: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Debug, Default)]
@@ -26,7 +26,7 @@ pub(in crate::proto) struct Overload {
 }
 
 impl Overload {
-    /// Takes the time that an ack took, before the path's estimate includes it.
+    /// Handles the round trip of an ack, before the path's estimate includes it.
     pub(in crate::proto::membership) fn note_ack(
         &mut self,
         members: &Members,
@@ -34,22 +34,29 @@ impl Overload {
         elapsed: Duration,
         now: Time,
     ) {
-        if elapsed >= QUEUED
-            && let Some(path) = members.get(from).and_then(Member::rtt)
-            && elapsed >= path.least * 2 + QUEUED
-        {
-            self.note_slow_ack(from, elapsed.saturating_sub(path.least), now);
+        if elapsed < QUEUED {
+            return;
+        }
+        let Some(rtt) = members.get(from).and_then(Member::rtt) else {
+            return;
+        };
+
+        if elapsed >= rtt.least * 2 + QUEUED {
+            self.note_slow_ack(from, elapsed.saturating_sub(rtt.least), now);
         }
     }
 
-    /// An overload takes two slow peers, since one may have been paused, or may stall on purpose.
+    /// Handles a slow ack. An overload requires two slow peers, since one may have been paused, or
+    /// may stall on purpose.
     fn note_slow_ack(&mut self, from: &NodeId, queue_time: Duration, now: Time) {
-        let previous = self.slow_ack.replace((from.clone(), queue_time, now));
-        if let Some((other, before, at)) = previous
-            && other != *from
-            && now.since(at) < ACKS_MAX
-        {
-            self.raise((queue_time.min(before) * 4).min(ACKS_MAX), now);
+        let previous_ack = self.slow_ack.replace((from.clone(), queue_time, now));
+        let Some((previous_sender, previous_queue_time, arrived_at)) = previous_ack else {
+            return;
+        };
+
+        if previous_sender != *from && now.since(arrived_at) < ACKS_MAX {
+            let delay = queue_time.min(previous_queue_time) * 4;
+            self.raise(delay.min(ACKS_MAX), now);
         }
     }
 
@@ -61,9 +68,10 @@ impl Overload {
 
     /// The extra time to allow for a round trip.
     pub(in crate::proto::membership) fn delay(&self, now: Time) -> Duration {
-        self.delay
-            .filter(|(_, until)| now < *until)
-            .map_or(Duration::ZERO, |(delay, _)| delay)
+        match self.delay {
+            Some((delay, expires_at)) if now < expires_at => delay,
+            _ => Duration::ZERO,
+        }
     }
 }
 
@@ -73,11 +81,15 @@ mod tests {
 
     #[test]
     fn overload_takes_two_slow_peers_and_then_passes() {
-        let (mut overload, ms) = (Overload::default(), Duration::from_millis);
-        for (peer, queued, delay) in [("a", 900, 0), ("a", 900, 0), ("b", 100, 400)] {
-            overload.note_slow_ack(&NodeId::new(peer).unwrap(), ms(queued), Time::ZERO);
-            assert_eq!(overload.delay(Time::ZERO), ms(delay));
+        let ms = Duration::from_millis;
+        let mut overload = Overload::default();
+
+        for (peer, queue_ms, delay_ms) in [("a", 900, 0), ("a", 900, 0), ("b", 100, 400)] {
+            let peer = NodeId::new(peer).unwrap();
+            overload.note_slow_ack(&peer, ms(queue_ms), Time::ZERO);
+            assert_eq!(overload.delay(Time::ZERO), ms(delay_ms));
         }
+
         assert_eq!(overload.delay(Time::ZERO + LASTS_MIN), ms(0));
     }
 }

@@ -1,6 +1,6 @@
 //! Learns whether a refusal at a member's address is evidence, by probing the port while the member
-//! is known to run. A NAT or a firewall may refuse every new flow, and each pause behind it would
-//! look like a killed process.
+//! is known to be running. A NAT or a firewall may refuse every new flow, and each pause behind it
+//! would look like a killed process.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -10,15 +10,16 @@ use crate::proto::membership::table::members::PortTrust;
 use crate::proto::{Context, Now, Protocol, Timer};
 use crate::wire::{Packet, kind};
 
-/// The pause between tests, each of which takes a socket.
+/// The interval between tests, each of which needs a socket.
 const TEST_EVERY: Duration = Duration::from_millis(10);
-/// Probes of a silent port per connection. It bounds the cost of a firewall that drops them.
+/// The maximum number of probes of a silent port per connection. It bounds the cost of a firewall
+/// that drops them.
 const TRIES: usize = 3;
 
-/// Tests of ports, one at a time. Invariant: `Timer::PortTest` is set while any is due.
+/// Tests of ports, one at a time. Invariant: `Timer::PortTest` is set while any is queued.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct PortTests {
-    /// Members, and the probes that each has had.
+    /// The members to test, and the number of probes that each has had.
     due: VecDeque<(NodeId, usize)>,
     /// The member under test, and the number of the probe.
     running: Option<(NodeId, u64)>,
@@ -28,14 +29,19 @@ pub(in crate::proto) struct PortTests {
 
 impl PortTests {
     pub(in crate::proto) fn plan(&mut self, cx: &mut Context, id: &NodeId) {
-        if cx.needs_port_test(id) && self.due.iter().all(|(due, _)| due != id) {
-            self.due.push_back((id.clone(), 0));
-            if self.running.is_none() {
-                cx.io
-                    .timers
-                    .set_by(Timer::PortTest, cx.now.time + TEST_EVERY);
-            }
+        if !cx.needs_port_test(id) || self.is_queued(id) {
+            return;
         }
+
+        self.due.push_back((id.clone(), 0));
+        if self.running.is_none() {
+            let start_at = cx.now.time + TEST_EVERY;
+            cx.io.timers.set_by(Timer::PortTest, start_at);
+        }
+    }
+
+    fn is_queued(&self, id: &NodeId) -> bool {
+        self.due.iter().any(|(queued_id, _)| queued_id == id)
     }
 
     /// Informs a peer of a hand-over that has begun, or the closed port would look like a kill.
@@ -47,71 +53,79 @@ impl PortTests {
         }
     }
 
-    /// Probes the next port that is due. `checks` numbers the probe, since its own get the same
-    /// kind of answer.
+    /// Probes the next port in the queue. `checks` numbers the probe, since its own probes get the
+    /// same kind of answer.
     pub(in crate::proto) fn test_next(&mut self, cx: &mut Context, checks: &mut PortChecks) {
         self.running = None;
-        while let Some((id, tries)) = self.due.pop_front() {
-            if tries < TRIES && cx.needs_port_test(&id) {
-                let probe = checks.next_probe();
-                closed_port::probe_port(cx, &id, probe);
-                self.due.push_back((id.clone(), tries + 1));
-                self.running = Some((id, probe));
-                cx.io
-                    .timers
-                    .set(Timer::PortTest, cx.now.time + cx.config.ping_timeout);
-                return;
+
+        while let Some((id, attempts)) = self.due.pop_front() {
+            if attempts >= TRIES || !cx.needs_port_test(&id) {
+                continue;
             }
+
+            let probe = checks.next_probe();
+            closed_port::probe_port(cx, &id, probe);
+            self.due.push_back((id.clone(), attempts + 1));
+            self.running = Some((id, probe));
+
+            let deadline = cx.now.time + cx.config.ping_timeout;
+            cx.io.timers.set(Timer::PortTest, deadline);
+            return;
         }
     }
 
     /// Ends the running test if `probe` is its number. Returns whether it did.
     pub(super) fn end(&mut self, cx: &mut Context, probe: u64) -> bool {
-        let has_ended = self
-            .running
-            .take_if(|(_, running)| *running == probe)
-            .is_some();
-        if has_ended {
-            cx.io.timers.set(Timer::PortTest, cx.now.time + TEST_EVERY);
+        let is_running = matches!(self.running, Some((_, number)) if number == probe);
+        if !is_running {
+            return false;
         }
-        has_ended
+
+        self.running = None;
+        cx.io.timers.set(Timer::PortTest, cx.now.time + TEST_EVERY);
+        true
     }
 }
 
 impl Context {
     pub(super) fn note_port_test(&mut self, id: &NodeId, is_open: bool) {
-        if self.needs_port_test(id) {
-            let trust = if is_open {
-                PortTrust::Answers
-            } else {
-                PortTrust::Misleads
-            };
-            self.members.note(id, |member| member.port = trust);
+        if !self.needs_port_test(id) {
+            return;
         }
+
+        let trust = if is_open {
+            PortTrust::Answers
+        } else {
+            PortTrust::Misleads
+        };
+        self.members.note(id, |member| member.port = trust);
     }
 
     fn needs_port_test(&self, id: &NodeId) -> bool {
-        self.config.port_probes
-            && self
-                .members
-                .get(id)
-                .is_some_and(|m| m.is_live() && m.linked && m.port == PortTrust::Untested)
+        if !self.config.port_probes {
+            return false;
+        }
+        let Some(member) = self.members.get(id) else {
+            return false;
+        };
+
+        member.is_live() && member.linked && member.port == PortTrust::Untested
     }
 }
 
 impl Protocol {
     /// Discards all that is known of a member's port, because it has restarted or moved.
     pub(in crate::proto) fn retest_port(&mut self, id: &NodeId) {
-        self.swim
-            .ports
-            .end(&mut self.cx.io, &mut self.swim.prober, id);
-        self.swim
-            .port_tests
-            .running
-            .take_if(|(running, _)| running == id);
-        self.cx
-            .members
-            .note(id, |member| member.port = PortTrust::Untested);
+        self.swim.end_port_check(&mut self.cx, id);
+
+        let tests = &mut self.swim.port_tests;
+        if matches!(&tests.running, Some((tested_id, _)) if tested_id == id) {
+            tests.running = None;
+        }
+
+        self.cx.members.note(id, |member| {
+            member.port = PortTrust::Untested;
+        });
         self.swim.port_tests.plan(&mut self.cx, id);
     }
 
@@ -124,6 +138,7 @@ impl Protocol {
     pub(crate) fn announce_hand_over(&mut self, now: Now) {
         self.enter(now);
         self.swim.port_tests.is_handing_over = true;
+
         for peer in self.cx.members.ids_where(|member| member.linked) {
             self.swim.port_tests.send_hand_over(&mut self.cx, &peer);
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::NodeId;
 use crate::proto::Protocol;
 
-/// A round trip up to this long leaves the timeouts of pings at their minimum.
+/// A round trip up to this length leaves the timeouts of pings at their minimum.
 const SHORT: Duration = Duration::from_millis(2);
 
 /// A path's round trip, smoothed (RFC 6298).
@@ -17,19 +17,23 @@ pub(crate) struct Rtt {
 }
 
 impl Rtt {
-    pub(crate) fn sampled(before: Option<Self>, sample: Duration) -> Self {
+    /// Adds a sample to the `previous` estimate, or starts a new estimate.
+    pub(crate) fn sampled(previous: Option<Self>, sample: Duration) -> Self {
         // A sample far below all earlier ones shows that those measured a queue, or another path.
-        match before.filter(|before| before.least <= SHORT.max(sample * 2)) {
-            None => Self {
+        let previous = previous.filter(|rtt| rtt.least <= SHORT.max(sample * 2));
+        let Some(previous) = previous else {
+            return Self {
                 smooth: sample,
                 var: sample / 2,
                 least: sample,
-            },
-            Some(Self { smooth, var, least }) => Self {
-                var: (var * 3 + smooth.abs_diff(sample)) / 4,
-                smooth: (smooth * 7 + sample) / 8,
-                least: least.min(sample),
-            },
+            };
+        };
+
+        let deviation = previous.smooth.abs_diff(sample);
+        Self {
+            var: (previous.var * 3 + deviation) / 4,
+            smooth: (previous.smooth * 7 + sample) / 8,
+            least: previous.least.min(sample),
         }
     }
 
@@ -40,8 +44,9 @@ impl Rtt {
 }
 
 impl Protocol {
-    /// Takes the shortest round trip that the transport has seen, if it is news. The handshake's
-    /// sample includes the time for signatures, and a member's first probe may be a minute away.
+    /// Handles the shortest round trip that the transport has seen, if it is below the known
+    /// minimum. The handshake's sample includes the time for signatures, and a member's first probe
+    /// may be a minute away.
     pub(crate) fn handle_round_trip(&mut self, peer: &NodeId, min_rtt: Duration) {
         if let Some(member) = self.cx.members.get(peer)
             && let Some(rtt) = member.rtt()
@@ -62,6 +67,7 @@ mod tests {
         let ms = Duration::from_millis;
         let mut a = core("a");
         a.handle_connected(&id("b"), &core("b").introduction(None), None, ms(80), at(0));
+
         for (reported_ms, expected_ms) in [(90, 80), (1, 1), (25, 1)] {
             a.handle_round_trip(&id("b"), ms(reported_ms));
             assert_eq!(a.node(&id("b")).unwrap().rtt, Some(ms(expected_ms)));

@@ -8,8 +8,18 @@ use siphasher::sip::SipHasher13;
 #[derive(Clone, Debug)]
 pub(crate) struct Schedule {
     key: (u64, u64),
-    /// Caches the shuffled steps for a pass number, node count and reach.
-    pass: Option<(u64, (usize, usize), Vec<u32>)>,
+    /// The latest pass, cached.
+    pass: Option<Pass>,
+}
+
+/// A run of periods in which each step within reach is used once.
+#[derive(Clone, Debug)]
+struct Pass {
+    number: u64,
+    nodes: usize,
+    reach: usize,
+    /// The ring offsets, shuffled.
+    steps: Vec<u32>,
 }
 
 impl Schedule {
@@ -22,26 +32,38 @@ impl Schedule {
     pub(crate) fn step(&mut self, period: u64, nodes: usize, reach: usize) -> Option<usize> {
         let others = nodes.checked_sub(1).filter(|others| *others > 0)?;
         let reach = reach.clamp(1, others);
-        let steps = others.min(2 * reach) as u64;
-        let pass = period / steps;
-        let index = period % steps;
-        if self
-            .pass
-            .as_ref()
-            .is_none_or(|(of, among, ..)| (*of, *among) != (pass, (nodes, reach)))
-        {
-            let mut hasher = SipHasher13::new_with_keys(self.key.0, self.key.1);
-            hasher.write(&pass.to_le_bytes());
-            hasher.write(&(others as u64).to_le_bytes());
-            let near = |step: &u32| *step as usize <= reach || nodes - *step as usize <= reach;
-            let mut steps: Vec<u32> = (1..).take(others).filter(near).collect();
-            fastrand::Rng::with_seed(hasher.finish()).shuffle(&mut steps);
-            self.pass = Some((pass, (nodes, reach), steps));
+
+        let pass_len = others.min(2 * reach) as u64;
+        let number = period / pass_len;
+        let index = period % pass_len;
+
+        let is_current =
+            |pass: &Pass| (pass.number, pass.nodes, pass.reach) == (number, nodes, reach);
+        if !self.pass.as_ref().is_some_and(is_current) {
+            self.pass = Some(self.shuffle_pass(number, nodes, reach));
         }
-        let (_, _, steps) = self.pass.as_ref()?;
-        steps
-            .get(usize::try_from(index).ok()?)
-            .map(|step| *step as usize)
+
+        let pass = self.pass.as_ref()?;
+        let step = pass.steps.get(usize::try_from(index).ok()?)?;
+        Some(*step as usize)
+    }
+
+    fn shuffle_pass(&self, number: u64, nodes: usize, reach: usize) -> Pass {
+        let others = nodes - 1;
+        let is_in_reach = |step: &u32| *step as usize <= reach || nodes - *step as usize <= reach;
+        let mut steps: Vec<u32> = (1..).take(others).filter(is_in_reach).collect();
+
+        let mut hasher = SipHasher13::new_with_keys(self.key.0, self.key.1);
+        hasher.write(&number.to_le_bytes());
+        hasher.write(&(others as u64).to_le_bytes());
+        fastrand::Rng::with_seed(hasher.finish()).shuffle(&mut steps);
+
+        Pass {
+            number,
+            nodes,
+            reach,
+            steps,
+        }
     }
 }
 
@@ -56,11 +78,16 @@ pub(crate) fn offset(
     step: usize,
     nodes: usize,
 ) -> Duration {
-    let half = u32::from(rank / step.min(nodes - step) % 2 == 1);
-    period * (16 + 128 * half + u32::from(position.to_le_bytes()[0] % 32)) / 256
+    let block = rank / step.min(nodes - step);
+    let half = u32::from(block % 2 == 1);
+
+    // All parts are in 256ths of a period.
+    let margin = 16;
+    let stagger = u32::from(position.to_le_bytes()[0] % 32);
+    period * (margin + 128 * half + stagger) / 256
 }
 
-/// log10, rounded up; at least 1.
+/// The decimal logarithm, rounded up, and at least 1.
 pub(crate) fn log10_ceil(n: usize) -> u32 {
     n.saturating_sub(1)
         .checked_ilog10()
@@ -77,12 +104,14 @@ mod tests {
     fn with_equal_views_each_is_probed_once_a_period_and_each_pair_meets_once_a_pass() {
         let mut schedule = Schedule::new((1, 2));
         let nodes = 17;
+
         for period in 0..40 {
             let step = schedule.step(period, nodes, nodes).unwrap();
             let targets: BTreeSet<_> = (0..nodes).map(|rank| (rank + step) % nodes).collect();
             assert_eq!(targets.len(), nodes);
             assert!(!step.is_multiple_of(nodes));
         }
+
         let steps: BTreeSet<_> = (0..16)
             .map(|period| schedule.step(period, nodes, nodes).unwrap())
             .collect();
@@ -91,19 +120,23 @@ mod tests {
 
     #[test]
     fn within_reach_are_as_many_to_either_side_and_each_has_its_turn() {
-        for (nodes, reach, expected) in [
+        let cases = [
             (17, 2, vec![1, 2, 15, 16]),
             (17, 8, (1..17).collect()),
             (17, 99, (1..17).collect()),
             (2, 1, vec![1]),
             (3, 0, vec![1, 2]),
-        ] {
+        ];
+
+        for (nodes, reach, expected) in cases {
             let mut schedule = Schedule::new((1, 2));
-            let first = expected.len() as u64 * 7; // where a pass begins
-            let turns = first..first + expected.len() as u64;
-            let mut steps: Vec<_> = turns
+            let pass_len = expected.len() as u64;
+            let pass_start = pass_len * 7;
+
+            let mut steps: Vec<_> = (pass_start..pass_start + pass_len)
                 .map(|period| schedule.step(period, nodes, reach).unwrap())
                 .collect();
+
             steps.sort_unstable();
             assert_eq!(steps, expected, "{nodes} nodes, {reach} to either side");
         }
@@ -112,16 +145,16 @@ mod tests {
     #[test]
     fn a_prober_and_its_target_probe_half_a_period_apart() {
         let period = Duration::from_secs(1);
-        for (step, rank) in [1, 2, 3, 97, 98, 99]
-            .into_iter()
-            .flat_map(|step| (3..97).map(move |rank| (step, rank)))
-        {
-            let [prober, target] = [(rank, 0), ((rank + step) % 100, u64::MAX)]
-                .map(|at| offset(period, at, step, 100));
-            assert!(
-                (375..=625).contains(&prober.abs_diff(target).as_millis()),
-                "{step} from {rank}"
-            );
+
+        for step in [1, 2, 3, 97, 98, 99] {
+            for rank in 3..97 {
+                let target_rank = (rank + step) % 100;
+                let prober_offset = offset(period, (rank, 0), step, 100);
+                let target_offset = offset(period, (target_rank, u64::MAX), step, 100);
+
+                let gap_ms = prober_offset.abs_diff(target_offset).as_millis();
+                assert!((375..=625).contains(&gap_ms), "{step} from {rank}");
+            }
         }
     }
 
@@ -132,9 +165,7 @@ mod tests {
 
     #[test]
     fn the_logarithm_counts_digits() {
-        assert_eq!(
-            [1, 2, 10, 11, 100, 101, 1_000].map(log10_ceil),
-            [1, 1, 1, 2, 2, 3, 3]
-        );
+        let logarithms = [1, 2, 10, 11, 100, 101, 1_000].map(log10_ceil);
+        assert_eq!(logarithms, [1, 1, 1, 2, 2, 3, 3]);
     }
 }

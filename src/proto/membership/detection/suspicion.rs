@@ -1,7 +1,7 @@
 //! The suspicion timeout, which shrinks with confirmations (Lifeguard, LHA-Suspicion). `last_check`
 //! follows it.
 //!
-//! Of Lifeguard's rules this one prevents the most false deaths. In the paper's interval
+//! This rule prevents more false deaths than Lifeguard's others. In the paper's interval
 //! experiment, simulated with 128 nodes, it leaves 5.7 % of SWIM's. All three rules leave 3.5 %,
 //! and none remain with void probes and the last check.
 
@@ -13,7 +13,7 @@ use crate::util::small_map::SmallMap;
 
 /// Lifeguard's β: the ratio of the maximum timeout to the minimum.
 const BETA: u32 = 6;
-/// The most accusers remembered, for `explain`. It bounds the memory of a suspicion.
+/// The maximum number of accusers remembered, for `explain`. It bounds the memory of a suspicion.
 const ACCUSERS_MAX: usize = 8;
 
 #[derive(Clone, Debug)]
@@ -36,9 +36,11 @@ pub(crate) fn shortest(config: &ProtocolConfig, members: usize) -> Duration {
     if let Some(fixed_timeout) = config.suspicion {
         return fixed_timeout;
     }
+
     let members = f64::from(u32::try_from(members).unwrap_or(u32::MAX));
     let scale = members.max(1.0).log10().max(1.0);
-    whole_ms((config.ping_interval * config.suspicion_mult).mul_f64(scale))
+    let base_timeout = config.ping_interval * config.suspicion_mult;
+    whole_ms(base_timeout.mul_f64(scale))
 }
 
 /// Floats are rounded to whole milliseconds before they decide, so that a seed replays anywhere.
@@ -70,8 +72,8 @@ impl Suspicion {
         }
     }
 
-    /// Counts an earlier accusation that this node only forwarded, unless it is older than any
-    /// suspicion gets. A node that heard the suspect last thus declares it dead together with the
+    /// Counts an earlier accusation that this node only forwarded, unless it is older than the
+    /// maximum timeout. A node that heard the suspect last thus declares it dead together with the
     /// others.
     pub(crate) fn note_forwarded(&mut self, accused_at: Time) {
         if self.since.since(accused_at) < self.max {
@@ -90,6 +92,7 @@ impl Suspicion {
         if self.accusers.len() >= ACCUSERS_MAX || self.accusers.contains_key(&accuser) {
             return false;
         }
+
         self.accusers.insert(accuser, now);
         self.confirmations() <= self.needed
     }
@@ -103,7 +106,7 @@ impl Suspicion {
         self.confirmations() >= self.needed
     }
 
-    /// Accusers besides the first.
+    /// The number of accusers besides the first.
     pub(crate) fn confirmations(&self) -> usize {
         self.accusers.len() - 1
     }
@@ -126,10 +129,14 @@ impl Suspicion {
         if self.needed == 0 {
             return self.min; // no member could confirm
         }
+
         let ln = |count: usize| f64::from(u32::try_from(count + 1).unwrap_or(u32::MAX)).ln();
-        let share = ln(self.confirmations().min(self.needed)) / ln(self.needed);
-        let shortened = self.max.saturating_sub(self.min).mul_f64(share);
-        whole_ms(self.max.saturating_sub(shortened)).max(self.min)
+        let confirmations = self.confirmations().min(self.needed);
+        let share = ln(confirmations) / ln(self.needed);
+
+        let range = self.max.saturating_sub(self.min);
+        let timeout = self.max.saturating_sub(range.mul_f64(share));
+        whole_ms(timeout).max(self.min)
     }
 }
 
@@ -141,22 +148,22 @@ mod tests {
     #[test]
     fn a_suspicion_starts_long_and_shrinks_with_each_confirmation() {
         let mut suspicion = Suspicion::new(id("a"), &config("me"), 32, Time::ZERO);
-        // 3 · log10 32 · 1 s = 4.515 s, six times that at first.
-        let waits: Vec<_> = ["b", "c", "d", "e"]
-            .into_iter()
-            .map(|accuser| {
-                let wait = suspicion.ends().since(Time::ZERO).as_millis();
-                suspicion.confirm(id(accuser), Time::ZERO);
-                wait
-            })
-            .collect();
-        assert_eq!(waits, [27_090, 15_803, 9_200, 4_515]);
+
+        let mut timeouts_ms = Vec::new();
+        for accuser in ["b", "c", "d", "e"] {
+            timeouts_ms.push(suspicion.ends().since(Time::ZERO).as_millis());
+            suspicion.confirm(id(accuser), Time::ZERO);
+        }
+
+        // The minimum is 3 · log10 32 · 1 s = 4.515 s, and the maximum is six times that.
+        assert_eq!(timeouts_ms, [27_090, 15_803, 9_200, 4_515]);
         assert_eq!(suspicion.ends().since(Time::ZERO).as_millis(), 4_515);
     }
 
     #[test]
     fn one_accuser_confirms_once() {
         let mut suspicion = Suspicion::new(id("a"), &config("me"), 32, Time::ZERO);
+
         assert!(!suspicion.confirm(id("a"), Time::ZERO));
         assert!(suspicion.confirm(id("b"), Time::ZERO));
         assert!(!suspicion.confirm(id("b"), Time::ZERO));

@@ -1,5 +1,5 @@
 //! Picks peers by zone. A member of a remote zone is declared dead only if its neighbours, the
-//! other members of that zone, confirm it. Has no effect in a single zone.
+//! other members of that zone, confirm it. This has no effect in a single zone.
 
 use std::ops::Range;
 
@@ -10,8 +10,8 @@ use crate::util::cold::ColdSort as _;
 use crate::wire::path::FAR;
 use crate::wire::{Accusation, Solicit, Span};
 
-/// A remote zone is also probed once in this many periods. It trades traffic between zones for the
-/// time to notice a cut.
+/// The number of periods between probes of a remote zone. It trades traffic between zones for the
+/// time to notice a partition.
 const REMOTE_EVERY: u64 = 4;
 /// The share of push-pull partners drawn from all zones. It trades traffic between zones for the
 /// time to repair a loss.
@@ -22,11 +22,14 @@ pub(super) type Zone = Option<String>;
 
 impl Members {
     /// Whether a member is at another site, by its zone or its shortest round trip. The link to it
-    /// may be thin.
+    /// may have little bandwidth.
     pub(in crate::proto) fn is_far(&self, id: &NodeId) -> bool {
-        self.get(id).is_some_and(|member| {
-            member.body.zone != *self.my_zone() || member.rtt().is_some_and(|rtt| rtt.least >= FAR)
-        })
+        let Some(member) = self.get(id) else {
+            return false;
+        };
+
+        let is_remote = member.body.zone != *self.my_zone();
+        is_remote || member.rtt().is_some_and(|rtt| rtt.least >= FAR)
     }
 
     pub(in crate::proto) fn my_zone(&self) -> &Zone {
@@ -55,10 +58,12 @@ impl Members {
 
     /// Whether the accuser is in the accused member's zone.
     pub(in crate::proto) fn is_neighbour(&self, accuser: &NodeId, member: &Member) -> bool {
-        *accuser != member.body.node_id
-            && self
-                .get(accuser)
-                .is_some_and(|accuser| accuser.body.zone == member.body.zone)
+        if *accuser == member.body.node_id {
+            return false;
+        }
+
+        let accuser = self.get(accuser);
+        accuser.is_some_and(|accuser| accuser.body.zone == member.body.zone)
     }
 }
 
@@ -66,9 +71,14 @@ impl Context {
     /// The ring indexes to draw a push-pull partner from.
     pub(in crate::proto) fn part_to_compare_with(&mut self) -> Range<usize> {
         let local_range = self.members.local_part();
-        let all = 0..self.members.ring().len();
-        if local_range == all || self.io.rng.u8(..100) < REMOTE_PERCENT {
-            all
+        let full_range = 0..self.members.ring().len();
+        if local_range == full_range {
+            return full_range;
+        }
+
+        let includes_remote = self.io.rng.u8(..100) < REMOTE_PERCENT;
+        if includes_remote {
+            full_range
         } else {
             local_range
         }
@@ -77,28 +87,35 @@ impl Context {
     /// Picks other members of a member's remote zone, alive before suspect. Empty for the local
     /// zone.
     pub(super) fn pick_neighbours(&mut self, id: &NodeId, count: usize) -> Vec<NodeId> {
-        let zone = self.members.get(id).map(|member| &member.body.zone);
-        let Some(zone) = zone.filter(|zone| *zone != self.members.my_zone()).cloned() else {
+        let Some(member) = self.members.get(id) else {
             return Vec::new();
         };
-        let part = self.members.part_of(&zone);
-        let others = self.members.ring()[part]
+        if member.body.zone == *self.members.my_zone() {
+            return Vec::new();
+        }
+
+        let zone = member.body.zone.clone();
+        let range = self.members.part_of(&zone);
+        let mut neighbours: Vec<_> = self.members.ring()[range]
             .iter()
-            .map(|place| place.node_id.clone());
-        let mut others: Vec<_> = others.filter(|other| other != id).collect();
-        self.io.rng.shuffle(&mut others);
-        others.cold_sort_by_key(|id| {
-            self.members
-                .get(id)
-                .map(|member| (member.status, !member.linked))
+            .map(|place| place.node_id.clone())
+            .filter(|neighbour| neighbour != id)
+            .collect();
+
+        // The sort is stable, so members of equal rank stay shuffled.
+        self.io.rng.shuffle(&mut neighbours);
+        neighbours.cold_sort_by_key(|id| {
+            let member = self.members.get(id)?;
+            Some((member.status, !member.linked))
         });
-        others.truncate(count);
-        others
+
+        neighbours.truncate(count);
+        neighbours
     }
 }
 
-/// This node's turn to probe outside its zone. A zone's nodes work through the remote members
-/// together.
+/// A period in which this node probes outside its zone. A zone's nodes work through the remote
+/// members together.
 pub(super) struct RemoteTurn {
     number: u64,
     /// The ring indexes of the local zone, and this node's rank in it.
@@ -107,18 +124,20 @@ pub(super) struct RemoteTurn {
 }
 
 impl RemoteTurn {
-    /// The turn in a period, if it has one.
+    /// The slot in a period, if the period has one.
     pub(super) fn of(members: &mut Members, period: u64) -> Option<Self> {
         let local_range = members.part_of(&members.my_zone().clone());
-        let me = RingPlace::of(members.me());
+        let my_place = RingPlace::of(members.me());
         let ring = members.ring();
-        if !period.is_multiple_of(REMOTE_EVERY)
-            || local_range.is_empty()
-            || local_range.len() == ring.len()
-        {
-            return None; // a node alone in its zone probes remote members every period anyway
+
+        // A node that is alone in its zone probes remote members every period anyway.
+        let is_alone = local_range.is_empty();
+        let is_only_zone = local_range.len() == ring.len();
+        if !period.is_multiple_of(REMOTE_EVERY) || is_alone || is_only_zone {
+            return None;
         }
-        let rank = ring[local_range.clone()].partition_point(|other| *other < me) as u64;
+
+        let rank = ring[local_range.clone()].partition_point(|other| *other < my_place) as u64;
         Some(Self {
             number: period / REMOTE_EVERY,
             home: local_range,
@@ -136,18 +155,22 @@ impl RemoteTurn {
     pub(super) fn target_in_mesh(&self, members: &mut Members) -> Option<NodeId> {
         let ring = members.ring();
         let local_range = &self.home;
-        let remote = (ring.len() - local_range.len()) as u64;
-        let nodes = local_range.len() as u64 + 1;
-        // Rotate the pairs, so that a member is not always judged over the same bad path.
-        let rank = (self.rank + (self.number.wrapping_mul(MIX) >> 32)) % nodes;
-        let at =
-            usize::try_from(self.number.wrapping_mul(nodes).wrapping_add(rank) % remote).ok()?;
-        let place = if at < local_range.start {
-            at
+        let remote_count = (ring.len() - local_range.len()) as u64;
+        let local_count = local_range.len() as u64 + 1;
+
+        // Rotate the pairs, so that a member is not always probed over the same bad path.
+        let rotation = self.number.wrapping_mul(MIX) >> 32;
+        let rank = (self.rank + rotation) % local_count;
+        let sequence = self.number.wrapping_mul(local_count).wrapping_add(rank);
+        let remote_index = usize::try_from(sequence % remote_count).ok()?;
+
+        // Skip the local zone's part of the ring.
+        let index = if remote_index < local_range.start {
+            remote_index
         } else {
-            at + local_range.len()
+            remote_index + local_range.len()
         };
-        ring.get(place).map(|place| place.node_id.clone())
+        ring.get(index).map(|place| place.node_id.clone())
     }
 }
 
@@ -157,33 +180,32 @@ pub(super) fn confirm_for_remote(
     requester: &NodeId,
     solicit: &Solicit,
 ) -> Option<Accusation> {
-    let Solicit {
-        node_id,
-        epoch,
-        incarnation,
-    } = solicit;
-    let is_remote = |zone: &Zone| {
-        members
-            .get(requester)
-            .is_some_and(|asker| asker.body.zone != *zone)
-    };
-    let is_gone = match (members.get(node_id), members.forgotten(node_id)) {
-        (Some(member), _) => {
-            let known = (member.body.epoch, member.body.incarnation);
-            member.is_gone_unsigned()
-                && known == (*epoch, *incarnation)
-                && is_remote(&member.body.zone)
-        }
-        (None, Some(forgotten)) => {
-            (forgotten.epoch, forgotten.incarnation) >= (*epoch, *incarnation)
-        }
-        (None, None) => false,
-    };
-    is_gone.then(|| Accusation {
-        node_id: node_id.clone(),
-        epoch: *epoch,
-        incarnation: *incarnation,
+    if !can_confirm_death(members, requester, solicit) {
+        return None;
+    }
+
+    Some(Accusation {
+        node_id: solicit.node_id.clone(),
+        epoch: solicit.epoch,
+        incarnation: solicit.incarnation,
         dead: true,
         accuser: members.my_id().clone(),
     })
+}
+
+fn can_confirm_death(members: &Members, requester: &NodeId, solicit: &Solicit) -> bool {
+    let solicited_version = (solicit.epoch, solicit.incarnation);
+
+    let Some(member) = members.get(&solicit.node_id) else {
+        let Some(forgotten) = members.forgotten(&solicit.node_id) else {
+            return false;
+        };
+        return (forgotten.epoch, forgotten.incarnation) >= solicited_version;
+    };
+    if !member.is_gone_unsigned() || member.claim_version() != solicited_version {
+        return false;
+    }
+
+    let requester = members.get(requester);
+    requester.is_some_and(|requester| requester.body.zone != member.body.zone)
 }

@@ -8,22 +8,27 @@ use crate::proto::membership::detection::round_trip::Rtt;
 use crate::proto::membership::table::claims::{ClaimCheck, ClaimOrigin, ClaimOutcome};
 use crate::proto::membership::table::{rate_limit::RateLimit, stored_claim::StoredClaim};
 use crate::proto::{Context, MemberChange, Members, Now, Output, Protocol};
-use crate::wire::{CloseCode, CoreHello, Judgement, SeenAt, codec, hello::Introduction, kind};
+use crate::wire::{
+    ClaimBody, CloseCode, CoreHello, Judgement, SeenAt, SignedClaim, codec, hello::Introduction,
+    kind,
+};
 
 impl Protocol {
     /// This node's part of the handshake.
     pub(crate) fn introduction(&self, peer: Option<&NodeId>) -> Introduction {
         let me = self.cx.members.me();
+
         // Send the chain that signed the claim; the current one may be newer.
-        let claim = me
-            .signed
-            .to_wire(self.cx.members.chain(me.signed.chain_hash));
+        let chain = self.cx.members.chain(me.signed.chain_hash);
+        let claim = me.signed.to_wire(chain);
         let core = CoreHello {
             claim,
             clock: self.store.clock(),
             disabled: self.store.disabled_types(),
             signed: self.cx.config.signed.clone(),
         };
+
+        let peer_epoch = peer.and_then(|peer| self.cx.members.remembered_epoch(peer));
         Introduction {
             versions: self.cx.config.versions,
             cluster: self.cx.config.cluster.clone(),
@@ -32,9 +37,7 @@ impl Protocol {
             incarnation: me.body.incarnation,
             zone: me.body.zone.clone(),
             listen: Some(me.body.address),
-            your_epoch: peer
-                .and_then(|peer| self.cx.members.remembered_epoch(peer))
-                .unwrap_or(0),
+            your_epoch: peer_epoch.unwrap_or(0),
             core: codec::encode(&core).into(),
         }
     }
@@ -42,6 +45,7 @@ impl Protocol {
     /// Decides whether to admit a peer that the transport has authenticated.
     pub(crate) fn judge(&self, peer: &Introduction, now: Now) -> Judgement {
         let refuse = |code, reason: &str| Judgement::Refuse(code, reason.into());
+
         if peer.node_id == self.me {
             let reason = format!(
                 "node id {} is in use by a live process at {}",
@@ -50,6 +54,7 @@ impl Protocol {
             );
             return Judgement::Refuse(CloseCode::DUPLICATE_ID, reason);
         }
+
         let Ok(hello) = codec::decode::<CoreHello>(&peer.core) else {
             return refuse(
                 CloseCode::PROTOCOL_VIOLATION,
@@ -62,12 +67,14 @@ impl Protocol {
                 "its claim breaks a limit: an epoch over a day ahead of this node's clock, too many tags, or a zone with control characters",
             );
         };
+
         if body.node_id != peer.node_id || body.epoch != peer.epoch {
             return refuse(
                 CloseCode::IDENTITY_MISMATCH,
                 "its claim names another node or epoch than its hello",
             );
         }
+
         // The hello's zone was checked against the TLS certificate; an older certificate may have
         // signed the claim.
         if body.zone != peer.zone {
@@ -76,39 +83,43 @@ impl Protocol {
                 "its claim names another zone than its hello",
             );
         }
-        // A stored claim was verified when it arrived.
-        let is_known = self
-            .cx
-            .members
-            .get(&peer.node_id)
-            .is_some_and(|known| known.signed == StoredClaim::of(&hello.claim));
-        let signed = &hello.claim;
-        let cluster = &self.cx.config.cluster;
-        let verifies = |chain| {
-            ClaimCheck {
-                body: &body,
-                signed,
-                chain: &chain,
-                cluster,
-            }
-            .is_signed(&*self.crypto)
-        };
-        if !is_known && !self.cx.members.chain_for(signed).is_some_and(verifies) {
+
+        if !self.is_hello_claim_signed(&body, &hello.claim) {
             return refuse(
                 CloseCode::IDENTITY_MISMATCH,
                 "its claim is not signed by its certificate",
             );
         }
+
         match self.cx.members.get(&peer.node_id) {
             // An equal address proves nothing: the newcomer may have copied it.
-            Some(known) if known.is_live() && known.body.epoch != body.epoch => {
+            Some(member) if member.is_live() && member.body.epoch != body.epoch => {
                 Judgement::Incumbent {
-                    epoch: known.body.epoch,
-                    address: known.body.address,
+                    epoch: member.body.epoch,
+                    address: member.body.address,
                 }
             }
             _ => Judgement::Admit,
         }
+    }
+
+    fn is_hello_claim_signed(&self, body: &ClaimBody, signed: &SignedClaim) -> bool {
+        // A stored claim was verified when it arrived.
+        let member = self.cx.members.get(&body.node_id);
+        if member.is_some_and(|member| member.signed == StoredClaim::of(signed)) {
+            return true;
+        }
+
+        let Some(chain) = self.cx.members.chain_for(signed) else {
+            return false;
+        };
+        let check = ClaimCheck {
+            body,
+            signed,
+            chain: &chain,
+            cluster: &self.cx.config.cluster,
+        };
+        check.is_signed(&*self.crypto)
     }
 
     /// Handles a connection that both sides have admitted. `from` is the peer's source address if
@@ -123,36 +134,44 @@ impl Protocol {
     ) {
         self.enter(now);
         self.swim.end_dial(&mut self.cx, peer);
+
         let Ok(hello) = codec::decode::<CoreHello>(&introduction.core) else {
             self.cx.io.counters.malformed += 1;
             return;
         };
-        let known = self.cx.members.get(peer).is_some();
+
+        let is_new = self.cx.members.get(peer).is_none();
         let was_forgotten = self.cx.members.forgotten(peer).is_some();
         let outcome = self.on_claim(peer, &hello.claim, ClaimOrigin::Directly);
-        // It has entered the cluster here, so no other member may know it.
+
+        // The peer has entered the cluster here, so no other member may know it.
         if outcome == ClaimOutcome::News
             && introduction.your_epoch == 0
             && let Some(claim) = self.cx.members.claim_with_chain(peer)
         {
             self.spread(codec::Packet::of(kind::CLAIM, &claim), false);
         }
+
         if self.cx.members.get(peer).is_none() {
             return; // its claim was refused, which was counted
         }
+
         self.swim.dials.note_connected(&mut self.cx, peer);
         if hello.signed != self.cx.config.signed {
             let output = Output::SigningDiffers(peer.clone());
             self.cx.io.outputs.push_back(output);
         }
+
         self.cx.members.note(peer, |member| {
             member.speaks = introduction.versions.1;
+
             let details = member.notes_mut();
             details.seen_at = None; // the peer reports it again
             details.rtt.get_or_insert(Rtt::sampled(None, rtt));
             details.disabled = hello.disabled.iter().map(Into::into).collect();
             details.signed_types = hello.signed;
         });
+
         self.swim.indirect.end(&mut self.cx.members, peer);
         self.hear(peer);
         self.swim.port_tests.plan(&mut self.cx, peer);
@@ -160,34 +179,38 @@ impl Protocol {
         if !self.cx.is_starting(&self.sync_state) {
             self.cx.await_settling(peer);
         }
+
         self.raise_epoch_for_peer(introduction.your_epoch);
         if was_forgotten {
             // The other members forgot it too, and readmit it only with a higher incarnation.
             self.cx.send_dead(peer);
         }
+
         if let Some(from) = from {
             send_seen_at(&mut self.cx, peer, from);
         }
+
         self.store.witness_clock(hello.clock, now);
-        self.on_member(peer, MemberChange::Introduced { is_new: !known });
+        self.on_member(peer, MemberChange::Introduced { is_new });
     }
 
+    /// An address at which some peer sees this node, if its IP differs from the advertised one.
     pub(crate) fn seen_elsewhere(&self) -> Option<SocketAddr> {
-        self.cx
-            .members
-            .others()
-            .find_map(|(id, _)| self.cx.members.seen_elsewhere_by(id))
+        let members = &self.cx.members;
+        let mut peers = members.others();
+        peers.find_map(|(id, _)| members.seen_elsewhere_by(id))
     }
 }
 
 /// Informs a peer that it dialled from an IP other than its advertised one: it may be behind NAT
 /// unknowingly.
 fn send_seen_at(cx: &mut Context, peer: &NodeId, from: SocketAddr) {
-    let advertised = cx
-        .members
-        .get(peer)
-        .map(|member| member.body.address.ip().to_canonical());
-    if advertised.is_some_and(|advertised| advertised != from.ip().to_canonical()) {
+    let Some(member) = cx.members.get(peer) else {
+        return;
+    };
+
+    let advertised_ip = member.body.address.ip().to_canonical();
+    if advertised_ip != from.ip().to_canonical() {
         cx.send_part(peer, kind::SEEN_AT, &SeenAt { address: from });
     }
 }
@@ -195,16 +218,14 @@ fn send_seen_at(cx: &mut Context, peer: &NodeId, from: SocketAddr) {
 impl Members {
     /// The address at which a peer sees this node, if its IP differs from the advertised one.
     pub(in crate::proto) fn seen_elsewhere_by(&self, peer: &NodeId) -> Option<SocketAddr> {
-        let advertised = self.me().body.address.ip().to_canonical();
-        self.get(peer)?
-            .notes()
-            .seen_at
-            .filter(|seen| seen.ip().to_canonical() != advertised)
+        let advertised_ip = self.me().body.address.ip().to_canonical();
+        let observed_address = self.get(peer)?.notes().seen_at;
+        observed_address.filter(|address| address.ip().to_canonical() != advertised_ip)
     }
 }
 
 impl Context {
-    /// Notes the address from which a peer saw this node dial, and reports it if it is not the
+    /// Stores the address from which a peer saw this node dial, and reports it if it is not the
     /// advertised one.
     pub(in crate::proto) fn on_seen_at(
         &mut self,
@@ -212,16 +233,21 @@ impl Context {
         from: &NodeId,
         report: SeenAt,
     ) {
-        let known = self
-            .members
-            .get(from)
-            .and_then(|member| member.notes().seen_at);
-        if known == Some(report.address) || !limit.take(from, self.now.time) {
+        let member = self.members.get(from);
+        let stored_address = member.and_then(|member| member.notes().seen_at);
+        if stored_address == Some(report.address) {
             return;
         }
+
+        let is_allowed = limit.take(from, self.now.time);
+        if !is_allowed {
+            return;
+        }
+
         self.members.note(from, |member| {
             member.notes_mut().seen_at = Some(report.address);
         });
+
         if self.members.seen_elsewhere_by(from).is_some() {
             self.io.outputs.push_back(Output::SeenAt {
                 by: from.clone(),

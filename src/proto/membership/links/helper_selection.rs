@@ -8,81 +8,101 @@ use crate::NodeId;
 use crate::proto::{Context, Members, RingPlace, membership::Swim};
 use crate::util::cold::ColdSort as _;
 
-/// The most members asked when no helper is known. Most may be in this node's own site, and of no
-/// use.
+/// The maximum number of members queried when no helper is known. Most may be in this node's own
+/// site, and of no use.
 const SEARCH_MAX: usize = 12;
-/// The most unconnected members dialled in such a search, since each costs a handshake.
+/// The maximum number of unconnected members dialled in such a search, since each costs a
+/// handshake.
 const DIALLED_MAX: usize = 4;
 
 impl Swim {
-    /// Picks the helpers of a probe, and further members to ask, whose nacks say nothing about this
-    /// node's health.
+    /// Picks the helpers of a probe, and extra helpers, whose nacks say nothing about this node's
+    /// health.
     pub(in crate::proto) fn choose_helpers(
         &self,
         cx: &mut Context,
         id: &NodeId,
     ) -> (Vec<NodeId>, Vec<NodeId>) {
         let count = cx.config.ping_req_count;
-        let mut near = cx.some_alive_near(id, count);
+        let mut nearby_peers = cx.some_alive_near(id, count);
         if count == 0 {
-            return (near, Vec::new());
+            return (nearby_peers, Vec::new());
         }
         let Some(place) = cx.members.get(id).map(RingPlace::of) else {
-            return (near, Vec::new());
+            return (nearby_peers, Vec::new());
         };
-        let known = self.indirect.helpers_of_any(&cx.members, [id]);
+
+        let known_helpers = self.indirect.helpers_of_any(&cx.members, [id]);
+
         if !self.seems_out_of_reach(cx, id) {
-            let third = one_of_each_third_zone(&mut cx.io.rng, &mut cx.members, &place);
-            let further = known
+            let third_zone_peers = one_of_each_third_zone(&mut cx.io.rng, &mut cx.members, &place);
+            let candidates = known_helpers
                 .iter()
-                .chain(&third)
-                .filter(|other| *other != id && !near.contains(other));
-            let further = distinct(further, SEARCH_MAX.saturating_sub(count));
-            return if near.is_empty() {
-                (further, near)
-            } else {
-                (near, further)
-            };
+                .chain(&third_zone_peers)
+                .filter(|peer| *peer != id && !nearby_peers.contains(peer));
+            let extra_helpers = distinct(candidates, SEARCH_MAX.saturating_sub(count));
+
+            if nearby_peers.is_empty() {
+                return (extra_helpers, Vec::new());
+            }
+            return (nearby_peers, extra_helpers);
         }
-        near.retain(|helper| cx.members.is_direct(helper));
-        // A hub is in another zone, or at least farther away than the members of this node's site.
-        let my_zone = &cx.members.me().body.zone;
-        let mut rest: Vec<_> = cx
-            .members
-            .others()
-            .filter(|(_, member)| member.can_relay())
-            .collect();
-        rest.cold_sort_by_key(|(_, m)| {
-            (
-                m.body.zone == *my_zone,
-                Reverse(m.rtt().map(|rtt| rtt.least)),
-            )
-        });
-        let rest = rest
-            .into_iter()
-            .map(|(id, _)| id)
-            .filter(|other| *other != id);
-        let known = known.iter().filter(|other| *other != id);
-        if self.indirect.helpers_of(&cx.members, id).next().is_some() {
-            return (distinct(known.chain(rest), count), Vec::new());
+
+        nearby_peers.retain(|helper| cx.members.is_direct(helper));
+        let relays = relays_farthest_first(&cx.members).filter(|peer| *peer != id);
+        let known_helpers = known_helpers.iter().filter(|peer| *peer != id);
+
+        let has_path = self.indirect.helpers_of(&cx.members, id).next().is_some();
+        if has_path {
+            let helpers = distinct(known_helpers.chain(relays), count);
+            return (helpers, Vec::new());
         }
-        let mut helpers = distinct(known.chain(&near).chain(rest), SEARCH_MAX.max(count));
-        let mut further = helpers.split_off(count.min(helpers.len()));
+
+        // No path is known, so search for one.
+        let candidates = known_helpers.chain(&nearby_peers).chain(relays);
+        let mut helpers = distinct(candidates, SEARCH_MAX.max(count));
+        let mut extra_helpers = helpers.split_off(count.min(helpers.len()));
+
         for partner in unconnected_partners_of(cx, &place) {
             cx.dial(&partner);
-            further.push(partner);
+            extra_helpers.push(partner);
         }
-        (helpers, further)
+
+        (helpers, extra_helpers)
     }
 
-    /// Whether there is evidence that the direct path is at fault. A member that falls silent must
-    /// not qualify at once, or every prober would ask a liar, which could then hide any death.
+    /// Whether there is evidence that the direct path is broken. A member that falls silent must
+    /// not qualify immediately, or every prober would query a malicious peer, which could then hide
+    /// any death.
     fn seems_out_of_reach(&self, cx: &Context, id: &NodeId) -> bool {
-        cx.members.get(id).is_some_and(|member| {
-            let is_unmet = member.heard.is_none() && !member.linked && self.overlay.keeps(cx, id);
-            member.indirect || member.missed || is_unmet || member.is_alive_but_unreached()
-        })
+        let Some(member) = cx.members.get(id) else {
+            return false;
+        };
+        if member.indirect || member.missed || member.is_alive_but_unreached() {
+            return true;
+        }
+
+        // The member should be connected, but has never been heard.
+        member.heard.is_none() && !member.linked && self.overlay.keeps(cx, id)
     }
+}
+
+/// The members that can relay, with the likeliest hubs first. A hub is in another zone, or at least
+/// farther away than the members of this node's site.
+fn relays_farthest_first(members: &Members) -> impl Iterator<Item = &NodeId> {
+    let my_zone = members.my_zone();
+    let mut relays: Vec<_> = members
+        .others()
+        .filter(|(_, member)| member.can_relay())
+        .collect();
+
+    relays.cold_sort_by_key(|(_, member)| {
+        let is_local = member.body.zone == *my_zone;
+        let min_rtt = member.rtt().map(|rtt| rtt.least);
+        (is_local, Reverse(min_rtt))
+    });
+
+    relays.into_iter().map(|(id, _)| id)
 }
 
 /// Picks a connected member of each zone but this node's and that of a remote member.
@@ -95,21 +115,26 @@ fn one_of_each_third_zone(
     if place.zone == members.me().body.zone {
         return Vec::new();
     }
+
     let places = members.take_ring();
-    let mut chosen = Vec::new();
-    for zone in places.chunk_by(|a, b| a.zone == b.zone) {
-        if zone[0].zone != place.zone && zone[0].zone != members.me().body.zone {
-            let connected: Vec<_> = zone
-                .iter()
-                .filter(|at| members.can_relay(&at.node_id))
-                .collect();
-            if let Some(drawn) = rng.choice(connected) {
-                chosen.push(drawn.node_id.clone());
-            }
+    let mut peers = Vec::new();
+    for zone_places in places.chunk_by(|a, b| a.zone == b.zone) {
+        let zone = &zone_places[0].zone;
+        if *zone == place.zone || zone == members.my_zone() {
+            continue;
+        }
+
+        let relays: Vec<_> = zone_places
+            .iter()
+            .filter(|other| members.can_relay(&other.node_id))
+            .collect();
+        if let Some(relay) = rng.choice(relays) {
+            peers.push(relay.node_id.clone());
         }
     }
+
     members.put_ring(places);
-    chosen
+    peers
 }
 
 /// The unconnected members to which a remote member keeps connections in the overlay. Behind NAT,
@@ -118,20 +143,26 @@ fn unconnected_partners_of(cx: &mut Context, place: &RingPlace) -> Vec<NodeId> {
     if cx.is_meshed() {
         return Vec::new();
     }
+
     let ring = cx.members.take_ring();
-    let zones = ring.chunk_by(|a, b| a.zone == b.zone).filter(|zone| {
-        zone[0].zone != place.zone && zone.iter().any(|at| cx.members.can_relay(&at.node_id))
-    });
-    let mut partners: Vec<_> = zones
+    let members = &cx.members;
+    let can_relay = |other: &RingPlace| members.can_relay(&other.node_id);
+
+    let mut partners: Vec<_> = ring
+        .chunk_by(|a, b| a.zone == b.zone)
+        .filter(|zone| zone[0].zone != place.zone && zone.iter().any(can_relay))
         .flat_map(|zone| overlay::around(zone, place.hash, 2))
         .collect();
-    partners.retain(|at| {
-        cx.members
-            .get(&at.node_id)
-            .is_some_and(|m| !m.linked && !m.indirect)
+
+    partners.retain(|partner| {
+        let member = members.get(&partner.node_id);
+        member.is_some_and(|member| !member.linked && !member.indirect)
     });
-    partners.cold_sort_by_key(|at| at.zone == cx.members.me().body.zone);
-    let partners = distinct(partners.into_iter().map(|at| &at.node_id), DIALLED_MAX);
+    partners.cold_sort_by_key(|partner| partner.zone == *members.my_zone());
+
+    let partner_ids = partners.into_iter().map(|partner| &partner.node_id);
+    let partner_ids = distinct(partner_ids, DIALLED_MAX);
+
     cx.members.put_ring(ring);
-    partners
+    partner_ids
 }

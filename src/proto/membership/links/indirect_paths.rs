@@ -18,10 +18,11 @@ use crate::{
 /// The first sweep after this time probes a path again. Its direct ping dials, so a direct path
 /// that has returned is found within a minute.
 const REFRESH: Duration = Duration::from_secs(30);
-/// The most helpers remembered per path. Two spare ones let a hand-off be retried without a new
-/// probe.
+/// The maximum number of helpers remembered per path. Two spare ones let a hand-off be retried
+/// without a new probe.
 const HELPERS_MAX: usize = 3;
-/// The most members that a new path has probed at once, which bounds the burst of indirect pings.
+/// The maximum number of members that are probed after a new path is found, which bounds the burst
+/// of indirect pings.
 const FOLLOW_UPS_MAX: usize = 8;
 /// Members that were heard before only fill the follow-ups up to this number, because heavy loss
 /// makes paths too.
@@ -29,14 +30,15 @@ const FOLLOW_UPS_MIN: usize = 2;
 /// The polls per second that this node forwards for one peer, which bounds the traffic that a peer
 /// can cause.
 const FORWARDS_PER_SECOND: u32 = 1_000;
-/// The burst of such polls. A confirmed write polls all members behind a helper at once.
+/// The burst of such polls. A confirmed write polls all members behind a helper concurrently.
 const FORWARDS_BURST: u32 = 2_000;
 
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct IndirectPaths {
     /// Invariant: the keys are exactly the members whose `indirect` is set, and those are live.
     paths: SmallMap<NodeId, IndirectPath>,
-    /// Apart from the limit of reports, so that confirmed writes cannot crowd out indirect pings.
+    /// The limit of forwarded polls. It is separate from the limit of reports, so that confirmed
+    /// writes cannot crowd out indirect pings.
     forward_limit: RateLimit,
 }
 
@@ -67,29 +69,32 @@ impl IndirectPaths {
         }
     }
 
-    /// Adds a helper whose answer was not the first. Returns whether it had been asked.
+    /// Adds a helper whose answer was not the first. Returns whether its answer was pending.
     pub(in crate::proto) fn add_helper(&mut self, helper: &NodeId, seq: u64) -> bool {
         let Some(path) = self.paths.values_mut().find(|path| path.seq == seq) else {
             return false;
         };
-        let Some(at) = path.awaited.iter().position(|awaited| awaited == helper) else {
+        let Some(index) = path.awaited.iter().position(|id| id == helper) else {
             return false;
         };
-        path.helpers.push(path.awaited.swap_remove(at));
+
+        let helper = path.awaited.swap_remove(index);
+        path.helpers.push(helper);
         path.helpers.truncate(HELPERS_MAX);
         true
     }
 
     /// Ends the path to a member, if it has one.
     pub(in crate::proto) fn end(&mut self, members: &mut Members, id: &NodeId) {
-        if self.paths.remove(id).is_some() {
+        let had_path = self.paths.remove(id).is_some();
+        if had_path {
             members.note(id, |member| member.indirect = false);
             members.touch();
         }
     }
 
-    /// Has the helpers pass the accusation on to a suspect that this node cannot ping. Only its
-    /// refutation clears it.
+    /// Requests the helpers to pass the accusation on to a suspect that this node cannot ping. Only
+    /// its refutation clears it.
     pub(in crate::proto) fn ask_for_refutation(&self, cx: &mut Context, id: &NodeId) {
         let Some(member) = cx.members.get(id) else {
             return;
@@ -97,6 +102,7 @@ impl IndirectPaths {
         if !self.has_paths() || member.is_direct() {
             return;
         }
+
         let solicit = member.solicitation();
         for helper in self.helpers_of_any(&cx.members, [id]) {
             cx.send_part(&helper, kind::SOLICIT, &solicit);
@@ -131,12 +137,10 @@ impl IndirectPaths {
         members: &'a Members,
         id: &NodeId,
     ) -> impl Iterator<Item = &'a NodeId> + use<'a> {
-        let helpers = self
-            .paths
-            .get(id)
-            .into_iter()
-            .flat_map(|path| &path.helpers);
-        helpers.filter(|helper| members.can_relay(helper))
+        let path = self.paths.get(id);
+        path.into_iter()
+            .flat_map(|path| &path.helpers)
+            .filter(|helper| members.can_relay(helper))
     }
 
     /// The helpers of these members, followed by those of others: a hub that reaches one site
@@ -147,7 +151,8 @@ impl IndirectPaths {
         ids: impl IntoIterator<Item = &'a NodeId>,
     ) -> Vec<NodeId> {
         let ids = ids.into_iter().chain(self.paths.keys());
-        distinct(ids.flat_map(|id| self.helpers_of(members, id)), HELPERS_MAX)
+        let helpers = ids.flat_map(|id| self.helpers_of(members, id));
+        distinct(helpers, HELPERS_MAX)
     }
 
     /// The helpers that lead into a part of one zone, the best first. Empty if no member there has
@@ -156,15 +161,14 @@ impl IndirectPaths {
         if !self.has_paths() {
             return Vec::new();
         }
-        if nodes
-            .iter()
-            .filter_map(|at| cx.members.get(&at.node_id))
-            .any(|member| member.indirect)
-        {
-            self.helpers_of_any(&cx.members, nodes.iter().map(|at| &at.node_id))
-        } else {
-            Vec::new()
+
+        let ids = nodes.iter().map(|place| &place.node_id);
+        let mut members = ids.clone().filter_map(|id| cx.members.get(id));
+        if !members.any(|member| member.indirect) {
+            return Vec::new();
         }
+
+        self.helpers_of_any(&cx.members, ids)
     }
 
     /// The helper that reaches an alive member of this member's remote zone, if this node reaches
@@ -177,21 +181,31 @@ impl IndirectPaths {
         if !self.has_paths() {
             return None;
         }
+
         let zone = &members.get(id)?.body.zone;
-        let mut alive = self
+        if zone == members.my_zone() {
+            return None;
+        }
+
+        let helper = self
             .reached(members)
-            .filter(|m| m.body.zone == *zone && m.status == NodeStatus::Alive);
-        let helper =
-            alive.find_map(|member| self.helpers_of(members, &member.body.node_id).next())?;
-        let is_direct = |(_, member): (_, &Member)| member.can_relay() && member.body.zone == *zone;
-        (*zone != members.me().body.zone && !members.others().any(is_direct)).then_some(helper)
+            .filter(|member| member.body.zone == *zone && member.status == NodeStatus::Alive)
+            .find_map(|member| self.helpers_of(members, &member.body.node_id).next())?;
+
+        let is_reached_directly = members
+            .others()
+            .any(|(_, member)| member.can_relay() && member.body.zone == *zone);
+        if is_reached_directly {
+            return None;
+        }
+
+        Some(helper)
     }
 
     /// Describes a member, with the helper through which it is reached.
     pub(in crate::proto) fn info_of(&self, members: &Members, member: &Member) -> NodeInfo {
-        self.describe(members, member, || {
-            self.zone_helper(members, &member.body.node_id)
-        })
+        let zone_helper = || self.zone_helper(members, &member.body.node_id);
+        self.describe(members, member, zone_helper)
     }
 
     fn describe<'a>(
@@ -202,11 +216,8 @@ impl IndirectPaths {
     ) -> NodeInfo {
         let mut info = member.info();
         if self.has_paths() && member.is_live() && !member.is_direct() {
-            info.reached_through = self
-                .helpers_of(members, &member.body.node_id)
-                .next()
-                .or_else(zone_helper)
-                .cloned();
+            let own_helper = self.helpers_of(members, &member.body.node_id).next();
+            info.reached_through = own_helper.or_else(zone_helper).cloned();
         }
         info
     }
@@ -227,26 +238,26 @@ impl Protocol {
             seq,
             awaited: pending_helpers,
         };
-        let is_new = self.swim.indirect.paths.insert(id.clone(), path).is_none();
+        let old_path = self.swim.indirect.paths.insert(id.clone(), path);
         self.cx.members.note(id, |member| member.indirect = true);
+
         if !self.swim.overlay.keeps(&self.cx, helper) {
             self.swim.overlay.hold_connections(self.cx.now);
         }
-        if self
-            .cx
-            .members
-            .get(id)
-            .is_some_and(|member| member.status == NodeStatus::Alive)
-        {
+
+        if self.cx.members.has_status(id, NodeStatus::Alive) {
             // All members of a lost zone were made suspect, so this one has signed a claim since.
             self.regain_zone_of(id);
         } else {
             self.swim.indirect.ask_for_refutation(&mut self.cx, id);
         }
-        if is_new {
+
+        if old_path.is_none() {
             self.cx.members.touch();
-            for other in follow_ups(&self.cx, id, |member| self.lacks_path(member)) {
-                self.probe_now(&other);
+
+            let targets = follow_ups(&self.cx, id, |member| self.lacks_path(member));
+            for target in targets {
+                self.probe_now(&target);
             }
         }
     }
@@ -254,19 +265,23 @@ impl Protocol {
     /// Whether a member that this node should be connected to has no path, and no probe that may
     /// find one.
     fn lacks_path(&self, member: &Member) -> bool {
+        if member.status != NodeStatus::Alive || member.indirect {
+            return false;
+        }
+
         let id = &member.body.node_id;
-        member.status == NodeStatus::Alive
-            && !member.indirect
-            && self.swim.overlay.keeps(&self.cx, id)
-            && !self.swim.prober.is_probing(id)
+        self.swim.overlay.keeps(&self.cx, id) && !self.swim.prober.is_probing(id)
     }
 
-    /// Probes a member after the first dial that got no answer, so that a new spoke finds its paths
-    /// at once.
+    /// Probes a member after the first dial that got no answer, so that a new node behind a hub
+    /// finds its paths immediately.
     pub(super) fn look_for_path(&mut self, id: &NodeId) {
-        let is_due =
-            |member: &Member| member.failed_dials == 1 && !member.linked && self.lacks_path(member);
-        if self.cx.members.get(id).is_some_and(is_due) {
+        let Some(member) = self.cx.members.get(id) else {
+            return;
+        };
+
+        let is_first_failure = member.failed_dials == 1 && !member.linked;
+        if is_first_failure && self.lacks_path(member) {
             self.probe_now(id);
         }
     }
@@ -275,13 +290,14 @@ impl Protocol {
     pub(in crate::proto) fn sweep_paths(&mut self) {
         let now = self.cx.now;
         self.swim.indirect.forward_limit.sweep(now.time);
-        let old = self
-            .swim
-            .indirect
-            .paths
-            .iter()
-            .filter(|(_, path)| now.time.since(path.found) >= REFRESH);
-        for id in old.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+
+        let paths = self.swim.indirect.paths.iter();
+        let stale_ids: Vec<_> = paths
+            .filter(|(_, path)| now.time.since(path.found) >= REFRESH)
+            .map(|(id, _)| id.clone())
+            .collect();
+
+        for id in stale_ids {
             if self.swim.overlay.keeps(&self.cx, &id) {
                 self.probe_now(&id);
             } else {
@@ -292,20 +308,14 @@ impl Protocol {
 
     #[cfg(any(test, feature = "fuzzing"))]
     pub(in crate::proto) fn check_paths(&self) {
-        assert!(
-            self.swim
-                .indirect
-                .paths
-                .keys()
-                .eq(&self.cx.members.ids_where(|member| member.indirect))
-        );
-        assert!(
-            self.swim
-                .indirect
-                .reached(&self.cx.members)
-                .all(Member::is_live),
-            "a path to a member that is gone"
-        );
+        let indirect_paths = &self.swim.indirect;
+        let members = &self.cx.members;
+
+        let indirect_ids = members.ids_where(|member| member.indirect);
+        assert!(indirect_paths.paths.keys().eq(&indirect_ids));
+
+        let are_all_live = indirect_paths.reached(members).all(Member::is_live);
+        assert!(are_all_live, "a path to a member that is gone");
     }
 
     /// The helper through which this node reaches a member's zone.
@@ -315,19 +325,15 @@ impl Protocol {
 
     /// Describes all members. Each zone's helper is looked up once, since that scans the table.
     pub(crate) fn nodes(&self) -> BTreeMap<NodeId, NodeInfo> {
-        let mut helpers = BTreeMap::new();
-        let infos = self.cx.members.iter().map(|(id, member)| {
-            let of_zone = || {
-                *helpers
-                    .entry(&member.body.zone)
-                    .or_insert_with(|| self.zone_helper(id))
-            };
-            (
-                id.clone(),
-                self.swim
-                    .indirect
-                    .describe(&self.cx.members, member, of_zone),
-            )
+        let members = &self.cx.members;
+        let mut zone_helpers = BTreeMap::new();
+
+        let infos = members.iter().map(|(id, member)| {
+            let info = self.swim.indirect.describe(members, member, || {
+                let entry = zone_helpers.entry(&member.body.zone);
+                *entry.or_insert_with(|| self.zone_helper(id))
+            });
+            (id.clone(), info)
         });
         infos.collect()
     }
@@ -339,27 +345,25 @@ fn follow_ups(cx: &Context, id: &NodeId, is_missing_path: impl Fn(&Member) -> bo
     let Some(zone) = cx.members.get(id).map(|member| &member.body.zone) else {
         return Vec::new();
     };
-    let is_quiet = |member: &Member| {
-        member.body.zone == *zone
-            && is_missing_path(member)
-            && !member.is_heard_within(cx.config.ping_interval, cx.now.time)
-    };
-    let mut quiet: Vec<_> = cx
+
+    let mut quiet_members: Vec<_> = cx
         .members
         .others()
-        .filter(|(_, member)| is_quiet(member))
+        .filter(|(_, member)| member.body.zone == *zone && is_missing_path(member))
+        .filter(|(_, member)| !member.is_heard_within(cx.config.ping_interval, cx.now.time))
         .collect();
-    quiet.cold_sort_by_key(|(_, member)| member.heard);
-    let unheard = quiet.partition_point(|(_, member)| member.heard.is_none());
-    let count = unheard.clamp(FOLLOW_UPS_MIN, FOLLOW_UPS_MAX);
-    quiet
+    quiet_members.cold_sort_by_key(|(_, member)| member.heard);
+
+    let unheard_count = quiet_members.partition_point(|(_, member)| member.heard.is_none());
+    let count = unheard_count.clamp(FOLLOW_UPS_MIN, FOLLOW_UPS_MAX);
+    quiet_members
         .into_iter()
         .take(count)
         .map(|(id, _)| id.clone())
         .collect()
 }
 
-/// Keeps the first occurrence of each id, and at most `most` ids.
+/// Keeps the first occurrence of each id, and at most `max` ids.
 pub(super) fn distinct<'a>(ids: impl IntoIterator<Item = &'a NodeId>, max: usize) -> Vec<NodeId> {
     let mut unique_ids = Vec::new();
     for id in ids {

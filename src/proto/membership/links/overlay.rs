@@ -14,30 +14,29 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::connections::MIX;
 use crate::proto::{
-    Context, Member, Members, Now, Output, Protocol, ProtocolConfig, RingPlace, SyncState, Time,
-    Timer,
+    Context, Members, Now, Output, Protocol, ProtocolConfig, RingPlace, SyncState, Time, Timer,
 };
 use crate::{NodeId, NodeStatus};
 
-/// One in this many connections goes to the nearest neighbours on each side. The rest keep relay
-/// trees shallow.
+/// The degree divided by this number gives the nearest neighbours to keep on each side. The other
+/// connections keep relay trees shallow.
 const NEAR_PART: usize = 5;
 /// Changes of the member table within this time are handled together, since each choice scans the
 /// ring.
 const REPLAN: Duration = Duration::from_millis(50);
 /// By this time every synced peer has heard of a new member. Less would probe joiners needlessly.
 const KNOWN_TO_ALL: Duration = Duration::from_secs(10);
-/// A confirmed write needs a connection to every member, and another such write is likely to
-/// follow. Holding the connections this long trades their memory for handshakes.
+/// The time for which surplus connections stay open, which trades their memory for handshakes. A
+/// confirmed write needs a connection to every member, and another such write is likely to follow.
 const MESH_HELD: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Overlay {
-    /// Empty in a full mesh.
+    /// The members to stay connected to. The set is empty in a full mesh.
     kept: BTreeSet<NodeId>,
     /// The revision of the member table from which `kept` was chosen.
     revision: u64,
-    /// Connected members that were not kept at the last sweep.
+    /// The connected members that were not in the overlay at the last sweep.
     surplus: BTreeSet<NodeId>,
     held_until: Option<Time>,
 }
@@ -46,10 +45,11 @@ pub(in crate::proto) struct Overlay {
 impl Context {
     /// Whether every member stays connected to every other.
     pub(in crate::proto) fn is_meshed(&self) -> bool {
-        self.members.live() <= (2 * self.config.kept_connections).min(self.config.max_connections)
+        let max_mesh_size = (2 * self.config.kept_connections).min(self.config.max_connections);
+        self.members.live() <= max_mesh_size
     }
 
-    /// The number of ring neighbours on each side that are kept.
+    /// The number of ring neighbours on each side that belong to the overlay.
     pub(in crate::proto) fn reach(&self) -> usize {
         if self.is_meshed() {
             usize::MAX
@@ -60,16 +60,21 @@ impl Context {
 
     /// The members to keep in other zones: in each, the two around this node's position.
     pub(in crate::proto) fn remote_partners(&mut self) -> Vec<NodeId> {
-        let me = RingPlace::of(self.members.me());
+        let my_place = RingPlace::of(self.members.me());
         let is_meshed = self.is_meshed();
-        let zones = self.members.ring().chunk_by(|a, b| a.zone == b.zone);
-        let partners = zones
-            .filter(|zone| zone[0].zone != me.zone)
-            .flat_map(|zone| {
-                around(zone, me.hash, if is_meshed { zone.len() } else { 2 })
-                    .map(|at| at.node_id.clone())
-            });
-        partners.collect()
+
+        let mut partners = Vec::new();
+        for zone in self.members.ring().chunk_by(|a, b| a.zone == b.zone) {
+            if zone[0].zone == my_place.zone {
+                continue;
+            }
+
+            let count = if is_meshed { zone.len() } else { 2 };
+            let places = around(zone, my_place.hash, count);
+            partners.extend(places.map(|place| place.node_id.clone()));
+        }
+
+        partners
     }
 }
 
@@ -79,7 +84,7 @@ impl Overlay {
         cx.is_meshed() || self.kept.contains(id)
     }
 
-    /// Whether a member is kept, or may be once the overlay is chosen.
+    /// Whether a member is in the overlay, or may be once the overlay is chosen.
     pub(in crate::proto) fn may_keep(&self, cx: &Context, id: &NodeId) -> bool {
         self.kept.is_empty() || self.keeps(cx, id)
     }
@@ -87,7 +92,8 @@ impl Overlay {
     /// Whether most of the chosen members are connected. A node that reaches few of them needs any
     /// connection.
     pub(super) fn is_established(&self, members: &Members) -> bool {
-        2 * self.kept.iter().filter(|id| members.is_linked(id)).count() > self.kept.len()
+        let connected_peers = self.kept.iter().filter(|id| members.is_linked(id));
+        2 * connected_peers.count() > self.kept.len()
     }
 
     pub(in crate::proto) fn lacks_connections(&self, members: &Members) -> bool {
@@ -101,7 +107,7 @@ impl Overlay {
         }
     }
 
-    /// Releases no connection for a while.
+    /// Suspends the release of surplus connections for `MESH_HELD`.
     pub(in crate::proto) fn hold_connections(&mut self, now: Now) {
         self.held_until = Some(now.time + MESH_HELD);
     }
@@ -112,14 +118,16 @@ impl Overlay {
         if is_retaining || !sync_state.is_synced() || !self.is_established(&cx.members) {
             return;
         }
-        let surplus = cx
-            .members
-            .ids_where(|m| m.linked && m.is_live() && !self.kept.contains(&m.body.node_id));
-        let before = std::mem::replace(&mut self.surplus, surplus.into_iter().collect());
-        for peer in self.surplus.intersection(&before) {
-            cx.io
-                .outputs
-                .push_back(Output::Release { peer: peer.clone() });
+
+        let surplus_ids = cx.members.ids_where(|member| {
+            member.linked && member.is_live() && !self.kept.contains(&member.body.node_id)
+        });
+        let old_surplus = std::mem::take(&mut self.surplus);
+        self.surplus = surplus_ids.into_iter().collect();
+
+        for peer in self.surplus.intersection(&old_surplus) {
+            let release = Output::Release { peer: peer.clone() };
+            cx.io.outputs.push_back(release);
         }
     }
 }
@@ -139,6 +147,7 @@ impl Protocol {
         } else {
             chosen_ids.clone()
         };
+
         for id in &chosen_ids {
             if !self.swim.dials.is_pending(&self.cx.io, id) {
                 self.swim.plan_dial(&mut self.cx, id);
@@ -152,6 +161,7 @@ impl Protocol {
         let local_range = self.cx.members.local_part();
         let reach = self.cx.reach();
         let degree = degree(&self.cx.config);
+
         let others = &self.cx.members.ring()[local_range];
         let mut chosen_ids: BTreeSet<_> = small_world(&my_place, others, reach, degree)
             .cloned()
@@ -161,7 +171,7 @@ impl Protocol {
     }
 
     /// Probes one of the alive members that a peer does not list. If the others have forgotten it,
-    /// no neighbour watches it, and it would stay alive here for ever.
+    /// no neighbour watches it, and it would stay alive here indefinitely.
     pub(in crate::proto) fn probe_unwatched(
         &mut self,
         peer: &NodeId,
@@ -170,15 +180,17 @@ impl Protocol {
         if self.cx.is_meshed() || self.cx.members.get(peer).is_none_or(|peer| peer.unsynced) {
             return;
         }
-        let is_old = |member: &Member| {
+
+        let now = self.cx.now.time;
+        let unlisted_ids = self.cx.members.ids_where(|member| {
+            let is_widely_known = now.since(member.since) > KNOWN_TO_ALL;
             member.status == NodeStatus::Alive
-                && self.cx.now.time.since(member.since) > KNOWN_TO_ALL
-        };
-        let unlisted = self
-            .cx
-            .members
-            .ids_where(|member| is_old(member) && !is_listed(&member.body.node_id));
-        if let Some(id) = self.cx.io.rng.choice(unlisted) {
+                && is_widely_known
+                && !is_listed(&member.body.node_id)
+        });
+
+        let target = self.cx.io.rng.choice(unlisted_ids);
+        if let Some(id) = target {
             self.probe_now(&id);
         }
     }
@@ -189,14 +201,15 @@ impl Protocol {
             self.swim.overlay.surplus.clear();
             return;
         }
-        if self.swim.overlay.revision != self.cx.members.revision()
-            || self.swim.overlay.lacks_connections(&self.cx.members)
-        {
+
+        let overlay = &self.swim.overlay;
+        let is_outdated = overlay.revision != self.cx.members.revision();
+        if is_outdated || overlay.lacks_connections(&self.cx.members) {
             self.plan_overlay();
         }
-        self.swim
-            .overlay
-            .release_surplus(&mut self.cx, &self.sync_state);
+
+        let overlay = &mut self.swim.overlay;
+        overlay.release_surplus(&mut self.cx, &self.sync_state);
     }
 }
 
@@ -211,11 +224,12 @@ pub(super) fn around(
     hash: u64,
     count: usize,
 ) -> impl Iterator<Item = &RingPlace> {
-    let before = zone.partition_point(|other| other.hash < hash) + zone.len() - 1;
-    (before..before + count.min(zone.len())).map(|at| &zone[at % zone.len()])
+    let start = zone.partition_point(|other| other.hash < hash) + zone.len() - 1;
+    let end = start + count.min(zone.len());
+    (start..end).map(|index| &zone[index % zone.len()])
 }
 
-/// Picks `near` neighbours on each side of `me`, and about `degree` nodes in all, from the rest of
+/// Picks `reach` neighbours on each side of `me`, and about `degree` nodes in all, from the rest of
 /// a ring.
 fn small_world<'a>(
     me: &RingPlace,
@@ -225,29 +239,45 @@ fn small_world<'a>(
 ) -> impl Iterator<Item = &'a NodeId> {
     let rank = others.partition_point(|other| other < me);
     let nodes = others.len() + 1;
-    let mine = me.hash;
-    let distance = move |at: usize| {
-        let apart = if at < rank { rank - at } else { at + 1 - rank };
-        apart.min(nodes - apart)
-    };
-    let weight = |distance: usize| (1_u64 << 24) / distance as u64;
-    let total: u64 = (0..others.len())
-        .map(distance)
+    let my_hash = me.hash;
+
+    let distance_to = move |index| ring_distance(rank, index, nodes);
+    let total_weight: u64 = (0..others.len())
+        .map(distance_to)
         .filter(|distance| *distance > reach)
-        .map(weight)
+        .map(distance_weight)
         .sum();
-    let far = degree.saturating_sub(reach.saturating_mul(2)) as u64;
-    let is_chosen = move |(at, other): &(usize, &RingPlace)| {
+    let far_count = degree.saturating_sub(reach.saturating_mul(2)) as u64;
+
+    let chosen_places = others.iter().enumerate().filter(move |(index, other)| {
+        let distance = distance_to(*index);
+        if distance <= reach {
+            return true;
+        }
+
         // The draw belongs to the pair, so it is the same at both ends, and a join changes few
         // choices.
-        let draw = mine.wrapping_add(other.hash).wrapping_mul(MIX) >> 32;
-        distance(*at) <= reach || (draw * total) >> 32 < far * weight(distance(*at))
+        let draw = my_hash.wrapping_add(other.hash).wrapping_mul(MIX) >> 32;
+        let scaled_draw = (draw * total_weight) >> 32;
+        scaled_draw < far_count * distance_weight(distance)
+    });
+    chosen_places.map(|(_, other)| &other.node_id)
+}
+
+/// The shorter way round a ring of `nodes`, from the node of `rank` to the one at `index` among the
+/// others.
+fn ring_distance(rank: usize, index: usize, nodes: usize) -> usize {
+    let steps = if index < rank {
+        rank - index
+    } else {
+        index + 1 - rank
     };
-    others
-        .iter()
-        .enumerate()
-        .filter(is_chosen)
-        .map(|(_, other)| &other.node_id)
+    steps.min(nodes - steps)
+}
+
+/// The inverse of a distance, as a fixed-point number.
+fn distance_weight(distance: usize) -> u64 {
+    (1 << 24) / distance as u64
 }
 
 #[cfg(test)]
@@ -255,42 +285,51 @@ mod tests {
     use super::*;
 
     fn ring(nodes: usize) -> Vec<RingPlace> {
-        let mut draws = fastrand::Rng::with_seed(1);
-        let place = |number| RingPlace {
-            zone: None,
-            hash: draws.u64(..),
-            node_id: NodeId::new(format!("n{number}")).unwrap(),
-        };
-        let mut ring: Vec<_> = (0..nodes).map(place).collect();
+        let mut random = fastrand::Rng::with_seed(1);
+
+        let mut ring = Vec::new();
+        for number in 0..nodes {
+            ring.push(RingPlace {
+                zone: None,
+                hash: random.u64(..),
+                node_id: NodeId::new(format!("n{number}")).unwrap(),
+            });
+        }
+
         ring.sort_unstable();
         ring
     }
 
+    /// All pairs of a node and a peer that it chooses.
     fn choices(ring: &[RingPlace]) -> BTreeSet<(NodeId, NodeId)> {
-        let of = |me: &RingPlace| {
+        let mut pairs = BTreeSet::new();
+        for me in ring {
             let others: Vec<_> = ring.iter().filter(|other| *other != me).cloned().collect();
-            small_world(me, &others, 3, 16)
-                .map(|other| (me.node_id.clone(), other.clone()))
-                .collect::<Vec<_>>()
-        };
-        ring.iter().flat_map(of).collect()
+            for peer in small_world(me, &others, 3, 16) {
+                pairs.insert((me.node_id.clone(), peer.clone()));
+            }
+        }
+        pairs
     }
 
     #[test]
     fn choices_are_mutual_equally_many_at_any_size_and_stable_under_a_join() {
         for nodes in [40, 400] {
-            let chosen_ids = choices(&ring(nodes));
+            let pairs = choices(&ring(nodes));
+
+            for (a, b) in &pairs {
+                assert!(pairs.contains(&(b.clone(), a.clone())));
+            }
+
+            let expected_len = 15 * nodes..17 * nodes;
             assert!(
-                chosen_ids
-                    .iter()
-                    .all(|(a, b)| chosen_ids.contains(&(b.clone(), a.clone())))
-            );
-            assert!(
-                (15 * nodes..17 * nodes).contains(&chosen_ids.len()),
+                expected_len.contains(&pairs.len()),
                 "{} of {nodes}",
-                chosen_ids.len()
+                pairs.len()
             );
-            assert!(choices(&ring(nodes + 1)).difference(&chosen_ids).count() < 4 * 16);
+
+            let pairs_after_join = choices(&ring(nodes + 1));
+            assert!(pairs_after_join.difference(&pairs).count() < 4 * 16);
         }
     }
 }

@@ -4,11 +4,10 @@ use std::{collections::BTreeSet, ops::Range};
 
 use fastrand::Rng;
 
-use crate::proto::{Context, Members, RingPlace, membership::table::members::part_within};
-use crate::wire::Span;
+use crate::proto::{Context, Members, RingPlace};
 use crate::{NodeId, NodeStatus};
 
-/// Random draws per wanted member before falling back to a full scan.
+/// Random draws per requested member before falling back to a full scan.
 const DRAWS: usize = 4;
 
 impl Members {
@@ -32,33 +31,42 @@ impl Members {
         count: usize,
         except: &BTreeSet<NodeId>,
     ) -> Vec<NodeId> {
-        let places = self.take_ring();
-        let nodes = &places[range];
-        let mut some: Vec<NodeId> = Vec::new();
-        let fits = |some: &[NodeId], id: &NodeId, linked: bool| {
-            self.get(id)
-                .is_some_and(|m| m.status == NodeStatus::Alive && m.is_direct() == linked)
-                && !except.contains(id)
-                && !some.contains(id)
-        };
+        let all_places = self.take_ring();
+        let places = &all_places[range];
+        let mut picks: Vec<NodeId> = Vec::new();
+        let is_new = |picks: &[NodeId], id: &NodeId| !except.contains(id) && !picks.contains(id);
+
         // A few draws usually suffice and avoid scanning a large ring.
-        for _ in 0..nodes.len().min(DRAWS * count) {
-            let drawn = &nodes[rng.usize(..nodes.len())].node_id;
-            if some.len() < count && fits(&some, drawn, true) {
-                some.push(drawn.clone());
+        for _ in 0..places.len().min(DRAWS * count) {
+            let id = &places[rng.usize(..places.len())].node_id;
+            if picks.len() < count && self.can_relay(id) && is_new(&picks, id) {
+                picks.push(id.clone());
             }
         }
-        for linked in [true, false] {
-            if some.len() == count || !linked && !some.is_empty() {
-                break;
-            }
-            let rest = nodes.iter().map(|place| &place.node_id);
-            let rest = rest.filter(|id| fits(&some, id, linked));
-            let drawn = rng.choose_multiple(rest, count - some.len());
-            some.extend(drawn.into_iter().cloned());
+
+        let ids = places.iter().map(|place| &place.node_id);
+        if picks.len() < count {
+            let candidates = ids
+                .clone()
+                .filter(|id| self.can_relay(id) && is_new(&picks, id));
+            let more_picks = rng.choose_multiple(candidates, count - picks.len());
+            picks.extend(more_picks.into_iter().cloned());
         }
-        self.put_ring(places);
-        some
+
+        // Members without a direct connection are the last resort.
+        if picks.is_empty() && count > 0 {
+            let candidates = ids.filter(|id| self.is_alive_unconnected(id) && is_new(&picks, id));
+            let more_picks = rng.choose_multiple(candidates, count);
+            picks.extend(more_picks.into_iter().cloned());
+        }
+
+        self.put_ring(all_places);
+        picks
+    }
+
+    fn is_alive_unconnected(&self, id: &NodeId) -> bool {
+        let member = self.get(id);
+        member.is_some_and(|member| member.status == NodeStatus::Alive && !member.is_direct())
     }
 }
 
@@ -67,59 +75,51 @@ impl Context {
     /// then its zone. For a remote zone a third come from elsewhere, since the link to that zone
     /// may be what fails.
     pub(in crate::proto) fn some_alive_near(&mut self, id: &NodeId, count: usize) -> Vec<NodeId> {
-        let others = self.members.ring().len();
+        let ring_len = self.members.ring().len();
         let reach = self.reach();
+        let members = &mut self.members;
+        let rng = &mut self.io.rng;
+
         let mut except = BTreeSet::from([id.clone()]);
-        let Some(place) = self.members.get(id).map(RingPlace::of) else {
-            return self
-                .members
-                .some_alive_within(&mut self.io.rng, 0..others, count, &except);
+        let Some(place) = members.get(id).map(RingPlace::of) else {
+            return members.some_alive_within(rng, 0..ring_len, count, &except);
         };
-        let part = part_within(
-            self.members.ring(),
-            &Span {
-                zone: place.zone.clone(),
-                lo: 0,
-                hi: u64::MAX,
-            },
-        );
-        let is_remote = place.zone != self.members.me().body.zone;
-        let most = if is_remote { count - count / 3 } else { count };
-        let mut some = Vec::new();
-        if reach < others {
-            let rank = self.members.ring().partition_point(|other| *other < place);
-            let near = rank.saturating_sub(reach).max(part.start)..(rank + reach + 1).min(part.end);
-            some = self
-                .members
-                .some_alive_within(&mut self.io.rng, near, most, &except);
-            some.retain(|helper| self.members.is_linked(helper));
-            except.extend(some.iter().cloned());
+
+        let zone_range = members.part_of(&place.zone);
+        let is_remote = place.zone != *members.my_zone();
+        let max_from_zone = if is_remote { count - count / 3 } else { count };
+
+        let mut helpers = Vec::new();
+        if reach < ring_len {
+            let rank = members.ring().partition_point(|other| *other < place);
+            let start = rank.saturating_sub(reach).max(zone_range.start);
+            let end = (rank + reach + 1).min(zone_range.end);
+
+            helpers = members.some_alive_within(rng, start..end, max_from_zone, &except);
+            helpers.retain(|helper| members.is_linked(helper));
+            except.extend(helpers.iter().cloned());
         }
-        if some.len() < most {
-            let lacking = most - some.len();
-            some.extend(self.members.some_alive_within(
-                &mut self.io.rng,
-                part.clone(),
-                lacking,
-                &except,
-            ));
+
+        if helpers.len() < max_from_zone {
+            let missing_count = max_from_zone - helpers.len();
+            let picks = members.some_alive_within(rng, zone_range.clone(), missing_count, &except);
+            helpers.extend(picks);
         }
+
         // Fill up from the larger part of the ring outside that zone.
-        let elsewhere = if part.start > others - part.end {
-            0..part.start
+        let outside_range = if zone_range.start > ring_len - zone_range.end {
+            0..zone_range.start
         } else {
-            part.end..others
+            zone_range.end..ring_len
         };
-        if some.len() < count && !elsewhere.is_empty() {
-            except.extend(some.iter().cloned());
-            let lacking = count - some.len();
-            some.extend(self.members.some_alive_within(
-                &mut self.io.rng,
-                elsewhere,
-                lacking,
-                &except,
-            ));
+        if helpers.len() < count && !outside_range.is_empty() {
+            except.extend(helpers.iter().cloned());
+
+            let missing_count = count - helpers.len();
+            let picks = members.some_alive_within(rng, outside_range, missing_count, &except);
+            helpers.extend(picks);
         }
-        some
+
+        helpers
     }
 }

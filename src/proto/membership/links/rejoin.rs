@@ -16,7 +16,8 @@ pub(in crate::proto) const EVERY: Duration = Duration::from_secs(1);
 /// How long all members dial a missing one. After that it is *absent*, and only its ring successors
 /// dial it.
 pub(crate) const REDIALLED_FOR: Duration = Duration::from_secs(60);
-/// The members that dial per round, cluster-wide: a thousand would keep the member from starting.
+/// The number of members that dial per round, cluster-wide: a thousand would keep the member from
+/// starting.
 const DIALLERS: usize = 4;
 /// The ring successors that dial an absent member; the second covers an unnoticed crash of the
 /// first.
@@ -24,27 +25,28 @@ const SUCCESSORS: usize = 2;
 /// Absent members dialled per `EVERY`. Where names change with each start, there are always some
 /// that never return.
 const ABSENT_PER_ROUND: usize = 4;
-/// The most absent members dialled, so that each is reached before it concludes that it is the
-/// first node.
+/// The maximum number of absent members dialled, so that each is reached before it concludes that
+/// it is the first node.
 const ABSENT_MAX: usize = 2 * ABSENT_PER_ROUND;
 
 impl Swim {
     /// Starts dialling a member that left, died or does not answer.
     pub(in crate::proto) fn await_return(&self, cx: &mut Context, id: &NodeId) {
-        if !self.leave.has_begun() {
-            let wait = first_wait(cx);
-            cx.io
-                .timers
-                .set_by(Timer::DialMissing(id.clone()), cx.now.time + wait);
+        if self.leave.has_begun() {
+            return;
         }
+
+        let dial_at = cx.now.time + first_wait(cx);
+        cx.io.timers.set_by(Timer::DialMissing(id.clone()), dial_at);
     }
 
-    /// Dials absent members until they are forgotten. One that returns with no seed up would found
+    /// Dials absent members until they are forgotten. One that returns with no seed up would start
     /// an empty cluster.
     pub(in crate::proto) fn dial_absent(&self, cx: &mut Context) {
         if self.leave.has_begun() || cx.members.len() == cx.members.live() {
             return;
         }
+
         let absent_members = latest_absent(cx);
         let interval = EVERY.max(cx.config.ping_interval);
         let rounds = if absent_members.len() > ABSENT_PER_ROUND {
@@ -52,9 +54,9 @@ impl Swim {
         } else {
             1
         };
-        cx.io
-            .timers
-            .set(Timer::DialAbsent, cx.now.time + interval * rounds);
+        let next_round_at = cx.now.time + interval * rounds;
+        cx.io.timers.set(Timer::DialAbsent, next_round_at);
+
         let hears_nobody = cx.now.time.since(self.isolation.heard()) > interval;
         for (place, address) in absent_members {
             if hears_nobody || is_successor_of(&cx.members, &place) {
@@ -76,27 +78,23 @@ impl Protocol {
         let Some(member) = self.cx.members.get(id) else {
             return;
         };
+
         let status = member.status;
         let is_connected = member.linked;
         let address = member.body.address;
+
         let is_over = match status {
             // A sole survivor's probes are void, so it suspects nobody for a long time.
             NodeStatus::Alive => !member.is_unanswering(),
             _ => self.cx.now.time.since(member.since) >= REDIALLED_FOR,
         };
-        // Another member may have the address by now.
-        let is_taken = || {
-            self.cx
-                .members
-                .others()
-                .any(|(other, m)| other != id && m.is_live() && m.body.address == address)
-        };
-        if is_over || is_taken() {
+        if is_over || is_address_reused(&self.cx.members, id, address) {
             if !member.is_live() {
                 plan_absent_dials(&mut self.cx);
             }
             return;
         }
+
         // A member that left is still shutting down while its connection is open.
         let is_leaving = status == NodeStatus::Left && is_connected;
         if !is_leaving {
@@ -105,38 +103,41 @@ impl Protocol {
                 address,
             });
         }
+
         match status {
             NodeStatus::Suspect => self.ask_sign_of_life(id),
             // If the old process is alive after all, it refutes this.
             NodeStatus::Dead if is_connected => self.cx.send_dead(id),
             _ => {}
         }
-        let next = shared_interval(&self.cx.members, EVERY);
-        self.cx
-            .io
-            .timers
-            .set(Timer::DialMissing(id.clone()), self.cx.now.time + next);
+
+        let next_round_at = self.cx.now.time + shared_interval(&self.cx.members, EVERY);
+        let timer = Timer::DialMissing(id.clone());
+        self.cx.io.timers.set(timer, next_round_at);
     }
 
     /// Contacts a random dead member, so that a healed partition merges. Includes members that left
     /// without a signed claim, or a false report of a leave could keep the halves apart.
     pub(in crate::proto) fn heal_partition(&mut self) {
-        self.cx.io.timers.set(
-            Timer::HealPartition,
-            self.cx.now.time + self.cx.config.push_pull_interval / 4,
-        );
+        let next_round_at = self.cx.now.time + self.cx.config.push_pull_interval / 4;
+        self.cx.io.timers.set(Timer::HealPartition, next_round_at);
+
         let dead_ids = self.cx.members.ids_where(Member::is_gone_unsigned);
         let lost_member = self.swim.lost.pick_member(&mut self.cx);
         if self.swim.leave.has_begun() {
             return;
         }
+
         if let Some(id) = lost_member {
             self.cx.dial(&id);
         }
+
         if dead_ids.is_empty() {
             return;
         }
-        let id = &dead_ids[self.cx.io.rng.usize(..dead_ids.len())];
+
+        let index = self.cx.io.rng.usize(..dead_ids.len());
+        let id = &dead_ids[index];
         if self.cx.members.is_linked(id) {
             self.cx.send_dead(id);
         } else {
@@ -145,17 +146,25 @@ impl Protocol {
     }
 }
 
-/// Scales an interval so that about `DIALLERS` members act in each `every`.
+/// Whether another live member has the address by now.
+fn is_address_reused(members: &Members, id: &NodeId, address: SocketAddr) -> bool {
+    members
+        .others()
+        .filter(|(other_id, _)| *other_id != id)
+        .any(|(_, other)| other.is_live() && other.body.address == address)
+}
+
+/// Scales an interval so that about `DIALLERS` members act in each `interval`.
 pub(super) fn shared_interval(members: &Members, interval: Duration) -> Duration {
     let others = members.live().saturating_sub(1);
-    interval * u32::try_from(others.div_ceil(DIALLERS).max(1)).unwrap_or(u32::MAX)
+    let factor = others.div_ceil(DIALLERS).max(1);
+    interval * u32::try_from(factor).unwrap_or(u32::MAX)
 }
 
 /// Draws the delay before the first dial to a missing member.
 fn first_wait(cx: &mut Context) -> Duration {
-    FIRST
-        + cx.io
-            .jitter(shared_interval(&cx.members, EVERY).saturating_sub(EVERY))
+    let max_jitter = shared_interval(&cx.members, EVERY).saturating_sub(EVERY);
+    FIRST + cx.io.jitter(max_jitter)
 }
 
 /// Stops dialling after a permanent refusal: another node has the address, or this node is not
@@ -169,6 +178,7 @@ pub(super) fn stop_if_refused(cx: &mut Context, id: &NodeId, code: Option<CloseC
         CloseCode::TOO_SLOW,
         CloseCode::TOO_MANY_CONNECTIONS,
     ];
+
     if code.is_some_and(|code| !temporary_codes.contains(&code)) {
         cx.io.timers.clear(&Timer::DialMissing(id.clone()));
         cx.members.note(id, |member| member.refuses = true);
@@ -182,46 +192,47 @@ pub(in crate::proto) fn plan_absent_dials(cx: &mut Context) {
     }
 }
 
-/// The members that went last, except those whose address a later member took.
+/// The members that died or left last, except those whose address a later member has reused.
 fn latest_absent(cx: &Context) -> Vec<(RingPlace, SocketAddr)> {
     let (live_members, mut departed_members): (Vec<_>, Vec<_>) = cx
         .members
         .iter()
         .map(|(_, member)| member)
         .partition(|member| member.is_live());
+
     let mut used_addresses: BTreeSet<_> = live_members
         .iter()
         .map(|member| member.body.address)
         .collect();
     departed_members.cold_sort_by_key(|member| Reverse(member.since));
+
     let mut absent_members = Vec::new();
     for member in departed_members {
         let is_last_at_address = used_addresses.insert(member.body.address);
-        let is_missing = cx
-            .io
-            .timers
-            .at(&Timer::DialMissing(member.body.node_id.clone()))
-            .is_some();
+        let redial_timer = Timer::DialMissing(member.body.node_id.clone());
+        let is_being_redialled = cx.io.timers.at(&redial_timer).is_some();
         let is_shutting_down = member.status != NodeStatus::Dead && member.linked;
-        if is_last_at_address && !member.refuses && !is_missing && !is_shutting_down {
+
+        let needs_dial = !member.refuses && !is_being_redialled && !is_shutting_down;
+        if is_last_at_address && needs_dial {
             absent_members.push((RingPlace::of(member), member.body.address));
         }
+
         if absent_members.len() == ABSENT_MAX {
             break;
         }
     }
+
     absent_members
 }
 
 /// Whether this node is among the first `SUCCESSORS` alive members after a ring position.
 fn is_successor_of(members: &Members, place: &RingPlace) -> bool {
     let distance = |member: &Member| member.place.wrapping_sub(place.hash);
-    let mine = distance(members.me());
-    let is_nearer = |member: &Member| member.status == NodeStatus::Alive && distance(member) < mine;
-    members
+    let my_distance = distance(members.me());
+
+    let nearer_members = members
         .others()
-        .filter(|(_, member)| is_nearer(member))
-        .take(SUCCESSORS)
-        .count()
-        < SUCCESSORS
+        .filter(|(_, member)| member.status == NodeStatus::Alive && distance(member) < my_distance);
+    nearer_members.take(SUCCESSORS).count() < SUCCESSORS
 }

@@ -1,10 +1,10 @@
 //! Schedules contacts with seeds. A seed is only a number here; the host resolves and dials it.
 
-use std::time::Duration;
+use std::{mem::discriminant, time::Duration};
 
 use super::overlay::Overlay;
 use super::rejoin::{self, shared_interval};
-use crate::proto::{Context, Member, Members, Now, Output, Protocol, SyncState, Time, Timer};
+use crate::proto::{Context, Members, Now, Output, Protocol, SyncState, Time, Timer};
 use crate::util::backoff;
 use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
@@ -13,8 +13,8 @@ const ANSWERED: Duration = Duration::from_secs(30);
 /// The cluster-wide interval for a silent seed. It bounds how long a seed that starts late stays
 /// alone.
 const SILENT: Duration = rejoin::EVERY;
-/// The interval after `LONG` of silence, when the seed may be gone for good. Each call costs a full
-/// packet.
+/// The interval after `LONG` of silence, when the seed may be gone permanently. Each contact costs
+/// a full packet.
 const SILENT_LONG: Duration = SILENT.saturating_mul(2);
 const LONG: Duration = rejoin::REDIALLED_FOR;
 /// The first back-off after a refusal. It doubles, because both sides log each refusal.
@@ -42,7 +42,7 @@ struct Seed {
     answer: Option<Answer>,
     /// When the kind of answer last changed.
     since: Time,
-    /// Refusals in a row.
+    /// The number of consecutive refusals.
     refusals: u32,
     /// The host is dialling addresses that it has never tried.
     is_searching: bool,
@@ -55,10 +55,12 @@ impl Seed {
         } else {
             0
         };
-        if self.answer.as_ref().map(std::mem::discriminant) != Some(std::mem::discriminant(&answer))
-        {
+
+        let previous_kind = self.answer.as_ref().map(discriminant);
+        if previous_kind != Some(discriminant(&answer)) {
             self.since = now;
         }
+
         self.answer = Some(answer);
         self.is_searching = false;
     }
@@ -69,10 +71,15 @@ impl Seed {
         let Some(Answer::Member(id)) = &self.answer else {
             return None;
         };
-        let is_present = |member: &Member| {
-            member.status == NodeStatus::Alive && (member.linked || overlay.is_established(members))
-        };
-        members.get(id).is_some_and(is_present).then(|| id.clone())
+        let member = members.get(id)?;
+        if member.status != NodeStatus::Alive {
+            return None;
+        }
+        if !member.linked && !overlay.is_established(members) {
+            return None;
+        }
+
+        Some(id.clone())
     }
 
     /// The interval between contacts while the seed leads to no present member.
@@ -116,9 +123,11 @@ impl Seeds {
 
     /// Ends the back-off of the seeds that refused this node.
     pub(in crate::proto) fn retry_refused(&mut self, cx: &mut Context) {
-        for (number, seed) in self.0.iter_mut().filter(|(_, seed)| seed.refusals > 0) {
-            seed.refusals = 0;
-            cx.io.timers.set(Timer::Seed(*number), cx.now.time);
+        for (number, seed) in self.0.iter_mut() {
+            if seed.refusals > 0 {
+                seed.refusals = 0;
+                cx.io.timers.set(Timer::Seed(*number), cx.now.time);
+            }
         }
     }
 }
@@ -127,6 +136,7 @@ impl Protocol {
     /// Adds a seed, which is contacted periodically until it is dropped.
     pub(crate) fn add_seed(&mut self, number: u64, now: Now) {
         self.enter(now);
+
         let seed = Seed {
             asked: now.time,
             answer: None,
@@ -138,8 +148,8 @@ impl Protocol {
         self.cx.io.outputs.push_back(Output::AskSeed { number });
     }
 
-    /// Notes that a seed has untried addresses. This node founds no cluster before the seed's next
-    /// answer.
+    /// Marks a seed as having untried addresses. This node starts no new cluster before the seed's
+    /// next answer.
     pub(crate) fn search_seed(&mut self, number: u64) {
         if let Some(seed) = self.swim.seeds.0.get_mut(&number) {
             seed.is_searching = true;
@@ -156,16 +166,16 @@ impl Protocol {
             return;
         };
         seed.note_answer(answer, self.cx.now.time);
+
         if let Some(id) = seed.present_member(&self.cx.members, &self.swim.overlay) {
             self.watch_seed(number, &id);
             return;
         }
-        let wait = seed.interval(&self.cx, &self.sync_state);
-        let at = seed.asked + wait + self.cx.io.jitter(wait / 4);
-        self.cx
-            .io
-            .timers
-            .set(Timer::Seed(number), at.max(self.cx.now.time));
+
+        let interval = seed.interval(&self.cx, &self.sync_state);
+        let contact_at = seed.asked + interval + self.cx.io.jitter(interval / 4);
+        let contact_at = contact_at.max(self.cx.now.time);
+        self.cx.io.timers.set(Timer::Seed(number), contact_at);
     }
 
     pub(in crate::proto) fn ask_seed(&mut self, number: u64) {
@@ -175,30 +185,29 @@ impl Protocol {
         let Some(seed) = self.swim.seeds.0.get_mut(&number) else {
             return;
         };
+
         if self.cx.now.time.since(seed.asked) < ANSWERED
             && let Some(id) = seed.present_member(&self.cx.members, &self.swim.overlay)
         {
             self.watch_seed(number, &id);
             return;
         }
+
         seed.asked = self.cx.now.time;
         self.cx.io.outputs.push_back(Output::AskSeed { number });
     }
 
     /// Pings a seed's member if it has been quiet.
     fn watch_seed(&mut self, number: u64, id: &NodeId) {
-        if self
-            .cx
-            .members
-            .get(id)
-            .is_some_and(|m| m.linked && !m.is_heard_within(UNHEARD, self.cx.now.time))
+        let now = self.cx.now.time;
+        if let Some(member) = self.cx.members.get(id)
+            && member.linked
+            && !member.is_heard_within(UNHEARD, now)
         {
             self.ask_sign_of_life(id);
         }
-        let wait = shared_interval(&self.cx.members, UNHEARD);
-        self.cx
-            .io
-            .timers
-            .set(Timer::Seed(number), self.cx.now.time + wait);
+
+        let interval = shared_interval(&self.cx.members, UNHEARD);
+        self.cx.io.timers.set(Timer::Seed(number), now + interval);
     }
 }

@@ -8,8 +8,8 @@ use crate::proto::{MemberChange, Members, Now, Protocol, Ranges, Store, Time};
 use crate::util::backoff;
 use crate::{NodeId, StateType};
 
-/// The largest random step of an epoch. Two processes that leave one epoch draw the same step once
-/// in this many times.
+/// The largest random step of an epoch. Two processes that leave one epoch draw the same step with
+/// a chance of one in this number.
 pub(crate) const EPOCH_STEP_MAX_MS: u64 = 1_024;
 /// The minimum interval between raises for a rival claim. The rival may be a live process that does
 /// the same.
@@ -18,13 +18,15 @@ const CLAIM_EVERY: Duration = Duration::from_secs(30);
 const BACK_OFF_MIN: Duration = Duration::from_secs(1);
 /// The longest such back-off. Each epoch enters all version vectors, and a peer can lie endlessly.
 const BACK_OFF_MAX: Duration = Duration::from_secs(32);
-/// The back-off resets after this long without a raise, so that a liar gains little by pausing.
+/// The time without a raise after which the back-off resets. A malicious peer thus gains little by
+/// pausing.
 const BACK_OFF_RESET: Duration = Duration::from_secs(600);
 
 /// Limits raises of the epoch. Signed claims have their own limit, which unproven reports cannot
 /// use up.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct EpochGuard {
+    /// The last raise for a rival claim.
     for_claim: Option<Time>,
     /// The last raise for an unproven report, and the back-off after it.
     for_report: Option<(Time, Duration)>,
@@ -35,13 +37,14 @@ pub(in crate::proto) struct EpochGuard {
 impl EpochGuard {
     /// Allows a raise for a rival claim, and then none for `CLAIM_EVERY`.
     pub(in crate::proto) fn allow_for_claim(&mut self, now: Time) -> bool {
-        let allowed = self
-            .for_claim
-            .is_none_or(|last| now.since(last) >= CLAIM_EVERY);
-        if allowed {
-            self.for_claim = Some(now);
+        if let Some(raised_at) = self.for_claim
+            && now.since(raised_at) < CLAIM_EVERY
+        {
+            return false;
         }
-        allowed
+
+        self.for_claim = Some(now);
+        true
     }
 
     /// Allows a raise above an epoch that a peer remembers, or defers it until the back-off is
@@ -63,6 +66,7 @@ impl EpochGuard {
             }
             _ => BACK_OFF_MIN,
         };
+
         self.for_report = Some((now, delay));
         true
     }
@@ -79,9 +83,8 @@ impl Members {
         state_type: &StateType,
         dots: &Ranges,
     ) -> bool {
-        source == self.my_id()
-            && epoch >= self.me().body.epoch
-            && !store.has_written(state_type, epoch, dots)
+        let is_own_epoch = source == self.my_id() && epoch >= self.me().body.epoch;
+        is_own_epoch && !store.has_written(state_type, epoch, dots)
     }
 }
 
@@ -89,17 +92,16 @@ impl Protocol {
     /// Raises the epoch above a later one that a peer remembers: this node lost its state or its
     /// clock went back.
     pub(in crate::proto) fn raise_epoch_for_peer(&mut self, remembered_epoch: u64) {
+        let now = self.cx.now;
         let epoch = self.cx.members.me().body.epoch;
-        if remembered_epoch <= epoch
-            || remembered_epoch >= self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS)
-        {
+        let max_epoch = now.wall_ms.saturating_add(AHEAD_MAX_MS);
+        if remembered_epoch <= epoch || remembered_epoch >= max_epoch {
             return;
         }
-        if self
-            .swim
-            .epoch_guard
-            .allow_or_defer(remembered_epoch, self.cx.now.time)
-        {
+
+        let guard = &mut self.swim.epoch_guard;
+        let may_raise = guard.allow_or_defer(remembered_epoch, now.time);
+        if may_raise {
             self.raise_epoch(remembered_epoch);
         }
     }
@@ -112,14 +114,21 @@ impl Protocol {
     /// Leaves an epoch that has foreign records: they are forged, or this node lost its state or
     /// its clock went back.
     pub(crate) fn raise_epoch_for_records(&mut self, sender: &NodeId, used_epoch: u64) {
-        let latest = self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS);
-        if used_epoch > latest || !self.swim.epoch_guard.allow_for_report(self.cx.now.time) {
+        if is_future(used_epoch, self.cx.now.wall_ms) {
+            return;
+        }
+
+        let may_raise = self.swim.epoch_guard.allow_for_report(self.cx.now.time);
+        if !may_raise {
             return; // a later exchange reveals it again
         }
+
         self.cx.io.counters.impersonations += 1;
         let reason = format!("{sender} holds records of this node that this process did not write");
         self.cx.report_conflict(&reason);
-        self.raise_epoch(self.cx.members.me().body.epoch.max(used_epoch));
+
+        let current_epoch = self.cx.members.me().body.epoch;
+        self.raise_epoch(current_epoch.max(used_epoch));
     }
 
     pub(in crate::proto) fn raise_epoch(&mut self, above: u64) {
@@ -132,15 +141,15 @@ impl Protocol {
         if epoch <= self.cx.members.me().body.epoch {
             return; // its dots are used
         }
+
         self.switch_epoch(epoch);
     }
 
     /// Corrects the epoch of an unconnected node. A connected peer has accepted the epoch, so then
-    /// the clock may be wrong at present, and only an exchange can tell.
+    /// the clock may be wrong at present, and only an exchange can show that.
     pub(in crate::proto) fn correct_epoch_if_alone(&mut self) {
-        if is_future(self.cx.members.me().body.epoch, self.cx.now.wall_ms)
-            && self.swim.dials.links() == 0
-        {
+        let epoch = self.cx.members.me().body.epoch;
+        if is_future(epoch, self.cx.now.wall_ms) && self.swim.dials.links() == 0 {
             self.correct_epoch();
         }
     }
@@ -153,10 +162,11 @@ impl Protocol {
         if self.swim.leave.has_begun() {
             return;
         }
-        let earlier = self
-            .store
-            .last_own_epoch(self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS));
-        let epoch = draw_epoch(&mut self.cx.io.rng, earlier, self.cx.now);
+
+        let max_epoch = self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS);
+        let previous_epoch = self.store.last_own_epoch(max_epoch);
+        let epoch = draw_epoch(&mut self.cx.io.rng, previous_epoch, self.cx.now);
+
         self.on_member(&self.me.clone(), MemberChange::EpochWithdrawn);
         self.switch_epoch(epoch);
         self.swim.seeds.retry_refused(&mut self.cx);
@@ -165,6 +175,7 @@ impl Protocol {
     fn switch_epoch(&mut self, epoch: u64) {
         let now = self.cx.now;
         self.cx.io.counters.epochs_begun += 1;
+
         self.change_member(&self.me.clone(), |core| {
             core.store.new_epoch(epoch, now);
             core.update_claim(|body| {
@@ -172,6 +183,7 @@ impl Protocol {
                 body.incarnation = 0;
             });
         });
+
         self.flush_soon();
     }
 }
@@ -179,9 +191,7 @@ impl Protocol {
 /// Draws an epoch greater than `above` and not before now. The step is random, because an earlier
 /// process may have left the same epoch, and two writers in one epoch would reuse dots.
 fn draw_epoch(rng: &mut fastrand::Rng, above: u64, now: Now) -> u64 {
-    let latest = now.wall_ms.saturating_add(AHEAD_MAX_MS); // peers refuse anything later
-    above
-        .saturating_add(rng.u64(1..=EPOCH_STEP_MAX_MS))
-        .max(now.wall_ms)
-        .min(latest)
+    let max_epoch = now.wall_ms.saturating_add(AHEAD_MAX_MS); // peers refuse anything later
+    let step = rng.u64(1..=EPOCH_STEP_MAX_MS);
+    above.saturating_add(step).max(now.wall_ms).min(max_epoch)
 }

@@ -33,13 +33,16 @@ impl Leave {
 impl Members {
     /// Whether all connected peers are unsynced, so that leaving now would lose state.
     pub(in crate::proto) fn is_last_source(&self, sync_state: &SyncState) -> bool {
-        let mut others = self
+        if !sync_state.is_synced() {
+            return false;
+        }
+
+        let mut connected_peers = self
             .others()
             .filter(|(_, member)| member.is_live() && member.linked)
             .peekable();
-        sync_state.is_synced()
-            && others.peek().is_some()
-            && others.all(|(_, member)| member.unsynced)
+        let has_peers = connected_peers.peek().is_some();
+        has_peers && connected_peers.all(|(_, member)| member.unsynced)
     }
 }
 
@@ -50,30 +53,32 @@ impl Protocol {
         if self.swim.leave.has_begun() {
             return;
         }
+
         self.update_claim(|body| {
             body.left = true;
             body.incarnation = body.incarnation.saturating_add(1);
         });
         self.flush_now();
+
         self.swim.leave.begun = true;
-        self.cx
-            .members
-            .update(&self.me.clone(), now.time, |member| {
-                member.status = NodeStatus::Left;
-            });
+        self.cx.members.update(&self.me, now.time, |member| {
+            member.status = NodeStatus::Left;
+        });
+
         self.cx.io.timers.set(Timer::Leave, now.time + LEAVE_MAX);
         self.end_leave_if_spread();
     }
 
     pub(in crate::proto) fn end_leave_if_spread(&mut self) {
         let is_signed = self.cx.io.timers.at(&Timer::Sign).is_none();
-        if self.swim.leave.has_begun()
-            && is_signed
-            && !self.cx.members.is_last_source(&self.sync_state)
-            && !self.has_unsent()
-        {
-            self.swim.leave.end(&mut self.cx.io);
+        if !self.swim.leave.has_begun() || !is_signed {
+            return;
         }
+        if self.cx.members.is_last_source(&self.sync_state) || self.has_unsent() {
+            return;
+        }
+
+        self.swim.leave.end(&mut self.cx.io);
     }
 
     #[cfg(any(test, feature = "fuzzing"))]

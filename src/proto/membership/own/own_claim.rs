@@ -13,18 +13,19 @@ use crate::wire::{ClaimBody, Packet, SignedClaim, kind, limits};
 
 /// The wait after the key failed to sign. Less burdens a failing key; more delays a refutation.
 const RETRY: Duration = Duration::from_secs(1);
-/// A slow key's silence counts as a failure at this interval. The request is not withdrawn.
+/// The time after which a slow key's silence counts as a failure, repeatedly. The request is not
+/// withdrawn.
 const OVERDUE: Duration = Duration::from_secs(3);
 
-/// The claim's progress at a slow key. `Timer::Sign` is set for as long as the current claim is
-/// unsigned.
+/// The progress of signing the claim with a slow key. `Timer::Sign` is set for as long as the
+/// current claim is unsigned.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) enum OwnClaim {
     #[default]
     Idle,
     Wanted,
-    /// A claim that is outdated meanwhile is still sent, or frequent changes would keep all from
-    /// spreading.
+    /// The key is signing this claim. A claim that is outdated meanwhile is still sent, or frequent
+    /// changes would keep all from spreading.
     Signing(Box<ClaimBody>),
 }
 
@@ -41,6 +42,7 @@ impl Protocol {
             zone: self.cx.config.zone.clone(),
             tags: self.cx.config.tags.clone(),
         };
+
         let chain = self.crypto.chain();
         let signed = if self.crypto.is_slow() {
             self.publish_claim();
@@ -49,13 +51,9 @@ impl Protocol {
             body.sign(&mut self.cx, &*self.crypto, &chain)
         };
         self.cx.members.keep_chain(signed.chain_hash, &chain);
-        let mut member = Member::new(
-            body,
-            &signed,
-            self.cx.members.place_of(&self.me),
-            now.time,
-            now.wall_ms,
-        );
+
+        let position = self.cx.members.place_of(&self.me);
+        let mut member = Member::new(body, &signed, position, now.time, now.wall_ms);
         member.cause = "this node".into();
         member.notes_mut().signed_types = self.cx.config.signed.clone();
         self.cx.members.insert(member, now.time);
@@ -63,16 +61,15 @@ impl Protocol {
 
     /// Changes this node's claim and spreads it.
     pub(super) fn update_claim(&mut self, change: impl FnOnce(&mut ClaimBody)) {
-        self.cx
-            .members
-            .update(&self.me.clone(), self.cx.now.time, |member| {
-                change(&mut member.body);
-            });
+        let now = self.cx.now.time;
+        self.cx.members.update(&self.me, now, |member| {
+            change(&mut member.body);
+        });
         self.publish_claim();
     }
 
-    /// Signs and spreads the claim. Until the key answers, peers get the previous one: unsigned
-    /// would look forged.
+    /// Signs and spreads the claim. Until the key answers, peers get the previous claim, since an
+    /// unsigned one would look forged.
     fn publish_claim(&mut self) {
         if !self.crypto.is_slow() {
             let body = self.cx.members.me().body.clone();
@@ -80,36 +77,38 @@ impl Protocol {
             self.spread_own_claim(&body, signature);
             return;
         }
-        self.cx
-            .io
-            .timers
-            .set_by(Timer::Sign, self.cx.now.time + OVERDUE);
+
+        let deadline = self.cx.now.time + OVERDUE;
+        self.cx.io.timers.set_by(Timer::Sign, deadline);
         if matches!(self.swim.own_claim, OwnClaim::Idle) {
             self.swim.own_claim = OwnClaim::Wanted;
         }
     }
 
-    /// Takes the claim for the host to sign, one at a time. The host answers with `claim_signed`.
+    /// Returns the claim for the host to sign, one at a time. The host answers with `claim_signed`.
     pub(crate) fn claim_to_sign(&mut self) -> Option<Vec<u8>> {
         if !matches!(self.swim.own_claim, OwnClaim::Wanted) {
             return None;
         }
+
         let body = &self.cx.members.me().body;
         self.swim.own_claim = OwnClaim::Signing(Box::new(body.clone()));
         Some(claim_message(&self.cx.config, body))
     }
 
-    /// Takes the signature for `claim_to_sign`; `None` if the key failed.
+    /// Handles the signature for `claim_to_sign`; `None` if the key failed.
     pub(crate) fn claim_signed(&mut self, signature: Option<Bytes>, now: Now) {
         self.enter(now);
         let OwnClaim::Signing(body) = std::mem::take(&mut self.swim.own_claim) else {
             return;
         };
+
         let is_outdated = signature.is_some() && *body != self.cx.members.me().body;
         self.spread_own_claim(&body, signature);
         if is_outdated {
             self.publish_claim();
         }
+
         self.continue_leave();
     }
 
@@ -124,33 +123,38 @@ impl Protocol {
             self.cx.io.timers.set(Timer::Sign, self.cx.now.time + RETRY);
             return;
         };
+
         self.cx.io.timers.clear(&Timer::Sign);
+
         let chain = self.crypto.chain();
-        let before = self.cx.members.me().signed.chain_hash;
+        let old_chain_hash = self.cx.members.me().signed.chain_hash;
         let signed = with_signature(&self.cx.config, body, signature, &chain);
-        // The chain is attached only when new; peers that lack it request it.
-        let first = body.incarnation == 0 || signed.chain_hash != before;
+
+        // The chain is attached only when new; peers that are missing it request it.
+        let needs_chain = body.incarnation == 0 || signed.chain_hash != old_chain_hash;
         let with_chain = SignedClaim {
             chain: Some(chain.clone()),
             ..signed.clone()
         };
-        self.cx.members.keep_chain(signed.chain_hash, &chain);
-        self.cx
-            .members
-            .update(&self.me, self.cx.now.time, |member| {
-                member.signed = StoredClaim::of(&signed);
-            });
-        self.swim
-            .piggyback
-            .queue(&self.cx.members, &self.me, kind::CLAIM, &signed);
-        let sent = if first { with_chain } else { signed };
-        self.spread(Packet::of(kind::CLAIM, &sent), body.left);
+
+        let members = &mut self.cx.members;
+        members.keep_chain(signed.chain_hash, &chain);
+        members.update(&self.me, self.cx.now.time, |member| {
+            member.signed = StoredClaim::of(&signed);
+        });
+
+        let piggyback = &mut self.swim.piggyback;
+        piggyback.queue(members, &self.me, kind::CLAIM, &signed);
+
+        let claim = if needs_chain { with_chain } else { signed };
+        self.spread(Packet::of(kind::CLAIM, &claim), body.left);
     }
 
     pub(in crate::proto) fn retry_signing(&mut self) {
         if matches!(self.swim.own_claim, OwnClaim::Signing(_)) {
             self.cx.io.counters.sign_failures += 1;
         }
+
         self.publish_claim();
         self.continue_leave();
     }
@@ -168,11 +172,11 @@ impl Protocol {
         }
     }
 
-    /// Notes the validity of this node's certificate.
+    /// Stores the validity of this node's certificate.
     pub(crate) fn note_own_term(&mut self, validity: ChainTerm) {
-        self.cx
-            .members
-            .note(&self.me.clone(), |member| member.term = Some(validity));
+        self.cx.members.note(&self.me, |member| {
+            member.term = Some(validity);
+        });
     }
 
     /// Replaces this node's tags, which the caller has checked.
@@ -182,6 +186,7 @@ impl Protocol {
         if self.cx.members.me().body.tags == tags {
             return;
         }
+
         self.update_claim(|body| {
             body.tags = tags;
             body.incarnation = body.incarnation.saturating_add(1);
@@ -195,20 +200,19 @@ impl Protocol {
         if self.cx.members.me().body.address == address || self.swim.leave.has_begun() {
             return;
         }
+
         self.update_claim(|body| {
             body.address = address;
             body.incarnation = body.incarnation.saturating_add(1);
         });
-        self.event(
-            EventKind::NodeUpdate,
-            &self.me.clone(),
-            "its address has changed",
-        );
+
+        let cause = "its address has changed";
+        self.event(EventKind::NodeUpdate, &self.me.clone(), cause);
     }
 }
 
 impl ClaimBody {
-    /// Signs the claim at once. The signature is empty if the key fails.
+    /// Signs the claim synchronously. The signature is empty if the key fails.
     pub(in crate::proto) fn sign(
         &self,
         cx: &mut Context,
@@ -219,6 +223,7 @@ impl ClaimBody {
         if signature.is_none() {
             cx.io.counters.sign_failures += 1;
         }
+
         with_signature(&cx.config, self, signature.unwrap_or_default(), chain)
     }
 }

@@ -2,9 +2,7 @@
 //! spreads a new claim.
 
 use crate::NodeId;
-use crate::proto::{
-    Member, Protocol, ProtocolConfig, Time, Timer, membership::detection::suspicion,
-};
+use crate::proto::{Protocol, ProtocolConfig, Time, Timer, membership::detection::suspicion};
 use crate::wire::Accusation;
 
 #[derive(Clone, Debug, Default)]
@@ -20,7 +18,8 @@ pub(in crate::proto) struct Refutation {
 impl Refutation {
     fn note_accusation(&mut self, incarnation: u64, sender: &NodeId) {
         self.pending = Some(incarnation);
-        // An accusation suggests a local fault (Lifeguard); repeats from one sender do not.
+
+        // An accusation suggests a local problem (Lifeguard); repeats from one sender do not.
         if self.sender.as_ref() != Some(sender) {
             self.sender = Some(sender.clone());
             self.is_new_sender = true;
@@ -30,53 +29,61 @@ impl Refutation {
     /// The earliest time for the next refutation: one per gossip tick, or accusers could make this
     /// node sign and spread at any rate.
     fn earliest(&self, config: &ProtocolConfig) -> Time {
-        self.last
-            .map_or(Time::ZERO, |last| last + config.gossip_interval)
+        match self.last {
+            Some(refuted_at) => refuted_at + config.gossip_interval,
+            None => Time::ZERO,
+        }
     }
 }
 
 impl Protocol {
     /// Handles an accusation against this node.
     pub(in crate::proto) fn on_accused(&mut self, from: &NodeId, accusation: &Accusation) {
-        let Accusation {
-            epoch,
-            incarnation,
-            dead,
-            ..
-        } = *accusation;
-        // If the accuser has just returned, it was the absent one.
-        let longest = suspicion::longest(&self.cx.config, self.cx.members.live());
-        let is_back =
-            |member: &Member| member.returns > 0 && self.cx.now.time.since(member.since) < longest;
-        let was_away = dead
-            && !self
-                .cx
-                .members
-                .get(&accusation.accuser)
-                .is_some_and(is_back);
-        let mine = &self.cx.members.me().body;
-        if epoch == mine.epoch && incarnation >= mine.incarnation {
-            if was_away {
-                self.cx.members.note_return(&self.me.clone());
-            }
-            self.refute(incarnation, from);
-        } else if epoch <= mine.epoch {
-            self.cx.send_claim(from, &self.me.clone());
+        let own_claim = &self.cx.members.me().body;
+        if accusation.epoch > own_claim.epoch {
+            return;
         }
+
+        let is_outdated =
+            accusation.epoch < own_claim.epoch || accusation.incarnation < own_claim.incarnation;
+        if is_outdated {
+            self.cx.send_claim(from, &self.me);
+            return;
+        }
+
+        // If the accuser has just returned, it was the absent one.
+        let was_absent = accusation.dead && !self.has_just_returned(&accusation.accuser);
+        if was_absent {
+            self.cx.members.note_return(&self.me);
+        }
+
+        self.refute(accusation.incarnation, from);
+    }
+
+    /// Whether a member has come back from being declared dead, and its status is younger than the
+    /// maximum suspicion timeout.
+    fn has_just_returned(&self, id: &NodeId) -> bool {
+        let Some(member) = self.cx.members.get(id) else {
+            return false;
+        };
+
+        let max_timeout = suspicion::longest(&self.cx.config, self.cx.members.live());
+        member.returns > 0 && self.cx.now.time.since(member.since) < max_timeout
     }
 
     /// Refutes an accusation of this node's current or a later incarnation.
     pub(in crate::proto) fn refute(&mut self, accused_incarnation: u64, sender: &NodeId) {
-        let mine = self.cx.members.me();
-        if mine.body.left || accused_incarnation < mine.body.incarnation {
+        let own_claim = &self.cx.members.me().body;
+        if own_claim.left || accused_incarnation < own_claim.incarnation {
             return;
         }
-        // Ignore `accused`: a later incarnation is a lie, and must not drive this node's to its
-        // bound.
-        self.swim
-            .refutation
-            .note_accusation(mine.body.incarnation, sender);
-        let earliest = self.swim.refutation.earliest(&self.cx.config);
+
+        // Ignore `accused_incarnation`: a later incarnation is forged, and must not drive this
+        // node's to its bound.
+        let refutation = &mut self.swim.refutation;
+        refutation.note_accusation(own_claim.incarnation, sender);
+
+        let earliest = refutation.earliest(&self.cx.config);
         if earliest <= self.cx.now.time {
             self.refute_now();
         } else {
@@ -91,12 +98,15 @@ impl Protocol {
         if self.cx.members.me().body.incarnation > accused_incarnation {
             return; // another change has raised it meanwhile
         }
+
         self.swim.refutation.last = Some(self.cx.now.time);
         self.cx.io.counters.refutations += 1;
+
         if self.swim.refutation.is_new_sender {
             self.swim.refutation.is_new_sender = false;
             self.swim.timeouts.awareness.degrade(1);
         }
+
         self.update_claim(|body| body.incarnation = body.incarnation.saturating_add(1));
     }
 

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
-use super::claims::AHEAD_MAX_MS;
+use super::claims::is_future;
+use crate::proto::membership::Swim;
 use crate::proto::membership::detection::suspicion::{self, Suspicion};
-use crate::proto::{Context, MemberChange, Members, Output, Protocol, Timer};
+use crate::proto::{Context, Member, MemberChange, Members, Output, Protocol, Time, Timer};
 use crate::wire::{Accusation, Packet, RowStatus, kind};
 use crate::{EventKind, NodeId, NodeStatus};
 
@@ -32,54 +33,86 @@ impl Context {
     }
 }
 
+impl Swim {
+    /// Queues an accusation to be piggybacked on pings and acks.
+    pub(in crate::proto) fn piggyback_accusation(&mut self, cx: &Context, accusation: &Accusation) {
+        let id = &accusation.node_id;
+        let piggyback = &mut self.piggyback;
+        piggyback.queue(&cx.members, id, kind::ACCUSATION, accusation);
+    }
+
+    /// Ends the suspicion, the probes and the indirect path of a member that has died or left.
+    fn stop_watching(&mut self, cx: &mut Context, id: &NodeId) {
+        self.clear_suspicion(cx, id);
+        self.prober.cancel_probes_of(&mut cx.io, id);
+        self.indirect.end(&mut cx.members, id);
+    }
+}
+
 impl Protocol {
     /// Handles an accusation. `from` is the sender, which need not be the accuser.
     pub(in crate::proto) fn on_accusation(&mut self, from: &NodeId, accusation: &Accusation) {
         let now = self.cx.now;
-        let said = (accusation.epoch, accusation.incarnation);
-        let latest = now.wall_ms.saturating_add(AHEAD_MAX_MS);
-        if said.0 > latest || said.1 > latest || !self.swim.report_limit.take(from, now.time) {
+        let id = &accusation.node_id;
+
+        // An accusation that is out of bounds is not charged to the rate limit.
+        if is_future(accusation.epoch, now.wall_ms)
+            || is_future(accusation.incarnation, now.wall_ms)
+        {
             self.cx.io.counters.accusations_ignored += 1;
             return;
         }
-        if accusation.node_id == self.me {
+
+        let is_allowed = self.swim.report_limit.take(from, now.time);
+        if !is_allowed {
+            self.cx.io.counters.accusations_ignored += 1;
+            return;
+        }
+
+        if *id == self.me {
             self.on_accused(from, accusation);
             return;
         }
-        let Some(member) = self.cx.members.get(&accusation.node_id) else {
+        let Some(member) = self.cx.members.get(id) else {
             return;
         };
-        let known = (member.body.epoch, member.body.incarnation);
-        let status = member.status;
-        let heard = member.is_heard_within(self.cx.config.ping_interval, now.time);
-        if said < known {
+
+        let accused_version = (accusation.epoch, accusation.incarnation);
+        if accused_version < member.claim_version() {
             // The accuser has not heard the refutation yet.
             if *from == accusation.accuser {
-                self.cx.send_claim(from, &accusation.node_id);
+                self.cx.send_claim(from, id);
             }
-        } else if said > known {
-            self.swim
-                .claim_requests
-                .request(&mut self.cx, from, &accusation.node_id);
-        } else if member.is_live() {
-            if status == NodeStatus::Alive && heard {
-                // Direct contact outweighs a report, but the member should still refute it.
-                warn_accused(&mut self.cx, accusation);
-            } else {
-                self.suspect(accusation, "a peer suspects it");
-                // All senders share one budget, because one accuser's reports arrive through many
-                // relays.
-                if status == NodeStatus::Alive
-                    && !self.swim.suspicion_limit.take(&self.me, now.time)
-                {
-                    check_soon(&mut self.cx, &accusation.node_id);
-                }
+            return;
+        }
+        if accused_version > member.claim_version() {
+            self.swim.claim_requests.request(&mut self.cx, from, id);
+            return;
+        }
+
+        if !member.is_live() {
+            if accusation.dead {
+                self.cx.io.timers.clear(&Timer::ReportDeath(id.clone()));
             }
-        } else if accusation.dead {
-            self.cx
-                .io
-                .timers
-                .clear(&Timer::ReportDeath(accusation.node_id.clone()));
+            return;
+        }
+
+        // Direct contact outweighs a report, but the member should still refute it.
+        let was_alive = member.status == NodeStatus::Alive;
+        if was_alive && member.is_heard_within(self.cx.config.ping_interval, now.time) {
+            warn_accused(&mut self.cx, accusation);
+            return;
+        }
+
+        self.suspect(accusation, "a peer suspects it");
+
+        if was_alive {
+            // All senders share one budget, because one accuser's reports arrive through many
+            // relays.
+            let is_within_budget = self.swim.suspicion_limit.take(&self.me, now.time);
+            if !is_within_budget {
+                check_soon(&mut self.cx, id);
+            }
         }
     }
 
@@ -87,64 +120,40 @@ impl Protocol {
     pub(in crate::proto) fn suspect(&mut self, accusation: &Accusation, cause: &str) {
         let now = self.cx.now;
         let id = &accusation.node_id;
-        let members = self.cx.members.live();
         let Some(member) = self.cx.members.get(id).filter(|member| member.is_live()) else {
             return;
         };
         let by_neighbour = self.cx.members.is_neighbour(&accusation.accuser, member);
+
         // A check that must dial takes a ping timeout, so it begins that much earlier.
-        let dials = !member.linked && !self.cx.is_meshed();
-        let lead = if dials {
+        let lead_time = if self.cx.needs_handshake(member) {
             self.cx.config.ping_timeout
         } else {
             Duration::ZERO
         };
+
         if member.status == NodeStatus::Alive {
-            let mut suspicion = Suspicion::new(
-                accusation.accuser.clone(),
-                &self.cx.config,
-                members,
-                now.time,
-            );
-            suspicion.reported_dead = accusation.dead;
-            suspicion.by_neighbour = by_neighbour;
-            if let Some(warned) = member
-                .notes()
-                .warned
-                .filter(|warned| member.heard < Some(*warned))
-            {
-                suspicion.note_forwarded(warned);
-            }
-            self.cx.io.timers.set(
-                Timer::Suspicion(id.clone()),
-                (suspicion.ends() - lead).max(now.time),
-            );
-            self.cx
-                .members
-                .update(id, now.time, |member| member.set_suspect(suspicion, cause));
+            let suspicion = new_suspicion(&self.cx, member, accusation, by_neighbour);
+            let check_at = suspicion.ends() - lead_time;
+            self.cx.set_suspicion_timer(id, check_at.max(now.time));
+
+            self.cx.members.update(id, now.time, |member| {
+                member.set_suspect(suspicion, cause);
+            });
             self.cx.io.counters.suspicions += 1;
             self.event(EventKind::NodeSuspect, id, cause);
         } else {
-            let mut ends = None;
-            self.cx.members.note(id, |member| {
-                if let Some(suspicion) = &mut member.suspicion {
-                    suspicion.reported_dead |= accusation.dead;
-                    suspicion.by_neighbour |= by_neighbour;
-                    if suspicion.confirm(accusation.accuser.clone(), now.time) {
-                        ends = Some(suspicion.ends() - lead);
-                    }
-                }
-            });
+            let new_deadline = add_accuser(&mut self.cx, accusation, by_neighbour);
+
             // A running last check sets the timer itself when it ends.
-            if let Some(ends) = ends
+            if let Some(deadline) = new_deadline
                 && !self.swim.checks.is_running(id)
             {
-                self.cx
-                    .io
-                    .timers
-                    .set(Timer::Suspicion(id.clone()), ends.max(now.time));
+                let check_at = deadline - lead_time;
+                self.cx.set_suspicion_timer(id, check_at.max(now.time));
             }
         }
+
         if accusation.dead && !self.swim.checks.is_running(id) {
             check_soon(&mut self.cx, id);
         }
@@ -156,6 +165,7 @@ impl Protocol {
         let Some(member) = self.cx.members.get(id) else {
             return;
         };
+
         match &member.suspicion {
             Some(suspicion) if suspicion.reported_dead => self.begin_check(id),
             Some(_) if member.linked => self.ask_sign_of_life(id),
@@ -171,33 +181,44 @@ impl Protocol {
         let Some(accusation) = self.cx.members.accusation(id, false) else {
             return;
         };
-        let first = member.status == NodeStatus::Alive;
-        // Spread only accusations that can still shorten the suspicion, and the first from the
-        // suspect's own zone, which other zones wait for.
-        let near = self.cx.members.is_neighbour(&self.me, member);
-        let needless = member.suspicion.as_ref().is_some_and(|suspicion| {
-            suspicion.is_confirmed() && (suspicion.by_neighbour || !near)
-                || suspicion.accusers().any(|accuser| *accuser == self.me)
-        });
+
+        let is_first = member.status == NodeStatus::Alive;
+        let is_redundant = self.is_accusation_redundant(member);
         self.suspect(&accusation, cause);
-        if needless {
+        if is_redundant {
             return;
         }
+
         self.spread(Packet::of(kind::ACCUSATION, &accusation), false);
-        self.swim
-            .piggyback
-            .queue(&self.cx.members, id, kind::ACCUSATION, &accusation);
-        if first {
+        self.swim.piggyback_accusation(&self.cx, &accusation);
+        if is_first {
             self.solicit(id);
         }
     }
 
-    /// Asks K + 2 members to ping a suspect now, so that confirmations need not wait for the probe
-    /// schedule.
+    /// Whether this node's accusation is not worth spreading. It is worth spreading if it can still
+    /// shorten the suspicion, or is the first from the suspect's own zone, which other zones wait
+    /// for.
+    fn is_accusation_redundant(&self, member: &Member) -> bool {
+        let Some(suspicion) = &member.suspicion else {
+            return false;
+        };
+        if suspicion.accusers().any(|accuser| *accuser == self.me) {
+            return true;
+        }
+
+        let is_neighbour = self.cx.members.is_neighbour(&self.me, member);
+        let is_first_neighbour = is_neighbour && !suspicion.by_neighbour;
+        suspicion.is_confirmed() && !is_first_neighbour
+    }
+
+    /// Requests K + 2 members to ping a suspect now, so that confirmations need not wait for the
+    /// probe schedule.
     pub(in crate::proto) fn solicit(&mut self, id: &NodeId) {
         let Some(member) = self.cx.members.get(id) else {
             return;
         };
+
         let solicit = member.solicitation();
         let count = suspicion::confirmations_needed(&self.cx.config, self.cx.members.live()) + 2;
         for peer in self.cx.some_alive_near(id, count) {
@@ -205,11 +226,13 @@ impl Protocol {
         }
     }
 
-    /// Notes a message directly from a member, which proves it alive whatever peers report.
+    /// Handles a message that came directly from a member, which proves it alive whatever peers
+    /// report.
     pub(in crate::proto) fn hear(&mut self, id: &NodeId) {
         let now = self.cx.now;
         self.swim.isolation.note_heard(now.time);
         self.swim.disprove_refusal(&mut self.cx, id);
+
         let mut old_status = NodeStatus::Alive;
         let mut row_status = RowStatus::Alive;
         self.cx.members.note(id, |member| {
@@ -218,22 +241,28 @@ impl Protocol {
             old_status = member.status;
             row_status = member.standing();
         });
+
         match row_status {
             RowStatus::Suspect => {
                 self.swim.timeouts.false_alarms.note(id, now.time);
-                self.set_alive(id, "a message arrived from it");
-                self.event(EventKind::NodeAlive, id, "a message arrived from it");
+
+                let cause = "a message arrived from it";
+                self.set_alive(id, cause);
+                self.event(EventKind::NodeAlive, id, cause);
             }
             RowStatus::Dead | RowStatus::Closed => {
                 // The other members need a refutation.
                 self.cx.send_dead(id);
-                self.change_member(id, |core| core.set_alive(id, "it is reachable again"));
-                self.event(EventKind::NodeJoin, id, "it is reachable again");
+
+                let cause = "it is reachable again";
+                self.change_member(id, |core| core.set_alive(id, cause));
+                self.event(EventKind::NodeJoin, id, cause);
                 self.after_revival(id, old_status);
             }
             RowStatus::Left => resend_leave_claim(&mut self.cx, id),
             RowStatus::Alive => {}
         }
+
         self.regain_zone_of(id);
         self.end_isolation();
     }
@@ -243,48 +272,42 @@ impl Protocol {
         self.cx.members.update(id, now, |member| {
             member.set_status(NodeStatus::Alive, cause, now);
         });
-        self.swim
-            .checks
-            .clear_suspicion(&mut self.cx.io, &mut self.swim.prober, id);
+        self.swim.clear_suspicion(&mut self.cx, id);
     }
 
     /// Declares a suspect dead after it failed the last check.
     pub(in crate::proto) fn declare_dead(&mut self, id: &NodeId) {
-        let Some(suspicion) = self
-            .cx
-            .members
-            .get(id)
-            .and_then(|member| member.suspicion.clone())
-        else {
+        let member = self.cx.members.get(id);
+        let Some(suspicion) = member.and_then(|member| member.suspicion.clone()) else {
             return;
         };
+
         let accusers: Vec<_> = suspicion.accusers().map(NodeId::as_str).collect();
+        let silence = self.cx.now.time.since(suspicion.since);
         let cause = format!(
             "no answer for {:.1} s, nor to a final check; reported by {}",
-            self.cx.now.time.since(suspicion.since).as_secs_f64(),
+            silence.as_secs_f64(),
             accusers.join(", ")
         );
         self.set_dead(id, &cause);
-        if let Some(accusation) = self.cx.members.accusation(id, true) {
-            if !suspicion.reported_dead {
-                // Only the first to declare a death spreads it, or every member would.
-                self.spread(Packet::of(kind::ACCUSATION, &accusation), false);
-            }
-            self.swim
-                .piggyback
-                .queue(&self.cx.members, id, kind::ACCUSATION, &accusation);
+
+        let Some(accusation) = self.cx.members.accusation(id, true) else {
+            return;
+        };
+
+        // Only the first to declare a death spreads it, or every member would.
+        if !suspicion.reported_dead {
+            self.spread(Packet::of(kind::ACCUSATION, &accusation), false);
         }
+        self.swim.piggyback_accusation(&self.cx, &accusation);
     }
 
     pub(in crate::proto) fn set_dead(&mut self, id: &NodeId, cause: &str) {
         let now = self.cx.now;
-        self.swim
-            .checks
-            .clear_suspicion(&mut self.cx.io, &mut self.swim.prober, id);
-        self.swim.prober.cancel_probes_of(&mut self.cx.io, id);
-        self.swim.indirect.end(&mut self.cx.members, id);
+        self.swim.stop_watching(&mut self.cx, id);
         self.cx.io.counters.deaths += 1;
         self.note_death(id);
+
         let is_isolated = self.is_isolated();
         self.change_member(id, |core| {
             core.cx.members.update(id, now.time, |member| {
@@ -292,6 +315,7 @@ impl Protocol {
                 member.doubted = is_isolated;
             });
         });
+
         self.event(EventKind::NodeDead, id, cause);
         self.cx.io.outputs.push_back(Output::NodeFailed(id.clone()));
         self.swim.overlay.replan(&mut self.cx);
@@ -303,11 +327,8 @@ impl Protocol {
     /// can return either way.
     pub(in crate::proto) fn note_left(&mut self, id: &NodeId, cause: &str) {
         let now = self.cx.now;
-        self.swim
-            .checks
-            .clear_suspicion(&mut self.cx.io, &mut self.swim.prober, id);
-        self.swim.prober.cancel_probes_of(&mut self.cx.io, id);
-        self.swim.indirect.end(&mut self.cx.members, id);
+        self.swim.stop_watching(&mut self.cx, id);
+
         self.change_member(id, |core| {
             core.cx.members.update(id, now.time, |member| {
                 let since = if member.is_live() {
@@ -318,6 +339,7 @@ impl Protocol {
                 member.set_status(NodeStatus::Left, cause, since);
             });
         });
+
         self.event(EventKind::NodeLeave, id, cause);
         self.swim.overlay.replan(&mut self.cx);
         self.swim.await_return(&mut self.cx, id);
@@ -326,6 +348,7 @@ impl Protocol {
     /// Follows up on a member becoming alive: syncs with it if it was dead or had left.
     pub(super) fn after_revival(&mut self, id: &NodeId, old_status: NodeStatus) {
         self.end_isolation();
+
         if matches!(old_status, NodeStatus::Dead | NodeStatus::Left) {
             self.cx.members.note_return(id);
             self.swim.overlay.replan(&mut self.cx);
@@ -337,10 +360,52 @@ impl Protocol {
     }
 }
 
+/// The suspicion that an accusation of an alive member starts.
+fn new_suspicion(
+    cx: &Context,
+    member: &Member,
+    accusation: &Accusation,
+    by_neighbour: bool,
+) -> Suspicion {
+    let accuser = accusation.accuser.clone();
+    let mut suspicion = Suspicion::new(accuser, &cx.config, cx.members.live(), cx.now.time);
+    suspicion.reported_dead = accusation.dead;
+    suspicion.by_neighbour = by_neighbour;
+
+    if let Some(warned_at) = member.notes().warned
+        && member.heard < Some(warned_at)
+    {
+        suspicion.note_forwarded(warned_at);
+    }
+
+    suspicion
+}
+
+/// Adds an accusation to a running suspicion. Returns the new deadline, if it has moved.
+fn add_accuser(cx: &mut Context, accusation: &Accusation, by_neighbour: bool) -> Option<Time> {
+    let mut new_deadline = None;
+
+    cx.members.note(&accusation.node_id, |member| {
+        let Some(suspicion) = &mut member.suspicion else {
+            return;
+        };
+        suspicion.reported_dead |= accusation.dead;
+        suspicion.by_neighbour |= by_neighbour;
+
+        let is_shortened = suspicion.confirm(accusation.accuser.clone(), cx.now.time);
+        if is_shortened {
+            new_deadline = Some(suspicion.ends());
+        }
+    });
+
+    new_deadline
+}
+
 /// Forwards an accusation to its subject, at most once per gossip tick, which is as often as it
 /// refutes.
 fn warn_accused(cx: &mut Context, accusation: &Accusation) {
-    if take_warning(cx, &accusation.node_id, cx.config.gossip_interval) {
+    let may_warn = take_warning(cx, &accusation.node_id, cx.config.gossip_interval);
+    if may_warn {
         cx.send_part(&accusation.node_id, kind::ACCUSATION, accusation);
     }
 }
@@ -348,28 +413,30 @@ fn warn_accused(cx: &mut Context, accusation: &Accusation) {
 /// Sends a member that left its own leave claim. It may have restarted with a lower epoch, and must
 /// then raise it.
 fn resend_leave_claim(cx: &mut Context, id: &NodeId) {
-    if take_warning(cx, id, cx.config.ping_interval) {
+    let may_warn = take_warning(cx, id, cx.config.ping_interval);
+    if may_warn {
         cx.send_claim(id, id);
     }
 }
 
-/// Notes a warning to a member, unless the last one is less than `interval` old. Returns whether it
-/// did.
+/// Records a warning to a member, unless the last one is less than `interval` old. Returns whether
+/// it did.
 fn take_warning(cx: &mut Context, id: &NodeId, interval: Duration) -> bool {
-    let warned = cx.members.get(id).and_then(|member| member.notes().warned);
-    let is_due = warned.is_none_or(|warned| cx.now.time.since(warned) >= interval);
-    if is_due {
-        cx.members
-            .note(id, |member| member.notes_mut().warned = Some(cx.now.time));
+    let last_warning = cx.members.get(id).and_then(|member| member.notes().warned);
+    if last_warning.is_some_and(|warned_at| cx.now.time.since(warned_at) < interval) {
+        return false;
     }
-    is_due
+
+    cx.members.note(id, |member| {
+        member.notes_mut().warned = Some(cx.now.time);
+    });
+    true
 }
 
 /// Schedules an early check, with jitter, because all members receive an accusation at the same
 /// time.
 fn check_soon(cx: &mut Context, id: &NodeId) {
     let jitter = cx.io.jitter(cx.config.ping_timeout / 4);
-    cx.io
-        .timers
-        .set_by(Timer::EarlyCheck(id.clone()), cx.now.time + jitter);
+    let timer = Timer::EarlyCheck(id.clone());
+    cx.io.timers.set_by(timer, cx.now.time + jitter);
 }

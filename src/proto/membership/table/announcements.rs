@@ -38,12 +38,10 @@ impl Announcements {
         let Some(claim) = signed.checked_body(cx.now) else {
             return;
         };
+
         // An older claim is no substitute.
-        if cx
-            .members
-            .get(&claim.node_id)
-            .is_some_and(|member| rank(&claim) >= rank(&member.body))
-        {
+        let member = cx.members.get(&claim.node_id);
+        if member.is_some_and(|member| rank(&claim) >= rank(&member.body)) {
             self.0.remove(&claim.node_id);
         }
     }
@@ -55,6 +53,7 @@ impl Announcements {
             .filter(|(_, announce_at)| **announce_at <= now)
             .map(|(id, _)| id.clone())
             .collect();
+
         self.0.retain(|_, announce_at| *announce_at > now);
         due_ids
     }
@@ -62,17 +61,21 @@ impl Announcements {
 
 impl Protocol {
     pub(in crate::proto) fn announce(&mut self) {
-        for id in self.swim.announcements.take_due(self.cx.now.time) {
+        let due_ids = self.swim.announcements.take_due(self.cx.now.time);
+        for id in due_ids {
             // A claim without its status would revive a dead member.
-            if !self.cx.members.is_live(&id)
-                || self.cx.is_meshed() && self.cx.members.is_linked(&id)
-            {
+            if !self.cx.members.is_live(&id) {
                 continue;
             }
+            if self.cx.is_meshed() && self.cx.members.is_linked(&id) {
+                continue;
+            }
+
             if let Some(claim) = self.cx.members.claim_with_chain(&id) {
                 self.spread(Packet::of(kind::CLAIM, &claim), false);
             }
         }
+
         if let Some(next_at) = self.swim.announcements.0.values().min() {
             self.cx.io.timers.set(Timer::Announce, *next_at);
         }

@@ -8,19 +8,20 @@ use bytes::Bytes;
 use super::{members::MEMBERS_MAX, stored_claim::chain_hash};
 use crate::proto::membership::links::rejoin::plan_absent_dials;
 use crate::proto::{Context, CoreCrypto, CrlRefusal, Member, Members, Now, Protocol, Time};
-use crate::wire::{Accusation, ClaimBody, NeedClaim, RowStatus, SignedClaim, codec, kind, limits};
+use crate::wire::{ClaimBody, NeedClaim, RowStatus, SignedClaim, codec, kind, limits};
 use crate::{EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// How far a peer's epoch or incarnation may lie ahead of this node's wall clock. A day admits a
 /// clock that is set to the wrong time zone, and bounds how long a wrong epoch outranks correct
 /// ones.
 pub(crate) const AHEAD_MAX_MS: u64 = 24 * 3_600 * 1_000;
-/// The minimum interval between requests for one claim. Less repeats requests whose answer is on
-/// its way.
+/// The minimum interval between requests for one claim. Less repeats requests whose answer is in
+/// flight.
 const REQUEST_EVERY: Duration = Duration::from_millis(500);
-/// The most claim requests in flight, since a peer can name any number of unknown nodes.
+/// The maximum number of claim requests in flight, since a peer can name any number of unknown
+/// nodes.
 const REQUESTS_MAX: usize = 4_096;
-/// An unanswered request stops counting towards that bound after this long.
+/// The time after which an unanswered request stops counting towards that bound.
 const REQUEST_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// When each missing claim was last requested.
@@ -30,20 +31,18 @@ pub(in crate::proto) struct ClaimRequests(SmallMap<NodeId, Time>);
 impl ClaimRequests {
     /// Requests a claim and its certificates from the peer that named it.
     pub(super) fn request(&mut self, cx: &mut Context, peer: &NodeId, id: &NodeId) {
-        let is_recent = self
-            .0
-            .get(id)
-            .is_some_and(|asked| cx.now.time.since(*asked) < REQUEST_EVERY);
-        if !is_recent && self.0.len() < REQUESTS_MAX {
-            self.0.insert(id.clone(), cx.now.time);
-            cx.send_part(
-                peer,
-                kind::NEED_CLAIM,
-                &NeedClaim {
-                    node_id: id.clone(),
-                },
-            );
+        let last_request = self.0.get(id);
+        let is_recent = last_request.is_some_and(|time| cx.now.time.since(*time) < REQUEST_EVERY);
+        if is_recent || self.0.len() >= REQUESTS_MAX {
+            return;
         }
+
+        self.0.insert(id.clone(), cx.now.time);
+
+        let request = NeedClaim {
+            node_id: id.clone(),
+        };
+        cx.send_part(peer, kind::NEED_CLAIM, &request);
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
@@ -68,7 +67,7 @@ pub(crate) enum ClaimOrigin {
 }
 
 impl ClaimOrigin {
-    /// The status of a member that the claim or its sender reports gone.
+    /// The member's status, if the claim or its sender reports it as dead or left.
     pub(super) fn gone_as(self, body: &ClaimBody) -> Option<NodeStatus> {
         match self {
             _ if body.left => Some(NodeStatus::Left),
@@ -109,28 +108,28 @@ pub(in crate::proto) fn is_future(epoch: u64, wall_ms: u64) -> bool {
 }
 
 fn within_bounds(body: &ClaimBody, wall_ms: u64) -> bool {
-    let latest = wall_ms.saturating_add(AHEAD_MAX_MS);
-    let is_name = |zone: &String| {
-        zone.len() <= limits::ZONE_LEN_MAX && limits::find_disruptive(zone).is_none()
-    };
-    body.epoch <= latest
-        && body.incarnation <= latest
-        && body.zone.as_ref().is_none_or(is_name)
-        && limits::check_tags(&body.tags).is_ok()
+    if is_future(body.epoch, wall_ms) || is_future(body.incarnation, wall_ms) {
+        return false;
+    }
+
+    body.zone.as_deref().is_none_or(is_valid_zone) && limits::check_tags(&body.tags).is_ok()
+}
+
+fn is_valid_zone(zone: &str) -> bool {
+    zone.len() <= limits::ZONE_LEN_MAX && limits::find_disruptive(zone).is_none()
 }
 
 impl SignedClaim {
     /// Decodes the claim and checks it against every bound that does not need its signature.
     pub(in crate::proto) fn checked_body(&self, now: Now) -> Option<ClaimBody> {
         let body: ClaimBody = codec::decode(&self.body).ok()?;
-        let chain_fits = self
-            .chain
-            .as_ref()
-            .is_none_or(|chain| chain.len() <= limits::CHAIN_LEN_MAX);
-        (chain_fits
-            && self.body.len() <= limits::CLAIM_LEN_MAX
-            && within_bounds(&body, now.wall_ms))
-        .then_some(body)
+
+        let chain_len = self.chain.as_ref().map_or(0, Bytes::len);
+        if chain_len > limits::CHAIN_LEN_MAX || self.body.len() > limits::CLAIM_LEN_MAX {
+            return None;
+        }
+
+        within_bounds(&body, now.wall_ms).then_some(body)
     }
 }
 
@@ -157,11 +156,8 @@ impl ClaimCheck<'_> {
 
     /// Whether the chain's key signed the claim, whoever issued the chain.
     pub(in crate::proto) fn is_by_key(&self, crypto: &dyn CoreCrypto) -> bool {
-        crypto.is_by(
-            self.chain,
-            &signed_message(self.cluster, &self.signed.body),
-            &self.signed.signature,
-        )
+        let message = signed_message(self.cluster, &self.signed.body);
+        crypto.is_by(self.chain, &message, &self.signed.signature)
     }
 
     /// Whether the signature is valid if expiry, revocation and zone are ignored.
@@ -198,30 +194,25 @@ impl Protocol {
             self.on_own_claim(sender, &body, signed);
             return ClaimOutcome::Nothing;
         }
-        let news = would_change(&self.cx, &body, &signed.body, origin);
-        let doubled = self.cx.members.get(&body.node_id).is_some_and(|member| {
-            member.is_doubled_by(&body, &signed.body)
-                && (news || member.may_report_equivocation(now))
+
+        let is_change = would_change(&self.cx, &body, &signed.body, origin);
+        let is_equivocation = self.cx.members.get(&body.node_id).is_some_and(|member| {
+            let is_conflicting = member.is_doubled_by(&body, &signed.body);
+            is_conflicting && (is_change || member.may_report_equivocation(now))
         });
-        if !news && !doubled {
+        if !is_change && !is_equivocation {
             return ClaimOutcome::Nothing;
         }
+
         let Some(chain) = self.cx.members.chain_for(signed) else {
-            if !self
-                .unknown
-                .has_met(&body.node_id, signed.chain_hash, now.time)
-            {
-                self.swim
-                    .claim_requests
-                    .request(&mut self.cx, sender, &body.node_id);
-            }
+            self.request_chain(sender, &body.node_id, signed.chain_hash);
             return ClaimOutcome::Nothing;
         };
+
         // Verifying a signature costs as much as a hundred pings. A push-pull carries a whole
         // cluster's claims, so only its invalid ones are charged to the rate limit.
-        let is_counted = doubled || origin == ClaimOrigin::Relayed;
         let limit = &mut self.swim.report_limit;
-        let is_allowed = if is_counted {
+        let is_allowed = if is_equivocation || origin == ClaimOrigin::Relayed {
             limit.take(sender, now.time)
         } else {
             limit.has_token(sender, now.time)
@@ -230,42 +221,56 @@ impl Protocol {
             self.cx.io.counters.claims_over_budget += 1;
             return ClaimOutcome::Nothing;
         }
+
+        let crypto = &*self.crypto;
         let check = ClaimCheck {
             body: &body,
             signed,
             chain: &chain,
             cluster: &self.cx.config.cluster,
         };
-        let is_verified = check.names_chain() && check.is_signed(&*self.crypto);
-        let unverified = &mut self.swim.unverified;
-        unverified.on_claim(&mut self.cx.io, &*self.crypto, &check, origin, is_verified);
+        let is_verified = check.names_chain() && check.is_signed(crypto);
+
+        let io = &mut self.cx.io;
+        let unverified_claims = &mut self.swim.unverified;
+        unverified_claims.on_claim(io, crypto, &check, origin, is_verified);
+
         if !is_verified {
             if let ClaimOrigin::Row(row_status, age) = origin
-                && check.was_signed(&*self.crypto)
+                && check.was_signed(crypto)
             {
-                if !news {
+                if !is_change {
                     return ClaimOutcome::Nothing;
                 }
                 return self.on_revoked_claim(body, signed, &chain, row_status, age);
             }
-            self.unknown
-                .count_refused_claim(&mut self.cx.io, &*self.crypto, &check, now);
+
+            self.unknown.count_refused_claim(io, crypto, &check, now);
             self.swim.report_limit.take(sender, now.time);
             return ClaimOutcome::Refused;
         }
-        if doubled {
-            let what = "two different claims under one incarnation";
-            self.cx.report_equivocation(&body.node_id, what);
+
+        if is_equivocation {
+            let description = "two different claims under one incarnation";
+            self.cx.report_equivocation(&body.node_id, description);
         }
-        if !news {
+        if !is_change {
             return ClaimOutcome::Nothing;
         }
+
         self.cx.members.keep_chain(signed.chain_hash, &chain);
         self.swim.claim_requests.0.remove(&body.node_id);
         self.store_claim(sender, body, signed, origin)
     }
 
-    /// Applies a verified claim to its member, or admits a new one if there is room.
+    /// Requests the certificates that a claim names, unless they have arrived recently.
+    fn request_chain(&mut self, sender: &NodeId, id: &NodeId, chain_hash: u64) {
+        if !self.unknown.has_met(id, chain_hash, self.cx.now.time) {
+            self.swim.claim_requests.request(&mut self.cx, sender, id);
+        }
+    }
+
+    /// Applies a verified claim to its member, or admits a new one if the table has capacity.
     fn store_claim(
         &mut self,
         sender: &NodeId,
@@ -274,12 +279,17 @@ impl Protocol {
         origin: ClaimOrigin,
     ) -> ClaimOutcome {
         let id = body.node_id.clone();
-        if self.cx.members.get(&id).is_none()
-            && origin.gone_as(&body).is_none()
-            && let Some(gone) = self.cx.members.next_to_evict()
+
+        // A live newcomer to a full table replaces a member that is dead or has left.
+        let is_new = self.cx.members.get(&id).is_none();
+        let is_live = origin.gone_as(&body).is_none();
+        if is_new
+            && is_live
+            && let Some(evicted_id) = self.cx.members.next_to_evict()
         {
-            self.remove_member(&gone);
+            self.remove_member(&evicted_id);
         }
+
         match self.cx.members.get(&id) {
             Some(_) => self.apply_claim(body, signed, origin),
             None if self.cx.members.len() >= MEMBERS_MAX => {
@@ -288,20 +298,17 @@ impl Protocol {
             }
             None => {
                 self.admit(body, signed, origin);
-                // This node has no evidence of its own, so it takes the sender's suspicion.
+
+                // This node has no evidence of its own, so it adopts the sender's suspicion.
                 if let ClaimOrigin::Row(RowStatus::Suspect, _) = origin
-                    && let Some(accusation) = self.cx.members.accusation(&id, false)
+                    && let Some(mut accusation) = self.cx.members.accusation(&id, false)
                 {
-                    self.suspect(
-                        &Accusation {
-                            accuser: sender.clone(),
-                            ..accusation
-                        },
-                        "a peer suspects it",
-                    );
+                    accusation.accuser = sender.clone();
+                    self.suspect(&accusation, "a peer suspects it");
                 }
             }
         }
+
         note_term(&mut self.cx.members, &*self.crypto, &id);
         self.swim.overlay.replan(&mut self.cx);
         ClaimOutcome::News
@@ -333,27 +340,28 @@ impl Protocol {
             has_departed = true;
         }
 
-        if !has_departed
-            || self.cx.members.is_live(&body.node_id)
-            || self.cx.members.len() >= MEMBERS_MAX
-        {
+        let is_table_full = self.cx.members.len() >= MEMBERS_MAX;
+        if !has_departed || self.cx.members.is_live(&body.node_id) || is_table_full {
             self.cx.io.counters.claims_refused += 1;
             return ClaimOutcome::Refused;
         }
+
         self.cx.members.keep_chain(signed.chain_hash, chain);
+
         let id = body.node_id.clone();
         if self.cx.members.get(&id).is_none() {
             self.admit(body, signed, ClaimOrigin::Row(row_status, age));
             return ClaimOutcome::Nothing; // not worth spreading
         }
-        let dead = row_status == RowStatus::Dead && !body.left;
+
+        let status = if row_status == RowStatus::Dead && !body.left {
+            NodeStatus::Dead
+        } else {
+            NodeStatus::Left
+        };
         self.change_member(&id, |core| {
             core.cx.members.update(&id, now.time, |member| {
-                member.status = if dead {
-                    NodeStatus::Dead
-                } else {
-                    NodeStatus::Left
-                };
+                member.status = status;
                 member.since = now.time - age;
                 member.set_claim(body, signed);
             });
@@ -366,33 +374,30 @@ impl Protocol {
         let now = self.cx.now;
         let id = body.node_id.clone();
         self.cx.members.readmit(&id);
-        let gone = origin.gone_as(&body);
-        let mut member = Member::new(
-            body,
-            signed,
-            self.cx.members.place_of(&id),
-            now.time,
-            now.wall_ms,
-        );
+
+        let departed_status = origin.gone_as(&body);
+        let position = self.cx.members.place_of(&id);
+        let mut member = Member::new(body, signed, position, now.time, now.wall_ms);
         member.cause = "first seen".into();
-        if let Some(status) = gone {
-            // No event, but the member can be queried and dialled.
-            member.set_status(
-                status,
-                "already gone when first seen",
-                now.time - origin.age(),
-            );
+
+        if let Some(status) = departed_status {
+            // No event is emitted, but the member can be queried and dialled.
+            let since = now.time - origin.age();
+            member.set_status(status, "already gone when first seen", since);
             self.cx.members.insert(member, now.time);
             plan_absent_dials(&mut self.cx);
             return;
         }
+
         if let ClaimOrigin::Row(RowStatus::Suspect, age) = origin {
             member.notes_mut().suspected_since = Some(now.time - age);
         }
+
         // Registers that arrived before the claim become visible.
         self.change_member(&id, |core| core.cx.members.insert(member, now.time));
         self.end_isolation();
         self.swim.lost.renew(&self.cx, &id);
+
         let cause = if origin == ClaimOrigin::Directly {
             "it connected"
         } else {
@@ -406,131 +411,147 @@ impl Protocol {
     fn apply_claim(&mut self, body: ClaimBody, signed: &SignedClaim, origin: ClaimOrigin) {
         let now = self.cx.now;
         let id = body.node_id.clone();
-        let Some(before) = self.cx.members.get(&id) else {
+        let Some(member) = self.cx.members.get(&id) else {
             return;
         };
-        let was = before.status;
-        let old = before.body.clone();
+        let old_status = member.status;
+        let old_body = member.body.clone();
+
         if let ClaimOrigin::Row(row_status, age) = origin
             && !body.left
-            && matches!(
-                (was, row_status),
-                (NodeStatus::Dead, RowStatus::Dead | RowStatus::Closed)
-                    | (NodeStatus::Left, RowStatus::Closed)
-            )
+            && has_departed_again(old_status, row_status)
         {
-            // The member came back and went again without this node noticing.
             self.change_member(&id, |core| {
                 core.cx.members.update(&id, now.time, |member| {
                     member.set_claim(body, signed);
                     member.since = now.time - age;
                 });
             });
-            if row_status == RowStatus::Closed && was == NodeStatus::Dead {
+
+            if row_status == RowStatus::Closed && old_status == NodeStatus::Dead {
                 self.note_left(&id, "a peer saw it leave");
             }
             return;
         }
-        let restarted = body.epoch != old.epoch;
-        let left = body.left;
-        let moved = body.address != old.address;
-        let status = if left {
+
+        let has_restarted = body.epoch != old_body.epoch;
+        let has_moved = body.address != old_body.address;
+        let has_left = body.left;
+        let status = if has_left {
             NodeStatus::Left
         } else {
             NodeStatus::Alive
         };
-        let (kind, cause) = describe_change(was, &old, &body);
-        if !left {
+        let (event_kind, cause) = describe_change(old_status, &old_body, &body);
+
+        if !has_left {
             self.swim.lost.renew(&self.cx, &id);
         }
+
         self.change_member(&id, |core| {
             core.cx.members.update(&id, now.time, |member| {
-                if member.status != status || restarted {
+                if member.status != status || has_restarted {
                     member.since = match origin {
-                        ClaimOrigin::Row(_, age) if left => now.time - age,
-                        _ if left && !restarted && !member.is_live() => member.since,
+                        ClaimOrigin::Row(_, age) if has_left => now.time - age,
+                        _ if has_left && !has_restarted && !member.is_live() => member.since,
                         _ => now.time,
                     };
                     member.cause = cause.into();
                 }
-                if kind == Some(EventKind::NodeJoin) || restarted {
+                if event_kind == Some(EventKind::NodeJoin) || has_restarted {
                     member.joined_ms = now.wall_ms;
                 }
+
                 member.status = status;
                 member.suspicion = None;
                 member.forget_accusations();
                 member.set_claim(body, signed);
-                if restarted || moved {
+
+                if has_restarted || has_moved {
                     member.failed_dials = 0;
                     member.refuses = false;
                 }
             });
         });
-        if was == NodeStatus::Suspect && !restarted && !left {
+
+        let is_refutation = old_status == NodeStatus::Suspect && !has_restarted && !has_left;
+        if is_refutation {
             self.swim.timeouts.false_alarms.note(&id, now.time);
         }
-        self.swim
-            .checks
-            .clear_suspicion(&mut self.cx.io, &mut self.swim.prober, &id);
-        if restarted || moved {
+
+        self.swim.clear_suspicion(&mut self.cx, &id);
+        if has_restarted || has_moved {
             self.retest_port(&id);
         } else {
-            self.swim
-                .ports
-                .end(&mut self.cx.io, &mut self.swim.prober, &id);
+            self.swim.end_port_check(&mut self.cx, &id);
         }
+
         // A ping sent before a refutation must not accuse the new incarnation. Each such accusation
         // would solicit further pings, and one slow member would cause ever more of both.
         self.swim.prober.cancel_probes_of(&mut self.cx.io, &id);
-        if let Some(kind) = kind {
-            self.event(kind, &id, cause);
+
+        if let Some(event_kind) = event_kind {
+            self.event(event_kind, &id, cause);
         }
-        if status == NodeStatus::Alive {
-            self.after_revival(&id, was);
-            self.swim.plan_dial(&mut self.cx, &id);
-            if self.swim.lost.contains_member(&self.cx.members, &id) {
-                self.probe_now(&id); // the claim came from the zone, so a helper may reach it
-            }
-        } else {
+
+        if has_left {
             self.swim.indirect.end(&mut self.cx.members, &id);
             self.swim.await_return(&mut self.cx, &id);
+        } else {
+            self.after_alive_claim(&id, old_status);
         }
+    }
+
+    fn after_alive_claim(&mut self, id: &NodeId, old_status: NodeStatus) {
+        self.after_revival(id, old_status);
+        self.swim.plan_dial(&mut self.cx, id);
+
+        // The claim came from the lost zone, so a helper may reach it.
+        if self.swim.lost.contains_member(&self.cx.members, id) {
+            self.probe_now(id);
+        }
+    }
+}
+
+/// Whether a row with a newer claim shows that a departed member came back and departed again,
+/// without this node noticing.
+fn has_departed_again(old_status: NodeStatus, row_status: RowStatus) -> bool {
+    match old_status {
+        NodeStatus::Dead => matches!(row_status, RowStatus::Dead | RowStatus::Closed),
+        NodeStatus::Left => row_status == RowStatus::Closed,
+        NodeStatus::Alive | NodeStatus::Suspect => false,
     }
 }
 
 /// Whether the claim, if true, changes anything. A stored epoch that this node would now refuse
 /// came from wrong clocks, and would outrank the member's claims for years.
 fn would_change(cx: &Context, body: &ClaimBody, encoded_body: &[u8], origin: ClaimOrigin) -> bool {
-    match (
-        cx.members.get(&body.node_id),
-        cx.members.forgotten(&body.node_id),
-    ) {
-        (Some(member), _) => {
-            member.is_superseded_by(body, encoded_body)
-                || is_future(member.body.epoch, cx.now.wall_ms)
-        }
-        // A forgotten member that connects is readmitted; a relayed claim must be newer.
-        (None, Some(forgotten)) if origin != ClaimOrigin::Directly => {
-            (body.epoch, body.incarnation) > (forgotten.epoch, forgotten.incarnation)
-                || is_future(forgotten.epoch, cx.now.wall_ms)
-        }
-        (None, _) => true,
+    let wall_ms = cx.now.wall_ms;
+    if let Some(member) = cx.members.get(&body.node_id) {
+        return member.is_superseded_by(body, encoded_body)
+            || is_future(member.body.epoch, wall_ms);
     }
+
+    let Some(forgotten) = cx.members.forgotten(&body.node_id) else {
+        return true;
+    };
+
+    // A forgotten member that connects is readmitted; a relayed claim must be newer.
+    let is_newer = (body.epoch, body.incarnation) > (forgotten.epoch, forgotten.incarnation);
+    origin == ClaimOrigin::Directly || is_newer || is_future(forgotten.epoch, wall_ms)
 }
 
-/// The event, if any, and the cause for a member with the status `was` whose claim `new` replaces
-/// `old`.
+/// The event, if any, and the cause for a member whose claim `new` replaces `old`.
 fn describe_change(
     old_status: NodeStatus,
     old: &ClaimBody,
     new: &ClaimBody,
 ) -> (Option<EventKind>, &'static str) {
     if new.left {
-        return (
-            (old_status != NodeStatus::Left).then_some(EventKind::NodeLeave),
-            "it left gracefully",
-        );
+        let kind = (old_status != NodeStatus::Left).then_some(EventKind::NodeLeave);
+        return (kind, "it left gracefully");
     }
+
     let has_restarted = new.epoch != old.epoch;
     let kind = match old_status {
         NodeStatus::Dead | NodeStatus::Left => Some(EventKind::NodeJoin),
@@ -541,21 +562,23 @@ fn describe_change(
             (has_restarted || !is_unchanged).then_some(EventKind::NodeUpdate)
         }
     };
+
     let cause = match (has_restarted, old_status) {
         (true, _) => "it restarted",
         (false, NodeStatus::Dead) => "it refuted its death",
         (false, NodeStatus::Suspect) => "it refuted the suspicion",
         (false, _) => "it updated its membership data",
     };
+
     (kind, cause)
 }
 
-/// Notes the validity of the certificate behind a member's claim, which may be newer than its
+/// Stores the validity of the certificate behind a member's claim, which may be newer than its
 /// connection's.
 fn note_term(members: &mut Members, crypto: &dyn CoreCrypto, id: &NodeId) {
-    let chain = members
-        .get(id)
-        .and_then(|member| members.chain(member.signed.chain_hash));
-    let term = chain.and_then(|chain| crypto.term(&chain));
-    members.note(id, |member| member.term = term);
+    let member = members.get(id);
+    let chain = member.and_then(|member| members.chain(member.signed.chain_hash));
+    let validity = chain.and_then(|chain| crypto.term(&chain));
+
+    members.note(id, |member| member.term = validity);
 }

@@ -25,19 +25,19 @@ impl Member {
 impl Context {
     /// Reports that a member signed two things under one number: its key is shared, and can be
     /// revoked.
-    pub(in crate::proto) fn report_equivocation(&mut self, id: &NodeId, what: &str) {
-        if self
-            .members
-            .get(id)
-            .is_some_and(|member| member.may_report_equivocation(self.now))
-        {
-            self.members.note(id, |member| {
-                member.notes_mut().doubled = Some(self.now.time);
-            });
-            self.io.counters.signed_twice += 1;
-            let data = EventData::Reason(format!("it signed {what}: its key is used twice"));
-            self.event_data(EventKind::NodeConflict, Some(id.clone()), data);
+    pub(in crate::proto) fn report_equivocation(&mut self, id: &NodeId, description: &str) {
+        let member = self.members.get(id);
+        if !member.is_some_and(|member| member.may_report_equivocation(self.now)) {
+            return;
         }
+
+        self.members.note(id, |member| {
+            member.notes_mut().doubled = Some(self.now.time);
+        });
+        self.io.counters.signed_twice += 1;
+
+        let data = EventData::Reason(format!("it signed {description}: its key is used twice"));
+        self.event_data(EventKind::NodeConflict, Some(id.clone()), data);
     }
 
     /// Reports that another process acts in this node's name.
@@ -53,7 +53,8 @@ impl Context {
         sender: &NodeId,
         conflict: &Conflict,
     ) {
-        if limit.take(sender, self.now.time) {
+        let is_allowed = limit.take(sender, self.now.time);
+        if is_allowed {
             let reason = format!("two live processes have this id (reported by {sender})");
             self.emit_conflict(&conflict.node_id, &reason);
         }
@@ -61,21 +62,20 @@ impl Context {
 
     /// Emits a conflict event, rate-limited per member. Returns whether it did.
     fn emit_conflict(&mut self, node: &NodeId, reason: &str) -> bool {
-        let is_due = self
-            .members
-            .get(node)
-            .is_some_and(|member| may_report(member.notes().conflict, self.now));
-        if is_due {
-            self.members.note(node, |member| {
-                member.notes_mut().conflict = Some(self.now.time);
-            });
-            self.event_data(
-                EventKind::NodeConflict,
-                Some(node.clone()),
-                EventData::Reason(reason.into()),
-            );
+        let Some(member) = self.members.get(node) else {
+            return false;
+        };
+        if !may_report(member.notes().conflict, self.now) {
+            return false;
         }
-        is_due
+
+        self.members.note(node, |member| {
+            member.notes_mut().conflict = Some(self.now.time);
+        });
+
+        let data = EventData::Reason(reason.into());
+        self.event_data(EventKind::NodeConflict, Some(node.clone()), data);
+        true
     }
 }
 
@@ -86,35 +86,45 @@ impl Protocol {
     pub(super) fn on_own_claim(&mut self, sender: &NodeId, body: &ClaimBody, signed: &SignedClaim) {
         let now = self.cx.now;
         let me = self.cx.members.me();
+
         let has_same_incarnation = me.is_doubled_by(body, &signed.body);
-        if rank(body) < rank(&me.body) && !has_same_incarnation || signed.body == me.signed.body() {
+        let is_outdated = rank(body) < rank(&me.body) && !has_same_incarnation;
+        let is_echo = signed.body == me.signed.body();
+        if is_outdated || is_echo {
             return;
         }
+
         let Some(chain) = self.cx.members.chain_for(signed) else {
             return; // cannot be verified
         };
-        // Each costs a signature check, valid or not.
-        if !self.swim.report_limit.take(sender, now.time) {
+
+        // Each such claim costs a signature check, valid or not.
+        let is_allowed = self.swim.report_limit.take(sender, now.time);
+        if !is_allowed {
             self.cx.io.counters.claims_over_budget += 1;
             return;
         }
-        let mine = &self.cx.members.me().body;
+
+        let crypto = &*self.crypto;
         let check = ClaimCheck {
             body,
             signed,
             chain: &chain,
             cluster: &self.cx.config.cluster,
         };
-        if !check.names_chain() || !check.is_signed(&*self.crypto) {
-            self.unknown
-                .count_refused_claim(&mut self.cx.io, &*self.crypto, &check, now);
+        if !check.names_chain() || !check.is_signed(crypto) {
+            let io = &mut self.cx.io;
+            self.unknown.count_refused_claim(io, crypto, &check, now);
             return;
         }
-        if body.left && body.epoch == mine.epoch && !mine.left {
+
+        let local_claim = &self.cx.members.me().body;
+        if body.left && body.epoch == local_claim.epoch && !local_claim.left {
             // An earlier run had the same epoch and left, which is final for that epoch.
             self.raise_epoch(body.epoch);
             return;
         }
+
         let description = if has_same_incarnation {
             "two different claims were signed with its key under one incarnation: the key is used twice"
         } else {
@@ -125,28 +135,27 @@ impl Protocol {
             body.address
         );
         self.cx.report_conflict(&reason);
-        if self.swim.epoch_guard.allow_for_claim(now.time) {
-            // Also for equal epochs: only the epoch separates the dots of two processes.
+
+        let may_raise = self.swim.epoch_guard.allow_for_claim(now.time);
+        if may_raise {
+            // This includes equal epochs: only the epoch separates the dots of two processes.
             self.raise_epoch(body.epoch);
         }
     }
 
-    /// Reports that this node met two live processes with one id. Returns whether an event was
+    /// Reports that this node found two live processes with one id. Returns whether an event was
     /// emitted.
     pub(crate) fn meet_conflict(&mut self, node: &NodeId, reason: &str, now: Now) -> bool {
         self.enter(now);
-        let news = self.cx.emit_conflict(node, reason);
-        if news {
-            self.spread(
-                Packet::of(
-                    kind::CONFLICT,
-                    &Conflict {
-                        node_id: node.clone(),
-                    },
-                ),
-                false,
-            );
+
+        let was_emitted = self.cx.emit_conflict(node, reason);
+        if was_emitted {
+            let conflict = Conflict {
+                node_id: node.clone(),
+            };
+            self.spread(Packet::of(kind::CONFLICT, &conflict), false);
         }
-        news
+
+        was_emitted
     }
 }

@@ -34,9 +34,9 @@ pub(crate) struct Member {
     /// Invariant: `Some` exactly while the status is `Suspect`. Boxed, since few rows have one.
     pub(crate) suspicion: Option<Box<Suspicion>>,
     pub(crate) port: PortTrust,
-    /// Dials that failed in a row.
+    /// The number of consecutive failed dials.
     pub(crate) failed_dials: u32,
-    /// The last dial was refused for a lasting reason, so the member is not redialled.
+    /// The last dial was refused for a permanent reason, so the member is not redialled.
     pub(crate) refuses: bool,
     /// The last probe succeeded only indirectly.
     pub(crate) missed: bool,
@@ -44,13 +44,15 @@ pub(crate) struct Member {
     pub(crate) indirect: bool,
     /// The member's newest wire version; 0 before the first handshake.
     pub(crate) speaks: u16,
-    /// Declared dead while this node was isolated.
+    /// The member was declared dead while this node was isolated.
     pub(crate) doubted: bool,
-    /// Times the member came back after being declared dead, except for doubted deaths.
+    /// The number of times that the member came back after being declared dead, except for
+    /// unverified deaths.
     pub(crate) returns: u32,
     /// The validity of the certificate that signed the claim.
     pub(crate) term: Option<ChainTerm>,
-    /// Absent from most rows of a large cluster, where a node deals with few members.
+    /// The seldom used fields. Most rows of a large cluster have none, since a node deals with few
+    /// members.
     notes: Option<Box<MemberNotes>>,
 }
 
@@ -63,7 +65,7 @@ pub(crate) struct MemberNotes {
     /// Types that the member does not replicate.
     pub(crate) disabled: BTreeSet<StateType>,
     pub(crate) signed_types: Signed,
-    /// Since when peers have suspected a member that this node has never heard.
+    /// The time since which peers have suspected a member that this node has never heard.
     pub(crate) suspected_since: Option<Time>,
     /// When the arrival of its packets first excused a missing ack. A later message outdates it.
     pub(crate) grace_begun: Option<Time>,
@@ -71,13 +73,13 @@ pub(crate) struct MemberNotes {
     pub(crate) seen_at: Option<SocketAddr>,
     /// When the member was last sent an accusation against it, or its own leave claim.
     pub(crate) warned: Option<Time>,
-    /// When it was last found to have signed two things under one number.
+    /// When the member was last reported for signing two different things under one number.
     pub(crate) doubled: Option<Time>,
     /// When a duplicate of the member's id was last reported.
     pub(crate) conflict: Option<Time>,
     /// The earliest time for the next early push-pull, and the back-off after it.
     pub(crate) early_sync: (Time, Duration),
-    /// Until when the member counts as unable to reach some members of its zone.
+    /// The time until which the member counts as unable to reach some members of its zone.
     pub(crate) needs_help_until: Time,
 }
 
@@ -151,12 +153,17 @@ impl Member {
         self.notes().rtt
     }
 
+    /// The epoch and incarnation of the member's claim, in the order in which they are compared.
+    pub(crate) fn claim_version(&self) -> (u64, u64) {
+        (self.body.epoch, self.body.incarnation)
+    }
+
     pub(crate) fn set_claim(&mut self, body: ClaimBody, signed: &SignedClaim) {
         self.body = body;
         self.signed = StoredClaim::of(signed);
     }
 
-    /// Drops the traces of accusations, which a new claim overrides.
+    /// Drops the state left by accusations, which a new claim overrides.
     pub(crate) fn forget_accusations(&mut self) {
         if let Some(details) = &mut self.notes {
             details.suspected_since = None;
@@ -207,16 +214,26 @@ impl Member {
 
     /// Whether the last probe got no answer, and nothing has arrived since.
     pub(crate) fn is_unanswering(&self) -> bool {
-        matches!(self.notes().probed, Some((ProbeOutcome::Void | ProbeOutcome::Failed, ms)) if self.heard_ms < ms)
+        match self.notes().probed {
+            Some((ProbeOutcome::Void | ProbeOutcome::Failed, probed_ms)) => {
+                self.heard_ms < probed_ms
+            }
+            _ => false,
+        }
     }
 
     /// Whether the member counts as alive although the last dial or probe failed, as after a
     /// relayed refutation.
     pub(crate) fn is_alive_but_unreached(&self) -> bool {
-        let is_refuted = || {
-            matches!(self.notes().probed, Some((ProbeOutcome::Failed, _))) && self.is_unanswering()
-        };
-        self.status == NodeStatus::Alive && (!self.linked && self.failed_dials > 0 || is_refuted())
+        if self.status != NodeStatus::Alive {
+            return false;
+        }
+        if !self.linked && self.failed_dials > 0 {
+            return true;
+        }
+
+        let has_failed_probe = matches!(self.notes().probed, Some((ProbeOutcome::Failed, _)));
+        has_failed_probe && self.is_unanswering()
     }
 
     /// A request that a peer ping the member's current incarnation.
@@ -229,6 +246,11 @@ impl Member {
     }
 
     pub(crate) fn info(&self) -> NodeInfo {
+        let last_probe = self.notes().probed.map(|(outcome, probed_ms)| LastProbe {
+            outcome,
+            at: wall_time(probed_ms),
+        });
+
         NodeInfo {
             node_id: self.body.node_id.clone(),
             address: self.body.address,
@@ -237,10 +259,7 @@ impl Member {
             status: self.status,
             join_time: wall_time(self.joined_ms),
             last_seen: wall_time(self.heard_ms),
-            last_probe: self.notes().probed.map(|(outcome, ms)| LastProbe {
-                outcome,
-                at: wall_time(ms),
-            }),
+            last_probe,
             reached_through: None,
             zone: self.body.zone.clone(),
             tags: self.body.tags.clone(),
@@ -250,8 +269,8 @@ impl Member {
         }
     }
 
-    /// The member's row in a snapshot. That is `earlier` if it still holds, so that one change
-    /// copies no other's tags.
+    /// The member's row in a snapshot. The `previous` row is reused if it is still correct, so that
+    /// a change to one member does not copy the tags of the others.
     pub(crate) fn as_live(
         &self,
         previous: Option<&Arc<LiveMember>>,
@@ -266,6 +285,7 @@ impl Member {
             ..
         } = &self.body;
         let is_in_lost_zone = is_zone_lost && self.status == NodeStatus::Suspect;
+
         if let Some(row) = previous
             && row.is_in_lost_zone == is_in_lost_zone
             && (row.status, row.epoch, row.address) == (self.status, *epoch, *address)
@@ -273,6 +293,7 @@ impl Member {
         {
             return Arc::clone(row);
         }
+
         Arc::new(LiveMember {
             node_id: node_id.clone(),
             address: *address,
@@ -285,8 +306,8 @@ impl Member {
         })
     }
 
-    /// Dead, or left without a signed claim. Such a member is dialled periodically and revives when
-    /// heard.
+    /// Whether the member is dead, or has left without a signed claim. Such a member is dialled
+    /// periodically and revives when heard.
     pub(crate) fn is_gone_unsigned(&self) -> bool {
         self.standing().is_gone_unsigned()
     }
@@ -299,8 +320,8 @@ impl Member {
 
     /// Whether a claim differs from the stored one despite equal epoch and incarnation.
     pub(crate) fn is_doubled_by(&self, body: &ClaimBody, encoded_body: &[u8]) -> bool {
-        (body.epoch, body.incarnation) == (self.body.epoch, self.body.incarnation)
-            && encoded_body != self.signed.body()
+        let has_same_version = (body.epoch, body.incarnation) == self.claim_version();
+        has_same_version && encoded_body != self.signed.body()
     }
 
     pub(crate) fn standing(&self) -> RowStatus {

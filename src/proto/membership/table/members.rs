@@ -20,9 +20,8 @@ pub(crate) struct RingPlace {
 
 impl RingPlace {
     pub(crate) fn of(member: &Member) -> Self {
-        let zone = member.body.zone.clone();
         Self {
-            zone,
+            zone: member.body.zone.clone(),
             hash: member.place,
             node_id: member.body.node_id.clone(),
         }
@@ -34,6 +33,7 @@ pub(crate) fn within<'a>(ring: &'a [RingPlace], span: &Span) -> &'a [RingPlace] 
     &ring[part_within(ring, span)]
 }
 
+/// The ring indexes that lie in a span.
 pub(crate) fn part_within(ring: &[RingPlace], span: &Span) -> Range<usize> {
     let start = ring.partition_point(|place| (&place.zone, place.hash) < (&span.zone, span.lo));
     let end = ring.partition_point(|place| (&place.zone, place.hash) <= (&span.zone, span.hi));
@@ -48,7 +48,8 @@ pub(crate) struct Forgotten {
     pub(crate) since: Time,
 }
 
-/// Bounds the memory for forgotten members where names change with each start. The oldest go first.
+/// Bounds the memory for forgotten members where names change with each start. The oldest are
+/// dropped first.
 const FORGOTTEN_MAX: usize = 4_096;
 /// Bounds the table, which certificates that name no node could otherwise fill.
 pub(crate) const MEMBERS_MAX: usize = 65_536;
@@ -127,13 +128,17 @@ impl Members {
         self.table.len()
     }
 
-    /// How many are alive or suspect, this node included.
+    /// The number of members that are alive or suspect, this node included.
     pub(crate) fn live(&self) -> usize {
         self.live
     }
 
     pub(crate) fn is_live(&self, id: &NodeId) -> bool {
         self.get(id).is_some_and(Member::is_live)
+    }
+
+    pub(crate) fn has_status(&self, id: &NodeId, status: NodeStatus) -> bool {
+        self.get(id).is_some_and(|member| member.status == status)
     }
 
     pub(crate) fn is_linked(&self, id: &NodeId) -> bool {
@@ -148,7 +153,8 @@ impl Members {
         self.get(id).is_some_and(Member::can_relay)
     }
 
-    /// Changes fields that affect neither the hash nor the ring.
+    /// Changes this node's own observations of a member: the fields that affect neither the hash
+    /// nor the ring.
     pub(crate) fn note(&mut self, id: &NodeId, change: impl FnOnce(&mut Member)) {
         if let Some(member) = self.table.get_mut(id) {
             change(Arc::make_mut(member));
@@ -167,6 +173,7 @@ impl Members {
             return;
         };
         let mut member = Arc::unwrap_or_clone(member);
+
         self.discount(id, &member);
         change(&mut member);
         debug_assert_eq!(
@@ -174,6 +181,7 @@ impl Members {
             member.status == NodeStatus::Suspect,
             "{id}"
         );
+
         self.insert(member, now);
     }
 
@@ -181,6 +189,7 @@ impl Members {
         let id = member.body.node_id.clone();
         self.hash = self.hash.wrapping_add(self.row_hash(&id, &member));
         self.live += usize::from(member.is_live());
+
         if id != self.me
             && member.is_live()
             && let Some(ring) = &mut self.ring
@@ -189,6 +198,7 @@ impl Members {
             let index = ring.partition_point(|other| *other < place);
             ring.insert(index, place);
         }
+
         self.table.insert(id, Arc::new(member));
         self.changed = now;
         self.touch();
@@ -221,19 +231,22 @@ impl Members {
         self.has_shrunk = true;
         self.discount(id, &member);
         self.changed = now;
+
         self.last_departure = self.last_departure.max(Some(member.since));
         self.touch();
         Some(member)
     }
 
-    /// The latest time at which a member died or left that has since been removed.
+    /// The latest time of death or leave among the members that have been removed.
     pub(crate) fn last_departure(&self) -> Option<Time> {
         self.last_departure
     }
 
+    /// Removes a member from the hash, the live count and the ring.
     fn discount(&mut self, id: &NodeId, member: &Member) {
         self.hash = self.hash.wrapping_sub(self.row_hash(id, member));
         self.live -= usize::from(member.is_live());
+
         if *id != self.me
             && member.is_live()
             && let Some(ring) = &mut self.ring
@@ -249,16 +262,18 @@ impl Members {
     /// Hashes the part of a row that nodes must agree on. Suspicion is local, so it counts as
     /// alive.
     fn row_hash(&self, id: &NodeId, member: &Member) -> u64 {
-        let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
-        hasher.write(id.as_str().as_bytes());
-        hasher.write_u8(0);
-        hasher.write(member.signed.body());
-        hasher.write_u8(match member.standing() {
+        let status_tag = match member.standing() {
             RowStatus::Alive | RowStatus::Suspect => 0,
             RowStatus::Dead => 1,
             RowStatus::Left => 2,
             RowStatus::Closed => 3,
-        });
+        };
+
+        let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
+        hasher.write(id.as_str().as_bytes());
+        hasher.write_u8(0);
+        hasher.write(member.signed.body());
+        hasher.write_u8(status_tag);
         hasher.finish()
     }
 
@@ -281,13 +296,15 @@ impl Members {
     /// The other live members, by zone and position.
     pub(crate) fn ring(&mut self) -> &[RingPlace] {
         if self.ring.is_none() {
-            let live = self
-                .iter()
-                .filter(|(id, member)| **id != self.me && member.is_live());
-            let mut ring: Vec<_> = live.map(|(_, member)| RingPlace::of(member)).collect();
+            let mut ring: Vec<_> = self
+                .others()
+                .filter(|(_, member)| member.is_live())
+                .map(|(_, member)| RingPlace::of(member))
+                .collect();
             ring.sort_unstable();
             self.ring = Some(ring);
         }
+
         self.ring.as_deref().unwrap_or_default()
     }
 
@@ -307,10 +324,10 @@ impl Members {
 
     /// The chain that a claim carries, or else the stored one that it names.
     pub(crate) fn chain_for(&self, signed: &SignedClaim) -> Option<Bytes> {
-        signed
-            .chain
-            .clone()
-            .or_else(|| self.chain(signed.chain_hash))
+        match &signed.chain {
+            Some(chain) => Some(chain.clone()),
+            None => self.chain(signed.chain_hash),
+        }
     }
 
     /// A member's signed claim, with the certificates that verify it.
@@ -320,9 +337,11 @@ impl Members {
     }
 
     pub(crate) fn keep_chain(&mut self, hash: u64, chain: &Bytes) {
+        // This is true for most claims, and lets simulated nodes go on sharing their chains.
         if self.chain(hash).as_ref() == Some(chain) {
-            return; // as with most claims, and simulated nodes go on sharing their chains
+            return;
         }
+
         if self.chains.len() >= 2 * self.table.len() + 64 {
             self.drop_unused_chains();
         }
@@ -344,8 +363,10 @@ impl Members {
 
     /// The epoch of a member, or the last one of a forgotten member.
     pub(crate) fn remembered_epoch(&self, id: &NodeId) -> Option<u64> {
-        let known = self.get(id).map(|member| member.body.epoch);
-        known.or_else(|| self.forgotten(id).map(|forgotten| forgotten.epoch))
+        match self.get(id) {
+            Some(member) => Some(member.body.epoch),
+            None => self.forgotten(id).map(|forgotten| forgotten.epoch),
+        }
     }
 
     pub(crate) fn remember_forgotten(&mut self, last_claim: &ClaimBody, now: Time) {
@@ -355,16 +376,20 @@ impl Members {
             since: now,
         };
         self.forgotten.insert(last_claim.node_id.clone(), forgotten);
+
         if self.forgotten.len() > FORGOTTEN_MAX {
-            let oldest = self
-                .forgotten
-                .iter()
-                .min_by_key(|(_, forgotten)| forgotten.since)
-                .map(|(id, _)| id.clone());
-            if let Some(oldest) = oldest {
-                self.forgotten.remove(&oldest);
-            }
+            self.drop_oldest_forgotten();
         }
+    }
+
+    fn drop_oldest_forgotten(&mut self) {
+        let entries = self.forgotten.iter();
+        let Some((oldest_id, _)) = entries.min_by_key(|(_, forgotten)| forgotten.since) else {
+            return;
+        };
+
+        let oldest_id = oldest_id.clone();
+        self.forgotten.remove(&oldest_id);
     }
 
     pub(crate) fn readmit(&mut self, id: &NodeId) {
@@ -374,6 +399,7 @@ impl Members {
     pub(crate) fn sweep_forgotten(&mut self, ttl: Duration, now: Time) {
         self.forgotten
             .retain(|_, forgotten| now.since(forgotten.since) < ttl);
+
         if self.has_shrunk {
             self.has_shrunk = false;
             self.drop_unused_chains();

@@ -31,10 +31,12 @@ impl Piggyback {
         let mut packet = Packet::new();
         packet.push(kind, body);
         let part = packet.into_parts();
+
         self.0.remove(id);
         if part.len() > UPDATE_LEN_MAX {
             return; // left to the relays
         }
+
         let remaining_sends = 3 * schedule::log10_ceil(members.live() + 1);
         self.0.insert(id.clone(), (part, remaining_sends));
     }
@@ -42,7 +44,8 @@ impl Piggyback {
     /// Adds the updates that fit in the datagram, except one about its receiver.
     pub(in crate::proto) fn add_to(&mut self, packet: &mut Packet, to: &NodeId) {
         self.0.retain(|id, (part, remaining_sends)| {
-            if id != to && packet.len() + part.len() <= limits::DATAGRAM_LEN_MAX {
+            let fits = packet.len() + part.len() <= limits::DATAGRAM_LEN_MAX;
+            if id != to && fits {
                 packet.push_parts(part);
                 *remaining_sends -= 1;
             }

@@ -5,10 +5,11 @@ use crate::proto::Time;
 use crate::util::small_map::SmallMap;
 use crate::wire::limits;
 
-/// The suspicions per second that peers may report before suspects are pinged at once. Real ones
-/// are rarer.
+/// The suspicions per second that peers may report before suspects are pinged immediately. Real
+/// ones are rarer.
 const SUSPICIONS_PER_SECOND: u32 = 1;
-/// The burst of such suspicions. It bounds how many members a liar can keep suspect unchecked.
+/// The burst of such suspicions. It bounds how many members a malicious peer can keep suspect
+/// unchecked.
 const SUSPICIONS_BURST: u32 = 8;
 /// Buckets count thousandths of a token, so that a millisecond adds a whole number.
 const TOKEN: u64 = 1_000;
@@ -18,7 +19,8 @@ const TOKEN: u64 = 1_000;
 pub(in crate::proto) struct RateLimit {
     per_second: u32,
     burst: u32,
-    /// Thousandths of tokens left; a sender without an entry has a full bucket.
+    /// The time of each sender's last charge, and the thousandths of tokens that remained. A sender
+    /// without an entry has a full bucket.
     left: SmallMap<NodeId, (Time, u64)>,
 }
 
@@ -44,25 +46,28 @@ impl RateLimit {
     }
 
     fn left(&self, sender: &NodeId, now: Time) -> u64 {
-        let rate = u64::from(self.per_second);
-        let full = self.full();
-        self.left.get(sender).map_or(full, |(at, left)| {
-            let ms = u64::try_from(now.since(*at).as_millis()).unwrap_or(u64::MAX);
-            ms.saturating_mul(rate).saturating_add(*left).min(full)
-        })
+        let Some(&(charged_at, balance)) = self.left.get(sender) else {
+            return self.full();
+        };
+
+        let elapsed_ms = u64::try_from(now.since(charged_at).as_millis()).unwrap_or(u64::MAX);
+        let refill = elapsed_ms.saturating_mul(u64::from(self.per_second));
+        refill.saturating_add(balance).min(self.full())
     }
 
     pub(in crate::proto) fn has_token(&self, sender: &NodeId, now: Time) -> bool {
         self.left(sender, now) >= TOKEN
     }
 
-    /// Takes a token if there is one.
+    /// Consumes a token, and returns whether there was one.
     pub(in crate::proto) fn take(&mut self, sender: &NodeId, now: Time) -> bool {
-        let left = self.left(sender, now);
-        if left >= TOKEN {
-            self.left.insert(sender.clone(), (now, left - TOKEN));
+        let balance = self.left(sender, now);
+        if balance < TOKEN {
+            return false;
         }
-        left >= TOKEN
+
+        self.left.insert(sender.clone(), (now, balance - TOKEN));
+        true
     }
 
     /// Forgets full buckets.
@@ -73,6 +78,7 @@ impl RateLimit {
             .filter(|sender| self.left(sender, now) >= self.full())
             .cloned()
             .collect();
+
         for sender in idle_senders {
             self.left.remove(&sender);
         }
@@ -85,18 +91,32 @@ mod tests {
 
     use super::*;
 
+    fn at(ms: u64) -> Time {
+        Time::ZERO + Duration::from_millis(ms)
+    }
+
+    /// Tries to take far more tokens than a bucket holds, and returns how many were granted.
+    fn take_all(limit: &mut RateLimit, sender: &NodeId, now: Time) -> usize {
+        let mut granted = 0;
+        for _ in 0..9_999 {
+            granted += usize::from(limit.take(sender, now));
+        }
+        granted
+    }
+
     #[test]
     fn each_sender_has_its_own_burst_and_rate() {
-        let (a, b) = (NodeId::new("a").unwrap(), NodeId::new("b").unwrap());
-        let at = |ms| Time::ZERO + Duration::from_millis(ms);
+        let a = NodeId::new("a").unwrap();
+        let b = NodeId::new("b").unwrap();
         let mut limit = RateLimit::for_reports();
-        let mut taken =
-            |sender: &NodeId, ms| (0..9_999).filter(|_| limit.take(sender, at(ms))).count();
-        assert_eq!(
-            [taken(&a, 0), taken(&b, 0), taken(&a, 500)],
-            [2_000, 2_000, 100]
-        );
-        assert_eq!(taken(&a, 4), 0, "a clock that goes back gives nothing");
+
+        assert_eq!(take_all(&mut limit, &a, at(0)), 2_000);
+        assert_eq!(take_all(&mut limit, &b, at(0)), 2_000);
+        assert_eq!(take_all(&mut limit, &a, at(500)), 100);
+
+        let granted = take_all(&mut limit, &a, at(4));
+        assert_eq!(granted, 0, "a clock that goes back gives nothing");
+
         limit.sweep(at(10_000));
         assert_eq!(limit.left.len(), 1, "the bucket of b is full again");
     }

@@ -1,4 +1,4 @@
-//! Treats nodes that have just started with patience. Their member tables still change, so they
+//! Handles the warm-up of nodes that have just started. Their member tables still change, so they
 //! wait before they dial, and their first acks are slow, so peers forget those.
 //!
 //! Among 40 simulated nodes, waiting cuts each node's messages in a mass start from 241 to 97.
@@ -10,11 +10,11 @@ use crate::NodeId;
 use crate::proto::membership::detection::round_trip::Rtt;
 use crate::proto::{Context, Member, Members, Now, SyncState, Timer};
 
-/// A node this young is not fully connected yet: 512 nodes that start together are synced after
-/// about that long. Clock skew only costs a few extra copies or dials.
+/// The age up to which a node is not fully connected yet: 512 nodes that start together are synced
+/// after about that long. Clock skew only costs a few extra copies or dials.
 const SETTLING_MS: u64 = 4_000;
-/// A new node starts dialling once its member table has been stable for this long. Less wastes
-/// handshakes on an overlay that still changes; more keeps the load on the seed.
+/// The time for which a new node's member table must be stable before it starts dialling. Less
+/// wastes handshakes on an overlay that still changes; more keeps the load on the seed.
 const STABLE_FOR: Duration = Duration::from_secs(1);
 
 /// Whether a member has just started. An epoch far in the future was raised, and says nothing about
@@ -29,6 +29,7 @@ impl Members {
         let Some(rtt) = self.get(id).and_then(Member::rtt) else {
             return;
         };
+
         let fresh_rtt = Rtt::sampled(None, rtt.least);
         if fresh_rtt.bound() < rtt.bound() {
             self.note(id, |member| member.notes_mut().rtt = Some(fresh_rtt));
@@ -39,7 +40,11 @@ impl Members {
 impl Context {
     /// Whether this node has just started. In a large cluster that lasts until it is synced.
     pub(in crate::proto) fn is_starting(&self, sync: &SyncState) -> bool {
-        is_settling(self.members.me(), self.now) || !sync.is_synced() && !self.is_meshed()
+        if is_settling(self.members.me(), self.now) {
+            return true;
+        }
+
+        !sync.is_synced() && !self.is_meshed()
     }
 
     /// Whether members have joined so recently that more are likely to follow.
@@ -49,20 +54,17 @@ impl Context {
 
     /// Sets `Timer::Settled` for a member that has just started.
     pub(in crate::proto) fn await_settling(&mut self, id: &NodeId) {
-        if let Some(member) = self
-            .members
-            .get(id)
-            .filter(|member| is_settling(member, self.now))
-        {
-            let rest = member
-                .body
-                .epoch
-                .saturating_add(SETTLING_MS)
-                .saturating_sub(self.now.wall_ms);
-            self.io.timers.set(
-                Timer::Settled(id.clone()),
-                self.now.time + Duration::from_millis(rest),
-            );
+        let Some(member) = self.members.get(id) else {
+            return;
+        };
+        if !is_settling(member, self.now) {
+            return;
         }
+
+        let end_ms = member.body.epoch.saturating_add(SETTLING_MS);
+        let remaining_time = Duration::from_millis(end_ms.saturating_sub(self.now.wall_ms));
+
+        let timer = Timer::Settled(id.clone());
+        self.io.timers.set(timer, self.now.time + remaining_time);
     }
 }

@@ -1,4 +1,4 @@
-//! A member's signed claim in the form that the table keeps: one allocation, without the
+//! A member's signed claim in the form that the table stores: one allocation, without the
 //! certificates.
 
 use std::hash::Hasher as _;

@@ -10,7 +10,8 @@ use crate::util::small_map::SmallMap;
 
 /// The time for which a refusal is normal: a list or a new root may still be in flight.
 const GRACE: Duration = Duration::from_secs(60);
-/// A node is forgotten after `GRACE` and this many push-pull intervals without a refusal.
+/// The number of push-pull intervals without a refusal after which, on top of `GRACE`, a node is
+/// forgotten.
 const QUIET_INTERVALS: u32 = 3;
 /// The maximum number of nodes. A peer can invent any number, and the first ones show the cause.
 const NODES_MAX: usize = 64;
@@ -46,10 +47,13 @@ impl UnverifiedClaims {
             return;
         }
 
-        // Only a push-pull says that the node is live. A wrong signature is the sender's fault.
+        // Only a push-pull says that the node is live. A wrong signature is the sender's error.
         let is_listed = matches!(origin, ClaimOrigin::Row(..));
         let has_capacity = self.0.len() < NODES_MAX || self.0.contains_key(node);
-        if !is_listed || !has_capacity || !claim.names_chain() || !claim.is_by_key(crypto) {
+        if !is_listed || !has_capacity {
+            return;
+        }
+        if !claim.names_chain() || !claim.is_by_key(crypto) {
             return;
         }
 
@@ -69,11 +73,9 @@ impl UnverifiedClaims {
     }
 
     fn forget(&mut self, io: &mut Io, node: &NodeId) {
-        if self
-            .0
-            .remove(node)
-            .is_some_and(|refusals| refusals.are_overdue())
-        {
+        let refusals = self.0.remove(node);
+        let was_reported = refusals.is_some_and(|refusals| refusals.are_overdue());
+        if was_reported {
             io.outputs.push_back(Output::Unverified {
                 node: node.clone(),
                 reason: None,

@@ -6,41 +6,57 @@ use crate::proto::{Context, Member, Protocol};
 use crate::wire::Digests;
 use crate::{NodeId, StateType};
 
-/// Differing digests indicate a loss only after both sides have been unchanged for this long. With
-/// less, updates that are still being spread would start exchanges.
+/// The time for which both sides must have been unchanged before differing digests indicate a loss.
+/// With less, updates that are still being spread would start exchanges.
 const SETTLED: Duration = Duration::from_secs(1);
 
 impl Protocol {
     /// The digests for a ping or ack, over the types that both nodes replicate.
     pub(in crate::proto) fn digests(&self, peer: &NodeId) -> Digests {
-        let mut except = BTreeSet::new();
-        if let Some(theirs) = self.cx.members.get(peer).map(Member::notes) {
-            except.extend(theirs.disabled.iter().cloned());
-            if theirs.signed_types != self.cx.config.signed {
-                let types = self.store.types().into_iter();
-                except.extend(types.filter(|of| !self.cx.signs_alike(of, peer)));
+        let excluded_types = self.types_excluded_from_digest(peer);
+
+        let now = self.cx.now.time;
+        let are_members_stable = now.since(self.cx.members.changed) >= SETTLED;
+        let members_hash = if are_members_stable {
+            self.cx.members.hash()
+        } else {
+            0
+        };
+
+        Digests {
+            state: self.store.digest_all(&excluded_types),
+            members: members_hash,
+            settled: now.since(self.sync_state.changed()) >= SETTLED,
+        }
+    }
+
+    /// The types that a peer does not replicate, or for which its signing setting differs.
+    fn types_excluded_from_digest(&self, peer: &NodeId) -> BTreeSet<StateType> {
+        let mut excluded_types = BTreeSet::new();
+        let Some(details) = self.cx.members.get(peer).map(Member::notes) else {
+            return excluded_types;
+        };
+
+        excluded_types.extend(details.disabled.iter().cloned());
+
+        if details.signed_types != self.cx.config.signed {
+            for state_type in self.store.types() {
+                if !self.cx.signs_alike(&state_type, peer) {
+                    excluded_types.insert(state_type);
+                }
             }
         }
-        let members_settled = self.cx.now.time.since(self.cx.members.changed) >= SETTLED;
-        Digests {
-            state: self.store.digest_all(&except),
-            members: if members_settled {
-                self.cx.members.hash()
-            } else {
-                0
-            },
-            settled: self.cx.now.time.since(self.sync_state.changed()) >= SETTLED,
-        }
+
+        excluded_types
     }
 }
 
 impl Context {
     /// Whether this node and a peer agree on signing a type. Only then do they compare its records.
     pub(in crate::proto) fn signs_alike(&self, state_type: &StateType, peer: &NodeId) -> bool {
-        let theirs = self
-            .members
-            .get(peer)
-            .is_some_and(|peer| peer.notes().signed_types.covers(state_type.as_str()));
-        self.config.signed.covers(state_type.as_str()) == theirs
+        let name = state_type.as_str();
+        let member = self.members.get(peer);
+        let peer_signs = member.is_some_and(|member| member.notes().signed_types.covers(name));
+        self.config.signed.covers(name) == peer_signs
     }
 }

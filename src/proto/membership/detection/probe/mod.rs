@@ -15,8 +15,8 @@ use crate::proto::{Context, Io, Output, PathReports, Protocol, Time, Timer};
 use crate::wire::{Ping, kind};
 use crate::{NodeId, ProbeOutcome, util::small_map::SmallMap};
 
-/// Unanswered pings are forgotten after this long, which bounds their number. Those that decide
-/// anything end sooner.
+/// The time after which an unanswered ping is forgotten, which bounds their number. Pings that
+/// decide anything end sooner.
 const PING_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Pings and probes in flight, by sequence number. Invariant: each probe has a `Timer::ProbeEnd`.
@@ -32,9 +32,9 @@ struct Probe {
     seq: u64,
     target: NodeId,
     since: Time,
-    /// The helpers asked for an indirect ping, and whether each has sent a nack.
+    /// The helpers of the indirect ping, and whether each has sent a nack.
     helpers: SmallMap<NodeId, bool>,
-    /// Further members that were asked, in search of one that reaches the target.
+    /// Further members that got the request, in search of one that reaches the target.
     further: Vec<NodeId>,
     /// The transport has shown that the direct path works, although the ack is late.
     is_merely_slow: bool,
@@ -58,15 +58,15 @@ pub(in crate::proto) enum PingPurpose {
         asker: NodeId,
         seq: u64,
     },
-    /// A peer asked for confirmation of a suspicion.
+    /// A peer requested confirmation of a suspicion.
     Solicited,
-    /// Elicits a sign of life; a missing ack has no consequence.
+    /// A ping that elicits a sign of life. A missing ack has no consequence.
     Sign,
-    /// To the suspect of a last check.
+    /// A ping to the suspect of a last check.
     Check,
-    /// To the control group of this suspect's last check.
+    /// A ping to the control group of this suspect's last check.
     CheckOther(NodeId),
-    /// To another member of this suspect's remote zone.
+    /// A ping to another member of this suspect's remote zone.
     CheckNeighbour(NodeId),
 }
 
@@ -76,8 +76,8 @@ impl Prober {
     }
 
     pub(in crate::proto) fn sweep(&mut self, now: Time) {
-        self.pings
-            .retain(|_, ping| now.since(ping.sent) < PING_AGE_MAX);
+        let is_recent = |ping: &Pinged| now.since(ping.sent) < PING_AGE_MAX;
+        self.pings.retain(|_, ping| is_recent(ping));
     }
 
     pub(super) fn cancel_check_pings(&mut self, suspect: &NodeId) {
@@ -98,20 +98,20 @@ impl Prober {
         self.take(io, seq);
     }
 
-    fn cancel_probes(&mut self, io: &mut Io, matches: impl Fn(&NodeId) -> bool) {
-        let probes = self
+    fn cancel_probes(&mut self, io: &mut Io, is_affected: impl Fn(&NodeId) -> bool) {
+        let probe_seqs = self
             .probes
             .values()
-            .filter(|probe| matches(&probe.target))
+            .filter(|probe| is_affected(&probe.target))
             .map(|probe| probe.seq);
-        let is_solicited =
-            |ping: &Pinged| matches!(ping.why, PingPurpose::Solicited) && matches(&ping.to);
-        let solicited = self
+        let solicited_seqs = self
             .pings
             .iter()
-            .filter(|(_, ping)| is_solicited(ping))
+            .filter(|(_, ping)| ping.is_solicited() && is_affected(&ping.to))
             .map(|(seq, _)| *seq);
-        for seq in probes.chain(solicited).collect::<Vec<_>>() {
+        let seqs: Vec<_> = probe_seqs.chain(solicited_seqs).collect();
+
+        for seq in seqs {
             io.timers.clear(&Timer::SolicitEnd(seq));
             self.take(io, seq);
         }
@@ -120,6 +120,7 @@ impl Prober {
     fn take(&mut self, io: &mut Io, seq: u64) -> Option<Probe> {
         io.timers.clear(&Timer::ProbeDirect(seq));
         io.timers.clear(&Timer::ProbeEnd(seq));
+
         self.pings.remove(&seq);
         self.probes.remove(&seq)
     }
@@ -137,9 +138,20 @@ impl Prober {
     }
 }
 
+impl Pinged {
+    fn is_solicited(&self) -> bool {
+        matches!(self.why, PingPurpose::Solicited)
+    }
+}
+
 impl Probe {
+    fn has_helper(&self, id: &NodeId) -> bool {
+        self.helpers.contains_key(id) || self.further.contains(id)
+    }
+
     fn missed_nacks(&self) -> usize {
-        self.helpers.values().filter(|nacked| !**nacked).count()
+        let nacks = self.helpers.values();
+        nacks.filter(|has_nacked| !**has_nacked).count()
     }
 
     /// Counts the outcome, and reports it to the member table and the host.
@@ -150,9 +162,11 @@ impl Probe {
             ProbeOutcome::Void => cx.io.counters.probes_void += 1,
             ProbeOutcome::Failed => cx.io.counters.probes_failed += 1,
         }
+
         cx.members.note(&self.target, |member| {
             member.notes_mut().probed = Some((outcome, cx.now.wall_ms));
         });
+
         let peer = self.target.clone();
         let elapsed = cx.now.time.since(self.since);
         cx.io.outputs.push_back(Output::Probed {
@@ -166,36 +180,34 @@ impl Probe {
 
 impl Protocol {
     pub(in crate::proto) fn begin_period(&mut self) {
-        self.swim
-            .turns
-            .plan_next_period(&mut self.cx, &self.swim.timeouts);
+        let slots = &mut self.swim.turns;
+        slots.plan_next_period(&mut self.cx, &self.swim.timeouts);
+
         self.correct_epoch_if_alone();
         self.raise_deferred_epoch();
-        let local = self.swim.turns.target(&mut self.cx);
-        let period = timing::period(&self.cx);
-        let remote = match RemoteTurn::of(&mut self.cx.members, period) {
-            Some(turn) if self.cx.is_meshed() => turn.target_in_mesh(&mut self.cx.members),
-            Some(turn) => turn.target_among(self.cx.remote_partners()),
+
+        let local_target = self.swim.turns.target(&mut self.cx);
+        let remote_target = remote_target(&mut self.cx);
+        let substitute = match &local_target {
+            Some(target) => self.swim.lost.substitute_for(&mut self.cx, target),
             None => None,
         };
-        let substitute = local
-            .as_ref()
-            .and_then(|target| self.swim.lost.substitute_for(&mut self.cx, target));
 
-        for target in [local, substitute, remote].into_iter().flatten() {
+        let targets = [local_target, substitute, remote_target];
+        for target in targets.into_iter().flatten() {
             if !self.swim.is_awaited(&self.cx, &self.sync_state, &target) {
                 self.begin_probe(&target);
             }
         }
     }
 
-    /// Probes a member at once, unless it is being probed.
+    /// Probes a member immediately, unless it is being probed.
     pub(in crate::proto) fn probe_now(&mut self, id: &NodeId) {
-        if !self.swim.prober.is_probing(id)
-            && !self.swim.leave.has_begun()
-            && *id != self.me
-            && self.cx.members.is_live(id)
-        {
+        if self.swim.prober.is_probing(id) || self.swim.leave.has_begun() {
+            return;
+        }
+
+        if *id != self.me && self.cx.members.is_live(id) {
             self.begin_probe(id);
         }
     }
@@ -204,6 +216,7 @@ impl Protocol {
         let now = self.cx.now;
         self.cx.io.counters.probes += 1;
         let (direct_timeout, total_timeout) = self.swim.timeouts.for_probe(&self.cx, target);
+
         let seq = self.ping(target, PingPurpose::Probe, None);
         let probe = Probe {
             seq,
@@ -214,70 +227,70 @@ impl Protocol {
             is_merely_slow: false,
         };
         self.swim.prober.probes.insert(seq, probe);
-        self.cx
-            .io
-            .timers
-            .set(Timer::ProbeDirect(seq), now.time + direct_timeout);
-        self.cx
-            .io
-            .timers
-            .set(Timer::ProbeEnd(seq), now.time + total_timeout);
+
+        let timers = &mut self.cx.io.timers;
+        timers.set(Timer::ProbeDirect(seq), now.time + direct_timeout);
+        timers.set(Timer::ProbeEnd(seq), now.time + total_timeout);
         seq
     }
 
     /// Ends a probe that got no ack, directly or indirectly.
     pub(in crate::proto) fn end_probe(&mut self, seq: u64, paths: PathReports<'_>) {
-        if self.extend_probe(seq, paths) {
+        let was_extended = self.extend_probe(seq, paths);
+        if was_extended {
             return;
         }
+
         let Some(probe) = self.swim.prober.take(&mut self.cx.io, seq) else {
             return;
         };
         let target = &probe.target;
+
         if self.swim.ports.awaits_pings(target, seq) {
-            // All members run this probe at once, so an accusation from each would flood the
+            // All members run this probe concurrently, so an accusation from each would flood the
             // cluster.
             probe.report(&mut self.cx, ProbeOutcome::Failed);
             self.on_port_pings_failed(target, &probe.helpers);
             return;
         }
-        if self
-            .cx
-            .members
-            .get(target)
-            .is_none_or(|member| member.heard <= Some(probe.since))
-        {
-            self.cx.redial(target); // if it was heard, only the ack was lost
+
+        // If the target was heard during the probe, only the ack was lost.
+        let member = self.cx.members.get(target);
+        if member.is_none_or(|member| member.heard <= Some(probe.since)) {
+            self.cx.redial(target);
             self.swim.await_return(&mut self.cx, target);
         }
+
         let heard_nobody = !probe.helpers.is_empty() && self.swim.isolation.heard() <= probe.since;
         if heard_nobody {
             let Some(cut_off) = self.swim.isolation.cut_off_by_silence(&self.cx) else {
-                // The fault is probably local.
+                // The problem is probably local.
                 probe.report(&mut self.cx, ProbeOutcome::Void);
                 self.swim.timeouts.awareness.degrade(1);
                 return;
             };
+
             if !self.is_isolated() {
                 self.set_isolated(Some(cut_off));
             }
         }
+
         probe.report(&mut self.cx, ProbeOutcome::Failed);
         self.swim.indirect.end(&mut self.cx.members, target);
-        let excused = self.swim.lost.excused_until(&self.cx, target);
-        if excused.is_some_and(|until| self.cx.now.time < until) {
+
+        let excused_until = self.swim.lost.excused_until(&self.cx, target);
+        if excused_until.is_some_and(|deadline| self.cx.now.time < deadline) {
             self.suspect_for_zone(target);
             return;
         }
-        let signs = if probe.helpers.is_empty() {
+
+        let penalty = if probe.helpers.is_empty() {
             1
         } else {
-            probe.missed_nacks()
+            u32::try_from(probe.missed_nacks()).unwrap_or(1)
         };
-        self.swim
-            .timeouts
-            .awareness
-            .degrade(u32::try_from(signs).unwrap_or(1));
+        self.swim.timeouts.awareness.degrade(penalty);
+
         let cause = format!(
             "no answer to a ping and {} indirect pings",
             probe.helpers.len()
@@ -285,33 +298,35 @@ impl Protocol {
         self.accuse(target, &cause);
     }
 
-    /// Repeats the ping of a probe that is too young to accuse, or whose target has a grace.
-    /// Returns whether it did.
+    /// Repeats the ping of a probe that is too recent for an accusation, or whose target has a
+    /// grace period. Returns whether it did.
     fn extend_probe(&mut self, seq: u64, paths: PathReports<'_>) -> bool {
         let Some(probe) = self.swim.prober.probes.get(&seq) else {
             return false;
         };
+
         // Nacks are the control group: the short timeouts hold only while paths are as quick as
         // they were measured.
         let may_be_queued = 2 * probe.missed_nacks() > probe.helpers.len();
-        let wait = self
-            .swim
-            .timeouts
-            .before_accusation(&self.cx, may_be_queued);
-        let late = LatePing::sent_at(probe.since, &self.cx);
-        let grace = late.grant_grace(&mut self.cx, &probe.target, paths(&probe.target));
-        let until = grace.unwrap_or(probe.since + wait);
-        if until <= self.cx.now.time || self.swim.ports.awaits_pings(&probe.target, seq) {
+        let timeouts = &self.swim.timeouts;
+        let timeout = timeouts.before_accusation(&self.cx, may_be_queued);
+
+        let late_ping = LatePing::sent_at(probe.since, &self.cx);
+        let grace_end = late_ping.grant_grace(&mut self.cx, &probe.target, paths(&probe.target));
+        let deadline = grace_end.unwrap_or(probe.since + timeout);
+        if deadline <= self.cx.now.time || self.swim.ports.awaits_pings(&probe.target, seq) {
             return false;
         }
+
         if let Some(ping) = self.swim.prober.pings.get_mut(&seq) {
             ping.is_timed = false;
         }
         let digests = self.digests(&probe.target);
-        self.cx
-            .send_part(&probe.target, kind::PING, &Ping { seq, digests });
-        let next = until.min(self.cx.now.time + self.cx.config.ping_timeout);
-        self.cx.io.timers.set(Timer::ProbeEnd(seq), next);
+        let ping = Ping { seq, digests };
+        self.cx.send_part(&probe.target, kind::PING, &ping);
+
+        let review_at = deadline.min(self.cx.now.time + self.cx.config.ping_timeout);
+        self.cx.io.timers.set(Timer::ProbeEnd(seq), review_at);
         true
     }
 
@@ -320,18 +335,33 @@ impl Protocol {
     pub(in crate::proto) fn on_late_wakeup(&mut self, lateness: Duration) {
         let now = self.cx.now;
         let swim = &mut self.swim;
-        self.cx.io.counters.late_wakeups += 1;
+        let io = &mut self.cx.io;
+
+        io.counters.late_wakeups += 1;
         swim.timeouts.awareness.note_late_wakeup();
-        swim.isolation
-            .note_heard(swim.isolation.heard().max(now.time));
-        swim.prober.cancel_probes(&mut self.cx.io, |_| true);
-        swim.checks.postpone(
-            &mut self.cx.io,
-            &mut swim.prober,
-            now.time + self.cx.config.ping_interval,
-        );
-        self.cx.io.timers.put_off(lateness, |timer| {
+
+        // The silence during the pause is no sign of isolation.
+        let last_heard = swim.isolation.heard().max(now.time);
+        swim.isolation.note_heard(last_heard);
+
+        let restart_at = now.time + self.cx.config.ping_interval;
+        swim.prober.cancel_probes(io, |_| true);
+        swim.checks.postpone(io, &mut swim.prober, restart_at);
+
+        io.timers.put_off(lateness, |timer| {
             matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_))
         });
+    }
+}
+
+/// The member of another zone to probe in the current period, if any.
+fn remote_target(cx: &mut Context) -> Option<NodeId> {
+    let period = timing::period(cx);
+    let slot = RemoteTurn::of(&mut cx.members, period)?;
+
+    if cx.is_meshed() {
+        slot.target_in_mesh(&mut cx.members)
+    } else {
+        slot.target_among(cx.remote_partners())
     }
 }

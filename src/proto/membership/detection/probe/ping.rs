@@ -1,4 +1,4 @@
-//! Sends pings and takes their acks. Some pings serve to confirm a peer's suspicion.
+//! Sends pings and handles their acks. Some pings serve to confirm a peer's suspicion.
 
 use super::{PingPurpose, Pinged};
 use crate::proto::{
@@ -21,31 +21,30 @@ impl Protocol {
             return seq;
         };
         let is_connected = member.linked;
-        // A mere sign of life must not cause a refutation, or a liar could flood the cluster with
-        // them.
-        let may_refute = !matches!(purpose, PingPurpose::Sign);
-        let is_buddy = member.status == NodeStatus::Suspect && may_refute;
-        let own = if is_buddy {
+
+        // A mere liveness ping must not cause a refutation, or a malicious peer could flood the
+        // cluster with them.
+        let may_cause_refutation = !matches!(purpose, PingPurpose::Sign);
+        let own_accusation = if member.status == NodeStatus::Suspect && may_cause_refutation {
             self.cx.members.accusation(to, false)
         } else {
             None
         };
+
+        let digests = self.digests(to);
         let mut packet = Packet::new();
-        packet.push(
-            kind::PING,
-            &Ping {
-                seq,
-                digests: self.digests(to),
-            },
-        );
+        packet.push(kind::PING, &Ping { seq, digests });
+
         // The suspicion goes before other updates (Lifeguard's buddy system).
-        if let Some(accusation) = accusation.or(own.as_ref()) {
+        if let Some(accusation) = accusation.or(own_accusation.as_ref()) {
             packet.push(kind::ACCUSATION, accusation);
         }
         self.swim.piggyback.add_to(&mut packet, to);
+
         if !is_connected {
             self.cx.dial(to);
         }
+
         let pending_ping = Pinged {
             to: to.clone(),
             sent: self.cx.now.time,
@@ -63,42 +62,40 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn on_ping(&mut self, from: &NodeId, ping: &Ping) {
+        let ack = Ack {
+            seq: ping.seq,
+            digests: self.digests(from),
+        };
         let mut packet = Packet::new();
-        packet.push(
-            kind::ACK,
-            &Ack {
-                seq: ping.seq,
-                digests: self.digests(from),
-            },
-        );
+        packet.push(kind::ACK, &ack);
         self.swim.piggyback.add_to(&mut packet, from);
         self.cx.send(from, packet);
+
         self.on_digests(from, &ping.digests);
     }
 
     pub(in crate::proto) fn on_ack(&mut self, from: &NodeId, ack: &Ack) {
         self.on_digests(from, &ack.digests);
-        if self
-            .swim
-            .prober
-            .pings
-            .get(&ack.seq)
-            .is_none_or(|ping| ping.to != *from)
-        {
+
+        let pending_ping = self.swim.prober.pings.get(&ack.seq);
+        if pending_ping.is_none_or(|ping| ping.to != *from) {
             self.cx.io.counters.answers_ignored += 1; // late, duplicate or forged
             return;
         }
         let Some(ping) = self.swim.prober.pings.remove(&ack.seq) else {
             return;
         };
+
         self.cx.members.note(from, |member| member.missed = false);
         self.swim.indirect.end(&mut self.cx.members, from);
+
         if ping.is_timed {
             let elapsed = self.cx.now.time.since(ping.sent);
             self.swim.timeouts.note_ack(&mut self.cx, from, elapsed);
             #[cfg(feature = "metrics")]
             crate::proto::Sample::RoundTrip(elapsed).keep_in(&mut self.samples);
         }
+
         match ping.why {
             PingPurpose::Probe => {
                 if let Some(probe) = self.swim.prober.take(&mut self.cx.io, ack.seq) {
@@ -116,7 +113,7 @@ impl Protocol {
                     .send_part(&requester, kind::REACHED, &Reached { seq });
             }
             PingPurpose::Solicited => self.cx.io.timers.clear(&Timer::SolicitEnd(ack.seq)),
-            // `hear` has already ended the suspicion or noted that the zone is reachable.
+            // `hear` has already ended the suspicion or marked the zone as reachable.
             PingPurpose::Sign | PingPurpose::Check | PingPurpose::CheckNeighbour(_) => {}
             PingPurpose::CheckOther(suspect) => self.swim.checks.note_answer(&suspect),
         }
@@ -124,14 +121,17 @@ impl Protocol {
 
     /// Handles a request to confirm a suspicion.
     pub(in crate::proto) fn on_solicit(&mut self, from: &NodeId, solicit: &Solicit) {
-        if !self.swim.report_limit.take(from, self.cx.now.time) {
+        let is_allowed = self.swim.report_limit.take(from, self.cx.now.time);
+        if !is_allowed {
             self.cx.io.counters.helps_refused += 1;
             return;
         }
+
         if let Some(accusation) = zones::confirm_for_remote(&self.cx.members, from, solicit) {
             self.cx.send_part(from, kind::ACCUSATION, &accusation);
             return;
         }
+
         let accusation = Accusation {
             node_id: solicit.node_id.clone(),
             epoch: solicit.epoch,
@@ -148,38 +148,41 @@ impl Protocol {
         let Some(member) = self.cx.members.get(id).filter(|member| member.is_live()) else {
             return;
         };
-        let same = (member.body.epoch, member.body.incarnation)
-            == (accusation.epoch, accusation.incarnation);
-        let is_solicited =
-            |ping: &Pinged| ping.to == *id && matches!(ping.why, PingPurpose::Solicited);
-        if *id == self.me || !same || self.swim.prober.pings.values().any(is_solicited) {
+
+        let is_current = member.claim_version() == (accusation.epoch, accusation.incarnation);
+        if *id == self.me || !is_current {
             return;
         }
+
+        let mut pings = self.swim.prober.pings.values();
+        if pings.any(|ping| ping.to == *id && ping.is_solicited()) {
+            return;
+        }
+
         let seq = self.ping(id, PingPurpose::Solicited, Some(accusation));
-        let wait = self.swim.timeouts.for_any_ack(&self.cx.config);
-        self.cx
-            .io
-            .timers
-            .set(Timer::SolicitEnd(seq), self.cx.now.time + wait);
+        let deadline = self.cx.now.time + self.swim.timeouts.for_any_ack(&self.cx.config);
+        self.cx.io.timers.set(Timer::SolicitEnd(seq), deadline);
     }
 
     pub(in crate::proto) fn end_solicited(&mut self, seq: u64, paths: PathReports<'_>) {
         let Some(ping) = self.swim.prober.pings.get(&seq) else {
             return;
         };
-        let grace = LatePing::sent_at(ping.sent, &self.cx).grant_grace(
-            &mut self.cx,
-            &ping.to,
-            paths(&ping.to),
-        );
-        let until = grace.unwrap_or(ping.sent + self.swim.timeouts.before_confirmation(&self.cx));
-        if self.cx.now.time < until {
-            self.cx.io.timers.set(Timer::SolicitEnd(seq), until);
+
+        let late_ping = LatePing::sent_at(ping.sent, &self.cx);
+        let grace_end = late_ping.grant_grace(&mut self.cx, &ping.to, paths(&ping.to));
+        let timeout = self.swim.timeouts.before_confirmation(&self.cx);
+        let deadline = grace_end.unwrap_or(ping.sent + timeout);
+        if self.cx.now.time < deadline {
+            self.cx.io.timers.set(Timer::SolicitEnd(seq), deadline);
             return;
         }
+
         let Some(ping) = self.swim.prober.pings.remove(&seq) else {
             return;
         };
+
+        // If no message at all has arrived since the ping, the problem may be local.
         if self.swim.isolation.heard() > ping.sent {
             self.accuse(&ping.to, "no answer to a ping that a peer asked for");
         }

@@ -16,21 +16,21 @@ use crate::proto::time::millis;
 use crate::proto::{Context, Now, Protocol, ProtocolConfig, RingPlace, Time, Timer};
 use crate::{NodeId, NodeStatus};
 
-/// This node's turns in the schedule.
+/// This node's slots in the schedule.
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct Turns {
     schedule: Schedule,
     /// The clocks when the last period began.
     begun: Option<Now>,
-    /// The wall clock has kept pace since the period before. It jumps when set, and stands still on
-    /// paused time.
+    /// The wall clock has advanced with the monotonic clock since the previous period. It jumps
+    /// when it is set, and stands still on paused time.
     is_in_step: bool,
     /// The period, prober and time of the next ping. Invariant: `Timer::ExpectedPing` is set
     /// exactly while it is `Some`.
     expected: Option<(u64, NodeId, Time)>,
 }
 
-/// A node's place in one period of the schedule.
+/// A node's target and prober in one period of the schedule.
 struct Turn {
     target: NodeId,
     /// When this node probes, from the start of the period.
@@ -52,7 +52,8 @@ impl Turns {
     /// Sets the timer of the next period, which local health may postpone by whole periods.
     pub(super) fn plan_next_period(&mut self, cx: &mut Context, timeouts: &Timeouts) {
         let now = schedule_clocks(cx);
-        self.is_in_step = self.begun.is_some_and(|before| has_kept_pace(before, now));
+        let previous_start = self.begun;
+        self.is_in_step = previous_start.is_some_and(|start| has_kept_pace(start, now));
         self.begun = Some(now);
 
         let periods = timeouts.awareness.period_factor();
@@ -62,6 +63,7 @@ impl Turns {
             None => cx.now.time + cx.config.ping_interval * periods,
         };
         cx.io.timers.set(Timer::Period, next_start);
+
         debug_assert!(self.expected.is_some() || cx.io.timers.at(&Timer::ExpectedPing).is_none());
         if self.expected.is_none() {
             self.expect_next_ping(cx, timeouts);
@@ -72,28 +74,45 @@ impl Turns {
     /// a connected ring neighbour, since a probe that needs a handshake costs more and takes longer
     /// to fail.
     pub(in crate::proto) fn target(&mut self, cx: &mut Context) -> Option<NodeId> {
-        Some(self.turn(cx, period(cx))?.target)
+        let slot = self.turn(cx, period(cx))?;
+        Some(slot.target)
     }
 
-    /// The scheduled prober, if its ping has not come.
+    /// The scheduled prober, if its ping has not arrived.
     fn missing_prober(&self, cx: &Context) -> Option<NodeId> {
-        let (_, prober, due) = self.expected.as_ref()?;
+        let (_, prober, expected_at) = self.expected.as_ref()?;
         let member = cx.members.get(prober)?;
-        let is_missing = member.status == NodeStatus::Alive
-            && member.linked
-            && member.body.zone == *cx.members.my_zone() // another zone has its own schedule
-            && member.heard < Some(*due - cx.config.ping_interval / 4); // its clock may be ahead
-        is_missing.then(|| prober.clone())
+        if member.status != NodeStatus::Alive || !member.linked {
+            return None;
+        }
+
+        // Another zone has its own schedule.
+        if member.body.zone != *cx.members.my_zone() {
+            return None;
+        }
+
+        // The ping may have come early, if the prober's clock is ahead.
+        let earliest_arrival = *expected_at - cx.config.ping_interval / 4;
+        if member.heard >= Some(earliest_arrival) {
+            return None;
+        }
+
+        Some(prober.clone())
     }
 
     /// Replaces the expected ping with the one that follows it.
     fn expect_next_ping(&mut self, cx: &mut Context, timeouts: &Timeouts) {
-        let current = period(cx);
-        let last = self.expected.take().map_or(current, |(period, ..)| period);
-        let period = (last + 1).clamp(current, current + 1);
+        let current_period = period(cx);
+        let last_period = match self.expected.take() {
+            Some((period, ..)) => period,
+            None => current_period,
+        };
+
+        let period = (last_period + 1).clamp(current_period, current_period + 1);
         let Some(slot) = self.timed_turn(cx, period) else {
             return;
         };
+
         let expected_at = start_of(cx, period) + slot.probed_at;
         // One timeout is for the path, and one for the difference between the clocks.
         let deadline = expected_at + timeouts.for_ack(cx, &slot.prober) * 2;
@@ -103,7 +122,7 @@ impl Turns {
         }
     }
 
-    /// This node's turn, if the wall clock can time it.
+    /// This node's slot, if the wall clock can time it.
     fn timed_turn(&mut self, cx: &mut Context, period: u64) -> Option<Turn> {
         if self.is_in_step {
             self.turn(cx, period)
@@ -113,23 +132,29 @@ impl Turns {
     }
 
     fn turn(&mut self, cx: &mut Context, period: u64) -> Option<Turn> {
-        let me = RingPlace::of(cx.members.me());
-        let home = cx.members.local_part();
+        let my_place = RingPlace::of(cx.members.me());
+        let local_range = cx.members.local_part();
         let reach = cx.reach();
-        let others = &cx.members.ring()[home];
-        let rank = others.partition_point(|other| *other < me);
+
+        let others = &cx.members.ring()[local_range];
+        let rank = others.partition_point(|other| *other < my_place);
         let nodes = others.len() + 1;
+
         let step = self.schedule.step(period, nodes, reach)?;
-        let after = (rank + step) % nodes;
-        let before = (rank + nodes - step) % nodes;
-        let [target, prober] = [after, before].map(|at| &others[at - usize::from(at > rank)]);
-        let time =
-            |rank, place| schedule::offset(cx.config.ping_interval, (rank, place), step, nodes);
+        let target_rank = (rank + step) % nodes;
+        let prober_rank = (rank + nodes - step) % nodes;
+
+        // Ranks count this node, which `others` does not contain.
+        let place_at = |other_rank: usize| &others[other_rank - usize::from(other_rank > rank)];
+        let target = place_at(target_rank);
+        let prober = place_at(prober_rank);
+
+        let interval = cx.config.ping_interval;
         Some(Turn {
             target: target.node_id.clone(),
-            probes_at: time(rank, me.hash),
+            probes_at: schedule::offset(interval, (rank, my_place.hash), step, nodes),
             prober: prober.node_id.clone(),
-            probed_at: time(before, prober.hash),
+            probed_at: schedule::offset(interval, (prober_rank, prober.hash), step, nodes),
         })
     }
 }
@@ -142,7 +167,7 @@ impl Protocol {
         self.cx.schedule_origin_ms = Some(origin_ms);
     }
 
-    /// Probes the scheduled prober if its ping has not come, and goes on to the next period.
+    /// Probes the scheduled prober if its ping has not arrived, and continues with the next period.
     pub(in crate::proto) fn check_expected_ping(&mut self) {
         if let Some(prober) = self.swim.turns.missing_prober(&self.cx)
             && !self.swim.timeouts.awareness.misses_messages()
@@ -150,9 +175,9 @@ impl Protocol {
             self.cx.io.counters.pings_missed += 1;
             self.probe_now(&prober);
         }
-        self.swim
-            .turns
-            .expect_next_ping(&mut self.cx, &self.swim.timeouts);
+
+        let slots = &mut self.swim.turns;
+        slots.expect_next_ping(&mut self.cx, &self.swim.timeouts);
     }
 }
 
@@ -179,16 +204,18 @@ fn has_kept_pace(before: Now, after: Now) -> bool {
 }
 
 fn period_ms(config: &ProtocolConfig) -> u64 {
-    u64::try_from(config.ping_interval.as_millis())
-        .unwrap_or(1)
-        .max(1)
+    let interval_ms = config.ping_interval.as_millis();
+    u64::try_from(interval_ms).unwrap_or(1).max(1)
 }
 
 fn start_of(cx: &Context, period: u64) -> Time {
     let start_ms = period.saturating_mul(period_ms(&cx.config));
     let now = schedule_clocks(cx);
-    now.time + Duration::from_millis(start_ms.saturating_sub(now.wall_ms))
-        - Duration::from_millis(now.wall_ms.saturating_sub(start_ms))
+
+    // The start may be in the future or in the past, so one of these is zero.
+    let until_start = Duration::from_millis(start_ms.saturating_sub(now.wall_ms));
+    let since_start = Duration::from_millis(now.wall_ms.saturating_sub(start_ms));
+    now.time + until_start - since_start
 }
 
 #[cfg(test)]
@@ -197,26 +224,34 @@ mod tests {
 
     #[test]
     fn a_wall_clock_that_stands_still_leaves_the_period_as_it_is() {
-        let (mut a, mut b) = (core("a"), core("b"));
+        let mut a = core("a");
+        let mut b = core("b");
         connect(&mut a, &mut b, at(0));
+
         for ms in (0..20_000).step_by(10) {
             let now = Now {
                 wall_ms: WALL_MS + 990,
                 ..at(ms)
             };
             a.handle_timeout(now);
-            while let messages @ [_, ..] = &sent(&drain(&mut a))[..] {
+
+            // Exchange messages until `a` has nothing more to send.
+            loop {
+                let messages = sent(&drain(&mut a));
+                if messages.is_empty() {
+                    break;
+                }
+
                 for (_, bytes) in messages {
-                    b.handle_message(&id("a"), bytes, now);
+                    b.handle_message(&id("a"), &bytes, now);
                 }
                 for (_, bytes) in sent(&drain(&mut b)) {
                     a.handle_message(&id("b"), &bytes, now);
                 }
             }
         }
-        assert_eq!(
-            (a.cx.io.counters.probes, a.cx.io.counters.pings_missed),
-            (20, 0)
-        );
+
+        assert_eq!(a.cx.io.counters.probes, 20);
+        assert_eq!(a.cx.io.counters.pings_missed, 0);
     }
 }
