@@ -186,7 +186,7 @@ impl Driver {
         #[cfg(feature = "testing")]
         let versions = test_clocks
             .as_ref()
-            .map_or(versions, |shared| shared.versions());
+            .map_or(versions, |clocks| clocks.versions());
         Ok(Arc::new(Self {
             off: RwLock::new(lifecycle::reconfigure::switched_off(&config)),
             sources: Mutex::default(),
@@ -266,9 +266,9 @@ impl Driver {
     /// not running.
     pub(crate) fn presences(
         &self,
-        fits: impl Fn(&BTreeMap<String, String>) -> bool,
+        matches_tags: impl Fn(&BTreeMap<String, String>) -> bool,
     ) -> Option<Vec<(NodeId, Presence, Instant)>> {
-        self.lifecycle.readable()?.presences(fits)
+        self.lifecycle.readable()?.presences(matches_tags)
     }
 
     /// Reads from the core; `None` if the node is not running.
@@ -277,8 +277,8 @@ impl Driver {
     }
 
     pub(crate) fn local_node(&self) -> NodeInfo {
-        if let Some(running) = self.read_core(Protocol::local_node) {
-            return running;
+        if let Some(node) = self.read_core(Protocol::local_node) {
+            return node;
         }
         let setup = self.setup();
         let tags = lock(&self.settings).tags.clone();

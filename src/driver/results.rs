@@ -90,21 +90,21 @@ impl fmt::Display for Explanation {
             let names: Vec<_> = member.accusers.iter().map(NodeId::as_str).collect();
             write!(f, "\n  reported by {}", names.join(", "))?;
         }
-        if let Some(left) = member.suspicion_ends_in {
-            write!(f, "; final check in {left:.1?}")?;
+        if let Some(remaining) = member.suspicion_ends_in {
+            write!(f, "; final check in {remaining:.1?}")?;
         }
-        if let Some(seen) = member.sees_this_node_at {
+        if let Some(address) = member.sees_this_node_at {
             write!(
                 f,
-                "\n  sees this node at {seen}, which is not the advertised address"
+                "\n  sees this node at {address}, which is not the advertised address"
             )?;
         }
         match &self.connection {
             Some(link) => {
-                let who = if link.dialled { "dialled" } else { "accepted" };
+                let direction = if link.dialled { "dialled" } else { "accepted" };
                 write!(
                     f,
-                    "\n  connected to {} ({who}), round trip {:.1?}",
+                    "\n  connected to {} ({direction}), round trip {:.1?}",
                     link.remote, link.rtt
                 )?;
                 write!(
@@ -134,15 +134,15 @@ impl fmt::Display for Explanation {
             )?;
         }
         if let Some(close) = &self.last_close {
-            let who = if close.by_peer {
+            let closer = if close.by_peer {
                 "the peer"
             } else {
                 "this node"
             };
-            let at = identity::written(close.at);
+            let closed_at = identity::written(close.at);
             write!(
                 f,
-                "\n  last closed at {at} by {who}: {} ({:#x}) {}",
+                "\n  last closed at {closed_at} by {closer}: {} ({:#x}) {}",
                 close.name, close.code, close.reason
             )?;
         }

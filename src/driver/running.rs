@@ -210,15 +210,15 @@ impl Running {
 
     fn step_if<R>(
         &self,
-        may: impl FnOnce(&Core) -> bool,
+        is_allowed: impl FnOnce(&Core) -> bool,
         input: impl FnOnce(&mut Core, Now) -> R,
     ) -> Option<R> {
         let mut slot = self.core.lock();
-        let core = slot.as_mut().filter(|core| may(core))?;
+        let core = slot.as_mut().filter(|core| is_allowed(core))?;
         let now = core.now(self.clock);
         let result = input(core, now);
         self.feed_key(&mut core.protocol, now);
-        let lines = self.settle(core);
+        let after_unlock = self.settle(core);
         #[cfg(feature = "metrics")]
         core.note_queues();
         #[cfg(feature = "metrics")]
@@ -226,7 +226,7 @@ impl Running {
         drop(slot); // recorders and log subscribers run unlocked
         #[cfg(feature = "metrics")]
         self.meter.record(&samples);
-        drop(lines);
+        drop(after_unlock);
         Some(result)
     }
 
@@ -237,10 +237,10 @@ impl Running {
 
     pub(super) fn presences(
         &self,
-        fits: impl Fn(&BTreeMap<String, String>) -> bool,
+        matches_tags: impl Fn(&BTreeMap<String, String>) -> bool,
     ) -> Option<Vec<(NodeId, Presence, Instant)>> {
         let presences = self
-            .read_core(|protocol| protocol.presences(fits))?
+            .read_core(|protocol| protocol.presences(matches_tags))?
             .into_iter();
         let since = |(id, presence): (NodeId, Presence)| {
             let since = self
@@ -292,24 +292,28 @@ impl Running {
         not(feature = "metrics"),
         expect(unused_variables, reason = "only metrics tell the two apart")
     )]
-    pub(super) fn take(&self, way: &'static str, input: impl FnOnce(&mut Protocol, Now)) -> u64 {
+    pub(super) fn take(
+        &self,
+        send_mode: &'static str,
+        input: impl FnOnce(&mut Protocol, Now),
+    ) -> u64 {
         #[cfg(feature = "metrics")]
-        let mut took = std::time::Duration::ZERO;
+        let mut elapsed = std::time::Duration::ZERO;
         let receive = |Core { protocol, .. }: &mut Core, now| {
             #[cfg(feature = "metrics")]
-            let begun = clock::monotonic();
-            let before = protocol.records_taken();
+            let started_at = clock::monotonic();
+            let count_before = protocol.records_taken();
             input(protocol, now);
             #[cfg(feature = "metrics")]
-            (took = begun.elapsed());
-            protocol.records_taken() - before
+            (elapsed = started_at.elapsed());
+            protocol.records_taken() - count_before
         };
-        let taken = self.step_if(|_| true, receive);
+        let record_count = self.step_if(|_| true, receive);
         #[cfg(feature = "metrics")]
-        if taken > Some(0) {
-            self.meter.applied(way, took);
+        if record_count > Some(0) {
+            self.meter.applied(send_mode, elapsed);
         }
-        taken.unwrap_or(0)
+        record_count.unwrap_or(0)
     }
 }
 
@@ -325,8 +329,8 @@ impl Core {
 
     #[cfg(feature = "metrics")]
     fn note_queues(&mut self) {
-        for (longest, (_, length)) in self.longest.iter_mut().zip(self.protocol.queues()) {
-            *longest = length.max(*longest);
+        for (peak_len, (_, length)) in self.longest.iter_mut().zip(self.protocol.queues()) {
+            *peak_len = length.max(*peak_len);
         }
     }
 }
@@ -340,8 +344,8 @@ pub(super) struct SeedWakers {
 
 impl SeedWakers {
     pub(super) fn wake(&self, number: u64) {
-        if let Some(waiting) = self.waiting.get(&number) {
-            waiting.notify_one();
+        if let Some(waker) = self.waiting.get(&number) {
+            waker.notify_one();
         }
     }
 }

@@ -58,8 +58,8 @@ impl Driver {
 
     /// The record or the tombstone under a key.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn last_write(&self, of: &StateType, key: &str) -> Option<SyncableState> {
-        self.read_core(|protocol| protocol.as_store().last_write(of, key))?
+    pub(crate) fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
+        self.read_core(|protocol| protocol.as_store().last_write(state_type, key))?
     }
 
     /// Drops the puts of this node's registers that the store no longer has, and the removals of
@@ -96,7 +96,7 @@ impl Driver {
 
     pub(crate) fn member_values(
         &self,
-        of: &StateType,
+        state_type: &StateType,
         key: &str,
         tags_match: fn(&BTreeMap<String, String>) -> bool,
     ) -> Option<MemberValues> {
@@ -110,7 +110,7 @@ impl Driver {
             };
             let mut page = Some(0);
             while let Some(first) = page {
-                let (records, next) = protocol.states_from(of, first);
+                let (records, next) = protocol.states_from(state_type, first);
                 for record in records.into_iter().filter(|record| record.key == key) {
                     if protocol
                         .node(&record.source_node)
@@ -130,40 +130,40 @@ impl Driver {
 /// Writes.
 impl Driver {
     /// Fails if this node's certificate does not allow it to write the type.
-    pub(crate) fn check_grant(&self, of: &StateType) -> Option<Result<(), Error>> {
-        self.command(|protocol, now| protocol.check_grant(of, now))
+    pub(crate) fn check_grant(&self, state_type: &StateType) -> Option<Result<(), Error>> {
+        self.command(|protocol, now| protocol.check_grant(state_type, now))
     }
 
     pub(crate) fn write_record(
         &self,
-        of: &StateType,
+        state_type: &StateType,
         key: &str,
         value: Value,
         options: Options,
     ) -> Option<Result<SyncableState, Error>> {
-        self.command(|protocol, now| protocol.broadcast(of, key, value, options, now))
+        self.command(|protocol, now| protocol.broadcast(state_type, key, value, options, now))
     }
 
     /// Writes a record, and removes those under the `old` keys in the same step.
     pub(crate) fn replace_records(
         &self,
-        of: &StateType,
+        state_type: &StateType,
         old: &[String],
         new: (&str, Value),
         options: Options,
     ) -> Option<Result<SyncableState, Error>> {
-        self.command(|protocol, now| protocol.replace(of, old, new, options, now))
+        self.command(|protocol, now| protocol.replace(state_type, old, new, options, now))
     }
 
     /// Removes a record, if there is one. Fails without the grant for its type.
     pub(crate) fn remove_record(
         &self,
-        of: &StateType,
+        state_type: &StateType,
         key: &str,
     ) -> Option<Result<Option<SyncableState>, Error>> {
         self.command(|protocol, now| {
-            protocol.check_grant(of, now)?;
-            Ok(protocol.remove(of, key, now))
+            protocol.check_grant(state_type, now)?;
+            Ok(protocol.remove(state_type, key, now))
         })
     }
 
@@ -184,13 +184,13 @@ pub(crate) struct RecordEditor<'a> {
 }
 
 impl RecordEditor<'_> {
-    pub(crate) fn check_grant(&self, of: &StateType) -> Result<(), Error> {
-        self.protocol.check_grant(of, self.now)
+    pub(crate) fn check_grant(&self, state_type: &StateType) -> Result<(), Error> {
+        self.protocol.check_grant(state_type, self.now)
     }
 
     /// The record or the tombstone under a key.
-    pub(crate) fn last_write(&self, of: &StateType, key: &str) -> Option<SyncableState> {
-        self.protocol.as_store().last_write(of, key)
+    pub(crate) fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
+        self.protocol.as_store().last_write(state_type, key)
     }
 
     /// A version for a write that is to win over `version`, which was found in `record`.
@@ -202,24 +202,25 @@ impl RecordEditor<'_> {
     /// stored record wins.
     pub(crate) fn write(
         &mut self,
-        of: &StateType,
+        state_type: &StateType,
         key: &str,
         value: Value,
         version: Option<u64>,
         options: Options,
     ) -> Result<Option<SyncableState>, Error> {
         match version {
-            Some(version) => self
-                .protocol
-                .write_at((of, key), (version, value), options, self.now),
+            Some(version) => {
+                self.protocol
+                    .write_at((state_type, key), (version, value), options, self.now)
+            }
             None => self
                 .protocol
-                .broadcast(of, key, value, options, self.now)
+                .broadcast(state_type, key, value, options, self.now)
                 .map(Some),
         }
     }
 
-    pub(crate) fn remove(&mut self, of: &StateType, key: &str) -> Option<SyncableState> {
-        self.protocol.remove(of, key, self.now)
+    pub(crate) fn remove(&mut self, state_type: &StateType, key: &str) -> Option<SyncableState> {
+        self.protocol.remove(state_type, key, self.now)
     }
 }

@@ -36,13 +36,13 @@ impl Driver {
     /// a provider of its own, the program decides on the format.
     pub(crate) fn check_for_table(
         &self,
-        of: &StateType,
+        state_type: &StateType,
         key: &str,
         value: &Value,
     ) -> Result<(), Error> {
-        let check = lock(&self.tables).get(of).copied();
+        let check = lock(&self.tables).get(state_type).copied();
         match check {
-            Some(check) if !self.has_provider(of) => check(of, key, value),
+            Some(check) if !self.has_provider(state_type) => check(state_type, key, value),
             _ => Ok(()),
         }
     }

@@ -28,12 +28,12 @@ pub(crate) struct TestClocks {
 impl TestClocks {
     /// Makes the clocks for the nodes that this thread creates while it is on a network in memory.
     pub(crate) fn enter() -> Arc<Self> {
-        let advanced = Mutex::new(clock::monotonic());
+        let advanced_at = Mutex::new(clock::monotonic());
         let clocks = Arc::new(Self {
             versions: Lamport::default(),
             runtime: Handle::current(),
             created_at: clock::monotonic(),
-            advanced,
+            advanced: advanced_at,
         });
         CURRENT.set(Arc::downgrade(&clocks));
         clocks
@@ -56,12 +56,12 @@ impl TestClocks {
     /// earlier one.
     pub(super) fn advance(&self) {
         let _paused = self.runtime.enter(); // a provider's thread would read the real clock
-        let mut advanced = lock(&self.advanced);
-        let pause_ms = millis(advanced.elapsed()).min(PAUSE_MAX_MS);
-        if pause_ms > 0 {
-            *advanced = clock::monotonic();
-            let later = self.versions.last() + pause_ms * lamport::COUNTED_PER_MS;
-            self.versions.witness(later, wall_ms(clock::wall_now()));
+        let mut advanced_at = lock(&self.advanced);
+        let step_ms = millis(advanced_at.elapsed()).min(PAUSE_MAX_MS);
+        if step_ms > 0 {
+            *advanced_at = clock::monotonic();
+            let version = self.versions.last() + step_ms * lamport::COUNTED_PER_MS;
+            self.versions.witness(version, wall_ms(clock::wall_now()));
         }
     }
 }

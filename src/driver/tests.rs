@@ -40,8 +40,8 @@ struct World {
     authority: Authority,
 }
 
-fn world(weather: Weather) -> World {
-    let network = Network::new(7, weather);
+fn world(conditions: Weather) -> World {
+    let network = Network::new(7, conditions);
     memory::enter(&network);
     World {
         network,
@@ -55,10 +55,10 @@ impl World {
         started(self.config(&format!("n{number}"), number, &seeds)).await
     }
 
-    fn config(&self, name: &str, at: u8, seeds: &[u8]) -> Config {
+    fn config(&self, name: &str, host_number: u8, seeds: &[u8]) -> Config {
         Config {
             enabled: true,
-            bind_address: address(at).ip(),
+            bind_address: address(host_number).ip(),
             bind_port: PORT,
             seeds: seeds
                 .iter()
@@ -91,16 +91,16 @@ pub(super) async fn started(config: Config) -> Cluster {
 }
 
 /// Waits for a condition. Returns the virtual time that took.
-pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) -> Duration {
-    let begun: Instant = clock::monotonic();
+pub(super) async fn until(label: &str, mut condition: impl FnMut() -> bool) -> Duration {
+    let started_at: Instant = clock::monotonic();
     while !condition() {
         assert!(
-            begun.elapsed() < Duration::from_secs(600),
-            "condition not met in time: {what}"
+            started_at.elapsed() < Duration::from_secs(600),
+            "condition not met in time: {label}"
         );
         sleep(Duration::from_millis(2)).await;
     }
-    begun.elapsed()
+    started_at.elapsed()
 }
 
 fn holds(cluster: &Cluster, node: &str, status: NodeStatus) -> bool {
@@ -153,12 +153,12 @@ async fn nodes_form_share_lose_one_and_take_it_back() {
 async fn a_second_process_that_copies_its_address_too_does_not_take_a_living_nodes_place() {
     let world = world(Weather::default());
     let fleet = world.fleet(3).await;
-    let copied = Some(address(2).to_string());
-    let twin = Config {
-        advertise_address: copied,
+    let copied_address = Some(address(2).to_string());
+    let duplicate = Config {
+        advertise_address: copied_address,
         ..world.config("n2", 9, &[1, 3])
     };
-    let error = Cluster::new(twin).unwrap().start().await.unwrap_err();
+    let error = Cluster::new(duplicate).unwrap().start().await.unwrap_err();
     assert!(matches!(error, Error::DuplicateNodeId { .. }), "{error}");
     let epoch = fleet[1].local_node().epoch;
     assert!(
@@ -173,12 +173,12 @@ async fn a_second_process_that_copies_its_address_too_does_not_take_a_living_nod
 async fn an_epoch_lies_beyond_the_one_that_is_remembered_unless_no_peer_would_let_that_in() {
     let node = world(Weather::default()).node(1).await;
     let now = crate::proto::time::wall_ms(clock::wall_now());
-    let next = |remembered| node.driver().begin_epoch(remembered).unwrap().1;
-    assert!(next(now + 48 * 3_600_000) < now + 60_000);
-    assert!((now + 3_600_001..now + 3_602_000).contains(&next(now + 3_600_000)));
+    let next_epoch = |saved_epoch| node.driver().begin_epoch(saved_epoch).unwrap().1;
+    assert!(next_epoch(now + 48 * 3_600_000) < now + 60_000);
+    assert!((now + 3_600_001..now + 3_602_000).contains(&next_epoch(now + 3_600_000)));
     crate::util::sync::lock(&node.driver().settings).last_epoch = now + 48 * 3_600_000;
     assert!(
-        next(0) < now + 60_000,
+        next_epoch(0) < now + 60_000,
         "an earlier run of this handle had a wrong clock"
     );
 }
@@ -187,27 +187,27 @@ async fn an_epoch_lies_beyond_the_one_that_is_remembered_unless_no_peer_would_le
 #[tokio::test(start_paused = true)]
 async fn runs_that_start_from_one_file_with_an_epoch_ahead_of_the_clock_draw_their_epochs() {
     let node = world(Weather::default()).node(1).await;
-    let remembered = crate::proto::time::wall_ms(clock::wall_now()) + 3_600_000;
+    let saved_epoch = crate::proto::time::wall_ms(clock::wall_now()) + 3_600_000;
     let epochs = [(); 8].map(|()| {
         crate::util::sync::lock(&node.driver().settings).last_epoch = 0;
-        node.driver().begin_epoch(remembered).unwrap().1
+        node.driver().begin_epoch(saved_epoch).unwrap().1
     });
     assert!(epochs.iter().any(|epoch| *epoch != epochs[0]), "{epochs:?}");
 }
 
 /// Applies up to `most` ready changes to `seen`.
-fn fold(stream: &mut StateStream, seen: &mut BTreeMap<String, SyncableState>, most: usize) {
-    for change in std::iter::from_fn(|| stream.next().now_or_never()).take(most) {
+fn fold(stream: &mut StateStream, copy: &mut BTreeMap<String, SyncableState>, max_changes: usize) {
+    for change in std::iter::from_fn(|| stream.next().now_or_never()).take(max_changes) {
         match change.expect("the cluster stands") {
             StateChange::Put { new, old } => {
-                let held = seen.insert(new.key.clone(), new);
+                let previous = copy.insert(new.key.clone(), new);
                 assert!(
-                    old.is_none() || old == held,
-                    "{old:?} was told to be replaced, {held:?} is held"
+                    old.is_none() || old == previous,
+                    "{old:?} was told to be replaced, {previous:?} is held"
                 );
             }
             StateChange::Removed { old } | StateChange::Expired { old } => {
-                _ = seen.remove(&old.key);
+                _ = copy.remove(&old.key);
             }
             lagged @ StateChange::Lagged { .. } => panic!("{lagged:?}"),
         }
@@ -244,15 +244,15 @@ async fn paused_time_stands_while_a_handler_works_on_its_thread() {
         .on_message("echo", |_, bytes| async move { Ok(bytes) })
         .unwrap();
     for _ in 0..20 {
-        let begun = clock::monotonic();
+        let started_at = clock::monotonic();
         let answer = fleet[0]
             .request(&id("n2"), "echo", "x", Duration::from_secs(1))
             .await;
         assert_eq!(answer.unwrap(), "x");
         assert!(
-            begun.elapsed() < Duration::from_millis(100),
+            started_at.elapsed() < Duration::from_millis(100),
             "{:?}",
-            begun.elapsed()
+            started_at.elapsed()
         );
     }
 }
@@ -260,29 +260,29 @@ async fn paused_time_stands_while_a_handler_works_on_its_thread() {
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_id_fails_the_start_only_if_no_seed_admits_the_node() {
     let world = world(Weather::default());
-    let _taken = started(world.config("x", 1, &[])).await;
+    let _first_owner = started(world.config("x", 1, &[])).await;
     let good = started(world.config("good", 2, &[])).await;
     let x = started(world.config("x", 3, &[1, 2])).await;
     assert!(good.is_alive(&id("x")) && x.is_alive(&id("good")));
     // All seeds of a file are dialled, and a silent one delays the outcome for longer than a start
     // waits.
     let dir = tempfile::tempdir().unwrap();
-    let list = dir.path().join("seeds");
+    let seeds_file = dir.path().join("seeds");
     std::fs::write(
-        &list,
+        &seeds_file,
         [1, 2, 99]
             .map(|number| address(number).to_string())
             .join("\n"),
     )
     .unwrap();
     drop(x);
-    let again = Config {
-        seeds_file: Some(list),
+    let config = Config {
+        seeds_file: Some(seeds_file),
         ..world.config("x", 5, &[])
     };
-    let _x = started(again).await;
+    let _x = started(config).await;
     for seeds in [&[1][..], &[1, 99]] {
-        let begun = clock::monotonic();
+        let started_at = clock::monotonic();
         let error = Cluster::new(world.config("x", 4, seeds))
             .unwrap()
             .start()
@@ -292,7 +292,7 @@ async fn a_duplicate_id_fails_the_start_only_if_no_seed_admits_the_node() {
             matches!(&error, Error::DuplicateNodeId { incumbent, .. } if incumbent == "10.0.0.1:7946")
         );
         assert_eq!(
-            begun.elapsed() < Duration::from_secs(1),
+            started_at.elapsed() < Duration::from_secs(1),
             seeds.len() == 1,
             "a silent one is waited for"
         );
@@ -311,8 +311,8 @@ impl SigningKey for Busy {
     }
 
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>> {
-        if let Some(meanwhile) = lock(&self.meanwhile).take() {
-            meanwhile();
+        if let Some(callback) = lock(&self.meanwhile).take() {
+            callback();
         }
         let signer = self
             .key
@@ -352,7 +352,7 @@ async fn changes_during_a_start_apply_after_it() {
             .issue_for(&id("a"), Validity::days(7))
             .unwrap(),
     );
-    let end = renewed.not_after();
+    let expires_at = renewed.not_after();
     *lock(&busy.meanwhile) = Some(Box::new(move || {
         let (done, changing) = std::sync::mpsc::channel::<()>();
         std::thread::spawn(move || {
@@ -380,7 +380,8 @@ async fn changes_during_a_start_apply_after_it() {
     .await;
     until("it has its certificate", || {
         let told = cluster.local_node().certificate_end.unwrap();
-        told.duration_since(end).unwrap_or_default() < Duration::from_secs(1) && told <= end
+        told.duration_since(expires_at).unwrap_or_default() < Duration::from_secs(1)
+            && told <= expires_at
     })
     .await;
 }
@@ -393,15 +394,18 @@ async fn a_start_that_nobody_looks_at_any_more_holds_up_no_stop() {
         ..world.config("a", 1, &[9])
     };
     let cluster = Cluster::new(config).unwrap();
-    let mut saved = Box::pin(cluster.start());
+    let mut abandoned_start = Box::pin(cluster.start());
     assert!(
-        saved.as_mut().now_or_never().is_none(),
+        abandoned_start.as_mut().now_or_never().is_none(),
         "it reads the state file, and waits for its seed"
     );
     // Paused time runs ahead of the thread that reads the file: no limit would hold.
     cluster.stop().await.unwrap();
     assert!(cluster.start().await.unwrap().is_some());
-    assert!(matches!(saved.await, Err(Error::StoppedWhileStarting)));
+    assert!(matches!(
+        abandoned_start.await,
+        Err(Error::StoppedWhileStarting)
+    ));
     assert!(
         cluster.is_running(),
         "the start that was given up takes nothing from the next one"
@@ -473,7 +477,7 @@ mod recorded {
     #[tokio::test(start_paused = true)]
     async fn a_node_that_is_cut_off_says_so() {
         let recorder = PrometheusBuilder::new().build_recorder();
-        let _kept = metrics::set_default_local_recorder(&recorder);
+        let _recorder_guard = metrics::set_default_local_recorder(&recorder);
         let world = world(Weather::default());
         let fleet = world.fleet(3).await;
         let isolated = || gauge(&recorder, &fleet[0], r#"phalanx_isolated{node_id="n1""#);
@@ -495,14 +499,14 @@ mod recorded {
         #[tokio::test(start_paused = true)]
         async fn a_burst_shows_after_it_is_over() {
             let recorder = PrometheusBuilder::new().build_recorder();
-            let _kept = metrics::set_default_local_recorder(&recorder);
+            let _recorder_guard = metrics::set_default_local_recorder(&recorder);
             let fleet = world(Weather::default()).fleet(2).await;
-            let [length, longest] = ["length", "length_max"].map(|what| {
+            let [length, longest] = ["length", "length_max"].map(|suffix| {
                 let recorder = &recorder;
                 move |node: &Cluster, queue: &str| {
                     let node_id = node.node_id();
                     let series =
-                        format!(r#"phalanx_queue_{what}{{node_id="{node_id}",queue="{queue}""#);
+                        format!(r#"phalanx_queue_{suffix}{{node_id="{node_id}",queue="{queue}""#);
                     gauge(recorder, node, &series)
                 }
             });
@@ -534,13 +538,13 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn on_a_lossy_network_nobody_is_taken_for_dead_and_everything_arrives() {
-        let weather = Weather {
+        let conditions = Weather {
             loss: 0.03,
             duplication: 0.02,
             jitter: Duration::from_millis(2),
             ..Weather::default()
         };
-        let world = world(weather);
+        let world = world(conditions);
         let fleet = world.fleet(5).await;
         for round in 0..40_u32 {
             let writer = &fleet[round as usize % 5];
@@ -574,30 +578,32 @@ mod slow {
     async fn a_watch_read_while_records_change_ends_with_what_there_is() {
         let world = world(Weather::default());
         let node = world.node(1).await;
-        let of = StateType::shared("routes");
+        let state_type = StateType::shared("routes");
         for sim_seed in 0..20 {
             let mut rng = fastrand::Rng::with_seed(sim_seed);
             for key in 0..2_000 {
-                node.broadcast(of.clone(), key.to_string(), &key).unwrap();
+                node.broadcast(state_type.clone(), key.to_string(), &key)
+                    .unwrap();
             }
-            let (mut stream, mut seen) = (node.watch(&of), BTreeMap::new());
+            let (mut stream, mut copy) = (node.watch(&state_type), BTreeMap::new());
             for step in 0..60 {
                 for _ in 0..rng.usize(..20) {
                     let key = rng.u32(..2_500).to_string();
                     if rng.bool() {
-                        node.broadcast(of.clone(), key, &(step, "anew")).unwrap();
+                        node.broadcast(state_type.clone(), key, &(step, "anew"))
+                            .unwrap();
                     } else {
-                        node.remove(of.clone(), key).unwrap();
+                        node.remove(state_type.clone(), key).unwrap();
                     }
                 }
-                fold(&mut stream, &mut seen, rng.usize(..120));
+                fold(&mut stream, &mut copy, rng.usize(..120));
             }
-            fold(&mut stream, &mut seen, usize::MAX);
+            fold(&mut stream, &mut copy, usize::MAX);
             let there = node
-                .states(&of)
+                .states(&state_type)
                 .into_iter()
                 .map(|record| (record.key.clone(), record));
-            assert_eq!(seen, there.collect(), "sim seed {sim_seed}");
+            assert_eq!(copy, there.collect(), "sim seed {sim_seed}");
         }
     }
 }

@@ -50,7 +50,7 @@ impl RunHost {
     /// core. Returns the number of records in it.
     async fn receive(
         &self,
-        way: &'static str,
+        metric_label: &'static str,
         from: &NodeId,
         packet: &Bytes,
         input: impl FnOnce(&mut Protocol, Now),
@@ -63,11 +63,11 @@ impl RunHost {
         if run.has_retired() {
             return 0;
         }
-        let taken = run.take(way, |protocol, now| {
+        let record_count = run.take(metric_label, |protocol, now| {
             verified.lend(protocol, |protocol| input(protocol, now));
         });
         run.turn.yield_if_over().await;
-        taken
+        record_count
     }
 }
 
@@ -135,9 +135,9 @@ impl TransportHost for RunHost {
 
     fn connected(&self, peer: &NodeId, introduction: Introduction, link: ConnectionInfo) {
         if let Some(run) = self.run() {
-            run.remember(peer, |end| {
-                end.dial_error = None;
-                end.unanswered_at = None;
+            run.remember(peer, |history| {
+                history.dial_error = None;
+                history.unanswered_at = None;
             });
             run.is_connected.send_replace(true);
             run.step(|protocol, now| {
@@ -156,7 +156,7 @@ impl TransportHost for RunHost {
                 by_peer: closed.by_peer,
                 at: clock::wall_now(),
             };
-            run.remember(peer, |end| end.close = Some(close));
+            run.remember(peer, |history| history.close = Some(close));
             #[cfg(feature = "authority")]
             if closed.by_peer {
                 run.note_refusal(closed.cause.number());
@@ -167,35 +167,36 @@ impl TransportHost for RunHost {
         }
     }
 
-    fn dial_failed(&self, peer: &NodeId, address: SocketAddr, why: &Error) {
+    fn dial_failed(&self, peer: &NodeId, address: SocketAddr, error: &Error) {
         if let Some(run) = self.run() {
             tracing::debug!(
                 target: "phalanx::driver::host",
                 %peer,
                 %address,
-                error = %OneLine(why),
+                error = %OneLine(error),
                 "dialling failed"
             );
-            run.remember(peer, |end| {
-                end.dial_error = Some(why.to_string());
-                end.unanswered_at = matches!(why, Error::Unreachable { .. }).then(clock::wall_now);
+            run.remember(peer, |history| {
+                history.dial_error = Some(error.to_string());
+                history.unanswered_at =
+                    matches!(error, Error::Unreachable { .. }).then(clock::wall_now);
             });
             run.note_unreachable(peer);
-            let refused = match why {
+            let refusal_code = match error {
                 Error::Refused { code, .. } => Some(CloseCode(*code)),
                 _ => None,
             };
             #[cfg(feature = "authority")]
-            if let Some(CloseCode(code)) = refused {
+            if let Some(CloseCode(code)) = refusal_code {
                 run.note_refusal(code);
             }
-            run.step(|protocol, now| protocol.handle_dial_failed(peer, refused, now));
+            run.step(|protocol, now| protocol.handle_dial_failed(peer, refusal_code, now));
         }
     }
 
-    fn round_trip(&self, peer: &NodeId, least: Duration) {
+    fn round_trip(&self, peer: &NodeId, min_rtt: Duration) {
         if let Some(run) = self.run() {
-            run.step(|protocol, _| protocol.handle_round_trip(peer, least));
+            run.step(|protocol, _| protocol.handle_round_trip(peer, min_rtt));
         }
     }
 
@@ -205,14 +206,19 @@ impl TransportHost for RunHost {
         }
     }
 
-    fn message<'a>(&'a self, from: &'a NodeId, bytes: Bytes, way: Way) -> HostWork<'a, usize> {
+    fn message<'a>(
+        &'a self,
+        from: &'a NodeId,
+        bytes: Bytes,
+        send_mode: Way,
+    ) -> HostWork<'a, usize> {
         Box::pin(async move {
-            let input = |protocol: &mut Protocol, now| match way {
+            let input = |protocol: &mut Protocol, now| match send_mode {
                 Way::Datagram => protocol.handle_datagram(from, &bytes, now),
                 Way::Stream => protocol.handle_message(from, &bytes, now),
             };
-            let taken = self.receive("message", from, &bytes, input).await;
-            usize::try_from(taken).unwrap_or(usize::MAX)
+            let record_count = self.receive("message", from, &bytes, input).await;
+            usize::try_from(record_count).unwrap_or(usize::MAX)
         })
     }
 
@@ -270,9 +276,9 @@ impl TransportHost for RunHost {
     }
 
     #[cfg(feature = "metrics")]
-    fn handshake(&self, dialled: bool, result: &'static str, took: Duration) {
+    fn handshake(&self, dialled: bool, result: &'static str, elapsed: Duration) {
         if let Some(run) = self.run() {
-            run.meter.handshake(dialled, result, took);
+            run.meter.handshake(dialled, result, elapsed);
         }
     }
 }

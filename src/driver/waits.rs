@@ -25,7 +25,7 @@ impl Driver {
         self.lifecycle.is_synced()
     }
 
-    pub(crate) async fn wait_synced(&self, limit: Duration) -> Result<Synced, Error> {
+    pub(crate) async fn wait_synced(&self, time_limit: Duration) -> Result<Synced, Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
         let mut synced = run.synced();
         drop(run); // do not keep it alive while waiting
@@ -36,7 +36,7 @@ impl Driver {
                 .ok()
                 .and_then(|peers| *peers)
         };
-        match self.within(limit, waiting).await? {
+        match self.within(time_limit, waiting).await? {
             Some(Some(peers)) => Ok(Synced {
                 peers,
                 silent_seeds: self.silent_seeds().map_or(0, |seeds| seeds.len()),
@@ -44,7 +44,7 @@ impl Driver {
             Some(None) => Err(Error::NotRunning),
             None => Err(Error::Timeout {
                 what: "the first sync with peers".into(),
-                limit,
+                limit: time_limit,
                 remedy: "check that the seeds answer, or wait longer; the first node of a cluster may go on without"
                     .into(),
             }),
@@ -57,7 +57,7 @@ impl Driver {
     /// no progress after the return, so the caller can tell how far it got.
     pub(crate) async fn within<R: Send + 'static>(
         &self,
-        limit: Duration,
+        time_limit: Duration,
         waiting: impl Future<Output = R> + Send + 'static,
     ) -> Result<Option<R>, Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
@@ -73,7 +73,7 @@ impl Driver {
         });
         let mut task = AbortOnDrop(
             run.runtime
-                .spawn(async move { timeout(limit, waiting).await.ok() }),
+                .spawn(async move { timeout(time_limit, waiting).await.ok() }),
         );
         drop(run);
         let result = tokio::select! {
@@ -90,13 +90,13 @@ impl Driver {
     /// the caller's; without either it never ends.
     pub(crate) fn expiry(
         driver: Option<&Self>,
-        limit: Duration,
+        time_limit: Duration,
     ) -> impl Future<Output = ()> + use<> {
-        let of_node = driver.and_then(Self::run).map(|run| run.runtime.clone());
+        let node_runtime = driver.and_then(Self::run).map(|run| run.runtime.clone());
         async move {
-            if let Some(runtime) = of_node.or_else(|| Handle::try_current().ok()) {
+            if let Some(runtime) = node_runtime.or_else(|| Handle::try_current().ok()) {
                 let mut timer =
-                    AbortOnDrop(runtime.spawn(boxed(async move { sleep(limit).await })));
+                    AbortOnDrop(runtime.spawn(boxed(async move { sleep(time_limit).await })));
                 if (&mut timer.0).await.is_ok() {
                     return;
                 }

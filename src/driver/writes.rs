@@ -73,7 +73,7 @@ impl Driver {
     pub(crate) async fn broadcast_many_flushed(
         self: &Arc<Self>,
         states: Vec<SyncableState>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<usize, Error> {
         let samples = one_of_each_type(&states);
         for slice in states.chunks(BATCH_LEN).chain([&samples[..]]) {
@@ -139,14 +139,14 @@ impl Driver {
             }
             Ok(counted.load(SeqCst))
         };
-        self.within(limit, flushing).await?.unwrap_or_else(|| {
+        self.within(timeout, flushing).await?.unwrap_or_else(|| {
             let taken = taken.load(SeqCst);
             let remedy = format!(
                 "{taken} were taken and are on their way; write more slowly, or wait longer"
             );
             Err(Error::Timeout {
                 what: format!("the flush of {count} records"),
-                limit,
+                limit: timeout,
                 remedy,
             })
         })
@@ -174,6 +174,6 @@ fn write_slice(
     protocol.check_many(slice, now)?;
     protocol.refuse_many(slice)?;
     let accepted = protocol.take_many(unwritten.take(SLICE_LEN).collect(), now);
-    let (last, _) = protocol.written_and_waiting();
-    Ok((accepted, last))
+    let (last_number, _) = protocol.written_and_waiting();
+    Ok((accepted, last_number))
 }

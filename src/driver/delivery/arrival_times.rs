@@ -35,12 +35,12 @@ impl ArrivalTimes {
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         // Zero if the writer's clock is ahead.
-        let took = now.saturating_sub(Duration::from_millis(written_ms));
+        let elapsed = now.saturating_sub(Duration::from_millis(written_ms));
         let mut batches = lock(&self.batches);
         if batches.len() == SAMPLES_MAX {
             batches.pop_front();
         }
-        batches.push_back((source, took, records));
+        batches.push_back((source, elapsed, records));
     }
 
     /// Takes samples until `end`.
@@ -56,7 +56,7 @@ impl ArrivalTimes {
     pub(crate) fn samples(&self) -> Vec<(NodeId, Duration)> {
         let batches = lock(&self.batches).clone().into_iter().rev();
         batches
-            .flat_map(|(source, took, records)| std::iter::repeat_n((source, took), records))
+            .flat_map(|(source, elapsed, records)| std::iter::repeat_n((source, elapsed), records))
             .take(SAMPLES_MAX)
             .collect()
     }

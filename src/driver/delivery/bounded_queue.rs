@@ -71,12 +71,12 @@ impl<T> BoundedQueue<T> {
         self.push_as(Rank::Usual, item);
     }
 
-    pub(super) fn push_as(&self, rank: Rank, item: T) {
+    pub(super) fn push_as(&self, priority: Rank, item: T) {
         let mut state = lock(&self.state);
         if state.closed {
             return;
         }
-        let is_full = match rank {
+        let is_full = match priority {
             Rank::Bulk => state.waiting >= self.capacity,
             Rank::Usual => state.waiting - state.bulk >= self.capacity,
             Rank::Vital => false,
@@ -91,9 +91,9 @@ impl<T> BoundedQueue<T> {
         // The reader only sleeps on an empty queue, and a notification costs even when nobody
         // sleeps.
         let was_empty = state.items.is_empty();
-        state.items.push_back((Item::Next(item), rank));
+        state.items.push_back((Item::Next(item), priority));
         state.waiting += 1;
-        state.bulk += usize::from(rank == Rank::Bulk);
+        state.bulk += usize::from(priority == Rank::Bulk);
         self.longest.note(state.waiting);
         let waker = state.waker.take();
         drop(state);
@@ -119,7 +119,7 @@ impl<T> BoundedQueue<T> {
 
     /// Closes the queue and discards its items.
     pub(in crate::driver) fn abandon(&self) {
-        let thrown = {
+        let discarded = {
             let mut state = lock(&self.state);
             state.closed = true;
             state.waiting = 0;
@@ -127,7 +127,7 @@ impl<T> BoundedQueue<T> {
             std::mem::take(&mut state.items)
         };
         self.close();
-        drop(thrown); // user code may run in a drop: not under the lock
+        drop(discarded); // user code may run in a drop: not under the lock
     }
 
     #[cfg(test)]
@@ -138,9 +138,9 @@ impl<T> BoundedQueue<T> {
 
     /// Waits for the next item; `None` once the queue is closed and drained.
     pub(super) fn next_blocking(&self) -> Option<Item<T>> {
-        let empty = |state: &mut State<T>| state.items.is_empty() && !state.closed;
+        let must_wait = |state: &mut State<T>| state.items.is_empty() && !state.closed;
         self.arrived
-            .wait_while(lock(&self.state), empty)
+            .wait_while(lock(&self.state), must_wait)
             .unwrap_or_else(PoisonError::into_inner)
             .pop()
     }
@@ -169,8 +169,8 @@ impl<T> BoundedQueue<T> {
 
 impl<T> State<T> {
     fn pop(&mut self) -> Option<Item<T>> {
-        let (item, rank) = self.items.pop_front()?;
-        self.bulk -= usize::from(rank == Rank::Bulk);
+        let (item, priority) = self.items.pop_front()?;
+        self.bulk -= usize::from(priority == Rank::Bulk);
         self.waiting -= usize::from(matches!(item, Item::Next(_)));
         Some(item)
     }
@@ -189,10 +189,10 @@ mod tests {
         assert_eq!(queue.next_blocking(), Some(Item::Next(0)));
         queue.push(5_000);
         queue.push(5_001);
-        let rest = queue.drain();
-        assert_eq!(rest.len(), 1_023 + 1 + 1 + 1);
+        let remaining = queue.drain();
+        assert_eq!(remaining.len(), 1_023 + 1 + 1 + 1);
         assert_eq!(
-            rest[1_023..],
+            remaining[1_023..],
             [Item::Lagged(6), Item::Next(5_000), Item::Lagged(1)]
         );
         assert_eq!(queue.drain(), []);
@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn bulk_items_leave_the_others_their_places_and_a_vital_one_is_never_dropped() {
         let queue = BoundedQueue::with_capacity(2);
-        let ranks = [
+        let priorities = [
             Rank::Bulk,
             Rank::Bulk,
             Rank::Bulk,
@@ -210,8 +210,8 @@ mod tests {
             Rank::Usual,
             Rank::Vital,
         ];
-        for (number, rank) in ranks.into_iter().enumerate() {
-            queue.push_as(rank, number);
+        for (number, priority) in priorities.into_iter().enumerate() {
+            queue.push_as(priority, number);
         }
         let next = Item::Next;
         assert_eq!(

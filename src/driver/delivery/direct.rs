@@ -90,7 +90,7 @@ impl Driver {
         to: &NodeId,
         channel: &str,
         message: Bytes,
-        limit: Duration,
+        time_limit: Duration,
     ) -> Result<Bytes, Error> {
         self.deliver(
             to,
@@ -99,7 +99,7 @@ impl Driver {
                 wants_answer: true,
             },
             message,
-            limit,
+            time_limit,
         )
         .await
     }
@@ -110,24 +110,24 @@ impl Driver {
         to: &NodeId,
         head: Head,
         message: Bytes,
-        limit: Duration,
+        time_limit: Duration,
     ) -> Result<Bytes, Error> {
-        let sent = Arc::new(AtomicBool::new(false));
-        let replied = match self.ask(to, &head, message, &sent)? {
-            Ok(asking) => match self.within(limit, asking).await {
+        let was_sent = Arc::new(AtomicBool::new(false));
+        let replied = match self.ask(to, &head, message, &was_sent)? {
+            Ok(asking) => match self.within(time_limit, asking).await {
                 // The node stopped meanwhile. A caller that retries must know that the message may
                 // have arrived.
-                Err(_) if sent.load(SeqCst) => Some(Err(DirectFault::Lost {
+                Err(_) if was_sent.load(SeqCst) => Some(Err(DirectFault::Lost {
                     may_have_arrived: true,
                 })),
                 replied => replied?,
             },
             Err(fault) => Some(Err(fault)),
         };
-        let may_have_arrived = sent.load(SeqCst);
+        let may_have_arrived = was_sent.load(SeqCst);
         let fault = match replied {
             None => DirectFault::TimedOut {
-                limit,
+                limit: time_limit,
                 may_have_arrived,
             },
             Some(Err(DirectFault::Lost { .. })) => DirectFault::Lost { may_have_arrived },
@@ -155,7 +155,7 @@ impl Driver {
         to: &NodeId,
         head: &Head,
         message: Bytes,
-        sent: &Arc<AtomicBool>,
+        was_sent: &Arc<AtomicBool>,
     ) -> Result<Result<PendingReply, DirectFault>, Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
         if *to == self.node_id {
@@ -163,7 +163,7 @@ impl Driver {
                 to.clone(),
                 head.clone(),
                 message,
-                Arc::clone(sent),
+                Arc::clone(was_sent),
             );
             return Ok(Ok(Box::pin(asking)));
         }
@@ -185,7 +185,7 @@ impl Driver {
             to.clone(),
             peer.address,
             (head.encode(), message),
-            Arc::clone(sent),
+            Arc::clone(was_sent),
         );
         Ok(Ok(Box::pin(
             asking.instrument(log::message(&self.node_id, &peer)),
@@ -224,10 +224,10 @@ impl Channels {
     /// Delivers a message of this node to itself, within the limits of one to a peer.
     async fn ask_own(
         self: Arc<Self>,
-        me: NodeId,
+        local_id: NodeId,
         head: Head,
         message: Bytes,
-        sent: Arc<AtomicBool>,
+        was_sent: Arc<AtomicBool>,
     ) -> Result<Reply, DirectFault> {
         let encoded = head.encode();
         let _lane = self.own_lanes.enter(&encoded).await;
@@ -237,18 +237,18 @@ impl Channels {
         let Some(quota) = quota else {
             return Ok(no_handler());
         };
-        let take = loop {
+        let body_handler = loop {
             let freed = quota.freed.notified();
-            let refused = match self.offer(&me, &encoded, message.len()) {
-                Ok(take) => break take,
+            let rejection = match self.offer(&local_id, &encoded, message.len()) {
+                Ok(body_handler) => break body_handler,
                 Err(refused) => refused,
             };
-            if refused != refusal(Outcome::Busy) || timeout(OWN_PATIENCE, freed).await.is_err() {
-                return Ok(refused);
+            if rejection != refusal(Outcome::Busy) || timeout(OWN_PATIENCE, freed).await.is_err() {
+                return Ok(rejection);
             }
         };
-        sent.store(true, SeqCst);
-        take(message).await.map_err(|_| DirectFault::Lost {
+        was_sent.store(true, SeqCst);
+        body_handler(message).await.map_err(|_| DirectFault::Lost {
             may_have_arrived: true,
         })
     }
@@ -332,8 +332,13 @@ impl Channels {
     ) -> Result<Subscription, Error> {
         let messages = self.read(name)?;
         let id = messages.id;
-        let (end, ended) = watch::channel(false);
-        let serve = serve(messages, handler.into(), ended, Arc::clone(&self.panics));
+        let (unsubscribe, unsubscribed) = watch::channel(false);
+        let serve = serve(
+            messages,
+            handler.into(),
+            unsubscribed,
+            Arc::clone(&self.panics),
+        );
         let job = run(&self.threads, boxed(serve)).map_err(|source| Error::System {
             action: "start a thread for a handler of messages",
             source,
@@ -345,7 +350,7 @@ impl Channels {
                 channels.forget(&channel, id);
                 channels.threads.forget(job);
             }
-            end.send_replace(true);
+            unsubscribe.send_replace(true);
         }))
     }
 
@@ -378,12 +383,12 @@ impl Channels {
 }
 
 fn run_on_own_runtime(threads: &Threads, task: BoxedTask) -> io::Result<Option<u64>> {
-    let (built, result) = std::sync::mpsc::channel();
+    let (error_sender, build_error) = std::sync::mpsc::channel();
     // Built on the new thread: if spawning failed, the runtime would be dropped inside the
     // caller's, which panics.
     let work = move || match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
-            drop(built);
+            drop(error_sender);
             runtime.block_on(task);
         }
         Err(error) => {
@@ -393,12 +398,12 @@ fn run_on_own_runtime(threads: &Threads, task: BoxedTask) -> io::Result<Option<u
                 advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
                 "no runtime for a message handler; it is not called"
             );
-            let _ = built.send(error); // awaited if the node has started
+            let _ = error_sender.send(error); // awaited if the node has started
         }
     };
     let job = threads.run("phalanx-messages", work)?;
     if job.is_none()
-        && let Ok(error) = result.recv()
+        && let Ok(error) = build_error.recv()
     {
         return Err(error);
     }
@@ -418,17 +423,17 @@ pub(in crate::driver) fn no_handler() -> Reply {
 async fn serve(
     mut messages: DirectMessages,
     handler: Arc<Handler>,
-    mut ended: watch::Receiver<bool>,
+    mut unsubscribed: watch::Receiver<bool>,
     panics: Arc<AtomicU64>,
 ) {
     let mut running = JoinSet::new();
-    let mut faults = Repeats::default();
+    let mut panic_log = Repeats::default();
     loop {
         tokio::select! {
             biased;
             // Merely dropping the `Subscription` keeps the handler.
-            Ok(_) = ended.wait_for(|ended| *ended) => break,
-            Some(result) = running.join_next() => note_panic(result, &mut faults, &panics),
+            Ok(_) = unsubscribed.wait_for(|ended| *ended) => break,
+            Some(result) = running.join_next() => note_panic(result, &mut panic_log, &panics),
             message = messages.messages.recv(), if running.len() < DIRECT_RUNNING_MAX => match message {
                 Some(message) => {
                     running.spawn(boxed(handle(Arc::clone(&handler), message)));
@@ -439,17 +444,17 @@ async fn serve(
     }
     drop(messages);
     while let Some(result) = running.join_next().await {
-        note_panic(result, &mut faults, &panics);
+        note_panic(result, &mut panic_log, &panics);
     }
 }
 
 /// Logs and counts a handler's panic, if its task has ended in one.
-fn note_panic(ended: Result<(), JoinError>, faults: &mut Repeats, panics: &AtomicU64) {
-    let Err(error) = ended else { return };
+fn note_panic(result: Result<(), JoinError>, panic_log: &mut Repeats, panics: &AtomicU64) {
+    let Err(error) = result else { return };
     let Ok(payload) = error.try_into_panic() else {
         return;
     };
-    if let Some(times) = faults.note(clock::monotonic()) {
+    if let Some(times) = panic_log.note(clock::monotonic()) {
         tracing::warn!(
             target: "phalanx::driver::direct",
             times,
@@ -526,14 +531,14 @@ struct Reservation {
 
 impl Reservation {
     fn take(quota: &Arc<Quota>, peer: &NodeId, bytes: usize) -> Option<Self> {
-        let mut used = lock(&quota.used);
-        let Usage { all, of_peer } = &mut *used;
-        let before = of_peer.get(peer).copied().unwrap_or_default();
-        let more = all.with(bytes, 1)?;
-        let mine = before.with(bytes, DIRECT_WAITING_SHARES)?;
-        *all = more;
-        quota.longest.note(more.messages);
-        of_peer.insert(peer.clone(), mine);
+        let mut usage = lock(&quota.used);
+        let Usage { all, of_peer } = &mut *usage;
+        let previous = of_peer.get(peer).copied().unwrap_or_default();
+        let total = all.with(bytes, 1)?;
+        let peer_usage = previous.with(bytes, DIRECT_WAITING_SHARES)?;
+        *all = total;
+        quota.longest.note(total.messages);
+        of_peer.insert(peer.clone(), peer_usage);
         Some(Self {
             quota: Arc::clone(quota),
             peer: peer.clone(),
@@ -544,12 +549,12 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut used = lock(&self.quota.used);
-        let Usage { all, of_peer } = &mut *used;
+        let mut usage = lock(&self.quota.used);
+        let Usage { all, of_peer } = &mut *usage;
         *all = all.without(self.bytes);
-        if let Some(mine) = of_peer.get_mut(&self.peer) {
-            *mine = mine.without(self.bytes);
-            if mine.messages == 0 {
+        if let Some(peer_usage) = of_peer.get_mut(&self.peer) {
+            *peer_usage = peer_usage.without(self.bytes);
+            if peer_usage.messages == 0 {
                 of_peer.remove(&self.peer);
             }
         }

@@ -109,17 +109,17 @@ impl<T: Publishable> Subscribers<T> {
         if readers.is_empty() {
             return;
         }
-        let rank = event.rank();
+        let priority = event.rank();
         let event = Arc::new(event);
         for reader in readers.values() {
             match reader {
                 _ if reader.skips_records() && event.is_record_change() => {}
                 Reader::Callback(subscriber) => {
-                    subscriber.queue.push_as(rank, Arc::clone(&event));
+                    subscriber.queue.push_as(priority, Arc::clone(&event));
                     let _ = self.start_thread(subscriber); // `subscribe` has logged a failure
                 }
                 Reader::Stream { queue, wants, .. } if wants(&event) => {
-                    queue.push_as(rank, Arc::clone(&event));
+                    queue.push_as(priority, Arc::clone(&event));
                 }
                 Reader::Stream { .. } => {}
             }
@@ -160,8 +160,8 @@ impl<T: Publishable> Subscribers<T> {
         }
     }
 
-    pub(crate) fn stream(self: &Arc<Self>, wants: fn(&T) -> bool) -> Listening<T> {
-        self.add_stream(wants, false)
+    pub(crate) fn stream(self: &Arc<Self>, filter: fn(&T) -> bool) -> Listening<T> {
+        self.add_stream(filter, false)
     }
 
     /// A stream of all items but the changes of records, which then need not be made.
@@ -170,11 +170,11 @@ impl<T: Publishable> Subscribers<T> {
         self.add_stream(|_| true, true)
     }
 
-    fn add_stream(self: &Arc<Self>, wants: fn(&T) -> bool, skips_records: bool) -> Listening<T> {
+    fn add_stream(self: &Arc<Self>, filter: fn(&T) -> bool, skips_records: bool) -> Listening<T> {
         let queue = Arc::new(BoundedQueue::with_capacity(self.capacity));
         let id = self.add(Reader::Stream {
             queue: Arc::clone(&queue),
-            wants,
+            wants: filter,
             skips_records,
         });
         Listening {
@@ -287,10 +287,13 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    pub(in crate::driver) fn new(id: u64, end: impl FnOnce() + Send + Sync + 'static) -> Self {
+    pub(in crate::driver) fn new(
+        id: u64,
+        on_unsubscribe: impl FnOnce() + Send + Sync + 'static,
+    ) -> Self {
         Self {
             id,
-            end: Box::new(end),
+            end: Box::new(on_unsubscribe),
         }
     }
 
@@ -327,12 +330,15 @@ impl<T: Publishable> Listening<T> {
     pub(crate) fn follow(mut self, callback: impl Fn(&T) + Send + 'static) -> Subscription {
         let subscribers = Arc::clone(&self.subscribers);
         let id = self.id;
-        let started = subscribers.threads.run_task(Box::pin(async move {
+        let spawn_result = subscribers.threads.run_task(Box::pin(async move {
             while let Some(item) = self.recv().await {
                 guarded("a subscriber of events", || callback(&item));
             }
         }));
-        let job = started.inspect_err(warn_of_missing_thread).ok().flatten();
+        let job = spawn_result
+            .inspect_err(warn_of_missing_thread)
+            .ok()
+            .flatten();
         Subscription::new(id, move || {
             subscribers.unsubscribe(id);
             subscribers.threads.forget(job);

@@ -145,31 +145,32 @@ impl MapQueue {
 
     /// Queues a page of the store, which thus has its place among the changes. Returns whether
     /// there is a store.
-    pub(crate) fn read_page(&self, driver: &Driver, first: u32) -> bool {
+    pub(crate) fn read_page(&self, driver: &Driver, page_start: u32) -> bool {
         let Some(run) = driver.lifecycle.readable() else {
             return false;
         };
         run.give_way();
-        run.read_core(|core| self.push_page(core, run.clock, first))
+        run.read_core(|core| self.push_page(core, run.clock, page_start))
             .is_some()
     }
 
-    fn push_page(&self, core: &Core, clock: CoreClock, first: u32) {
-        let (page, next) = core.as_store().packed_page(&self.of, first);
+    fn push_page(&self, core: &Core, clock: CoreClock, page_start: u32) {
+        let (page, next_page) = core.as_store().packed_page(&self.of, page_start);
         let mut waiting = lock(&self.waiting);
         for batch in page {
             waiting.push(MapInput::Changes(Arc::new(QueuedBatch { batch, clock })));
         }
-        waiting.push(MapInput::PageEnd(next));
+        waiting.push(MapInput::PageEnd(next_page));
     }
 
-    fn push_changes(&self, batch: &Arc<QueuedBatch>, stored: TypeSize) {
-        let stored = stored.bytes + (stored.records + stored.tombstones) * RECORD_OVERHEAD;
+    fn push_changes(&self, batch: &Arc<QueuedBatch>, type_size: TypeSize) {
+        let stored_size =
+            type_size.bytes + (type_size.records + type_size.tombstones) * RECORD_OVERHEAD;
         let mut waiting = lock(&self.waiting);
         if waiting.has_lagged {
             return;
         }
-        if waiting.size > ROOM_MIN + 2 * stored {
+        if waiting.size > ROOM_MIN + 2 * stored_size {
             waiting.push(MapInput::Lagged);
         } else {
             waiting.push(MapInput::Changes(Arc::clone(batch)));
@@ -179,11 +180,11 @@ impl MapQueue {
 
 impl MapQueues {
     /// Adds a queue, which begins with `Lagged`.
-    pub(crate) fn add(&self, of: StateType, reader: Weak<dyn MapReader>) -> Arc<MapQueue> {
+    pub(crate) fn add(&self, state_type: StateType, reader: Weak<dyn MapReader>) -> Arc<MapQueue> {
         let mut waiting = WaitingInputs::default();
         waiting.push(MapInput::Lagged);
         let queue = Arc::new(MapQueue {
-            of,
+            of: state_type,
             reader,
             waiting: Mutex::new(waiting),
         });
@@ -202,10 +203,10 @@ impl MapQueues {
         read(&self.0).iter().filter_map(count).collect()
     }
 
-    pub(super) fn follow(&self, of: &StateType) -> bool {
+    pub(super) fn follow(&self, state_type: &StateType) -> bool {
         read(&self.0)
             .iter()
-            .any(|queue| queue.of == *of && !lock(&queue.waiting).is_muted)
+            .any(|queue| queue.of == *state_type && !lock(&queue.waiting).is_muted)
     }
 
     /// Queues a batch, and returns the maps that must be woken once the core is unlocked.
@@ -228,17 +229,17 @@ impl MapQueues {
     }
 
     /// Passes on the news for tables that concerns maps too.
-    pub(super) fn notify(&self, news: &TableInput) {
-        self.push_to_each(|of| match news {
-            TableInput::Reset if of.is_per_node() => Some(MapInput::Members),
+    pub(super) fn notify(&self, input: &TableInput) {
+        self.push_to_each(|state_type| match input {
+            TableInput::Reset if state_type.is_per_node() => Some(MapInput::Members),
             TableInput::Synced => Some(MapInput::Synced),
-            TableInput::Mark(mark) => Some(MapInput::Mark(mark.clone())),
+            TableInput::Mark(barrier) => Some(MapInput::Mark(barrier.clone())),
             _ => None,
         });
     }
 
     pub(in crate::driver) fn note_members(&self) {
-        self.push_to_each(|of| of.is_per_node().then_some(MapInput::Members));
+        self.push_to_each(|state_type| state_type.is_per_node().then_some(MapInput::Members));
     }
 
     pub(in crate::driver) fn note_new_store(&self) {

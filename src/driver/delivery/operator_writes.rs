@@ -25,9 +25,9 @@ pub(in crate::driver) fn written(core: &Protocol, change: &StateChange) -> Optio
     if !is_operator() {
         return None;
     }
-    let changed = change.record()?;
-    let last = core
+    let record = change.record()?;
+    let last_write = core
         .as_store()
-        .last_write(&changed.state_type, &changed.key)?;
-    (last.source_node == core.local_node().node_id).then_some(last)
+        .last_write(&record.state_type, &record.key)?;
+    (last_write.source_node == core.local_node().node_id).then_some(last_write)
 }

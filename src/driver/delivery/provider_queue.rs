@@ -67,17 +67,21 @@ impl ProviderQueue {
         }
     }
 
-    pub(in crate::driver) fn retain(&mut self, wanted: impl FnMut(&SyncableState) -> bool) {
+    pub(in crate::driver) fn retain(&mut self, keep: impl FnMut(&SyncableState) -> bool) {
         self.unpack();
-        self.records.retain(wanted);
+        self.records.retain(keep);
         self.drop_index();
     }
 
-    pub(in crate::driver) fn take(&mut self, most: usize) -> ProviderBatch {
-        if self.packed.front().is_some_and(|first| first.len() > most) {
+    pub(in crate::driver) fn take(&mut self, max_len: usize) -> ProviderBatch {
+        if self
+            .packed
+            .front()
+            .is_some_and(|first| first.len() > max_len)
+        {
             self.unpack(); // the limit was lowered meanwhile
         }
-        let mut len = most.min(self.records.len());
+        let mut len = max_len.min(self.records.len());
         let mut batch = ProviderBatch {
             unpacked: self.records.drain(..len).collect(),
             packed: Vec::new(),
@@ -86,7 +90,7 @@ impl ProviderQueue {
         while self
             .packed
             .front()
-            .is_some_and(|next| len + next.len() <= most)
+            .is_some_and(|next| len + next.len() <= max_len)
             && let Some(delivery) = self.packed.pop_front()
         {
             len += delivery.len();
@@ -149,11 +153,11 @@ mod tests {
 
     #[test]
     fn a_short_queue_keeps_every_version() {
-        let mut pending = ProviderQueue::default();
+        let mut queue = ProviderQueue::default();
         for version in 1..=100 {
-            pending.add(record(0, version).into());
+            queue.add(record(0, version).into());
         }
-        let versions: Vec<_> = pending
+        let versions: Vec<_> = queue
             .take(200)
             .to_vec()
             .iter()
@@ -164,14 +168,14 @@ mod tests {
 
     #[test]
     fn a_long_queue_is_no_longer_than_there_are_keys() {
-        let mut pending = ProviderQueue::default();
+        let mut queue = ProviderQueue::default();
         for version in 1..=100_000_u64 {
-            pending.add(record(usize::try_from(version % 5_000).unwrap(), version).into());
+            queue.add(record(usize::try_from(version % 5_000).unwrap(), version).into());
         }
-        assert_eq!(pending.len(), 5_000);
+        assert_eq!(queue.len(), 5_000);
         let mut newest = HashMap::new();
-        while !pending.is_empty() {
-            for record in pending.take(100).to_vec() {
+        while !queue.is_empty() {
+            for record in queue.take(100).to_vec() {
                 newest.insert(record.key, record.version);
             }
         }
@@ -181,17 +185,17 @@ mod tests {
 
     #[test]
     fn packed_and_unpacked_records_keep_their_order_within_the_limit_of_a_call() {
-        let mut pending = ProviderQueue::default();
+        let mut queue = ProviderQueue::default();
         for version in 1..=9 {
             if version == 3 {
-                pending.push(record(0, version));
+                queue.push(record(0, version));
             } else {
-                pending.add(record(0, version).into());
+                queue.add(record(0, version).into());
             }
         }
-        let calls = [(); 3].map(|()| pending.take(4).versions().collect::<Vec<_>>());
+        let calls = [(); 3].map(|()| queue.take(4).versions().collect::<Vec<_>>());
         assert_eq!(calls, [vec![1, 2, 3, 4], vec![5, 6, 7, 8], vec![9]]);
-        assert!(pending.is_empty());
+        assert!(queue.is_empty());
     }
 
     mod slow {
@@ -202,10 +206,10 @@ mod tests {
             use proptest::prelude::*;
             let steps = proptest::collection::vec((0_usize..6_000, 0_usize..300), 1..60);
             proptest!(crate::dev::cases::proptest(32), |(steps in steps)| {
-                let mut pending = ProviderQueue::default();
+                let mut queue = ProviderQueue::default();
                 let mut version = 0;
                 let mut written = HashMap::new();
-                let mut heard = HashMap::<String, u64>::new();
+                let mut delivered = HashMap::<String, u64>::new();
                 let mut hear = |batch: ProviderBatch| for record in batch.to_vec() {
                     let before = heard.insert(record.key, record.version);
                     assert!(before.is_none_or(|before| before < record.version));
@@ -216,15 +220,15 @@ mod tests {
                         let new = record(usize::try_from(version * 7_919 % 6_007).unwrap(), version);
                         written.insert(new.key.clone(), version);
                         if version % 97 == 0 {
-                            pending.push(new);
+                            queue.push(new);
                         } else {
-                            pending.add(new.into());
+                            queue.add(new.into());
                         }
                     }
-                    hear(pending.take(takes));
+                    hear(queue.take(takes));
                 }
-                while !pending.is_empty() {
-                    hear(pending.take(100));
+                while !queue.is_empty() {
+                    hear(queue.take(100));
                 }
                 prop_assert_eq!(written, heard);
             });

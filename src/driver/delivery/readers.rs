@@ -38,9 +38,9 @@ impl Driver {
     pub(crate) fn watch_for_table(
         self: &Arc<Self>,
         state_type: &StateType,
-        room: usize,
+        capacity: usize,
     ) -> StateStream {
-        StateStream::new(self, state_type, room, ChangeReader::Feed)
+        StateStream::new(self, state_type, capacity, ChangeReader::Feed)
     }
 
     pub(crate) fn register_provider(
@@ -85,7 +85,9 @@ impl Driver {
             EventData::Started { .. } => self.watchers.notify_tables(&TableInput::Reset),
             EventData::Switched { state_type, .. } => {
                 self.watchers
-                    .notify_tables_of(&TableInput::Reset, |of| of.as_str() == state_type);
+                    .notify_tables_of(&TableInput::Reset, |table_type| {
+                        table_type.as_str() == state_type
+                    });
             }
             _ if event.kind == EventKind::ClusterStopped => {
                 self.watchers.notify_tables(&TableInput::Reset);
@@ -100,14 +102,14 @@ impl Driver {
         let subscribers = Arc::clone(&self.subscribers);
         let watchers = Arc::clone(&self.watchers);
         let providers = Arc::clone(&self.providers);
-        RecordListeners::new(move |of| {
-            let records = providers.has(of);
-            let has_readers = subscribers.has_readers() || watchers.watch(of);
+        RecordListeners::new(move |state_type| {
+            let records = providers.has(state_type);
+            let has_readers = subscribers.has_readers() || watchers.watch(state_type);
             let changes = has_readers || (records && operator_writes::is_operator());
             Heard {
                 changes,
                 records,
-                map: watchers.maps.follow(of),
+                map: watchers.maps.follow(state_type),
             }
         })
     }

@@ -78,7 +78,7 @@ impl Threads {
         &self,
         name: &str,
         has_thread: &AtomicBool,
-        job: impl FnOnce() -> Job,
+        make_job: impl FnOnce() -> Job,
     ) -> io::Result<()> {
         if !self.have_begun() || has_thread.swap(true, SeqCst) {
             return Ok(());
@@ -89,7 +89,7 @@ impl Threads {
             has_thread.store(false, SeqCst);
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let spawned = (self.spawn)(name, job());
+        let spawned = (self.spawn)(name, make_job());
         if spawned.is_err() {
             *failed_at = Some(now);
         }
@@ -109,12 +109,12 @@ impl Threads {
         job: impl FnOnce() + Send + 'static,
     ) -> io::Result<Option<u64>> {
         {
-            let mut waiting = lock(&self.waiting);
+            let mut deferred = lock(&self.waiting);
             if !self.have_begun() {
-                waiting.last += 1;
-                let number = waiting.last;
-                waiting.jobs.insert(number, (name, Box::new(job)));
-                return Ok(Some(number));
+                deferred.last += 1;
+                let id = deferred.last;
+                deferred.jobs.insert(id, (name, Box::new(job)));
+                return Ok(Some(id));
             }
         }
         (self.spawn)(name, Box::new(job))?;
@@ -130,14 +130,14 @@ impl Threads {
             runtime.spawn(task);
             return Ok(None);
         }
-        let mut waiting = lock(&self.waiting);
+        let mut deferred = lock(&self.waiting);
         if !self.have_begun() {
-            waiting.last += 1;
-            let number = waiting.last;
-            waiting.tasks.insert(number, task);
-            return Ok(Some(number));
+            deferred.last += 1;
+            let id = deferred.last;
+            deferred.tasks.insert(id, task);
+            return Ok(Some(id));
         }
-        drop(waiting);
+        drop(deferred);
         send_task(&self.background()?, task)?;
         Ok(None)
     }
@@ -164,18 +164,18 @@ impl Threads {
         Ok(queue)
     }
 
-    pub(crate) fn forget(&self, number: Option<u64>) {
-        let Some(number) = number else { return };
-        let job = lock(&self.waiting).jobs.remove(&number);
-        let task = lock(&self.waiting).tasks.remove(&number);
+    pub(crate) fn forget(&self, id: Option<u64>) {
+        let Some(id) = id else { return };
+        let job = lock(&self.waiting).jobs.remove(&id);
+        let task = lock(&self.waiting).tasks.remove(&id);
         drop((job, task)); // user code may run in a drop: not under the lock
     }
 
     /// Spawns the deferred jobs. If the system runs out of threads, the rest wait for the next
     /// call.
     pub(in crate::driver) fn begin(&self) -> io::Result<()> {
-        let mut waiting = lock(&self.waiting);
-        while let Some((number, (name, job))) = waiting.jobs.pop_first() {
+        let mut deferred = lock(&self.waiting);
+        while let Some((id, (name, job))) = deferred.jobs.pop_first() {
             // Shared, because a failed spawn drops its closure.
             let lent = Arc::new(Mutex::new(Some(job)));
             let job = Arc::clone(&lent);
@@ -188,14 +188,14 @@ impl Threads {
             if let Err(error) = (self.spawn)(name, Box::new(run)) {
                 let job = lock(&lent).take();
                 if let Some(job) = job {
-                    waiting.jobs.insert(number, (name, job));
+                    deferred.jobs.insert(id, (name, job));
                 }
                 return Err(error);
             }
         }
-        if !waiting.tasks.is_empty() {
+        if !deferred.tasks.is_empty() {
             let queue = self.background()?;
-            for task in std::mem::take(&mut waiting.tasks).into_values() {
+            for task in std::mem::take(&mut deferred.tasks).into_values() {
                 send_task(&queue, task)?;
             }
         }
@@ -262,21 +262,21 @@ mod tests {
     #[test]
     fn a_job_waits_for_the_beginning_and_runs_at_once_after_it() {
         let threads = Threads::default();
-        let (ran, runs) = mpsc::channel();
+        let (sender, finished) = mpsc::channel();
         let job = |number| {
-            let ran = ran.clone();
+            let ran = sender.clone();
             move || ran.send(number).unwrap()
         };
         let first = threads.run("first", job(1)).unwrap();
         let second = threads.run("second", job(2)).unwrap();
-        assert!(first.is_some() && runs.try_recv().is_err());
+        assert!(first.is_some() && finished.try_recv().is_err());
         threads.forget(first);
         threads.begin().unwrap();
-        assert_eq!(runs.recv_timeout(Duration::from_secs(20)), Ok(2));
+        assert_eq!(finished.recv_timeout(Duration::from_secs(20)), Ok(2));
         threads.forget(second); // it runs: nothing waits
         assert_eq!(threads.run("third", job(3)).unwrap(), None);
-        assert_eq!(runs.recv_timeout(Duration::from_secs(20)), Ok(3));
+        assert_eq!(finished.recv_timeout(Duration::from_secs(20)), Ok(3));
         threads.begin().unwrap();
-        assert!(runs.try_recv().is_err());
+        assert!(finished.try_recv().is_err());
     }
 }

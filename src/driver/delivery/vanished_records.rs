@@ -60,11 +60,11 @@ impl Driver {
         let mut types = self.watchers.streamed_types();
         types.extend(self.providers.types());
         for state_type in types {
-            let mut next = Some(0);
-            while let Some(first) = next {
-                let (page, rest) = core.states_from(&state_type, first);
+            let mut next_page = Some(0);
+            while let Some(page_start) = next_page {
+                let (page, next_start) = core.states_from(&state_type, page_start);
                 lock(&self.last_seen).extend(page);
-                next = rest;
+                next_page = next_start;
             }
         }
         self.watchers

@@ -43,8 +43,9 @@ pub(crate) struct Watchers {
 impl Watchers {
     /// Publishes a change of the visible records.
     pub(crate) fn publish(&self, change: &StateChange) {
-        let hears =
-            |of: &StateType, watcher: &Watcher| !watcher.by_table || !of.stops_counting_at_death();
+        let hears = |state_type: &StateType, watcher: &Watcher| {
+            !watcher.by_table || !state_type.stops_counting_at_death()
+        };
         self.publish_to(change, 0, hears);
     }
 
@@ -64,7 +65,7 @@ impl Watchers {
         queues
             .iter()
             .filter(|(_, watcher)| !watcher.by_table)
-            .map(|((of, _), _)| of.clone())
+            .map(|((state_type, _), _)| state_type.clone())
             .collect()
     }
 
@@ -72,7 +73,7 @@ impl Watchers {
         &self,
         change: &StateChange,
         epoch: u64,
-        hears: impl Fn(&StateType, &Watcher) -> bool,
+        is_recipient: impl Fn(&StateType, &Watcher) -> bool,
     ) {
         let queues = read(&self.queues);
         if queues.is_empty() {
@@ -84,29 +85,29 @@ impl Watchers {
         let all = (state_type.clone(), 0)..=(state_type.clone(), u64::MAX);
         for (_, watcher) in queues
             .range(all)
-            .filter(|(_, watcher)| hears(state_type, watcher))
+            .filter(|(_, watcher)| is_recipient(state_type, watcher))
         {
             lock(&watcher.queue).push_change(change, epoch, self.have_old_records.load(SeqCst));
         }
     }
 
     /// Notifies all tables and maps.
-    pub(crate) fn notify_tables(&self, news: &TableInput) {
-        self.maps.notify(news);
-        self.notify_tables_of(news, |_| true);
+    pub(crate) fn notify_tables(&self, input: &TableInput) {
+        self.maps.notify(input);
+        self.notify_tables_of(input, |_| true);
     }
 
     pub(crate) fn notify_tables_of(
         &self,
-        news: &TableInput,
-        is_meant: impl Fn(&StateType) -> bool,
+        input: &TableInput,
+        matches_type: impl Fn(&StateType) -> bool,
     ) {
         let queues = read(&self.queues);
         for (_, watcher) in queues
             .iter()
-            .filter(|((of, _), watcher)| watcher.by_table && is_meant(of))
+            .filter(|((state_type, _), watcher)| watcher.by_table && matches_type(state_type))
         {
-            lock(&watcher.queue).push(news.clone());
+            lock(&watcher.queue).push(input.clone());
         }
     }
 
@@ -213,7 +214,7 @@ impl StateStream {
     /// A put that a later page covers is skipped: that page has the current value. Removals are
     /// always kept, since the record may have been yielded earlier from another position.
     fn read_page(&mut self) {
-        let Some(first) = self.next_page.take() else {
+        let Some(page_start) = self.next_page.take() else {
             return;
         };
         let Some(driver) = self.driver.upgrade() else {
@@ -223,31 +224,38 @@ impl StateStream {
             run.give_way();
         }
         // Under one lock of the core, so that no change falls between the queue and the page.
-        let read = driver.read_core(|core| {
-            let earlier = lock(&self.queue).take_all();
-            (earlier, self.page_at(core, first))
+        let snapshot = driver.read_core(|core| {
+            let queued_inputs = lock(&self.queue).take_all();
+            (queued_inputs, self.page_at(core, page_start))
         });
-        let Some((earlier, (page, next))) = read else {
+        let Some((queued_inputs, (page, next_start))) = snapshot else {
             return;
         };
-        let mut earlier = earlier.peekable();
-        while earlier.peek().is_some() {
-            let mut slice: Vec<_> = earlier.by_ref().take(PAGE as usize).collect();
-            driver.read_core(|core| slice.retain(|news| !is_covered(core, news, first)));
-            self.ready.extend(slice);
+        let mut queued_inputs = queued_inputs.peekable();
+        while queued_inputs.peek().is_some() {
+            let mut chunk: Vec<_> = queued_inputs.by_ref().take(PAGE as usize).collect();
+            driver.read_core(|core| chunk.retain(|input| !is_covered(core, input, page_start)));
+            self.ready.extend(chunk);
         }
         let put = |(new, epoch)| TableInput::Record(StateChange::Put { new, old: None }, epoch);
         self.ready.extend(page.into_iter().map(put));
-        self.next_page = next;
+        self.next_page = next_start;
     }
 
     /// A page of records with their epochs, and the start of the next.
-    fn page_at(&self, core: &Protocol, first: u32) -> (Vec<(SyncableState, u64)>, Option<u32>) {
+    fn page_at(
+        &self,
+        core: &Protocol,
+        page_start: u32,
+    ) -> (Vec<(SyncableState, u64)>, Option<u32>) {
         if self.by_table {
-            return core.stored_from(&self.key.0, first);
+            return core.stored_from(&self.key.0, page_start);
         }
-        let (page, next) = core.states_from(&self.key.0, first);
-        (page.into_iter().map(|record| (record, 0)).collect(), next)
+        let (page, next_start) = core.states_from(&self.key.0, page_start);
+        (
+            page.into_iter().map(|record| (record, 0)).collect(),
+            next_start,
+        )
     }
 
     pub(crate) fn poll_news(&mut self, cx: &mut Context<'_>) -> Poll<Option<TableInput>> {
@@ -255,18 +263,18 @@ impl StateStream {
             self.read_page();
         }
         match self.ready.pop_front() {
-            Some(news) => Poll::Ready(Some(news)),
+            Some(input) => Poll::Ready(Some(input)),
             None => lock(&self.queue).poll_next(cx),
         }
     }
 }
 
 /// Whether an input is the put of a record that lies in a page from `first` on.
-fn is_covered(core: &Protocol, news: &TableInput, first: u32) -> bool {
-    let TableInput::Record(StateChange::Put { new, .. }, _) = news else {
+fn is_covered(core: &Protocol, input: &TableInput, page_start: u32) -> bool {
+    let TableInput::Record(StateChange::Put { new, .. }, _) = input else {
         return false;
     };
-    core.place_of(new).is_some_and(|place| place >= first)
+    core.place_of(new).is_some_and(|index| index >= page_start)
 }
 
 impl Stream for StateStream {

@@ -38,21 +38,21 @@ pub(in crate::driver) struct BackgroundTasks {
 
 impl Setup {
     fn background(&self) -> Vec<Task> {
-        let mut background = vec![Task::Advertise(self.checked.advertise.clone())];
+        let mut tasks = vec![Task::Advertise(self.checked.advertise.clone())];
         for seed in self.checked.seeds.iter().cloned().map(Task::Seed) {
-            if !background.contains(&seed) {
-                background.push(seed);
+            if !tasks.contains(&seed) {
+                tasks.push(seed);
             }
         }
-        background.extend(self.config.seeds_file.clone().map(Task::SeedsFile));
+        tasks.extend(self.config.seeds_file.clone().map(Task::SeedsFile));
         let tls = &self.config.tls;
         if tls.watch
             && self.config.identity.is_none()
             && let Some(files) = tls.files()
         {
-            background.push(Task::Watch(files, tls.watch_interval));
+            tasks.push(Task::Watch(files, tls.watch_interval));
         }
-        background
+        tasks
     }
 }
 
@@ -62,20 +62,24 @@ impl Driver {
     pub(in crate::driver) fn start_background(
         self: &Arc<Self>,
         run: &Arc<Running>,
-        others: Vec<SeedOrigin>,
+        other_origins: Vec<SeedOrigin>,
     ) -> mpsc::Receiver<SeedOutcome> {
         let mut background = lock(&self.background);
         let setup = self.setup(); // a concurrent change waits at the lock, then adjusts the tasks
-        let wanted = setup.background();
-        let (first, outcomes) = mpsc::channel(wanted.len() + others.len());
+        let desired = setup.background();
+        let (first_outcome, outcomes) = mpsc::channel(desired.len() + other_origins.len());
         background.begun_in = run.run_id;
         background.running.clear();
-        for kind in wanted {
-            let task = self.begin(run, &kind, &first);
+        for kind in desired {
+            let task = self.begin(run, &kind, &first_outcome);
             background.running.push((kind, task));
         }
-        for other in others {
-            run.spawn(seeds::contact(Arc::downgrade(run), other, first.clone()));
+        for origin in other_origins {
+            run.spawn(seeds::contact(
+                Arc::downgrade(run),
+                origin,
+                first_outcome.clone(),
+            ));
         }
         outcomes
     }
@@ -86,21 +90,21 @@ impl Driver {
         if background.begun_in != run.run_id {
             return; // the start in progress spawns them
         }
-        let wanted = self.setup().background();
+        let desired = self.setup().background();
         for (_, task) in background
             .running
-            .extract_if(.., |(kind, _)| !wanted.contains(kind))
+            .extract_if(.., |(kind, _)| !desired.contains(kind))
         {
             task.abort();
         }
-        let (first, _) = mpsc::channel(1); // nobody waits for it
-        for kind in wanted {
+        let (first_outcome, _) = mpsc::channel(1); // nobody waits for it
+        for kind in desired {
             if !background
                 .running
                 .iter()
                 .any(|(running, _)| *running == kind)
             {
-                let task = self.begin(run, &kind, &first);
+                let task = self.begin(run, &kind, &first_outcome);
                 background.running.push((kind, task));
             }
         }
@@ -110,18 +114,26 @@ impl Driver {
         self: &Arc<Self>,
         run: &Arc<Running>,
         kind: &Task,
-        first: &mpsc::Sender<SeedOutcome>,
+        first_outcome: &mpsc::Sender<SeedOutcome>,
     ) -> AbortHandle {
-        let weak = Arc::downgrade(run);
-        let first = first.clone();
+        let weak_run = Arc::downgrade(run);
+        let first_outcome = first_outcome.clone();
         match kind.clone() {
-            Task::Seed(seed) => run.spawn(seeds::contact(weak, SeedOrigin::Seed(seed), first)),
-            Task::SeedsFile(path) => run.spawn(seeds::contact(weak, SeedOrigin::File(path), first)),
+            Task::Seed(seed) => run.spawn(seeds::contact(
+                weak_run,
+                SeedOrigin::Seed(seed),
+                first_outcome,
+            )),
+            Task::SeedsFile(path) => run.spawn(seeds::contact(
+                weak_run,
+                SeedOrigin::File(path),
+                first_outcome,
+            )),
             Task::Watch(files, interval) => {
                 run.spawn(file_polling::watch(Arc::downgrade(self), files, interval))
             }
-            Task::Advertise(Some(given)) => run.spawn(advertise::follow_given(weak, given)),
-            Task::Advertise(None) => run.spawn(advertise::follow_host(weak)),
+            Task::Advertise(Some(address)) => run.spawn(advertise::follow_given(weak_run, address)),
+            Task::Advertise(None) => run.spawn(advertise::follow_host(weak_run)),
         }
     }
 }

@@ -23,7 +23,7 @@ impl Running {
     /// is ready.
     pub(in crate::driver) fn finish_sync(&self, driver: &Driver, peers: usize) {
         driver.watchers.notify_tables(&TableInput::Synced);
-        let fed = mark_feeds(driver);
+        let feed_barrier = mark_feeds(driver);
         let must_compare = driver.has_records_to_compare();
         let providers = Arc::clone(&driver.providers);
         let synced = Arc::clone(&self.synced);
@@ -38,7 +38,7 @@ impl Running {
             while must_compare && report_page() == Some(true) {
                 tokio::task::yield_now().await;
             }
-            await_readers(fed, &providers).await;
+            await_readers(feed_barrier, &providers).await;
             let _ = timeout(PARTICIPANT_MAX, ready).await;
             take_jobs(&run);
             synced.send_replace(Some(peers));
@@ -48,12 +48,12 @@ impl Running {
     /// Ends the waits for a sync once the readers have applied inherited state. An upgrade must not
     /// leave a node less ready than it was.
     pub(in crate::driver) fn settle_for_inherited(&self, driver: &Driver) {
-        let fed = mark_feeds(driver);
+        let feed_barrier = mark_feeds(driver);
         let providers = Arc::clone(&driver.providers);
         let synced = Arc::clone(&self.synced);
         let run = self.this.clone();
         self.spawn(async move {
-            await_readers(fed, &providers).await;
+            await_readers(feed_barrier, &providers).await;
             take_jobs(&run);
             synced.send_modify(|peers| *peers = peers.or(Some(0)));
         });
@@ -70,32 +70,35 @@ fn take_jobs(run: &Weak<Running>) {
 
 /// Returns a channel that closes once all maps and tables have applied the changes so far.
 fn mark_feeds(driver: &Driver) -> mpsc::Receiver<()> {
-    let (mark, fed) = mpsc::channel(1);
-    driver.watchers.notify_tables(&TableInput::Mark(mark));
-    fed
+    let (barrier, feed_barrier) = mpsc::channel(1);
+    driver.watchers.notify_tables(&TableInput::Mark(barrier));
+    feed_barrier
 }
 
 /// Waits for the providers, within a limit, and for the feeds however long they take: a synced
 /// node's maps are whole.
-async fn await_readers(fed: mpsc::Receiver<()>, providers: &Providers) {
-    let (mark, applied) = mpsc::channel(1);
-    providers.mark(&mark);
-    drop(mark); // the providers drop the clones
-    if timeout(APPLY_MAX, await_marks(applied)).await.is_err() {
+async fn await_readers(feed_barrier: mpsc::Receiver<()>, providers: &Providers) {
+    let (barrier, provider_barrier) = mpsc::channel(1);
+    providers.mark(&barrier);
+    drop(barrier); // the providers drop the clones
+    if timeout(APPLY_MAX, await_marks(provider_barrier))
+        .await
+        .is_err()
+    {
         tracing::warn!(
             target: "phalanx::driver::running",
             advice = "look for locks or slow I/O in it; the records still follow",
             "a provider has not applied the initial state within {APPLY_MAX:?}; continuing"
         );
     }
-    await_marks(fed).await;
+    await_marks(feed_barrier).await;
 }
 
-async fn await_marks(mut marks: mpsc::Receiver<()>) {
-    if core_clock::paused().is_some() && !marks.is_closed() {
+async fn await_marks(mut barrier: mpsc::Receiver<()>) {
+    if core_clock::paused().is_some() && !barrier.is_closed() {
         // A blocking task keeps paused time from advancing while a thread works.
-        let _ = spawn_blocking(move || marks.blocking_recv()).await;
+        let _ = spawn_blocking(move || barrier.blocking_recv()).await;
     } else {
-        marks.recv().await;
+        barrier.recv().await;
     }
 }

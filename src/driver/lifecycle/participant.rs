@@ -39,28 +39,32 @@ pub(in crate::driver) struct ParticipantLink {
 impl Driver {
     /// Makes the caller the node's participant, until it drops the result.
     pub(crate) fn participate(&self) -> ParticipantDuties {
-        let (sender, duties) = mpsc::channel(DUTIES_MAX);
+        let (sender, requests) = mpsc::channel(DUTIES_MAX);
         let mut link = lock(&self.participant);
         if let Some(state) = link.inherited.take() {
             // Nobody waits any more.
             let _ = sender.try_send((ParticipantDuty::Import(state), oneshot::channel().0));
         }
         link.duties = Some(sender);
-        duties
+        requests
     }
 
     /// The result is ready once the duty is done, and at once if the node has no participant.
     pub(in crate::driver) fn ask_participant(
         &self,
-        duty: ParticipantDuty,
+        request: ParticipantDuty,
     ) -> oneshot::Receiver<Vec<u8>> {
-        let (reply, replied) = oneshot::channel();
+        let (reply, reply_receiver) = oneshot::channel();
         let mut link = lock(&self.participant);
-        if let Some(duties) = link.duties.as_ref().filter(|duties| !duties.is_closed()) {
-            let _ = duties.try_send((duty, reply)); // a failure drops `reply`
-        } else if let ParticipantDuty::Import(state) = duty {
+        if let Some(requests) = link
+            .duties
+            .as_ref()
+            .filter(|requests| !requests.is_closed())
+        {
+            let _ = requests.try_send((request, reply)); // a failure drops `reply`
+        } else if let ParticipantDuty::Import(state) = request {
             link.inherited = Some(state);
         }
-        replied
+        reply_receiver
     }
 }

@@ -110,21 +110,23 @@ impl Driver {
         let _guard = lock(&self.updating);
         let mut changes = self.config().changes_to(config);
         if matches!(self.status(), Status::Starting | Status::Running) {
-            let fixed: Vec<_> = changes
+            let restart_changes: Vec<_> = changes
                 .iter()
                 .filter(|change| change.needs_restart())
                 .cloned()
                 .collect();
-            if !fixed.is_empty() {
-                return Err(Error::NeedsRestart { changes: fixed });
+            if !restart_changes.is_empty() {
+                return Err(Error::NeedsRestart {
+                    changes: restart_changes,
+                });
             }
         }
         // The last step that can fail.
-        let renewed = self.update_identity(checked.identity.as_ref(), config.tls.policy());
-        if let Err(error) = &renewed {
+        let identity_changes = self.update_identity(checked.identity.as_ref(), config.tls.policy());
+        if let Err(error) = &identity_changes {
             self.report_failed_reload(error);
         }
-        changes.extend(renewed?);
+        changes.extend(identity_changes?);
         for warning in &checked.warnings {
             tracing::warn!(target: "phalanx::driver::reconfigure", "{}", OneLine(warning));
         }
@@ -167,14 +169,14 @@ impl Driver {
         if checked.node_id == self.node_id || config.has_no_name() && names_none {
             return Ok(());
         }
-        let fault = ConfigFault::new(
+        let error = ConfigFault::new(
             "node-id",
             format_args!("\"{}\"", checked.node_id),
             format!("this handle is {}, and its id cannot change", self.node_id),
             "make a Cluster for each node",
         );
         Err(Error::Config {
-            faults: vec![fault],
+            faults: vec![error],
         })
     }
 
@@ -241,8 +243,8 @@ impl Driver {
 
     /// The configuration key that switches a type off here, if it is off.
     pub(crate) fn switch_off(&self, state_type: &StateType) -> Option<&'static str> {
-        let off = read(&self.off);
-        if off.is_empty() || !off.contains(state_type) {
+        let disabled_types = read(&self.off);
+        if disabled_types.is_empty() || !disabled_types.contains(state_type) {
             return None;
         }
         SWITCHES
@@ -269,18 +271,18 @@ impl Driver {
         if read(&self.off).contains(state_type) != on {
             return false;
         }
-        for of in switch.types {
+        for switched_type in switch.types {
             if on {
-                write(&self.off).remove(of);
+                write(&self.off).remove(switched_type);
             } else {
-                write(&self.off).insert(of.clone());
+                write(&self.off).insert(switched_type.clone());
             }
-            self.command(|protocol, now| protocol.set_sync(of, on, now));
+            self.command(|protocol, now| protocol.set_sync(switched_type, on, now));
             // Page by page, so that a million records do not hold up the protocol.
-            let mut next = (!on).then_some(0);
-            while let Some(first) = next {
-                next = self
-                    .command(|protocol, now| protocol.drop_page(of, first, now))
+            let mut next_page = (!on).then_some(0);
+            while let Some(page_start) = next_page {
+                next_page = self
+                    .command(|protocol, now| protocol.drop_page(switched_type, page_start, now))
                     .flatten();
             }
         }
@@ -292,7 +294,8 @@ impl Driver {
             },
         );
         if on {
-            self.providers.offer_if(|of| switch.types.contains(of));
+            self.providers
+                .offer_if(|provided_type| switch.types.contains(provided_type));
         }
         true
     }

@@ -51,7 +51,9 @@ impl Stage {
     fn jobs(&self) -> JobShare {
         match &self.synced_as {
             _ if self.is_disabled => JobShare::All,
-            Some(me) if self.is(self.run_id, Status::Running) => JobShare::OwnedBy(me.clone()),
+            Some(node_id) if self.is(self.run_id, Status::Running) => {
+                JobShare::OwnedBy(node_id.clone())
+            }
             _ => JobShare::Nothing,
         }
     }
@@ -117,12 +119,12 @@ impl Lifecycle {
     /// Lets `run` accept commands; `false` if it was stopped meanwhile.
     pub(in crate::driver) fn install(&self, run: &Arc<Running>) -> bool {
         let mut stage = lock(&self.stage);
-        let is_ours = stage.is(run.run_id, Status::Starting);
-        if is_ours {
+        let is_current = stage.is(run.run_id, Status::Starting);
+        if is_current {
             stage.run = Some(Arc::clone(run));
             self.enter(&mut stage, Status::Running);
         }
-        is_ours
+        is_current
     }
 
     /// Returns the id of the run to stop, and the caller's part in stopping it.
@@ -131,7 +133,7 @@ impl Lifecycle {
         if stage.hand_over == HandOver::InProgress {
             stage.hand_over = HandOver::Awaited; // also while stopped, which cancels the take-back
         }
-        let duty = match stage.status {
+        let action = match stage.status {
             Status::Stopping if stage.hand_over == HandOver::Done => StopDuty::End,
             Status::Stopping | Status::Stopped => StopDuty::Wait,
             Status::Starting | Status::Running => {
@@ -142,7 +144,7 @@ impl Lifecycle {
                     .map_or(StopDuty::CancelStart, StopDuty::Leave)
             }
         };
-        (stage.run_id, duty)
+        (stage.run_id, action)
     }
 
     /// Ends a run at any stage, once. `close` runs unlocked and before the status changes, or the
@@ -281,12 +283,12 @@ impl Lifecycle {
     /// Returns `false` unless the run is running.
     pub(super) fn begin_hand_over(&self, run_id: u64) -> bool {
         let mut stage = lock(&self.stage);
-        let is_ours = stage.is(run_id, Status::Running);
-        if is_ours {
+        let is_current = stage.is(run_id, Status::Running);
+        if is_current {
             stage.hand_over = HandOver::InProgress;
             self.enter(&mut stage, Status::Stopping);
         }
-        is_ours
+        is_current
     }
 
     /// Returns whether a stop is waiting, in which case the caller must end the run.
@@ -296,9 +298,9 @@ impl Lifecycle {
             return false;
         }
         self.is_handed_over.send_replace(true);
-        let is_awaited = stage.hand_over == HandOver::Awaited;
+        let is_stop_waiting = stage.hand_over == HandOver::Awaited;
         stage.hand_over = HandOver::Done;
-        is_awaited
+        is_stop_waiting
     }
 
     pub(super) async fn handed_over(&self) {

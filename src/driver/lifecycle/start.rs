@@ -26,13 +26,13 @@ impl Driver {
         self: &Arc<Self>,
         initial: Option<InitialState>,
     ) -> Result<Option<Started>, Error> {
-        let enabled = self.setup().config.enabled;
-        if enabled {
+        let is_enabled = self.setup().config.enabled;
+        if is_enabled {
             runtime_check::check()?;
         }
         self.begin_threads()?; // tables work without a running node
         let runtime = tokio::runtime::Handle::try_current().ok();
-        if !enabled {
+        if !is_enabled {
             tracing::info!(target: "phalanx::node", "the node runs alone; set `enabled = true` to join a cluster");
             self.announce(Transition::Start(runtime.as_ref()));
             return Ok(None);
@@ -136,7 +136,10 @@ impl Driver {
     }
 
     /// Returns the identity to start with, and an epoch greater than every earlier one.
-    pub(in crate::driver) fn begin_epoch(&self, remembered: u64) -> Result<(Identity, u64), Error> {
+    pub(in crate::driver) fn begin_epoch(
+        &self,
+        saved_epoch: u64,
+    ) -> Result<(Identity, u64), Error> {
         let mut settings = lock(&self.settings);
         let identity = settings.identity.clone().ok_or_else(|| Error::Identity {
             what: "identity".into(),
@@ -147,7 +150,7 @@ impl Driver {
         // An epoch far in the future came from a wrong clock, and peers would refuse it.
         let now = proto::time::wall_ms(clock::wall_now());
         let is_usable = |epoch: &u64| *epoch <= now.saturating_add(proto::AHEAD_MAX_MS);
-        let last = [settings.last_epoch, remembered]
+        let last = [settings.last_epoch, saved_epoch]
             .into_iter()
             .filter(is_usable)
             .max()

@@ -21,11 +21,11 @@ impl Driver {
     pub(crate) async fn stop(self: &Arc<Self>) {
         // Direct messages end with the run. The stop goes on even if this future is dropped
         // meanwhile.
-        let mut stop = PendingStop(Some(self));
+        let mut pending_stop = PendingStop(Some(self));
         if self.run().is_some() {
             let _ = self.ask_participant(ParticipantDuty::Flush).await;
         }
-        stop.0 = None;
+        pending_stop.0 = None;
         self.lifecycle.ended(self.begin_stop()).await;
     }
 
@@ -34,8 +34,8 @@ impl Driver {
         #[cfg(feature = "metrics")]
         self.report_metrics(); // the counters end with the run
         self.announce(Transition::Leave);
-        let (run_id, duty) = self.lifecycle.begin_stop();
-        match duty {
+        let (run_id, action) = self.lifecycle.begin_stop();
+        match action {
             StopDuty::Leave(run) => self.close_down(run_id, run),
             StopDuty::CancelStart => {
                 // The start's future may never be polled again. If it is opening a run right now,
@@ -70,7 +70,7 @@ impl Driver {
     /// Spreads the leave on the run's runtime and ends the run from a thread, so that a stop
     /// completes even if its future is dropped or the runtime is gone or stalled.
     pub(in crate::driver) fn close_down(self: &Arc<Self>, run_id: u64, run: Arc<Running>) {
-        let (alive, gone) = mpsc::channel::<()>();
+        let (leave_guard, leave_finished) = mpsc::channel::<()>();
         let leaving = Arc::clone(&run);
         let file = self.state_file();
         run.runtime.spawn(async move {
@@ -90,13 +90,13 @@ impl Driver {
                 }
             };
             tokio::join!(leaving.leave(), write);
-            drop(alive);
+            drop(leave_guard);
         });
         let driver = Arc::clone(self);
         let thread = std::thread::Builder::new()
             .name("phalanx-stop".into())
             .spawn(move || {
-                let _ = gone.recv_timeout(STOP_MAX); // ends when the sender does
+                let _ = leave_finished.recv_timeout(STOP_MAX); // ends when the sender does
                 // A writer of the state file finishes first or finds the run ended: the file never
                 // changes after a stop.
                 let writing = state_file::lock_within(&driver.writing, QUIESCE_MAX);

@@ -83,12 +83,12 @@ impl Predecessor {
             }
             stream => stream?,
         };
-        let mut old = Self(with_timeouts(of_trusted_listener(stream, socket)?)?);
+        let mut predecessor = Self(with_timeouts(of_trusted_listener(stream, socket)?)?);
         write_line(
-            &mut old.0,
+            &mut predecessor.0,
             &format!("{GREETING} {cluster} {node} {}", bind.port()),
         )?;
-        let answer = read_line(&mut old.0)?;
+        let answer = read_line(&mut predecessor.0)?;
         let (length, port) = match answer.split(' ').collect::<Vec<_>>()[..] {
             ["state", length, port] => (length.parse().ok(), port.parse().ok()),
             _ => (None, None),
@@ -96,14 +96,18 @@ impl Predecessor {
         let refused = || io::Error::other(one_line(answer.strip_prefix("no ").unwrap_or(&answer)));
         let (length, port) = length.zip(port).ok_or_else(refused)?;
         let mut state = Vec::new();
-        old.0.by_ref().take(length).read_to_end(&mut state)?;
+        predecessor
+            .0
+            .by_ref()
+            .take(length)
+            .read_to_end(&mut state)?;
         let saved = state_file::parse(&state.into()).map_err(io::Error::other)?;
-        write_line(&mut old.0, "ready")?;
-        expect(&mut old.0, "yours")?;
+        write_line(&mut predecessor.0, "ready")?;
+        expect(&mut predecessor.0, "yours")?;
         if bind.port() == 0 || bind.port() == port {
             await_port(SocketAddr::new(bind.ip(), port));
         }
-        Ok(Some((old, saved, port)))
+        Ok(Some((predecessor, saved, port)))
     }
 
     /// Returns the state of the process's participant, if it has any.
@@ -133,21 +137,21 @@ fn of_trusted_listener(stream: UnixStream, socket: &Path) -> io::Result<UnixStre
     let stream = tokio::net::UnixStream::from_std(stream)?;
     let user = stream.peer_cred()?.uid();
     if !files::is_trusted_user(user) {
-        let text = format!(
+        let message = format!(
             "a process of user {user} listens at {}; run both processes as one user, and keep the socket in a \
              directory that only this user may write to",
             socket.display()
         );
-        return Err(io::Error::new(ErrorKind::PermissionDenied, text));
+        return Err(io::Error::new(ErrorKind::PermissionDenied, message));
     }
     stream.into_std()
 }
 
 /// Waits for the port to be free: a child being forked briefly shares the old process's socket.
 fn await_port(address: SocketAddr) {
-    let begun = clock::monotonic();
+    let started_at = clock::monotonic();
     while UdpSocket::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-        && begun.elapsed() < PORT_FREE
+        && started_at.elapsed() < PORT_FREE
     {
         std::thread::park_timeout(Duration::from_millis(1));
     }
@@ -160,13 +164,13 @@ fn with_timeouts(stream: UnixStream) -> io::Result<BufReader<UnixStream>> {
     Ok(BufReader::new(stream))
 }
 
-fn write_line(to: &mut BufReader<UnixStream>, line: &str) -> io::Result<()> {
-    to.get_mut().write_all(format!("{line}\n").as_bytes())
+fn write_line(stream: &mut BufReader<UnixStream>, line: &str) -> io::Result<()> {
+    stream.get_mut().write_all(format!("{line}\n").as_bytes())
 }
 
-fn read_line(from: &mut BufReader<UnixStream>) -> io::Result<String> {
+fn read_line(stream: &mut BufReader<UnixStream>) -> io::Result<String> {
     let mut line = String::new();
-    from.by_ref().take(LINE_LEN_MAX).read_line(&mut line)?;
+    stream.by_ref().take(LINE_LEN_MAX).read_line(&mut line)?;
     match line.pop() {
         Some('\n') => Ok(line),
         _ => Err(io::Error::new(
@@ -176,14 +180,14 @@ fn read_line(from: &mut BufReader<UnixStream>) -> io::Result<String> {
     }
 }
 
-fn expect(from: &mut BufReader<UnixStream>, word: &str) -> io::Result<()> {
-    let heard = read_line(from)?;
-    if heard == word {
+fn expect(stream: &mut BufReader<UnixStream>, expected: &str) -> io::Result<()> {
+    let line = read_line(stream)?;
+    if line == expected {
         Ok(())
     } else {
         Err(io::Error::other(format!(
-            "{:?} in place of {word}",
-            one_line(&heard)
+            "{:?} in place of {expected}",
+            one_line(&line)
         )))
     }
 }
@@ -199,9 +203,9 @@ struct UpgradeSocket {
 impl UpgradeSocket {
     /// Binds a socket for this user only. Replaces a stale socket or, if `is_ours`, that of the
     /// predecessor.
-    fn open(path: &Path, is_ours: bool) -> io::Result<Self> {
+    fn open(path: &Path, is_inherited: bool) -> io::Result<Self> {
         files::check_links(path)?;
-        if is_ours {
+        if is_inherited {
             let _ = files::remove(path); // `bind` reports any problem
         }
         let listener = match UnixListener::bind(path) {
@@ -216,7 +220,7 @@ impl UpgradeSocket {
                 files::remove(path)?;
                 UnixListener::bind(path)?
             }
-            bound => bound?,
+            result => result?,
         };
         files::set_mode(path, 0o600)?;
         let user = fs::symlink_metadata(path)?.uid();
@@ -310,7 +314,7 @@ impl Driver {
             return self.start().await;
         }
         runtime_check::check()?;
-        let system = |source| Error::System {
+        let system_error = |source| Error::System {
             action: "take the node over from the process that runs it",
             source,
         };
@@ -335,7 +339,7 @@ impl Driver {
             Err(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {
                 None
             }
-            asked => asked.map_err(system)?,
+            asked => asked.map_err(system_error)?,
         };
         let (old, initial) = match asked {
             Some((old, saved, port)) => {
@@ -396,23 +400,23 @@ impl Driver {
         socket: PathBuf,
         is_passed_on: &AtomicBool,
     ) {
-        let Ok(mut next) = with_timeouts(stream) else {
+        let Ok(mut successor) = with_timeouts(stream) else {
             return;
         };
-        let Ok(request) = read_line(&mut next) else {
+        let Ok(request) = read_line(&mut successor) else {
             return;
         };
         let port = match self.accept_request(&request, run) {
             Ok(port) => port,
             Err(reason) => {
-                let _ = write_line(&mut next, &format!("no {reason}")); // it may have gone
+                let _ = write_line(&mut successor, &format!("no {reason}")); // it may have gone
                 return;
             }
         };
         tracing::info!(target: "phalanx::node", "another process takes the node over");
         is_passed_on.store(true, SeqCst);
         self.announce(Transition::HandOver(&socket));
-        match self.pass_on(run, &mut next, port) {
+        match self.pass_on(run, &mut successor, port) {
             Ok(()) => {
                 tracing::info!(target: "phalanx::node", "hand-over complete; the last state stays readable");
                 self.publish_own(EventKind::ClusterHandedOver, EventData::None);
@@ -465,30 +469,30 @@ impl Driver {
     fn pass_on(
         &self,
         run: &Running,
-        next: &mut BufReader<UnixStream>,
-        wanted: u16,
+        successor: &mut BufReader<UnixStream>,
+        requested_port: u16,
     ) -> io::Result<()> {
         run.step(Protocol::announce_hand_over);
         run.seal(); // so that the state contains every accepted write
         let state = state_file::state_of(run)?;
         let port = run.bound.port();
-        write_line(next, &format!("state {} {port}", state.len()))?;
-        next.get_mut().write_all(&state)?;
+        write_line(successor, &format!("state {} {port}", state.len()))?;
+        successor.get_mut().write_all(&state)?;
         drop(state);
-        expect(next, "ready")?;
+        expect(successor, "ready")?;
         // Wait for a write of the state file in progress: from now on the file belongs to the new
         // process.
         let writing = state_file::lock_within(&self.writing, QUIESCE_MAX);
-        run.retire(wanted == 0 || wanted == port);
+        run.retire(requested_port == 0 || requested_port == port);
         drop(writing);
-        write_line(next, "yours")?;
-        expect(next, "serving")?;
+        write_line(successor, "yours")?;
+        expect(successor, "serving")?;
         run.retire(true); // peers know the new address by now
         if let Ok(exported) = self
             .ask_participant(ParticipantDuty::Export)
             .blocking_recv()
         {
-            let _ = next.get_mut().write_all(&exported); // an earlier release has closed the stream
+            let _ = successor.get_mut().write_all(&exported); // an earlier release has closed the stream
         }
         Ok(())
     }

@@ -20,7 +20,11 @@ impl Running {
         );
     }
 
-    pub(in crate::driver) fn warn_of_unknown_signer(&self, writer: &NodeId, of: &StateType) {
+    pub(in crate::driver) fn warn_of_unknown_signer(
+        &self,
+        writer: &NodeId,
+        state_type: &StateType,
+    ) {
         let Some(times) = lock(&self.unknown_signer_warnings).note(clock::monotonic()) else {
             return;
         };
@@ -29,7 +33,7 @@ impl Running {
             target: "phalanx::driver::log",
             node = %self.node_id,
             %writer,
-            state_type = %of,
+            %state_type,
             times,
             advice = "write those records again at a running node, or put the old root back into tls.ca",
             "this node lacks records that its peers have, because it does not trust the root under which they were signed"
@@ -56,15 +60,17 @@ impl Running {
 impl crate::driver::Driver {
     /// A sentence for each reason why this node may not know all balancers.
     pub(crate) fn blind_spots(&self) -> Vec<String> {
-        let mut spots = Vec::new();
-        spots.extend(self.silent_seeds().map(|seeds| seeds.describe()));
+        let mut descriptions = Vec::new();
+        descriptions.extend(self.silent_seeds().map(|seeds| seeds.describe()));
 
-        let Some(run) = self.run() else { return spots };
+        let Some(run) = self.run() else {
+            return descriptions;
+        };
         let unverified = lock(&run.unverified);
         if let Some(reason) = unverified.reasons.values().next() {
             let nodes = crate::util::shown::listed(unverified.reasons.keys());
-            spots.push(format!("this node cannot verify {nodes} ({reason})"));
+            descriptions.push(format!("this node cannot verify {nodes} ({reason})"));
         }
-        spots
+        descriptions
     }
 }

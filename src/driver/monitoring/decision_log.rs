@@ -29,20 +29,24 @@ impl DecisionLog {
             return;
         };
         match decision {
-            CoreDecision::HandoffRepeated { relay, next, why } => tracing::debug!(
+            CoreDecision::HandoffRepeated {
+                relay,
+                next,
+                why: reason,
+            } => tracing::debug!(
                 target: "phalanx::state",
                 %node,
                 %relay,
                 %next,
-                why,
+                why = reason,
                 times,
                 "a hand-off of updates is repeated"
             ),
-            CoreDecision::HandoffGivenUp { relay, why } => tracing::debug!(
+            CoreDecision::HandoffGivenUp { relay, why: reason } => tracing::debug!(
                 target: "phalanx::state",
                 %node,
                 %relay,
-                why,
+                why = reason,
                 times,
                 "a hand-off of updates is left to gossip and push-pull"
             ),
@@ -51,7 +55,7 @@ impl DecisionLog {
                 writer,
                 state_type,
                 key,
-                why,
+                why: reason,
             } => tracing::debug!(
                 target: "phalanx::state",
                 %node,
@@ -59,7 +63,7 @@ impl DecisionLog {
                 %writer,
                 %state_type,
                 key,
-                why,
+                why = reason,
                 times,
                 "a peer's order was refused"
             ),

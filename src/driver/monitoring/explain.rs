@@ -18,7 +18,7 @@ impl Running {
         let (info, member) =
             self.read_core(|protocol| Some((protocol.node(node)?, protocol.explain(node)?)))??;
         let link = self.transport().and_then(|transport| transport.link(node));
-        let end = lock(&self.history).get(node).cloned().unwrap_or_default();
+        let link_history = lock(&self.history).get(node).cloned().unwrap_or_default();
         let connection = link.map(|link| ConnectionInfo {
             // The certificate may have been renewed since the handshake.
             certificate_end: info.certificate_end.unwrap_or(link.certificate_end),
@@ -28,23 +28,26 @@ impl Running {
             node: info,
             member,
             connection,
-            last_close: end.close,
-            last_dial_error: end.dial_error,
+            last_close: link_history.close,
+            last_dial_error: link_history.dial_error,
         })
     }
 
-    pub(in crate::driver) fn remember(&self, node: &NodeId, change: impl FnOnce(&mut LinkHistory)) {
+    pub(in crate::driver) fn remember(&self, node: &NodeId, update: impl FnOnce(&mut LinkHistory)) {
         let mut history = lock(&self.history);
         if history.len() >= HISTORY_MAX && !history.contains_key(node) {
             history.pop_first();
         }
-        change(history.entry(node.clone()).or_default());
+        update(history.entry(node.clone()).or_default());
     }
 
     /// The error and end time of the last unanswered dial, unless there was a connection since.
     pub(in crate::driver) fn unanswered_dial(&self, node: &NodeId) -> Option<(String, SystemTime)> {
         let history = lock(&self.history);
-        let end = history.get(node)?;
-        end.dial_error.clone().zip(end.unanswered_at)
+        let link_history = history.get(node)?;
+        link_history
+            .dial_error
+            .clone()
+            .zip(link_history.unanswered_at)
     }
 }

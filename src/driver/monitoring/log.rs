@@ -17,10 +17,10 @@ pub(in crate::driver) fn probe(
     peer: &NodeId,
     zone: Option<&str>,
     probe: u64,
-    took: Duration,
+    elapsed: Duration,
     outcome: ProbeOutcome,
 ) {
-    let ms = took.as_secs_f64() * 1_000.0;
+    let ms = elapsed.as_secs_f64() * 1_000.0;
     // The core reports a probe only at its end, so the span is short and `ms` has the duration.
     tracing::debug_span!(target: "phalanx::membership", "probe", %node, %peer, zone, probe).in_scope(|| {
         tracing::debug!(target: "phalanx::membership", %node, %peer, zone, probe, ?outcome, ms, "a probe has ended");
@@ -49,13 +49,18 @@ pub(in crate::driver) fn event(node: &NodeId, event: &ClusterEvent) {
     });
 }
 
-pub(in crate::driver) fn wrong_clock(node: &NodeId, peer: &NodeId, by: Duration, is_ahead: bool) {
-    let amount = match by.as_secs() / 60 {
+pub(in crate::driver) fn wrong_clock(
+    node: &NodeId,
+    peer: &NodeId,
+    offset: Duration,
+    is_ahead: bool,
+) {
+    let amount = match offset.as_secs() / 60 {
         minutes @ ..120 => format!("{minutes} minutes"),
         minutes @ ..2_880 => format!("{} hours", (minutes + 30) / 60),
         minutes => format!("{} days", (minutes + 720) / 1_440),
     };
-    let fault = format!(
+    let reason = format!(
         "the clock of {peer} was {amount} {} that of {node}",
         if is_ahead { "ahead of" } else { "behind" }
     );
@@ -63,14 +68,14 @@ pub(in crate::driver) fn wrong_clock(node: &NodeId, peer: &NodeId, by: Duration,
         target: "phalanx::driver::log",
         %node,
         %peer,
-        fault,
+        fault = reason,
         advice = "set the clock of the node that all others name, and do not restart it first",
         "the clocks of two nodes differ"
     );
 }
 
-pub(in crate::driver) fn orders(node: &NodeId, news: &OrderNews) {
-    match news {
+pub(in crate::driver) fn orders(node: &NodeId, change: &OrderNews) {
+    match change {
         OrderNews::Adopted(ReviewedOrder {
             state_type,
             key,

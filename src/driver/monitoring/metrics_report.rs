@@ -55,9 +55,9 @@ impl Peaks {
     }
 
     /// Records a queue's length and its peak since the last report.
-    fn note(&mut self, (name, length, most): (&'static str, usize, usize)) -> Queue {
+    fn note(&mut self, (name, length, peak_len): (&'static str, usize, usize)) -> Queue {
         let peak = self.now.entry(name).or_default();
-        *peak = length.max(most).max(*peak);
+        *peak = length.max(peak_len).max(*peak);
         let longest = self.before.get(name).copied().unwrap_or(0).max(*peak);
         Queue {
             name,
@@ -108,14 +108,14 @@ impl Driver {
     /// reader.
     fn queues(&self) -> Vec<(&'static str, usize, usize)> {
         let mut queues = self.run().map(|run| run.queues()).unwrap_or_default();
-        for (name, waiting) in [
+        for (name, lengths) in [
             ("events to a subscriber", self.subscribers.waiting()),
             ("changes to a watcher", self.watchers.waiting()),
             ("direct messages to a reader", self.channels.waiting()),
         ] {
-            let length = waiting.iter().map(|(length, _)| *length).max();
-            let most = waiting.iter().map(|(_, most)| *most).max();
-            queues.push((name, length.unwrap_or(0), most.unwrap_or(0)));
+            let length = lengths.iter().map(|(length, _)| *length).max();
+            let peak_len = lengths.iter().map(|(_, peak_len)| *peak_len).max();
+            queues.push((name, length.unwrap_or(0), peak_len.unwrap_or(0)));
         }
         queues
     }
@@ -127,10 +127,10 @@ mod tests {
 
     #[test]
     fn a_burst_is_shown_for_a_minute_at_least_and_two_at_most() {
-        let (mut peaks, begun) = (Peaks::default(), clock::monotonic());
-        let mut longest = |second, length, most| {
-            peaks.begin(begun + Duration::from_secs(second));
-            peaks.note(("pings", length, most)).longest
+        let (mut peaks, started_at) = (Peaks::default(), clock::monotonic());
+        let mut longest = |second, length, peak_len| {
+            peaks.begin(started_at + Duration::from_secs(second));
+            peaks.note(("pings", length, peak_len)).longest
         };
         assert_eq!(longest(0, 1, 0), 1);
         assert_eq!(

@@ -8,16 +8,16 @@ use crate::{
 
 impl Driver {
     pub(crate) fn stats(&self) -> Stats {
-        let read = self.read_core(|protocol| {
-            let lost: BTreeSet<_> = protocol.lost_zones().cloned().collect();
+        let snapshot = self.read_core(|protocol| {
+            let lost_zones: BTreeSet<_> = protocol.lost_zones().cloned().collect();
             (
                 protocol.nodes(),
-                lost,
+                lost_zones,
                 protocol.counters(),
                 protocol.seen_elsewhere(),
             )
         });
-        let (nodes, lost, counters, seen_at) = read.unwrap_or_default();
+        let (nodes, lost_zones, counters, seen_at) = snapshot.unwrap_or_default();
         let count = |status| nodes.values().filter(|node| node.status == status).count();
         let status = self.status();
         let config = self.config();
@@ -31,7 +31,7 @@ impl Driver {
                 dead_count: count(NodeStatus::Dead),
                 left_count: count(NodeStatus::Left),
                 seen_at,
-                zones: ZoneStats::of(nodes.values(), &lost),
+                zones: ZoneStats::of(nodes.values(), &lost_zones),
             },
             gossip: GossipStats {
                 running: status == Status::Running,

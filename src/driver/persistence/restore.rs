@@ -37,7 +37,7 @@ impl Driver {
         self: &Arc<Self>,
         run: &Arc<Running>,
         saved: state_file::SavedState,
-        fault: Option<ReadFault>,
+        read_error: Option<ReadFault>,
     ) {
         let file = self.state_file();
         let has_file = file.is_some();
@@ -45,17 +45,17 @@ impl Driver {
             return;
         }
         run.expect_peers(&saved.summary);
-        let new = Arc::clone(run);
+        let new_run = Arc::clone(run);
         let restoring = spawn_blocking(move || {
-            saved.restore(&new);
-            fault.or_else(|| file?.check_access())
+            saved.restore(&new_run);
+            read_error.or_else(|| file?.check_access())
         });
-        let Ok(fault) = restoring.await else { return };
+        let Ok(reason) = restoring.await else { return };
         run.saving
             .is_unread
-            .store(matches!(fault, Some(ReadFault::Kept(_))), SeqCst);
-        if let Some(ReadFault::Kept(fault) | ReadFault::SetAside(fault)) = fault {
-            self.report_state_file_fault(fault);
+            .store(matches!(reason, Some(ReadFault::Kept(_))), SeqCst);
+        if let Some(ReadFault::Kept(reason) | ReadFault::SetAside(reason)) = reason {
+            self.report_state_file_fault(reason);
         }
         if has_file {
             run.saving.is_restored.store(true, SeqCst);

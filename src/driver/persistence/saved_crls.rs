@@ -43,12 +43,12 @@ pub(in crate::driver) struct UnsavedLists {
 
 impl UnsavedLists {
     /// Asks to save the lists of `identity` that the operator's identity lacks.
-    pub(in crate::driver) fn set(&self, identity: &Identity, given: Option<&Identity>) {
-        let given = given.map(Identity::lists).unwrap_or_default();
+    pub(in crate::driver) fn set(&self, identity: &Identity, supplied_lists: Option<&Identity>) {
+        let supplied_lists = supplied_lists.map(Identity::lists).unwrap_or_default();
         let lists = identity
             .lists()
             .into_iter()
-            .filter(|list| !given.contains(list))
+            .filter(|list| !supplied_lists.contains(list))
             .map(|list| list.der);
         let authorities = identity
             .shown_authorities()
@@ -79,12 +79,12 @@ impl UnsavedLists {
         let Some(contents) = lock(&self.contents).take() else {
             return Ok(());
         };
-        let written = write(&contents);
-        if written.is_err() {
+        let result = write(&contents);
+        if result.is_err() {
             // Unless newer contents have come meanwhile.
             lock(&self.contents).get_or_insert(contents);
         }
-        written
+        result
     }
 }
 
@@ -138,10 +138,10 @@ impl Driver {
             Ok(None) => {}
             Ok(Some(with_lists)) => self.take_saved_lists(&with_lists),
             Err(error) => {
-                let fault = format!("{}: {error}", file.lists_path().display());
+                let reason = format!("{}: {error}", file.lists_path().display());
                 tracing::warn!(
                     target: "phalanx::driver::saved_lists",
-                    fault,
+                    fault = reason,
                     advice = "check the permissions of the file in state-dir",
                     "cannot use the saved revocation lists; peers will send them again"
                 );

@@ -125,22 +125,22 @@ impl StateFile {
     }
 
     /// Renames the file to `NODE.damaged`. An earlier file of that name gets a number.
-    fn set_aside(&self, fault: &str) -> ReadFault {
-        let aside = self.path.with_extension("damaged");
-        if aside.exists() {
+    fn set_aside(&self, reason: &str) -> ReadFault {
+        let quarantine_path = self.path.with_extension("damaged");
+        if quarantine_path.exists() {
             let mut numbered = (1..=SET_ASIDE_MAX)
                 .map(|number| self.path.with_extension(format!("damaged-{number}")));
             if let Some(free) = numbered.find(|path| !path.exists()) {
-                let _ = files::rename(&aside, &free);
+                let _ = files::rename(&quarantine_path, &free);
             }
         }
-        match files::rename(&self.path, &aside) {
+        match files::rename(&self.path, &quarantine_path) {
             Ok(()) => ReadFault::SetAside(format!(
-                "{}: {fault}; it is now {}",
+                "{}: {reason}; it is now {}",
                 self.path.display(),
-                aside.display()
+                quarantine_path.display()
             )),
-            Err(error) => self.kept(&format_args!("{fault}, and cannot be renamed: {error}")),
+            Err(error) => self.kept(&format_args!("{reason}, and cannot be renamed: {error}")),
         }
     }
 
@@ -199,7 +199,7 @@ pub(in crate::driver) fn state_of(run: &Running) -> io::Result<Vec<u8>> {
     loop {
         match write_to(Vec::new(), run, true) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            written => return written,
+            result => return result,
         }
     }
 }
@@ -377,9 +377,9 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
         if is_saved && alive.saving.lists.is_empty() && !has_fault {
             continue;
         }
-        let begun = clock::monotonic();
+        let started_at = clock::monotonic();
         let result = write(alive, file.clone()).await;
-        wait = EVERY.max(begun.elapsed() * PAUSE_FACTOR);
+        wait = EVERY.max(started_at.elapsed() * PAUSE_FACTOR);
         match result {
             Ok(()) => {
                 written = Some((contents, now));
@@ -397,8 +397,8 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
 }
 
 /// Whether the ages and the date in a file need a refresh.
-fn is_outdated(written: Now, now: Now) -> bool {
-    now.time.since(written.time) >= REFRESH || is_clock_set(written, now)
+fn is_outdated(written_at: Now, now: Now) -> bool {
+    now.time.since(written_at.time) >= REFRESH || is_clock_set(written_at, now)
 }
 
 fn is_clock_set(before: Now, now: Now) -> bool {
@@ -426,8 +426,8 @@ pub(in crate::driver) async fn write(run: Arc<Running>, file: StateFile) -> io::
 }
 
 /// Whether the records have changed in a way that calls for another write.
-fn is_interrupted(written: &io::Result<()>) -> bool {
-    written
+fn is_interrupted(result: &io::Result<()>) -> bool {
+    result
         .as_ref()
         .is_err_and(|error| error.kind() == io::ErrorKind::Interrupted)
 }
@@ -435,14 +435,14 @@ fn is_interrupted(written: &io::Result<()>) -> bool {
 /// Waits for a write in progress; `None` if it takes longer than `limit`.
 pub(in crate::driver) fn lock_within(
     writing: &Mutex<()>,
-    limit: Duration,
+    timeout: Duration,
 ) -> Option<MutexGuard<'_, ()>> {
-    let begun = clock::monotonic();
+    let started_at = clock::monotonic();
     loop {
         match writing.try_lock() {
             Ok(writing) => return Some(writing),
             Err(TryLockError::Poisoned(writing)) => return Some(writing.into_inner()),
-            Err(TryLockError::WouldBlock) if begun.elapsed() >= limit => return None,
+            Err(TryLockError::WouldBlock) if started_at.elapsed() >= timeout => return None,
             Err(TryLockError::WouldBlock) => std::thread::park_timeout(Duration::from_millis(1)),
         }
     }
@@ -450,10 +450,10 @@ pub(in crate::driver) fn lock_within(
 
 impl Driver {
     pub(in crate::driver) async fn initial_state(&self) -> InitialState {
-        let (saved, fault) = self.read_state_file().await;
+        let (saved, read_error) = self.read_state_file().await;
         InitialState {
             saved,
-            fault,
+            fault: read_error,
             advertised: self.advertised_ip().await,
             ..InitialState::default()
         }
@@ -487,14 +487,14 @@ impl Driver {
         lock(&run.saving.fault).clone()
     }
 
-    pub(in crate::driver) fn report_state_file_fault(&self, fault: String) {
+    pub(in crate::driver) fn report_state_file_fault(&self, reason: String) {
         tracing::warn!(
             target: "phalanx::driver::state_file",
-            fault,
+            fault = reason,
             advice = "check the free space and the permissions of state-dir; an unreadable file is kept until you remove \
                       it or restart the node",
             "cannot use the state file"
         );
-        self.publish_own(EventKind::StateFileFault, EventData::Reason(fault));
+        self.publish_own(EventKind::StateFileFault, EventData::Reason(reason));
     }
 }

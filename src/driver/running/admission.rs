@@ -12,14 +12,14 @@ impl Running {
     pub(in crate::driver) async fn dial_seed(
         &self,
         address: SocketAddr,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<NodeId>, Error> {
         let transport = self.transport().ok_or(Error::NotRunning)?;
-        let dialled = transport.dial_seed_within(address, patience).await;
-        if let Some(at) = dialled.as_ref().err().and_then(incumbent) {
+        let result = transport.dial_seed_within(address, timeout).await;
+        if let Some(at) = result.as_ref().err().and_then(incumbent) {
             *lock(&self.incumbent) = Some(at);
         }
-        let peer = dialled?;
+        let peer = result?;
         if peer == self.node_id {
             return Ok(None);
         }

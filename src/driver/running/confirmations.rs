@@ -25,9 +25,9 @@ impl Driver {
         &self,
         state_type: &StateType,
         key: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Confirmation<'_>, Error> {
-        let ((), confirmation) = self.write_and_confirm(state_type, key, limit, |_, _| Ok(()))?;
+        let ((), confirmation) = self.write_and_confirm(state_type, key, timeout, |_, _| Ok(()))?;
         Ok(confirmation)
     }
 
@@ -37,7 +37,7 @@ impl Driver {
         &self,
         state_type: &StateType,
         key: &str,
-        limit: Duration,
+        timeout: Duration,
         write: impl FnOnce(&mut Protocol, Now) -> Result<R, Error>,
     ) -> Result<(R, Confirmation<'_>), Error> {
         let run = self.run_for_command().ok_or(Error::NotRunning)?;
@@ -48,7 +48,7 @@ impl Driver {
             let confirmation = Confirmation {
                 driver: self,
                 run_id: run.run_id,
-                result: core.confirm(state_type, key, limit, now),
+                result: core.confirm(state_type, key, timeout, now),
                 is_removal,
             };
             Ok((written, confirmation))
@@ -64,7 +64,7 @@ impl Core {
         &mut self,
         state_type: &StateType,
         key: &str,
-        limit: Duration,
+        timeout: Duration,
         now: Now,
     ) -> Result<oneshot::Receiver<Holders>, Error> {
         if self.tickets.len() >= CONFIRMS_MAX {
@@ -77,7 +77,7 @@ impl Core {
         self.last_ticket += 1;
         self.tickets.insert(self.last_ticket, sender);
         self.protocol
-            .confirm(state_type, key, limit, self.last_ticket, now);
+            .confirm(state_type, key, timeout, self.last_ticket, now);
         Ok(receiver)
     }
 }

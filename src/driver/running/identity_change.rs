@@ -38,7 +38,7 @@ impl Running {
         &self,
         identity: &Identity,
         policy: Policy,
-        then: impl FnOnce(&mut Protocol, Now),
+        after_switch: impl FnOnce(&mut Protocol, Now),
     ) -> Result<usize, Error> {
         let Some(transport) = self.transport() else {
             return Ok(0);
@@ -52,7 +52,7 @@ impl Running {
             // In the same step, or a record signed in between would name the old certificate.
             self.crypto.in_force.replace(successor);
             protocol.take_lists(lists, now);
-            then(protocol, now);
+            after_switch(protocol, now);
         });
         Ok(transport.judge_again())
     }

@@ -61,9 +61,9 @@ impl Running {
         let policy = config.tls.policy();
         identity.check_usable(policy, clock::wall_now())?;
         identity.check_zone(config.zone.as_deref())?; // it may differ from the configured identity
-        let in_force = InForce::new(identity, policy)?;
+        let credentials = InForce::new(identity, policy)?;
         let crypto = Arc::new(IdentityCrypto {
-            in_force: in_force.clone(),
+            in_force: credentials.clone(),
             key: Mutex::default(),
         });
         let mut bind = config.bound();
@@ -80,7 +80,7 @@ impl Running {
             has_zone: config.zone.is_some(),
         };
         let clock = CoreClock::new();
-        let transport = Transport::bind(net.clone(), in_force, host)?;
+        let transport = Transport::bind(net.clone(), credentials, host)?;
         let bound = transport.local_address();
         let advertised = match setup.checked.advertise.as_ref().zip(advertised) {
             Some((advertise, ip)) => advertise.at(ip, bound),
@@ -96,7 +96,7 @@ impl Running {
         );
         prepare_core(&mut protocol, driver, identity, clock.now());
 
-        let (lists, lists_of_peers) = mpsc::channel(LISTS_WAITING_MAX);
+        let (list_sender, list_receiver) = mpsc::channel(LISTS_WAITING_MAX);
         let core = Core {
             protocol,
             transport,
@@ -135,7 +135,7 @@ impl Running {
             synced: Arc::new(watch::Sender::new(None)),
             waiting: watch::Sender::new(u64::MAX),
             crypto,
-            lists,
+            lists: list_sender,
             history: Mutex::default(),
             incumbent: Mutex::default(),
             is_admitted: AtomicBool::new(false),
@@ -149,7 +149,7 @@ impl Running {
             epoch,
         });
         run.spawn(run_timer(RuntimeGuard(Arc::downgrade(&run))));
-        run.spawn(reload::judge_lists(Arc::downgrade(driver), lists_of_peers));
+        run.spawn(reload::judge_lists(Arc::downgrade(driver), list_receiver));
         run.spawn(reload::take_authorities(
             Arc::downgrade(driver),
             Arc::clone(run.crypto.in_force.shown()),

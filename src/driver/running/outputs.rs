@@ -20,7 +20,7 @@ const ALARM_MAX: Duration = Duration::from_secs(3_600);
 impl Running {
     /// Performs the core's outputs and rearms the timer.
     pub(super) fn settle(&self, core: &mut Core) -> DeferredLogs<'_> {
-        let mut lines = DeferredLogs::default();
+        let mut after_unlock = DeferredLogs::default();
         if let Some(driver) = self.driver.upgrade() {
             let presence = core.protocol.presence_revision();
             let has_member_news = core.presence != presence;
@@ -34,7 +34,7 @@ impl Running {
                 driver.watchers.notify_tables(&TableInput::Members);
             }
             while let Some(output) = core.protocol.poll_output() {
-                self.perform(core, &driver, output, &mut lines);
+                self.perform(core, &driver, output, &mut after_unlock);
             }
             if has_member_news {
                 // After the outputs, so that this node's entries have moved to a new epoch before
@@ -54,7 +54,7 @@ impl Running {
             });
         }
         if let Some(news) = self.crypto.take_news() {
-            lines.push(move || match news {
+            after_unlock.push(move || match news {
                 Ok(()) => tracing::info!(target: "phalanx::driver::running", "the private key signs again"),
                 Err(error) => tracing::warn!(
                     target: "phalanx::driver::running",
@@ -73,7 +73,7 @@ impl Running {
                 deadline.unwrap_or_else(|| clock::monotonic() + ALARM_MAX),
             );
         }
-        lines
+        after_unlock
     }
 
     #[expect(clippy::too_many_lines, reason = "one arm for each output")]
@@ -82,7 +82,7 @@ impl Running {
         core: &mut Core,
         driver: &Driver,
         output: Output,
-        lines: &mut DeferredLogs<'a>,
+        after_unlock: &mut DeferredLogs<'a>,
     ) {
         let transport = &core.transport;
         match output {
@@ -95,19 +95,29 @@ impl Running {
             Output::Dial { to, address } => transport.dial(&to, address),
             Output::Redial { to, address } => transport.redial(&to, address),
             Output::DialMissing { to, address } => transport.dial_missing(&to, address),
-            Output::ProbePort { of, address, probe } => transport.probe_port(of, address, probe),
+            Output::ProbePort {
+                of: node,
+                address,
+                probe,
+            } => transport.probe_port(node, address, probe),
             Output::AskSeed { number } => lock(&self.asked).wake(number),
-            Output::SeenAt { by, address } => {
-                lines.push(move || self.note_seen_at(&by, address));
+            Output::SeenAt { by: peer, address } => {
+                after_unlock.push(move || self.note_seen_at(&peer, address));
             }
-            Output::ClockDiffers { node, by, is_ahead } => {
-                lines.push(move || log::wrong_clock(&self.node_id, &node, by, is_ahead));
+            Output::ClockDiffers {
+                node,
+                by: offset,
+                is_ahead,
+            } => {
+                after_unlock.push(move || log::wrong_clock(&self.node_id, &node, offset, is_ahead));
             }
-            Output::OldState(age) => lines.push(move || log::old_state(&self.node_id, age)),
-            Output::Orders(news) => lines.push(move || log::orders(&self.node_id, &news)),
+            Output::OldState(age) => after_unlock.push(move || log::old_state(&self.node_id, age)),
+            Output::Orders(change) => {
+                after_unlock.push(move || log::orders(&self.node_id, &change))
+            }
             Output::Decided(decision) => {
                 if debug_log::is_on() {
-                    lines.push(move || self.decisions.note(&self.node_id, decision));
+                    after_unlock.push(move || self.decisions.note(&self.node_id, decision));
                 }
             }
             Output::OpenStream { to, stream } => transport.open_stream(&to, stream),
@@ -119,36 +129,43 @@ impl Running {
             Output::Probed {
                 peer,
                 probe,
-                took,
+                took: elapsed,
                 outcome,
             } => {
                 if outcome == ProbeOutcome::Reached {
                     let peer = peer.clone();
-                    lines.push(move || self.note_unreachable(&peer));
+                    after_unlock.push(move || self.note_unreachable(&peer));
                 }
                 if debug_log::is_on() {
                     let zone = core.protocol.node(&peer).and_then(|node| node.zone);
-                    lines.push(move || {
-                        log::probe(&self.node_id, &peer, zone.as_deref(), probe, took, outcome);
+                    after_unlock.push(move || {
+                        log::probe(
+                            &self.node_id,
+                            &peer,
+                            zone.as_deref(),
+                            probe,
+                            elapsed,
+                            outcome,
+                        );
                     });
                 }
             }
             Output::Event(event) => {
                 let logged = event.clone();
-                lines.push(move || log::event(&self.node_id, &logged));
+                after_unlock.push(move || log::event(&self.node_id, &logged));
                 driver.subscribers.publish(event);
             }
             Output::Apply(delivery) => {
                 // Woken under the lock, the thread could preempt this one and then wait for it.
                 if let Some(worker) = driver.providers.apply(delivery) {
-                    lines.push_first(move || worker.wake());
+                    after_unlock.push_first(move || worker.wake());
                 }
             }
             Output::Mapped(batch) => {
                 self.turn.note_changes(batch.records.len());
                 let queues = driver.map_queues();
                 for map in queues.publish(&core.protocol, self.clock, batch) {
-                    lines.push_first(move || map.wake());
+                    after_unlock.push_first(move || map.wake());
                 }
             }
             Output::Change(change) => {
@@ -157,7 +174,7 @@ impl Running {
                 if let Some(record) = operator_writes::written(&core.protocol, &change)
                     && let Some(worker) = driver.providers.apply(record.into())
                 {
-                    lines.push_first(move || worker.wake());
+                    after_unlock.push_first(move || worker.wake());
                 }
             }
             Output::Stored(change, epoch) => driver.watchers.publish_stored(&change, epoch),
@@ -169,29 +186,29 @@ impl Running {
                 driver.arrivals.note(source, written_ms, records);
             }
             Output::NodeFailed(node) => driver.providers.node_failed(&node),
-            Output::Forgotten(node) => lines.push(move || {
+            Output::Forgotten(node) => after_unlock.push(move || {
                 lock(&self.history).remove(&node);
             }),
             Output::AskProviders => driver.providers.ask(),
             Output::Confirmed { ticket, holders } => {
-                if let Some(waiting) = core.tickets.remove(&ticket) {
-                    let _ = waiting.send(holders); // the caller may be gone
+                if let Some(sender) = core.tickets.remove(&ticket) {
+                    let _ = sender.send(holders); // the caller may be gone
                 }
             }
             Output::Unverified { node, reason } => {
-                let is_due = lock(&self.unverified).update(&node, reason.as_deref());
-                if is_due && let Some(reason) = reason {
-                    lines.push(move || self.warn_of_unverified(&node, &reason));
+                let must_warn = lock(&self.unverified).update(&node, reason.as_deref());
+                if must_warn && let Some(reason) = reason {
+                    after_unlock.push(move || self.warn_of_unverified(&node, &reason));
                 }
             }
-            Output::SigningDiffers(peer) => lines.push(move || self.warn_of_signing(&peer)),
+            Output::SigningDiffers(peer) => after_unlock.push(move || self.warn_of_signing(&peer)),
             Output::UnknownSigner { writer, state_type } => {
-                lines.push(move || self.warn_of_unknown_signer(&writer, &state_type));
+                after_unlock.push(move || self.warn_of_unknown_signer(&writer, &state_type));
             }
             Output::Founded => {
-                let silent = lock(&self.seed_census).on_founded(&core.protocol);
-                if let Some(silent) = silent {
-                    lines.push(move || self.warn_of_seeds(&silent));
+                let silent_seeds = lock(&self.seed_census).on_founded(&core.protocol);
+                if let Some(silent_seeds) = silent_seeds {
+                    after_unlock.push(move || self.warn_of_seeds(&silent_seeds));
                 }
             }
             Output::Synced { peers } => {

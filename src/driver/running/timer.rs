@@ -40,8 +40,8 @@ impl Drop for RuntimeGuard {
 /// The timer task.
 pub(super) async fn run_timer(guard: RuntimeGuard) {
     while let Some(run) = guard.0.upgrade() {
-        let has_rung = poll_fn(|cx| run.poll_alarm(cx)).await;
-        if !has_rung {
+        let has_fired = poll_fn(|cx| run.poll_alarm(cx)).await;
+        if !has_fired {
             return;
         }
         run.step_if(|_| true, Core::run_timers);

@@ -36,22 +36,25 @@ fn subscribers() -> Arc<Subscribers<ClusterEvent>> {
 fn events_before_the_first_start_are_delivered_at_it() {
     let threads = Arc::<Threads>::default();
     let subscribers = Arc::new(Subscribers::new(Arc::clone(&threads)));
-    let (sender, heard) = mpsc::channel();
-    let _kept = subscribers.subscribe(Box::new(move |event: &ClusterEvent| {
+    let (sender, received) = mpsc::channel();
+    let _subscription = subscribers.subscribe(Box::new(move |event: &ClusterEvent| {
         sender.send(event.kind).unwrap();
     }));
     subscribers.publish(event(EventKind::SyncSwitched));
-    assert!(heard.try_recv().is_err());
+    assert!(received.try_recv().is_err());
     threads.begin().unwrap();
     subscribers.begin();
-    assert_eq!(heard.recv_timeout(LIMIT).unwrap(), EventKind::SyncSwitched);
+    assert_eq!(
+        received.recv_timeout(LIMIT).unwrap(),
+        EventKind::SyncSwitched
+    );
 }
 
 #[test]
 fn a_callback_gets_events_in_order_on_a_thread_of_its_own() {
     let subscribers = subscribers();
-    let (sender, heard) = mpsc::channel();
-    let _kept = subscribers.subscribe(Box::new(move |event| {
+    let (sender, received) = mpsc::channel();
+    let _subscription = subscribers.subscribe(Box::new(move |event| {
         sender
             .send((std::thread::current().id(), event.clone()))
             .unwrap();
@@ -60,7 +63,7 @@ fn a_callback_gets_events_in_order_on_a_thread_of_its_own() {
         subscribers.publish(reason(number));
     }
     for number in 0..100 {
-        let (thread, event) = heard.recv_timeout(LIMIT).unwrap();
+        let (thread, event) = received.recv_timeout(LIMIT).unwrap();
         assert_ne!(thread, std::thread::current().id());
         assert_eq!(event.data, reason(number).data);
     }
@@ -75,7 +78,7 @@ async fn where_there_are_no_threads_one_is_asked_for_once_a_second_for_all() {
     });
     threads.begin().unwrap();
     let subscribers = Subscribers::<ClusterEvent>::new(Arc::new(threads));
-    let (sender, heard) = mpsc::channel();
+    let (sender, received) = mpsc::channel();
     let subscriber = || Subscriber {
         queue: BoundedQueue::with_capacity(FEED_LEN_MAX),
         callback: Box::new({
@@ -94,7 +97,7 @@ async fn where_there_are_no_threads_one_is_asked_for_once_a_second_for_all() {
     assert_eq!(ASKED.load(SeqCst), 3);
     subscribers.publish(reason(30));
     for _ in 0..10 * 31 {
-        heard.recv_timeout(LIMIT).unwrap();
+        received.recv_timeout(LIMIT).unwrap();
     }
 }
 
@@ -107,8 +110,8 @@ fn a_callback_that_panics_is_called_for_the_next_event() {
         }
     }
     let subscribers = subscribers();
-    let (sender, heard) = mpsc::channel();
-    let _kept = subscribers.subscribe(Box::new(move |event| match event.kind {
+    let (sender, received) = mpsc::channel();
+    let _subscription = subscribers.subscribe(Box::new(move |event| match event.kind {
         EventKind::NodeDead => std::panic::panic_any(Bomb),
         kind => sender.send(kind).unwrap(),
     }));
@@ -119,7 +122,7 @@ fn a_callback_that_panics_is_called_for_the_next_event() {
     ] {
         subscribers.publish(event(kind));
     }
-    assert_eq!(heard.recv_timeout(LIMIT).unwrap(), EventKind::NodeJoin);
+    assert_eq!(received.recv_timeout(LIMIT).unwrap(), EventKind::NodeJoin);
     assert_eq!(subscribers.panics(), 2);
 }
 
@@ -127,52 +130,55 @@ fn a_callback_that_panics_is_called_for_the_next_event() {
 fn a_callback_that_blocks_misses_an_exact_number_and_harms_no_other() {
     let subscribers = subscribers();
     let (entered, gate) = (Arc::new(Barrier::new(2)), Arc::new(Barrier::new(2)));
-    let (sender, heard) = mpsc::channel();
-    let at = [Arc::clone(&entered), Arc::clone(&gate)];
-    let first = AtomicBool::new(true);
+    let (sender, received) = mpsc::channel();
+    let barriers = [Arc::clone(&entered), Arc::clone(&gate)];
+    let is_first_call = AtomicBool::new(true);
     let _slow = subscribers.subscribe(Box::new(move |event| {
-        if first.swap(false, SeqCst) {
-            for barrier in &at {
+        if is_first_call.swap(false, SeqCst) {
+            for barrier in &barriers {
                 barrier.wait();
             }
         }
         sender.send(event.data.clone()).unwrap();
     }));
-    let mut quick = subscribers.stream(|_| true);
+    let mut quick_stream = subscribers.stream(|_| true);
     subscribers.publish(reason(0));
     entered.wait();
     for number in 1..=FEED_LEN_MAX + 7 {
         subscribers.publish(reason(number));
-        while quick.next().now_or_never().is_some() {}
+        while quick_stream.next().now_or_never().is_some() {}
     }
     gate.wait();
-    let all: Vec<_> = (0..=FEED_LEN_MAX + 1)
-        .map(|_| heard.recv_timeout(LIMIT).unwrap())
+    let event_data: Vec<_> = (0..=FEED_LEN_MAX + 1)
+        .map(|_| received.recv_timeout(LIMIT).unwrap())
         .collect();
-    assert_eq!(all[FEED_LEN_MAX], reason(FEED_LEN_MAX).data);
-    assert_eq!(all[FEED_LEN_MAX + 1], EventData::Lagged { missed: 7 });
+    assert_eq!(event_data[FEED_LEN_MAX], reason(FEED_LEN_MAX).data);
+    assert_eq!(
+        event_data[FEED_LEN_MAX + 1],
+        EventData::Lagged { missed: 7 }
+    );
 }
 
 #[test]
 fn unsubscribing_from_within_the_callback_ends_the_calls() {
     let subscribers = subscribers();
-    let own: Arc<Mutex<Option<Subscription>>> = Arc::default();
-    let (sender, heard) = mpsc::channel();
-    let inner = Arc::clone(&own);
+    let slot: Arc<Mutex<Option<Subscription>>> = Arc::default();
+    let (sender, received) = mpsc::channel();
+    let callback_slot = Arc::clone(&slot);
     let subscription = subscribers.subscribe(Box::new(move |_| {
-        if let Some(subscription) = lock(&inner).take() {
+        if let Some(subscription) = lock(&callback_slot).take() {
             subscription.unsubscribe();
         }
         sender.send(()).unwrap();
     }));
-    *lock(&own) = Some(subscription);
+    *lock(&slot) = Some(subscription);
     for _ in 0..10 {
         subscribers.publish(event(EventKind::NodeJoin));
     }
-    heard.recv_timeout(LIMIT).unwrap();
+    received.recv_timeout(LIMIT).unwrap();
     // The callback and its sender go with the thread.
     assert_eq!(
-        heard.recv_timeout(LIMIT),
+        received.recv_timeout(LIMIT),
         Err(mpsc::RecvTimeoutError::Disconnected)
     );
 }
@@ -189,8 +195,8 @@ fn a_stream_is_drained_before_it_ends_with_the_cluster() {
         EventKind::NodeJoin
     );
     assert_eq!(stream.next().now_or_never().unwrap(), None);
-    let mut late = subscribers.stream(|_| true);
-    assert_eq!(late.next().now_or_never().unwrap(), None);
+    let mut late_stream = subscribers.stream(|_| true);
+    assert_eq!(late_stream.next().now_or_never().unwrap(), None);
 }
 
 #[test]

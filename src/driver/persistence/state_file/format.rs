@@ -115,7 +115,7 @@ impl<W: Write> StateWriter<W> {
     }
 
     pub(super) fn slice(&mut self, slice: &Bytes) -> io::Result<()> {
-        let parts = codec::parts(slice).map_err(|Malformed(fault)| io::Error::other(fault))?;
+        let parts = codec::parts(slice).map_err(|Malformed(reason)| io::Error::other(reason))?;
         let mut required = Packet::new();
         for (position, (kind, body)) in parts.into_iter().enumerate() {
             if kind < OPTIONAL_FROM {
@@ -135,11 +135,11 @@ impl<W: Write> StateWriter<W> {
         self.frame(&required.into_bytes())
     }
 
-    pub(super) fn finish(mut self, summary: &StateSummary, basis: Basis) -> io::Result<W> {
+    pub(super) fn finish(mut self, summary: &StateSummary, origin: Basis) -> io::Result<W> {
         let additions = Additions {
             format: FORMAT,
             sections: std::mem::take(&mut self.sections),
-            basis,
+            basis: origin,
         };
         let head =
             rmp_serde::to_vec_named(&FileHead { summary, additions }).map_err(io::Error::other)?;
@@ -181,14 +181,14 @@ fn frames(file: &Bytes) -> Option<Vec<Bytes>> {
     if SipHasher13::new().hash(hashed).to_be_bytes() != *hash {
         return None;
     }
-    let mut rest = hashed.strip_prefix(MAGIC)?;
+    let mut remaining = hashed.strip_prefix(MAGIC)?;
     let mut frames = Vec::new();
-    while rest != END {
-        let (len, after) = rest.split_first_chunk()?;
+    while remaining != END {
+        let (len, after) = remaining.split_first_chunk()?;
         let (frame, after) =
             after.split_at_checked(usize::try_from(u32::from_be_bytes(*len)).ok()?)?;
         frames.push(file.slice_ref(frame));
-        rest = after;
+        remaining = after;
     }
     Some(frames)
 }
@@ -267,11 +267,11 @@ mod tests {
 
     #[test]
     fn a_file_that_was_cut_or_changed_is_never_taken_for_whole() {
-        let whole = file(&[slice(&[14, 200])]);
-        assert_eq!(parse(&whole).unwrap().summary, summary());
-        for cut in 0..whole.len() {
-            assert!(parse(&whole.slice(..cut)).is_err(), "cut at {cut}");
-            let mut changed = whole.to_vec();
+        let intact = file(&[slice(&[14, 200])]);
+        assert_eq!(parse(&intact).unwrap().summary, summary());
+        for cut in 0..intact.len() {
+            assert!(parse(&intact.slice(..cut)).is_err(), "cut at {cut}");
+            let mut changed = intact.to_vec();
             changed[cut] ^= 0x10;
             assert!(parse(&changed.into()).is_err(), "changed at {cut}");
         }
@@ -296,17 +296,17 @@ mod tests {
 
     #[test]
     fn only_an_unsynced_writer_states_its_basis_and_earlier_readers_skip_it() {
-        for basis in [Basis::Synced, Basis::Restored, Basis::Partial] {
+        for origin in [Basis::Synced, Basis::Restored, Basis::Partial] {
             let file = StateWriter::new(Vec::new())
                 .unwrap()
-                .finish(&summary(), basis)
+                .finish(&summary(), origin)
                 .unwrap()
                 .into();
-            assert_eq!(parse(&file).unwrap().basis, basis);
+            assert_eq!(parse(&file).unwrap().basis, origin);
             let head = frames(&file).unwrap().pop().unwrap();
             assert_eq!(
                 head.windows(5).any(|word| word == b"basis"),
-                basis != Basis::Synced
+                origin != Basis::Synced
             );
             assert_eq!(
                 rmp_serde::from_slice::<StateSummary>(&head).unwrap(),

@@ -89,7 +89,7 @@ impl Site {
             let SavedState {
                 mut summary,
                 slices,
-                basis,
+                basis: origin,
             } = parse(&fs::read(self.path(number)).unwrap().into()).unwrap();
             for time in summary
                 .peers
@@ -104,7 +104,7 @@ impl Site {
             for slice in &slices {
                 writer.slice(slice).unwrap();
             }
-            writer.finish(&summary, basis).unwrap();
+            writer.finish(&summary, origin).unwrap();
         }
     }
 
@@ -112,10 +112,10 @@ impl Site {
         self.dir.path().join(format!("n{number}.state"))
     }
 
-    fn set_switch(&self, is_on: bool) {
+    fn set_switch(&self, is_connected: bool) {
         for number in 1..=3 {
             self.network
-                .group(address(number), if is_on { 0 } else { number });
+                .group(address(number), if is_connected { 0 } else { number });
         }
     }
 }
@@ -172,11 +172,11 @@ fn a_file_of_0_1_0_is_restored_and_unknown_optional_parts_are_skipped() {
         },
     );
     for slice in &saved.slices {
-        let mut later = Packet::new();
-        later.push(255, &"unknown");
-        later.push_parts(&slice[1..]);
+        let mut extended = Packet::new();
+        extended.push(255, &"unknown");
+        extended.push_parts(&slice[1..]);
         node.restore(
-            &later.into_bytes(),
+            &extended.into_bytes(),
             now.wall_ms,
             &mut Refused::default(),
             now,
@@ -213,19 +213,19 @@ fn a_damaged_file_is_set_aside_and_one_of_another_cluster_too() {
         cluster: "core".into(),
         ..StateSummary::default()
     };
-    let other = StateWriter::new(Vec::new())
+    let foreign_file = StateWriter::new(Vec::new())
         .unwrap()
         .finish(&summary, Basis::Synced)
         .unwrap();
-    for (contents, words) in [
+    for (contents, expected_text) in [
         (&b"phalanx state 1\ntorn"[..], "damaged"),
-        (&other, "\"core\""),
+        (&foreign_file, "\"core\""),
     ] {
         fs::write(&file.path, contents).unwrap();
-        let (saved, fault) = file.read("edge");
+        let (saved, error) = file.read("edge");
         assert!(
             saved.slices.is_empty()
-                && matches!(fault, Some(ReadFault::SetAside(text)) if text.contains(words))
+                && matches!(error, Some(ReadFault::SetAside(text)) if text.contains(expected_text))
         );
         assert_eq!(fs::read(dir.path().join("lb-1.damaged")).unwrap(), contents);
         assert!(!file.path.exists());
@@ -265,10 +265,10 @@ async fn a_revocation_list_from_a_peer_is_in_force_after_a_restart_without_peers
         .reload_identity(identity.with_crl_pem(&site.authority.crl_pem()).unwrap())
         .unwrap();
     let path = site.dir.path().join("n2.lists");
-    let took = until("it is saved", || path.exists()).await;
+    let elapsed = until("it is saved", || path.exists()).await;
     assert!(
-        took < EVERY / 2,
-        "it does not wait for the next state file: {took:?}"
+        elapsed < EVERY / 2,
+        "it does not wait for the next state file: {elapsed:?}"
     );
     fleet.clear();
     sleep(EVERY).await;
