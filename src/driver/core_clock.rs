@@ -41,6 +41,7 @@ pub(crate) fn paused() -> Option<tokio::runtime::Handle> {
     if crate::net::memory::current().is_some() {
         return tokio::runtime::Handle::try_current().ok();
     }
+
     None
 }
 
@@ -54,8 +55,10 @@ mod tests {
     async fn the_cores_time_follows_a_paused_clock() {
         let clock = CoreClock::new();
         assert_eq!(clock.now().time, Time::ZERO);
+
         tokio::time::advance(Duration::from_secs(3)).await;
         assert_eq!(clock.now().time, Time::ZERO + Duration::from_secs(3));
+
         let later = Time::ZERO + Duration::from_secs(5);
         assert_eq!(
             clock.instant(later).unwrap() - monotonic(),

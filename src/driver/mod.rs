@@ -3,7 +3,7 @@
 //! `Driver` holds what lasts across restarts. A *run* lasts from one start to its stop: `lifecycle`
 //! ensures that there is at most one, `running` holds its core and transport, and `transport_host`
 //! feeds it from the network. `discovery` finds peers, `identity` keeps the certificate current,
-//! `persistence` saves the state, `delivery` serves the program's readers, and `monitoring`
+//! `persistence` saves the state, `delivery` serves the application's readers, and `monitoring`
 //! describes the node.
 //!
 //! # Lock order
@@ -117,7 +117,7 @@ pub(crate) struct Driver {
     /// commands: a change in between would reach neither.
     updating: Mutex<()>,
     background: Mutex<BackgroundTasks>,
-    /// The most records passed to a provider in one call.
+    /// The maximum number of records passed to a provider in one call.
     batch_len: Arc<AtomicUsize>,
     threads: Arc<Threads>,
     subscribers: Arc<Subscribers<ClusterEvent>>,
@@ -168,6 +168,7 @@ impl Driver {
         for warning in &checked.warnings {
             tracing::warn!("{}", OneLine(warning));
         }
+
         let settings = Settings {
             identity: checked.identity.clone(),
             given: checked.identity.clone(),
@@ -177,16 +178,20 @@ impl Driver {
             tags: config.tags.clone(),
             last_epoch: 0,
         };
+
         let threads = Arc::<Threads>::default();
         let lifecycle = Lifecycle::default();
         lifecycle.note_enabled(config.enabled);
+
         let versions = Lamport::default();
         #[cfg(feature = "testing")]
         let test_clocks = test_clocks::TestClocks::current();
         #[cfg(feature = "testing")]
-        let versions = test_clocks
-            .as_ref()
-            .map_or(versions, |clocks| clocks.versions());
+        let versions = match &test_clocks {
+            Some(clocks) => clocks.versions(),
+            None => versions,
+        };
+
         Ok(Arc::new(Self {
             off: RwLock::new(lifecycle::reconfigure::switched_off(&config)),
             sources: Mutex::default(),
@@ -235,7 +240,7 @@ impl Driver {
         self.setup().config.enabled
     }
 
-    /// Whether the node runs by its status, but its runtime does not run its tasks.
+    /// Whether the status is `Running`, but the runtime does not run the node's tasks.
     pub(crate) fn is_stalled(&self) -> bool {
         self.run().is_some_and(|run| run.is_stalled())
     }
@@ -280,9 +285,11 @@ impl Driver {
         if let Some(node) = self.read_core(Protocol::local_node) {
             return node;
         }
+
         let setup = self.setup();
         let tags = lock(&self.settings).tags.clone();
         let identity = self.identity();
+
         NodeInfo {
             node_id: self.node_id(),
             address: setup.config.bound(),
@@ -322,8 +329,8 @@ impl Driver {
     }
 
     pub(crate) fn next_version(&self) -> u64 {
-        self.versions
-            .tick_for_program(proto::time::wall_ms(clock::wall_now()))
+        let wall_ms = proto::time::wall_ms(clock::wall_now());
+        self.versions.tick_for_program(wall_ms)
     }
 
     pub(crate) fn set_tags(&self, tags: BTreeMap<String, String>) {

@@ -74,18 +74,28 @@ pub struct CloseInfo {
 
 impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.fmt_membership(f)?;
+        self.fmt_connection(f)?;
+        self.fmt_history(f)
+    }
+}
+
+impl Explanation {
+    fn fmt_membership(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let node = &self.node;
         write!(
             f,
             "{} at {} is {} (epoch {}, incarnation {})",
             node.node_id, node.address, node.status, node.epoch, node.incarnation
         )?;
+
         let member = &self.member;
         write!(f, "\n  for {:.1?}: {}", member.since, member.cause)?;
         match member.last_heard {
             Some(ago) => write!(f, "\n  last heard {ago:.1?} ago")?,
             None => write!(f, "\n  never heard by this node")?,
         }
+
         if !member.accusers.is_empty() {
             let names: Vec<_> = member.accusers.iter().map(NodeId::as_str).collect();
             write!(f, "\n  reported by {}", names.join(", "))?;
@@ -93,46 +103,55 @@ impl fmt::Display for Explanation {
         if let Some(remaining) = member.suspicion_ends_in {
             write!(f, "; final check in {remaining:.1?}")?;
         }
+
         if let Some(address) = member.sees_this_node_at {
             write!(
                 f,
                 "\n  sees this node at {address}, which is not the advertised address"
             )?;
         }
-        match &self.connection {
-            Some(link) => {
-                let direction = if link.dialled { "dialled" } else { "accepted" };
-                write!(
-                    f,
-                    "\n  connected to {} ({direction}), round trip {:.1?}",
-                    link.remote, link.rtt
-                )?;
-                write!(
-                    f,
-                    ", {} of {} packets lost",
-                    link.packets_lost, link.packets_sent
-                )?;
-                write!(
-                    f,
-                    ", certificate until {}",
-                    identity::written(link.certificate_end)
-                )?;
-                if node.status == NodeStatus::Dead {
-                    // A crashed process does not close its connections.
-                    write!(
-                        f,
-                        "\n  dead and connected: the connection has not timed out yet"
-                    )?;
-                }
-            }
-            None => write!(f, "\n  not connected")?,
+        Ok(())
+    }
+
+    fn fmt_connection(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(link) = &self.connection else {
+            return write!(f, "\n  not connected");
+        };
+
+        let direction = if link.dialled { "dialled" } else { "accepted" };
+        write!(
+            f,
+            "\n  connected to {} ({direction}), round trip {:.1?}",
+            link.remote, link.rtt
+        )?;
+        write!(
+            f,
+            ", {} of {} packets lost",
+            link.packets_lost, link.packets_sent
+        )?;
+
+        let certificate_end = identity::written(link.certificate_end);
+        write!(f, ", certificate until {certificate_end}")?;
+
+        // A crashed process does not close its connections.
+        if self.node.status == NodeStatus::Dead {
+            write!(
+                f,
+                "\n  dead and connected: the connection has not timed out yet"
+            )?;
         }
-        if let Some(helper) = &node.reached_through {
+        Ok(())
+    }
+
+    /// Writes the detour to the node, the last close and the last dial error.
+    fn fmt_history(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(helper) = &self.node.reached_through {
             write!(
                 f,
                 "\n  reached only through {helper}: records arrive, direct messages do not"
             )?;
         }
+
         if let Some(close) = &self.last_close {
             let closer = if close.by_peer {
                 "the peer"
@@ -146,6 +165,7 @@ impl fmt::Display for Explanation {
                 close.name, close.code, close.reason
             )?;
         }
+
         if let Some(error) = &self.last_dial_error {
             write!(f, "\n  last dial: {error}")?;
         }

@@ -57,7 +57,7 @@ use crate::metrics::Meter;
 /// The state that an unsynced node serves from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fallback {
-    /// The state was whole when it was saved. The cluster may have changed since.
+    /// The state was complete when it was saved. The cluster may have changed since.
     Saved,
     /// The state is the one that the previous process has served from.
     Inherited,
@@ -68,7 +68,7 @@ pub(crate) enum Fallback {
 /// A run's progress in saving.
 #[derive(Default)]
 pub(super) struct Saving {
-    /// The saved state is loaded, so a new file would lack nothing.
+    /// The saved state is loaded, so a new file would be complete.
     pub(super) is_restored: AtomicBool,
     /// The saved state had all of the cluster's records.
     pub(super) was_whole: AtomicBool,
@@ -138,7 +138,7 @@ struct Core {
     /// Wakes the timer task. Inputs move it themselves, since waking the task for that would cost
     /// more than the input.
     alarm: Pin<Box<Sleep>>,
-    /// The deadline of `alarm`; `None` once it has rung.
+    /// The deadline of `alarm`; `None` once it has fired.
     armed: Option<Time>,
     /// The membership revision that tables were last notified of.
     presence: u64,
@@ -171,6 +171,7 @@ impl Running {
             }
             None => handle.abort(),
         }
+
         handle
     }
 
@@ -214,15 +215,21 @@ impl Running {
         input: impl FnOnce(&mut Core, Now) -> R,
     ) -> Option<R> {
         let mut slot = self.core.lock();
-        let core = slot.as_mut().filter(|core| is_allowed(core))?;
+        let core = slot.as_mut()?;
+        if !is_allowed(core) {
+            return None;
+        }
+
         let now = core.now(self.clock);
         let result = input(core, now);
         self.feed_key(&mut core.protocol, now);
         let after_unlock = self.settle(core);
+
         #[cfg(feature = "metrics")]
         core.note_queues();
         #[cfg(feature = "metrics")]
         let samples = core.protocol.take_samples();
+
         drop(slot); // recorders and log subscribers run unlocked
         #[cfg(feature = "metrics")]
         self.meter.record(&samples);
@@ -239,17 +246,13 @@ impl Running {
         &self,
         matches_tags: impl Fn(&BTreeMap<String, String>) -> bool,
     ) -> Option<Vec<(NodeId, Presence, Instant)>> {
-        let presences = self
-            .read_core(|protocol| protocol.presences(matches_tags))?
-            .into_iter();
-        let since = |(id, presence): (NodeId, Presence)| {
-            let since = self
-                .clock
-                .instant(presence.since)
-                .unwrap_or_else(clock::monotonic);
-            (id, presence, since)
-        };
-        Some(presences.map(since).collect())
+        let presences = self.read_core(|protocol| protocol.presences(matches_tags))?;
+
+        let with_instants = presences.into_iter().map(|(id, presence)| {
+            let since = self.clock.instant(presence.since);
+            (id, presence, since.unwrap_or_else(clock::monotonic))
+        });
+        Some(with_instants.collect())
     }
 
     pub(super) fn waiting(&self) -> watch::Receiver<u64> {
@@ -280,9 +283,11 @@ impl Running {
         let Some(core) = slot.as_mut() else {
             return Vec::new();
         };
-        let longest = std::mem::take(&mut core.longest);
-        let own = core.protocol.queues().into_iter().zip(longest);
-        own.map(|((name, length), most)| (name, length, most))
+
+        let peak_lens = std::mem::take(&mut core.longest);
+        let protocol_queues = core.protocol.queues().into_iter().zip(peak_lens);
+        protocol_queues
+            .map(|((name, length), peak_len)| (name, length, peak_len))
             .chain(core.transport.queues())
             .collect()
     }
@@ -299,21 +304,26 @@ impl Running {
     ) -> u64 {
         #[cfg(feature = "metrics")]
         let mut elapsed = std::time::Duration::ZERO;
-        let receive = |Core { protocol, .. }: &mut Core, now| {
+        let receive = |core: &mut Core, now| {
             #[cfg(feature = "metrics")]
             let started_at = clock::monotonic();
-            let count_before = protocol.records_taken();
-            input(protocol, now);
+            let count_before = core.protocol.records_taken();
+
+            input(&mut core.protocol, now);
+
             #[cfg(feature = "metrics")]
-            (elapsed = started_at.elapsed());
-            protocol.records_taken() - count_before
+            {
+                elapsed = started_at.elapsed();
+            }
+            core.protocol.records_taken() - count_before
         };
-        let record_count = self.step_if(|_| true, receive);
+        let record_count = self.step_if(|_| true, receive).unwrap_or(0);
+
         #[cfg(feature = "metrics")]
-        if record_count > Some(0) {
+        if record_count > 0 {
             self.meter.applied(send_mode, elapsed);
         }
-        record_count.unwrap_or(0)
+        record_count
     }
 }
 

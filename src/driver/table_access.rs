@@ -23,6 +23,38 @@ pub(crate) struct MemberValues {
     pub(crate) is_synced: bool,
 }
 
+impl MemberValues {
+    fn read(
+        protocol: &Protocol,
+        state_type: &StateType,
+        key: &str,
+        tags_match: fn(&BTreeMap<String, String>) -> bool,
+    ) -> Self {
+        let mut result = Self {
+            values: BTreeMap::new(),
+            members: protocol.presences(|_| true),
+            matching: protocol.presences(tags_match),
+            indirect: BTreeSet::new(),
+            is_synced: protocol.is_synced(),
+        };
+
+        let mut next_page = Some(0);
+        while let Some(page_start) = next_page {
+            let (records, next_start) = protocol.states_from(state_type, page_start);
+            for record in records.into_iter().filter(|record| record.key == key) {
+                let writer = protocol.node(&record.source_node);
+                if writer.is_some_and(|node| node.reached_through.is_some()) {
+                    result.indirect.insert(record.source_node.clone());
+                }
+                result.values.insert(record.source_node, record.value);
+            }
+            next_page = next_start;
+        }
+
+        result
+    }
+}
+
 /// Reads.
 impl Driver {
     pub(crate) fn is_synced(&self) -> bool {
@@ -45,9 +77,13 @@ impl Driver {
             if let Some(helper) = member.reached_through {
                 return Some(format!("it is reached only through {helper}"));
             }
-            let is_lost = member.status == NodeStatus::Suspect
+
+            let is_zone_lost = member.status == NodeStatus::Suspect
                 && protocol.lost_zones().any(|zone| *zone == member.zone);
-            is_lost.then(|| "its zone does not answer".into())
+            if is_zone_lost {
+                return Some("its zone does not answer".into());
+            }
+            None
         })?
     }
 
@@ -65,33 +101,46 @@ impl Driver {
     /// Drops the puts of this node's registers that the store no longer has, and the removals of
     /// those that it has again.
     pub(crate) fn drop_undone_echoes(&self, changes: &mut Vec<(StateChange, u64)>) {
-        let is_own = |record: &&SyncableState| {
-            record.source_node == self.node_id && record.state_type.is_per_node()
-        };
-        if !changes
+        let has_echo = changes
             .iter()
-            .any(|(change, _)| change.record().as_ref().is_some_and(is_own))
-        {
+            .any(|(change, _)| self.own_register(change).is_some());
+        if !has_echo {
             return;
         }
-        let mut retain = |is_stored: &dyn Fn(&SyncableState) -> bool| {
-            changes.retain(|(change, _)| {
-                let is_put = matches!(change, StateChange::Put { .. });
-                change
-                    .record()
-                    .filter(is_own)
-                    .is_none_or(|record| is_stored(record) == is_put)
-            });
-        };
-        let read = self.read_core(|core| {
-            retain(&|it| {
-                core.as_store()
-                    .is_live(&it.state_type, &it.key, &it.source_node)
+
+        let was_read = self.read_core(|core| {
+            let store = core.as_store();
+            self.retain_current_echoes(changes, |record| {
+                store.is_live(&record.state_type, &record.key, &record.source_node)
             });
         });
-        if read.is_none() {
-            retain(&|_| false);
+
+        // A node that does not run stores nothing.
+        if was_read.is_none() {
+            self.retain_current_echoes(changes, |_| false);
         }
+    }
+
+    /// Keeps a change of this node's registers only if it agrees with the store.
+    fn retain_current_echoes(
+        &self,
+        changes: &mut Vec<(StateChange, u64)>,
+        is_stored: impl Fn(&SyncableState) -> bool,
+    ) {
+        changes.retain(|(change, _)| {
+            let Some(record) = self.own_register(change) else {
+                return true;
+            };
+            let is_put = matches!(change, StateChange::Put { .. });
+            is_stored(record) == is_put
+        });
+    }
+
+    /// The record of a change, if it is this node's and of a per-node type.
+    fn own_register<'a>(&self, change: &'a StateChange) -> Option<&'a SyncableState> {
+        let record = change.record()?;
+        let is_own = record.source_node == self.node_id && record.state_type.is_per_node();
+        is_own.then_some(record)
     }
 
     pub(crate) fn member_values(
@@ -100,30 +149,7 @@ impl Driver {
         key: &str,
         tags_match: fn(&BTreeMap<String, String>) -> bool,
     ) -> Option<MemberValues> {
-        self.read_core(|protocol| {
-            let mut found = MemberValues {
-                values: BTreeMap::new(),
-                members: protocol.presences(|_| true),
-                matching: protocol.presences(tags_match),
-                indirect: BTreeSet::new(),
-                is_synced: protocol.is_synced(),
-            };
-            let mut page = Some(0);
-            while let Some(first) = page {
-                let (records, next) = protocol.states_from(state_type, first);
-                for record in records.into_iter().filter(|record| record.key == key) {
-                    if protocol
-                        .node(&record.source_node)
-                        .is_some_and(|node| node.reached_through.is_some())
-                    {
-                        found.indirect.insert(record.source_node.clone());
-                    }
-                    found.values.insert(record.source_node, record.value);
-                }
-                page = next;
-            }
-            found
-        })
+        self.read_core(|protocol| MemberValues::read(protocol, state_type, key, tags_match))
     }
 }
 
@@ -208,16 +234,13 @@ impl RecordEditor<'_> {
         version: Option<u64>,
         options: Options,
     ) -> Result<Option<SyncableState>, Error> {
-        match version {
-            Some(version) => {
-                self.protocol
-                    .write_at((state_type, key), (version, value), options, self.now)
-            }
-            None => self
-                .protocol
-                .broadcast(state_type, key, value, options, self.now)
-                .map(Some),
+        let Self { protocol, now } = self;
+        if let Some(version) = version {
+            return protocol.write_at((state_type, key), (version, value), options, *now);
         }
+
+        let record = protocol.broadcast(state_type, key, value, options, *now)?;
+        Ok(Some(record))
     }
 
     pub(crate) fn remove(&mut self, state_type: &StateType, key: &str) -> Option<SyncableState> {

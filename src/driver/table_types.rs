@@ -1,5 +1,5 @@
 //! Reserves types for the tables that are attached to a node, and lets each table validate the
-//! program's writes to them.
+//! application's writes to them.
 
 use super::Driver;
 use crate::{Error, StateType, Value, util::sync::lock};
@@ -14,14 +14,15 @@ impl Driver {
     /// Reserves types for one table.
     pub(crate) fn attach(&self, types: &[StateType], check: RecordCheck) -> Result<(), Error> {
         let mut tables = lock(&self.tables);
-        if let Some(state_type) = types
+        let reserved_type = types
             .iter()
-            .find(|state_type| tables.contains_key(state_type))
-        {
+            .find(|state_type| tables.contains_key(state_type));
+        if let Some(state_type) = reserved_type {
             return Err(Error::TableAttached {
                 state_type: state_type.to_string(),
             });
         }
+
         for state_type in types {
             tables.insert(state_type.clone(), check);
         }
@@ -33,7 +34,7 @@ impl Driver {
     }
 
     /// Refuses a value that a table attached to this node could not read. Without a table, or with
-    /// a provider of its own, the program decides on the format.
+    /// a provider of its own, the application decides on the format.
     pub(crate) fn check_for_table(
         &self,
         state_type: &StateType,

@@ -10,8 +10,8 @@ use crate::proto::store::lamport::{self, Lamport};
 use crate::proto::time::{millis, wall_ms};
 use crate::util::{clock, sync::lock};
 
-/// The most milliseconds that one pause adds. The clock cannot run more than a day ahead of the
-/// wall clock.
+/// The maximum number of milliseconds that one call of `advance` adds. The clock cannot run more
+/// than a day ahead of the wall clock.
 const PAUSE_MAX_MS: u64 = 100;
 
 thread_local! {
@@ -35,6 +35,7 @@ impl TestClocks {
             created_at: clock::monotonic(),
             advanced: advanced_at,
         });
+
         CURRENT.set(Arc::downgrade(&clocks));
         clocks
     }
@@ -56,6 +57,7 @@ impl TestClocks {
     /// earlier one.
     pub(super) fn advance(&self) {
         let _paused = self.runtime.enter(); // a provider's thread would read the real clock
+
         let mut advanced_at = lock(&self.advanced);
         let step_ms = millis(advanced_at.elapsed()).min(PAUSE_MAX_MS);
         if step_ms > 0 {

@@ -1,4 +1,4 @@
-//! Tests of whole nodes, with certificates and QUIC, on the in-memory network and paused time.
+//! Tests of complete nodes, with certificates and QUIC, on the in-memory network and paused time.
 
 mod absences;
 #[cfg(feature = "testing")]
@@ -56,14 +56,12 @@ impl World {
     }
 
     fn config(&self, name: &str, host_number: u8, seeds: &[u8]) -> Config {
+        let seeds = seeds.iter().map(|seed| address(*seed).to_string());
         Config {
             enabled: true,
             bind_address: address(host_number).ip(),
             bind_port: PORT,
-            seeds: seeds
-                .iter()
-                .map(|seed| address(*seed).to_string())
-                .collect(),
+            seeds: seeds.collect(),
             identity: Some(self.authority.issue(&id(name)).unwrap()),
             ..Config::default()
         }
@@ -74,12 +72,10 @@ impl World {
         for number in 1..=size {
             fleet.push(self.node(number).await);
         }
-        until("all see all", || {
-            fleet
-                .iter()
-                .all(|node: &Cluster| node.cluster_size() == usize::from(size))
-        })
-        .await;
+
+        let size = usize::from(size);
+        let is_complete = || fleet.iter().all(|node| node.cluster_size() == size);
+        until("all see all", is_complete).await;
         fleet
     }
 }
@@ -90,7 +86,7 @@ pub(super) async fn started(config: Config) -> Cluster {
     cluster
 }
 
-/// Waits for a condition. Returns the virtual time that took.
+/// Waits for a condition. Returns the virtual time that has elapsed.
 pub(super) async fn until(label: &str, mut condition: impl FnMut() -> bool) -> Duration {
     let started_at: Instant = clock::monotonic();
     while !condition() {
@@ -112,60 +108,52 @@ fn holds(cluster: &Cluster, node: &str, status: NodeStatus) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn nodes_form_share_lose_one_and_take_it_back() {
-    let world = world(Weather::default());
-    let fleet = world.fleet(4).await;
+    let env = world(Weather::default());
+    let fleet = env.fleet(4).await;
+
     fleet[0].broadcast("routes", "x", "there").unwrap();
-    let arrives = until("it is everywhere", || {
-        fleet
-            .iter()
-            .all(|node| node.get(&"routes".into(), "x").is_some())
-    })
-    .await;
-    assert!(arrives < Duration::from_millis(100), "{arrives:?}");
-    world.network.group(address(4), 1);
-    let dies = until("it is dead", || {
-        fleet[..3]
-            .iter()
-            .all(|node| holds(node, "n4", NodeStatus::Dead))
-    })
-    .await;
-    // By default a suspect has three seconds at least, with four members.
-    assert!((3..30).contains(&dies.as_secs()), "{dies:?}");
+    let has_record = |node: &Cluster| node.get(&"routes".into(), "x").is_some();
+    let elapsed = until("it is everywhere", || fleet.iter().all(has_record)).await;
+    assert!(elapsed < Duration::from_millis(100), "{elapsed:?}");
+
+    // Cut n4 off. By default a suspect has three seconds at least, with four members.
+    env.network.group(address(4), 1);
+    let sees_death = |node: &Cluster| holds(node, "n4", NodeStatus::Dead);
+    let elapsed = until("it is dead", || fleet[..3].iter().all(sees_death)).await;
+    assert!((3..30).contains(&elapsed.as_secs()), "{elapsed:?}");
+
+    // Reconnect it, after a write that it has missed.
     fleet[1].broadcast("routes", "y", "there").unwrap();
-    world.network.group(address(4), 0);
-    until("it is back", || {
-        fleet.iter().all(|node| node.cluster_size() == 4)
-    })
-    .await;
-    until("it has what it missed", || {
-        fleet[3].get(&"routes".into(), "y").is_some()
-    })
-    .await;
+    env.network.group(address(4), 0);
+    let sees_all = |node: &Cluster| node.cluster_size() == 4;
+    until("it is back", || fleet.iter().all(sees_all)).await;
+    let has_caught_up = || fleet[3].get(&"routes".into(), "y").is_some();
+    until("it has what it missed", has_caught_up).await;
+
     fleet[2].stop().await.unwrap();
-    until("it has left", || {
-        fleet[0].all_nodes()[&id("n3")].status == NodeStatus::Left
-    })
-    .await;
+    let has_left = || fleet[0].all_nodes()[&id("n3")].status == NodeStatus::Left;
+    until("it has left", has_left).await;
     assert!(holds(&fleet[1], "n3", NodeStatus::Left) || !fleet[1].is_dead(&id("n3")));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_second_process_that_copies_its_address_too_does_not_take_a_living_nodes_place() {
-    let world = world(Weather::default());
-    let fleet = world.fleet(3).await;
+    let env = world(Weather::default());
+    let fleet = env.fleet(3).await;
+
     let copied_address = Some(address(2).to_string());
     let duplicate = Config {
         advertise_address: copied_address,
-        ..world.config("n2", 9, &[1, 3])
+        ..env.config("n2", 9, &[1, 3])
     };
     let error = Cluster::new(duplicate).unwrap().start().await.unwrap_err();
     assert!(matches!(error, Error::DuplicateNodeId { .. }), "{error}");
+
     let epoch = fleet[1].local_node().epoch;
-    assert!(
-        fleet
-            .iter()
-            .all(|node| node.cluster_size() == 3 && node.all_nodes()[&id("n2")].epoch == epoch)
-    );
+    for node in &fleet {
+        assert_eq!(node.cluster_size(), 3);
+        assert_eq!(node.all_nodes()[&id("n2")].epoch, epoch);
+    }
 }
 
 /// A host whose clock was set back must not begin with an epoch that its peers have seen.
@@ -174,8 +162,10 @@ async fn an_epoch_lies_beyond_the_one_that_is_remembered_unless_no_peer_would_le
     let node = world(Weather::default()).node(1).await;
     let now = crate::proto::time::wall_ms(clock::wall_now());
     let next_epoch = |saved_epoch| node.driver().begin_epoch(saved_epoch).unwrap().1;
+
     assert!(next_epoch(now + 48 * 3_600_000) < now + 60_000);
     assert!((now + 3_600_001..now + 3_602_000).contains(&next_epoch(now + 3_600_000)));
+
     crate::util::sync::lock(&node.driver().settings).last_epoch = now + 48 * 3_600_000;
     assert!(
         next_epoch(0) < now + 60_000,
@@ -188,14 +178,16 @@ async fn an_epoch_lies_beyond_the_one_that_is_remembered_unless_no_peer_would_le
 async fn runs_that_start_from_one_file_with_an_epoch_ahead_of_the_clock_draw_their_epochs() {
     let node = world(Weather::default()).node(1).await;
     let saved_epoch = crate::proto::time::wall_ms(clock::wall_now()) + 3_600_000;
+
     let epochs = [(); 8].map(|()| {
         crate::util::sync::lock(&node.driver().settings).last_epoch = 0;
         node.driver().begin_epoch(saved_epoch).unwrap().1
     });
+
     assert!(epochs.iter().any(|epoch| *epoch != epochs[0]), "{epochs:?}");
 }
 
-/// Applies up to `most` ready changes to `seen`.
+/// Applies up to `max_changes` ready changes to `copy`.
 fn fold(stream: &mut StateStream, copy: &mut BTreeMap<String, SyncableState>, max_changes: usize) {
     for change in std::iter::from_fn(|| stream.next().now_or_never()).take(max_changes) {
         match change.expect("the cluster stands") {
@@ -216,25 +208,21 @@ fn fold(stream: &mut StateStream, copy: &mut BTreeMap<String, SyncableState>, ma
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_of_many_records_holds_no_more_than_a_page_of_them() {
-    let world = world(Weather::default());
-    let node = world.node(1).await;
+    let env = world(Weather::default());
+    let node = env.node(1).await;
     for key in 0..5_000 {
         node.broadcast("routes", key.to_string(), &key).unwrap();
     }
+
     let mut stream = node.watch(&"routes".into());
-    let told = std::iter::from_fn(|| {
-        stream
-            .next()
-            .now_or_never()
-            .map(|change| (change, stream.waiting()))
-    });
-    let waiting: Vec<_> = told.map(|(_, waiting)| waiting).collect();
-    assert_eq!(waiting.len(), 5_000);
-    assert!(
-        waiting.iter().all(|waiting| *waiting < 512),
-        "{:?}",
-        waiting.iter().max()
-    );
+    let mut buffered = Vec::new();
+    while stream.next().now_or_never().is_some() {
+        buffered.push(stream.waiting());
+    }
+
+    assert_eq!(buffered.len(), 5_000);
+    let max_buffered = buffered.iter().max();
+    assert!(buffered.iter().all(|len| *len < 512), "{max_buffered:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -243,51 +231,47 @@ async fn paused_time_stands_while_a_handler_works_on_its_thread() {
     fleet[1]
         .on_message("echo", |_, bytes| async move { Ok(bytes) })
         .unwrap();
+
     for _ in 0..20 {
         let started_at = clock::monotonic();
         let answer = fleet[0]
             .request(&id("n2"), "echo", "x", Duration::from_secs(1))
             .await;
+        let elapsed = started_at.elapsed();
+
         assert_eq!(answer.unwrap(), "x");
-        assert!(
-            started_at.elapsed() < Duration::from_millis(100),
-            "{:?}",
-            started_at.elapsed()
-        );
+        assert!(elapsed < Duration::from_millis(100), "{elapsed:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_id_fails_the_start_only_if_no_seed_admits_the_node() {
-    let world = world(Weather::default());
-    let _first_owner = started(world.config("x", 1, &[])).await;
-    let good = started(world.config("good", 2, &[])).await;
-    let x = started(world.config("x", 3, &[1, 2])).await;
-    assert!(good.is_alive(&id("x")) && x.is_alive(&id("good")));
+    let env = world(Weather::default());
+    let _first_owner = started(env.config("x", 1, &[])).await;
+    let good = started(env.config("good", 2, &[])).await;
+    let x = started(env.config("x", 3, &[1, 2])).await;
+    assert!(good.is_alive(&id("x")));
+    assert!(x.is_alive(&id("good")));
+
     // All seeds of a file are dialled, and a silent one delays the outcome for longer than a start
     // waits.
     let dir = tempfile::tempdir().unwrap();
     let seeds_file = dir.path().join("seeds");
-    std::fs::write(
-        &seeds_file,
-        [1, 2, 99]
-            .map(|number| address(number).to_string())
-            .join("\n"),
-    )
-    .unwrap();
+    let lines = [1, 2, 99].map(|number| address(number).to_string());
+    std::fs::write(&seeds_file, lines.join("\n")).unwrap();
+
     drop(x);
     let config = Config {
         seeds_file: Some(seeds_file),
-        ..world.config("x", 5, &[])
+        ..env.config("x", 5, &[])
     };
     let _x = started(config).await;
+
     for seeds in [&[1][..], &[1, 99]] {
         let started_at = clock::monotonic();
-        let error = Cluster::new(world.config("x", 4, seeds))
-            .unwrap()
-            .start()
-            .await
-            .unwrap_err();
+        let cluster = Cluster::new(env.config("x", 4, seeds)).unwrap();
+        let error = cluster.start().await.unwrap_err();
+
         assert!(
             matches!(&error, Error::DuplicateNodeId { incumbent, .. } if incumbent == "10.0.0.1:7946")
         );
@@ -314,6 +298,7 @@ impl SigningKey for Busy {
         if let Some(callback) = lock(&self.meanwhile).take() {
             callback();
         }
+
         let signer = self
             .key
             .choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
@@ -321,86 +306,90 @@ impl SigningKey for Busy {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn changes_during_a_start_apply_after_it() {
-    let world = world(Weather::default());
-    let (issued, dir) = (
-        world.authority.issue(&id("a")).unwrap(),
-        tempfile::tempdir().unwrap(),
-    );
+/// Issues an identity whose key is a `Busy`.
+fn identity_with_callback_key(authority: &Authority, name: &str) -> (Identity, Arc<Busy>) {
+    let issued = authority.issue(&id(name)).unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let files = issued.write_to(dir.path()).unwrap();
     let [ca, cert] = [files.ca, files.cert].map(|path| std::fs::read(path).unwrap());
+
     let secret = issued.secret().unwrap().clone_key();
-    let key = crate::identity::provider()
-        .key_provider
-        .load_private_key(secret)
-        .unwrap();
-    let busy = Arc::new(Busy {
-        key,
+    let key_provider = crate::identity::provider().key_provider;
+    let key = Arc::new(Busy {
+        key: key_provider.load_private_key(secret).unwrap(),
         meanwhile: Mutex::default(),
     });
-    let identity = Identity::from_signing_key(&ca, &cert, Arc::clone(&busy) as _).unwrap();
-    let cluster = Cluster::new(Config {
+
+    let identity = Identity::from_signing_key(&ca, &cert, Arc::clone(&key) as _).unwrap();
+    (identity, key)
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_during_a_start_apply_after_it() {
+    let env = world(Weather::default());
+    let (identity, key) = identity_with_callback_key(&env.authority, "a");
+    let config = Config {
         identity: Some(identity),
-        ..world.config("a", 1, &[])
-    })
-    .unwrap();
-    let (changed, renewed) = (
-        cluster.clone(),
-        world
-            .authority
-            .issue_for(&id("a"), Validity::days(7))
-            .unwrap(),
-    );
+        ..env.config("a", 1, &[])
+    };
+    let cluster = Cluster::new(config).unwrap();
+
+    let handle = cluster.clone();
+    let validity = Validity::days(7);
+    let renewed = env.authority.issue_for(&id("a"), validity).unwrap();
     let expires_at = renewed.not_after();
-    *lock(&busy.meanwhile) = Some(Box::new(move || {
-        let (done, changing) = std::sync::mpsc::channel::<()>();
+    *lock(&key.meanwhile) = Some(Box::new(move || {
+        let (done, finished) = std::sync::mpsc::channel::<()>();
         std::thread::spawn(move || {
-            changed
-                .set_tags(BTreeMap::from([("role".into(), "edge".into())]))
-                .unwrap();
-            changed.set_sync(&StateType::HEALTH, false).unwrap();
-            changed.reload_identity(renewed).unwrap();
+            let tags = BTreeMap::from([("role".into(), "edge".into())]);
+            handle.set_tags(tags).unwrap();
+            handle.set_sync(&StateType::HEALTH, false).unwrap();
+            handle.reload_identity(renewed).unwrap();
             drop(done);
         });
+
         // The start is blocked on this key. Changes acknowledged meanwhile must not be lost.
-        let _ = changing.recv_timeout(Duration::from_millis(200));
+        let _ = finished.recv_timeout(Duration::from_millis(200));
     }));
+
     cluster.start().await.unwrap();
-    until("it has its tags", || {
-        cluster.local_node().tags.contains_key("role")
-    })
-    .await;
+
+    let has_tags = || cluster.local_node().tags.contains_key("role");
+    until("it has its tags", has_tags).await;
+
     until("it does not share the type", || {
-        matches!(
-            cluster.broadcast(StateType::HEALTH, "x", &1),
-            Err(Error::TypeDisabled { .. })
-        )
+        let result = cluster.broadcast(StateType::HEALTH, "x", &1);
+        matches!(result, Err(Error::TypeDisabled { .. }))
     })
     .await;
+
     until("it has its certificate", || {
-        let told = cluster.local_node().certificate_end.unwrap();
-        told.duration_since(expires_at).unwrap_or_default() < Duration::from_secs(1)
-            && told <= expires_at
+        let reported = cluster.local_node().certificate_end.unwrap();
+        let excess = reported.duration_since(expires_at).unwrap_or_default();
+        excess < Duration::from_secs(1) && reported <= expires_at
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_start_that_nobody_looks_at_any_more_holds_up_no_stop() {
-    let (world, dir) = (world(Weather::default()), tempfile::tempdir().unwrap());
+    let env = world(Weather::default());
+    let dir = tempfile::tempdir().unwrap();
     let config = Config {
         state_dir: Some(dir.path().into()),
-        ..world.config("a", 1, &[9])
+        ..env.config("a", 1, &[9])
     };
     let cluster = Cluster::new(config).unwrap();
+
     let mut abandoned_start = Box::pin(cluster.start());
     assert!(
         abandoned_start.as_mut().now_or_never().is_none(),
         "it reads the state file, and waits for its seed"
     );
+
     // Paused time runs ahead of the thread that reads the file: no limit would hold.
     cluster.stop().await.unwrap();
+
     assert!(cluster.start().await.unwrap().is_some());
     assert!(matches!(
         abandoned_start.await,
@@ -414,23 +403,24 @@ async fn a_start_that_nobody_looks_at_any_more_holds_up_no_stop() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_does_not_start_in_another_zone_than_its_certificate_pins() {
-    let world = world(Weather::default());
+    let env = world(Weather::default());
     let config = Config {
         zone: Some("fra".into()),
-        ..world.config("a", 1, &[])
+        ..env.config("a", 1, &[])
     };
     let cluster = started(config.clone()).await;
-    world.authority.pin_zone(&id("a"), Some("fra")).unwrap();
-    cluster
-        .reload_identity(world.authority.issue(&id("a")).unwrap())
-        .unwrap();
+
+    env.authority.pin_zone(&id("a"), Some("fra")).unwrap();
+    let pinned = env.authority.issue(&id("a")).unwrap();
+    cluster.reload_identity(pinned).unwrap();
     cluster.stop().await.unwrap();
-    cluster
-        .update_config(Config {
-            zone: Some("ams".into()),
-            ..config
-        })
-        .unwrap();
+
+    let other_zone = Config {
+        zone: Some("ams".into()),
+        ..config
+    };
+    cluster.update_config(other_zone).unwrap();
+
     let error = cluster.start().await.unwrap_err().to_string();
     assert!(
         error.contains("it is for zone \"fra\", and the node's zone is \"ams\""),
@@ -441,18 +431,14 @@ async fn a_node_does_not_start_in_another_zone_than_its_certificate_pins() {
 #[cfg(unix)]
 #[tokio::test(start_paused = true)]
 async fn take_over_does_not_replace_a_file_that_is_not_a_socket() {
-    let (world, file) = (
-        world(Weather::default()),
-        tempfile::NamedTempFile::new().unwrap(),
-    );
-    let taken = Cluster::new(world.config("a", 1, &[]))
-        .unwrap()
-        .take_over(file.path())
-        .await;
-    assert!(
-        matches!(taken, Err(Error::System { .. })) && file.path().is_file(),
-        "{taken:?}"
-    );
+    let env = world(Weather::default());
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let cluster = Cluster::new(env.config("a", 1, &[])).unwrap();
+
+    let result = cluster.take_over(file.path()).await;
+
+    assert!(matches!(result, Err(Error::System { .. })), "{result:?}");
+    assert!(file.path().is_file(), "{result:?}");
 }
 
 #[cfg(feature = "metrics")]
@@ -474,21 +460,32 @@ mod recorded {
             .unwrap()
     }
 
+    fn queue_gauge(
+        recorder: &PrometheusRecorder,
+        node: &Cluster,
+        suffix: &str,
+        queue: &str,
+    ) -> usize {
+        let node_id = node.node_id();
+        let series = format!(r#"phalanx_queue_{suffix}{{node_id="{node_id}",queue="{queue}""#);
+        gauge(recorder, node, &series)
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_node_that_is_cut_off_says_so() {
         let recorder = PrometheusBuilder::new().build_recorder();
         let _recorder_guard = metrics::set_default_local_recorder(&recorder);
-        let world = world(Weather::default());
-        let fleet = world.fleet(3).await;
+        let env = world(Weather::default());
+        let fleet = env.fleet(3).await;
         let isolated = || gauge(&recorder, &fleet[0], r#"phalanx_isolated{node_id="n1""#);
         assert_eq!(isolated(), 0);
-        world.network.group(address(1), 1);
-        until("it is cut off", || {
-            fleet[0].view() != ClusterView::Connected
-        })
-        .await;
+
+        env.network.group(address(1), 1);
+        let is_cut_off = || fleet[0].view() != ClusterView::Connected;
+        until("it is cut off", is_cut_off).await;
         assert_eq!(isolated(), 1);
-        world.network.group(address(1), 0);
+
+        env.network.group(address(1), 0);
         until("it is back", || fleet[0].view() == ClusterView::Connected).await;
         assert_eq!(isolated(), 0);
     }
@@ -501,26 +498,23 @@ mod recorded {
             let recorder = PrometheusBuilder::new().build_recorder();
             let _recorder_guard = metrics::set_default_local_recorder(&recorder);
             let fleet = world(Weather::default()).fleet(2).await;
-            let [length, longest] = ["length", "length_max"].map(|suffix| {
-                let recorder = &recorder;
-                move |node: &Cluster, queue: &str| {
-                    let node_id = node.node_id();
-                    let series =
-                        format!(r#"phalanx_queue_{suffix}{{node_id="{node_id}",queue="{queue}""#);
-                    gauge(recorder, node, &series)
-                }
-            });
-            let (mut events, mut changes) = (fleet[0].events(), fleet[0].watch(&"routes".into()));
+            let length = |node, queue| queue_gauge(&recorder, node, "length", queue);
+            let longest = |node, queue| queue_gauge(&recorder, node, "length_max", queue);
+
+            let mut events = fleet[0].events();
+            let mut changes = fleet[0].watch(&"routes".into());
             let _reader = fleet[1].messages("news").unwrap();
+
             for key in 0..50 {
                 fleet[0].broadcast("routes", key.to_string(), &key).unwrap();
                 if key % 10 == 0 {
                     fleet[0].send(&id("n2"), "news", "hello").await.unwrap();
                 }
             }
-            while events.next().now_or_never().is_some() || changes.next().now_or_never().is_some()
-            {
-            }
+
+            while events.next().now_or_never().is_some() {}
+            while changes.next().now_or_never().is_some() {}
+
             for queue in ["events to a subscriber", "changes to a watcher"] {
                 assert_eq!(length(&fleet[0], queue), 0, "{queue}");
                 assert!(longest(&fleet[0], queue) >= 50, "{queue}");
@@ -536,6 +530,17 @@ mod recorded {
 mod slow {
     use super::*;
 
+    /// The sorted keys and versions of a node's records.
+    fn versions(node: &Cluster) -> Vec<(String, u64)> {
+        let mut records: Vec<_> = node
+            .states(&"routes".into())
+            .into_iter()
+            .map(|record| (record.key, record.version))
+            .collect();
+        records.sort();
+        records
+    }
+
     #[tokio::test(start_paused = true)]
     async fn on_a_lossy_network_nobody_is_taken_for_dead_and_everything_arrives() {
         let conditions = Weather {
@@ -544,29 +549,20 @@ mod slow {
             jitter: Duration::from_millis(2),
             ..Weather::default()
         };
-        let world = world(conditions);
-        let fleet = world.fleet(5).await;
+        let env = world(conditions);
+        let fleet = env.fleet(5).await;
+
         for round in 0..40_u32 {
             let writer = &fleet[round as usize % 5];
-            writer
-                .broadcast("routes", format!("k{}", round % 7), &round)
-                .unwrap();
+            let key = format!("k{}", round % 7);
+            writer.broadcast("routes", key, &round).unwrap();
             sleep(Duration::from_millis(500)).await;
         }
-        let newest = |node: &Cluster| {
-            let mut records: Vec<_> = node
-                .states(&"routes".into())
-                .into_iter()
-                .map(|record| (record.key, record.version))
-                .collect();
-            records.sort();
-            records
-        };
-        until("all hold the same", || {
-            fleet.iter().all(|node| newest(node) == newest(&fleet[0]))
-        })
-        .await;
-        assert_eq!(newest(&fleet[0]).len(), 7);
+
+        let agrees = |node| versions(node) == versions(&fleet[0]);
+        until("all hold the same", || fleet.iter().all(agrees)).await;
+        assert_eq!(versions(&fleet[0]).len(), 7);
+
         let deaths: u64 = fleet
             .iter()
             .map(|node| node.stats().gossip.counters.deaths)
@@ -576,8 +572,8 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn a_watch_read_while_records_change_ends_with_what_there_is() {
-        let world = world(Weather::default());
-        let node = world.node(1).await;
+        let env = world(Weather::default());
+        let node = env.node(1).await;
         let state_type = StateType::shared("routes");
         for sim_seed in 0..20 {
             let mut rng = fastrand::Rng::with_seed(sim_seed);
@@ -585,7 +581,9 @@ mod slow {
                 node.broadcast(state_type.clone(), key.to_string(), &key)
                     .unwrap();
             }
-            let (mut stream, mut copy) = (node.watch(&state_type), BTreeMap::new());
+
+            let mut stream = node.watch(&state_type);
+            let mut copy = BTreeMap::new();
             for step in 0..60 {
                 for _ in 0..rng.usize(..20) {
                     let key = rng.u32(..2_500).to_string();
@@ -598,12 +596,14 @@ mod slow {
                 }
                 fold(&mut stream, &mut copy, rng.usize(..120));
             }
+
             fold(&mut stream, &mut copy, usize::MAX);
-            let there = node
+            let stored: BTreeMap<_, _> = node
                 .states(&state_type)
                 .into_iter()
-                .map(|record| (record.key.clone(), record));
-            assert_eq!(copy, there.collect(), "sim seed {sim_seed}");
+                .map(|record| (record.key.clone(), record))
+                .collect();
+            assert_eq!(copy, stored, "sim seed {sim_seed}");
         }
     }
 }

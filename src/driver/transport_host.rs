@@ -21,8 +21,8 @@ use crate::{
     },
 };
 
-/// A packet of this length is a step of a long job. A shorter one is not worth a wait for another
-/// thread to wake up.
+/// A packet of at least this length is a step of a long job. A shorter one is not worth a wait for
+/// another thread to wake up.
 const BULK_FROM: usize = 2 * 1024;
 
 /// The transport's reference to the run; weak, because the run owns the transport.
@@ -33,6 +33,7 @@ pub(super) fn attach(
     open: impl FnOnce(Arc<dyn TransportHost>) -> Result<Arc<Running>, Error>,
 ) -> Result<Arc<Running>, Error> {
     let host = Arc::new(RunHost(Mutex::new(None)));
+
     // Peers that connect before the run exists wait at this lock.
     let mut slot = lock(&host.0);
     let run = open(Arc::clone(&host) as _)?;
@@ -57,15 +58,18 @@ impl RunHost {
     ) -> u64 {
         let Some(run) = self.run() else { return 0 };
         let mut verified = verify_unlocked(&run, from, packet).await;
+
         if packet.len() >= BULK_FROM {
             run.give_way();
         }
         if run.has_retired() {
             return 0;
         }
+
         let record_count = run.take(metric_label, |protocol, now| {
             verified.lend(protocol, |protocol| input(protocol, now));
         });
+
         run.turn.yield_if_over().await;
         record_count
     }
@@ -85,11 +89,14 @@ pub(super) async fn verify_unlocked(
     let Some(records) = SignedRecords::find(packet) else {
         return verified;
     };
+
     let checks = run.step(|protocol, now| records.select(protocol, from, now));
     for check in checks.unwrap_or_default() {
         run.turn.yield_if_over().await;
         run.turn.note_verification();
-        if !verified.verify(&*run.crypto, &run.cluster, check) {
+
+        let is_valid = verified.verify(&*run.crypto, &run.cluster, check);
+        if !is_valid {
             break;
         }
     }
@@ -108,6 +115,7 @@ impl TransportHost for RunHost {
         let Some(run) = self.run() else {
             return bare_introduction("", NodeId::random(), 0);
         };
+
         // A stopping node's socket closes before a peer can act on the fallback.
         run.read_core(|protocol| protocol.introduction(peer))
             .unwrap_or_else(|| bare_introduction(&run.cluster, run.node_id.clone(), run.epoch))
@@ -122,76 +130,84 @@ impl TransportHost for RunHost {
                 "another process has this node".into(),
             );
         };
+
         if run.read_core(Protocol::has_signed_claim) == Some(false) {
             return Judgement::Refuse(
                 CloseCode::RESTARTING,
                 "this node waits for its signing key".into(),
             );
         }
+
         let now = run.clock.now();
         run.read_core(|protocol| protocol.judge(peer, now))
             .unwrap_or_else(|| Judgement::Refuse(CloseCode::LEFT, "this node is stopping".into()))
     }
 
     fn connected(&self, peer: &NodeId, introduction: Introduction, link: ConnectionInfo) {
-        if let Some(run) = self.run() {
-            run.remember(peer, |history| {
-                history.dial_error = None;
-                history.unanswered_at = None;
-            });
-            run.is_connected.send_replace(true);
-            run.step(|protocol, now| {
-                let from = (!link.dialled).then_some(link.remote);
-                protocol.handle_connected(peer, &introduction, from, link.rtt, now);
-            });
-        }
+        let Some(run) = self.run() else { return };
+
+        run.remember(peer, |history| {
+            history.dial_error = None;
+            history.unanswered_at = None;
+        });
+        run.is_connected.send_replace(true);
+
+        let inbound_from = (!link.dialled).then_some(link.remote);
+        run.step(|protocol, now| {
+            protocol.handle_connected(peer, &introduction, inbound_from, link.rtt, now);
+        });
     }
 
     fn disconnected(&self, peer: &NodeId, closed: &Closed) {
-        if let Some(run) = self.run() {
-            let close = CloseInfo {
-                code: closed.cause.number(),
-                name: closed.cause.name(),
-                reason: closed.reason.clone(),
-                by_peer: closed.by_peer,
-                at: clock::wall_now(),
-            };
-            run.remember(peer, |history| history.close = Some(close));
-            #[cfg(feature = "authority")]
-            if closed.by_peer {
-                run.note_refusal(closed.cause.number());
-            }
-            run.step(|protocol, now| {
-                protocol.handle_disconnected(peer, closed.cause.code(), closed.by_peer, now);
-            });
+        let Some(run) = self.run() else { return };
+
+        let close = CloseInfo {
+            code: closed.cause.number(),
+            name: closed.cause.name(),
+            reason: closed.reason.clone(),
+            by_peer: closed.by_peer,
+            at: clock::wall_now(),
+        };
+        run.remember(peer, |history| history.close = Some(close));
+
+        #[cfg(feature = "authority")]
+        if closed.by_peer {
+            run.note_refusal(closed.cause.number());
         }
+
+        run.step(|protocol, now| {
+            protocol.handle_disconnected(peer, closed.cause.code(), closed.by_peer, now);
+        });
     }
 
     fn dial_failed(&self, peer: &NodeId, address: SocketAddr, error: &Error) {
-        if let Some(run) = self.run() {
-            tracing::debug!(
-                target: "phalanx::driver::host",
-                %peer,
-                %address,
-                error = %OneLine(error),
-                "dialling failed"
-            );
-            run.remember(peer, |history| {
-                history.dial_error = Some(error.to_string());
-                history.unanswered_at =
-                    matches!(error, Error::Unreachable { .. }).then(clock::wall_now);
-            });
-            run.note_unreachable(peer);
-            let refusal_code = match error {
-                Error::Refused { code, .. } => Some(CloseCode(*code)),
-                _ => None,
-            };
-            #[cfg(feature = "authority")]
-            if let Some(CloseCode(code)) = refusal_code {
-                run.note_refusal(code);
-            }
-            run.step(|protocol, now| protocol.handle_dial_failed(peer, refusal_code, now));
+        let Some(run) = self.run() else { return };
+
+        tracing::debug!(
+            target: "phalanx::driver::host",
+            %peer,
+            %address,
+            error = %OneLine(error),
+            "dialling failed"
+        );
+
+        let is_unanswered = matches!(error, Error::Unreachable { .. });
+        run.remember(peer, |history| {
+            history.dial_error = Some(error.to_string());
+            history.unanswered_at = is_unanswered.then(clock::wall_now);
+        });
+        run.note_unreachable(peer);
+
+        let refusal_code = match error {
+            Error::Refused { code, .. } => Some(CloseCode(*code)),
+            _ => None,
+        };
+        #[cfg(feature = "authority")]
+        if let Some(CloseCode(code)) = refusal_code {
+            run.note_refusal(code);
         }
+
+        run.step(|protocol, now| protocol.handle_dial_failed(peer, refusal_code, now));
     }
 
     fn round_trip(&self, peer: &NodeId, min_rtt: Duration) {
@@ -239,7 +255,7 @@ impl TransportHost for RunHost {
 
     fn stream(&self, peer: &NodeId, stream: StreamId, event: StreamEvent) {
         if let Some(run) = self.run() {
-            run.give_way(); // each frame that is sent has the core build the next
+            run.give_way(); // each frame that is sent makes the core build the next
             run.take("exchange", |protocol, now| {
                 protocol.handle_stream(peer, stream, event, now);
             });
@@ -258,11 +274,13 @@ impl TransportHost for RunHost {
         let Some(run) = self.run() else {
             return StreamId(0);
         };
+
         StreamId(run.last_stream.fetch_add(2, Relaxed) + 2)
     }
 
     fn conflict(&self, node: &NodeId, reason: &str) {
         let Some(run) = self.run() else { return };
+
         let is_new = run.step(|protocol, now| protocol.meet_conflict(node, reason, now));
         if is_new == Some(true) {
             tracing::warn!(

@@ -29,14 +29,12 @@ impl Driver {
         let run = self.run().ok_or(Error::NotRunning)?;
         let mut synced = run.synced();
         drop(run); // do not keep it alive while waiting
-        let waiting = async move {
-            synced
-                .wait_for(Option::is_some)
-                .await
-                .ok()
-                .and_then(|peers| *peers)
+
+        let first_sync = async move {
+            let peers = synced.wait_for(Option::is_some).await.ok()?;
+            *peers
         };
-        match self.within(time_limit, waiting).await? {
+        match self.within(time_limit, first_sync).await? {
             Some(Some(peers)) => Ok(Synced {
                 peers,
                 silent_seeds: self.silent_seeds().map_or(0, |seeds| seeds.len()),
@@ -51,36 +49,35 @@ impl Driver {
         }
     }
 
-    /// Awaits `waiting`; `None` after `limit`, and an error as soon as the node begins to stop.
+    /// Awaits `future`; `None` after `time_limit`, and an error as soon as the node begins to stop.
     ///
-    /// Runs on the node's runtime, since the caller may be on another or on none. `waiting` makes
-    /// no progress after the return, so the caller can tell how far it got.
+    /// Runs on the node's runtime, since the caller may be on another or on none. `future` makes no
+    /// progress after the return, so the caller can determine how far it got.
     pub(crate) async fn within<R: Send + 'static>(
         &self,
         time_limit: Duration,
-        waiting: impl Future<Output = R> + Send + 'static,
+        future: impl Future<Output = R> + Send + 'static,
     ) -> Result<Option<R>, Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
         let run_id = run.run_id;
-        let slot = Arc::new(Mutex::new(Some(Box::pin(waiting))));
-        let shared = Arc::clone(&slot);
-        let waiting = poll_fn(move |cx| {
-            let mut slot = lock(&shared);
-            let Some(waiting) = slot.as_mut() else {
-                return Poll::Pending;
-            };
-            waiting.as_mut().poll(cx)
+
+        let slot = Arc::new(Mutex::new(Some(Box::pin(future))));
+        let task_slot = Arc::clone(&slot);
+        let cancellable = poll_fn(move |cx| match lock(&task_slot).as_mut() {
+            Some(future) => future.as_mut().poll(cx),
+            None => Poll::Pending,
         });
-        let mut task = AbortOnDrop(
-            run.runtime
-                .spawn(async move { timeout(time_limit, waiting).await.ok() }),
-        );
+
+        let timed = async move { timeout(time_limit, cancellable).await.ok() };
+        let mut task = AbortOnDrop(run.runtime.spawn(timed));
         drop(run);
+
         let result = tokio::select! {
             biased;
             result = &mut task.0 => result.map_err(|_| Error::NotRunning),
             () = self.lifecycle.stopping(run_id) => Err(Error::NotRunning),
         };
+
         // An abort does not wait for a poll on another thread; this lock does.
         *lock(&slot) = None;
         result
@@ -94,13 +91,17 @@ impl Driver {
     ) -> impl Future<Output = ()> + use<> {
         let node_runtime = driver.and_then(Self::run).map(|run| run.runtime.clone());
         async move {
-            if let Some(runtime) = node_runtime.or_else(|| Handle::try_current().ok()) {
-                let mut timer =
-                    AbortOnDrop(runtime.spawn(boxed(async move { sleep(time_limit).await })));
-                if (&mut timer.0).await.is_ok() {
+            let runtime = node_runtime.or_else(|| Handle::try_current().ok());
+            if let Some(runtime) = runtime {
+                let task = boxed(async move { sleep(time_limit).await });
+                let mut timer = AbortOnDrop(runtime.spawn(task));
+
+                let has_fired = (&mut timer.0).await.is_ok();
+                if has_fired {
                     return;
                 }
             }
+
             pending::<()>().await;
         }
     }
@@ -108,6 +109,7 @@ impl Driver {
     pub(crate) async fn join(&self, seeds: Vec<Seed>) -> Result<usize, Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
         let runtime = run.runtime.clone();
+
         let joining = runtime.spawn(async move { seeds::join(&run, seeds).await });
         let mut joining = AbortOnDrop(joining);
         (&mut joining.0).await.map_err(|_| Error::NotRunning)

@@ -3,51 +3,52 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
     time::Duration,
     vec,
 };
 
-use tokio::task::yield_now;
+use tokio::{sync::watch, task::yield_now};
 
 use crate::{
-    Error, SyncableState,
+    Error, StateType, SyncableState,
     driver::Driver,
     proto::{Now, Protocol},
 };
 
-/// Records of a long batch that are written per lock acquisition.
+/// The number of records of a long batch that are written per lock acquisition.
 const SLICE_LEN: usize = 512;
-/// The longest batch that `broadcast_many` promises to write in one step, and the records validated
-/// in one.
+/// The longest batch that `broadcast_many` promises to write in one step. Also the number of
+/// records that are validated in one step.
 const BATCH_LEN: usize = 4_096;
 
 impl Driver {
     /// Writes a batch. All records are validated before the first is stored.
     pub(crate) fn broadcast_many(&self, states: Vec<SyncableState>) -> Result<usize, Error> {
         if states.len() <= BATCH_LEN {
-            return self
-                .command(|protocol, now| protocol.broadcast_many(states, now))
-                .unwrap_or(Ok(0));
+            let result = self.command(|protocol, now| protocol.broadcast_many(states, now));
+            return result.unwrap_or(Ok(0));
         }
+
         // A million records under one lock would stall probes for seconds, and the node would be
         // declared dead.
         let samples = one_of_each_type(&states);
         for slice in states.chunks(BATCH_LEN).chain([&samples[..]]) {
-            self.step_of_batch(|protocol, now| protocol.check_many(slice, now))
-                .unwrap_or(Ok(()))?;
+            let validation = self.step_of_batch(|protocol, now| protocol.check_many(slice, now));
+            validation.unwrap_or(Ok(()))?;
         }
-        self.read_core(|protocol| protocol.refuse_many(&samples))
-            .unwrap_or(Ok(()))?;
+
+        let admission = self.read_core(|protocol| protocol.refuse_many(&samples));
+        admission.unwrap_or(Ok(()))?;
+
         let mut states = states.into_iter();
         let mut accepted = 0;
         while states.len() > 0 {
             let slice = states.by_ref().take(SLICE_LEN).collect();
-            accepted += self
-                .step_of_batch(|protocol, now| protocol.take_many(slice, now))
-                .unwrap_or(0);
+            let count = self.step_of_batch(|protocol, now| protocol.take_many(slice, now));
+            accepted += count.unwrap_or(0);
         }
         Ok(accepted)
     }
@@ -60,16 +61,16 @@ impl Driver {
     }
 
     pub(super) fn offer(&self, records: Vec<SyncableState>) -> Option<Result<usize, Error>> {
-        if records
-            .first()
-            .is_some_and(|record| self.switch_off(&record.state_type).is_some())
+        if let Some(record) = records.first()
+            && self.switch_off(&record.state_type).is_some()
         {
             return Some(Ok(0)); // the type is not shared
         }
+
         self.step_of_batch(|protocol, now| protocol.broadcast_many(records, now))
     }
 
-    /// Writes records as the outbox has room for them, and waits until they have left it.
+    /// Writes records as the outbox has capacity for them, and waits until they have left it.
     pub(crate) async fn broadcast_many_flushed(
         self: &Arc<Self>,
         states: Vec<SyncableState>,
@@ -77,83 +78,136 @@ impl Driver {
     ) -> Result<usize, Error> {
         let samples = one_of_each_type(&states);
         for slice in states.chunks(BATCH_LEN).chain([&samples[..]]) {
-            let checked = self.step_of_batch(|protocol, now| protocol.check_many(slice, now));
-            checked.ok_or(Error::NotRunning)??;
+            let validation = self.step_of_batch(|protocol, now| protocol.check_many(slice, now));
+            validation.ok_or(Error::NotRunning)??;
+
             if slice.len() == BATCH_LEN {
                 yield_now().await;
             }
         }
+
         let count = states.len();
-        let taken = Arc::new(AtomicUsize::new(0));
-        let driver = Arc::downgrade(self);
-        let counted = Arc::clone(&taken);
-        let mut waiting = self.run().ok_or(Error::NotRunning)?.waiting();
-        let flushing = async move {
-            let types: Vec<_> = samples
-                .into_iter()
-                .map(|record| record.state_type)
-                .collect();
-            let mut unwritten = states.into_iter();
-            let mut written = 0;
-            while unwritten.len() > 0 {
-                waiting.borrow_and_update();
-                let write =
-                    |protocol: &mut Protocol, now| write_slice(protocol, &mut unwritten, now);
-                let result = driver
-                    .upgrade()
-                    .ok_or(Error::NotRunning)?
-                    .step_of_batch(write);
-                match result.ok_or(Error::NotRunning)? {
-                    Ok((accepted, last)) => {
-                        counted.fetch_add(accepted, SeqCst);
-                        written = last;
-                        if unwritten.len() > 0 {
-                            yield_now().await;
-                        }
-                    }
-                    Err(Error::Overloaded { .. }) => {
-                        waiting.changed().await.map_err(|_| Error::NotRunning)?;
-                    }
-                    Err(error) => return Err(error),
-                }
-            }
-            waiting
-                .wait_for(|oldest| *oldest > written)
-                .await
-                .map(drop)
-                .map_err(|_| Error::NotRunning)?;
-            // With a key in a device, records of signed types go from the outbox to the key's
-            // queue.
-            let last = |protocol: &Protocol| types.iter().find_map(|of| protocol.last_to_sign(of));
-            let last = driver
-                .upgrade()
-                .and_then(|driver| driver.read_core(last))
-                .flatten();
-            let oldest = || driver.upgrade()?.read_core(Protocol::oldest_to_sign);
-            while oldest()
-                .ok_or(Error::NotRunning)?
-                .zip(last)
-                .is_some_and(|(oldest, last)| oldest <= last)
-            {
-                waiting.changed().await.map_err(|_| Error::NotRunning)?;
-            }
-            Ok(counted.load(SeqCst))
+        let accepted = Arc::new(AtomicUsize::new(0));
+        let flush = Flush {
+            driver: Arc::downgrade(self),
+            accepted: Arc::clone(&accepted),
+            oldest_unsent: self.run().ok_or(Error::NotRunning)?.waiting(),
         };
-        self.within(timeout, flushing).await?.unwrap_or_else(|| {
-            let taken = taken.load(SeqCst);
-            let remedy = format!(
-                "{taken} were taken and are on their way; write more slowly, or wait longer"
-            );
-            Err(Error::Timeout {
-                what: format!("the flush of {count} records"),
-                limit: timeout,
-                remedy,
-            })
+        if let Some(result) = self.within(timeout, flush.run(states, samples)).await? {
+            return result;
+        }
+
+        let accepted = accepted.load(SeqCst);
+        let remedy = format!(
+            "{accepted} were taken and are on their way; write more slowly, or wait longer"
+        );
+        Err(Error::Timeout {
+            what: format!("the flush of {count} records"),
+            limit: timeout,
+            remedy,
         })
     }
 }
 
-/// Copies one record of each type. These stand for the whole batch in the checks that depend only
+/// A call of `broadcast_many_flushed` in progress.
+struct Flush {
+    driver: Weak<Driver>,
+    /// The number of records accepted so far, which the caller reports after a timeout.
+    accepted: Arc<AtomicUsize>,
+    /// The number of the oldest local write that is still in the outbox.
+    oldest_unsent: watch::Receiver<u64>,
+}
+
+impl Flush {
+    /// Writes `states`, and waits until they are sent. `samples` has one record of each type.
+    async fn run(
+        mut self,
+        states: Vec<SyncableState>,
+        samples: Vec<SyncableState>,
+    ) -> Result<usize, Error> {
+        let types: Vec<_> = samples
+            .into_iter()
+            .map(|record| record.state_type)
+            .collect();
+
+        let last_number = self.write_all(states).await?;
+        self.oldest_unsent
+            .wait_for(|oldest| *oldest > last_number)
+            .await
+            .map_err(|_| Error::NotRunning)?;
+
+        // With a key in a device, records of signed types go from the outbox to the key's queue.
+        self.await_signatures(&types).await?;
+
+        Ok(self.accepted.load(SeqCst))
+    }
+
+    /// Writes records slice by slice, waiting while the outbox is full. Returns the outbox number
+    /// of the last.
+    async fn write_all(&mut self, states: Vec<SyncableState>) -> Result<u64, Error> {
+        let mut unwritten = states.into_iter();
+        let mut last_number = 0;
+
+        while unwritten.len() > 0 {
+            self.oldest_unsent.borrow_and_update();
+
+            match self.write_next_slice(&mut unwritten) {
+                Ok((accepted, number)) => {
+                    self.accepted.fetch_add(accepted, SeqCst);
+                    last_number = number;
+
+                    if unwritten.len() > 0 {
+                        yield_now().await;
+                    }
+                }
+                Err(Error::Overloaded { .. }) => self.await_progress().await?,
+                Err(error) => return Err(error),
+            }
+        }
+
+        Ok(last_number)
+    }
+
+    fn write_next_slice(
+        &self,
+        unwritten: &mut vec::IntoIter<SyncableState>,
+    ) -> Result<(usize, u64), Error> {
+        let driver = self.driver.upgrade().ok_or(Error::NotRunning)?;
+        let result = driver.step_of_batch(|protocol, now| write_slice(protocol, unwritten, now));
+        result.ok_or(Error::NotRunning)?
+    }
+
+    /// Waits until the key has signed the records of these types that are in its queue now.
+    async fn await_signatures(&mut self, types: &[StateType]) -> Result<(), Error> {
+        let last_queued = self.read_core(|protocol| {
+            types
+                .iter()
+                .find_map(|state_type| protocol.last_to_sign(state_type))
+        });
+        let last_queued = last_queued.flatten();
+
+        loop {
+            let oldest_queued = self
+                .read_core(Protocol::oldest_to_sign)
+                .ok_or(Error::NotRunning)?;
+            match (oldest_queued, last_queued) {
+                (Some(oldest), Some(last)) if oldest <= last => self.await_progress().await?,
+                _ => return Ok(()),
+            }
+        }
+    }
+
+    async fn await_progress(&mut self) -> Result<(), Error> {
+        let result = self.oldest_unsent.changed().await;
+        result.map_err(|_| Error::NotRunning)
+    }
+
+    fn read_core<R>(&self, read: impl FnOnce(&Protocol) -> R) -> Option<R> {
+        self.driver.upgrade()?.read_core(read)
+    }
+}
+
+/// Copies one record of each type. These represent the entire batch in the checks that depend only
 /// on its types.
 fn one_of_each_type(states: &[SyncableState]) -> Vec<SyncableState> {
     let mut samples = BTreeMap::new();
@@ -164,7 +218,7 @@ fn one_of_each_type(states: &[SyncableState]) -> Vec<SyncableState> {
 }
 
 /// Writes the next records, or leaves them in `unwritten` if they are refused. Returns how many
-/// won, and the outbox number of the last.
+/// were accepted, and the outbox number of the last.
 fn write_slice(
     protocol: &mut Protocol,
     unwritten: &mut vec::IntoIter<SyncableState>,
@@ -173,6 +227,7 @@ fn write_slice(
     let slice = &unwritten.as_slice()[..SLICE_LEN.min(unwritten.len())];
     protocol.check_many(slice, now)?;
     protocol.refuse_many(slice)?;
+
     let accepted = protocol.take_many(unwritten.take(SLICE_LEN).collect(), now);
     let (last_number, _) = protocol.written_and_waiting();
     Ok((accepted, last_number))

@@ -1,15 +1,14 @@
-//! Makes a node's long jobs yield to the program's tasks, with which they share the runtime's
+//! Makes a node's long jobs yield to the application's tasks, with which they share the runtime's
 //! workers.
 //!
-//! Work is counted rather than timed, so that the readers of changes get their turns on paused time
-//! too.
+//! Work is counted rather than timed, so that the readers of changes get to run on paused time too.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll};
 
 use tokio::task::yield_now;
 
-/// The work between two yields, in changes. A longer turn fills the queues of readers, and delays
+/// The work between two yields, in changes. A larger budget fills the queues of readers, and delays
 /// other tasks.
 const TURN: usize = 256;
 /// The work of verifying a signature.
@@ -36,7 +35,7 @@ impl WorkTurn {
     }
 }
 
-/// The items that a stream has yielded since its reader gave way.
+/// The number of items that a stream has produced since its reader's task last yielded.
 #[derive(Default)]
 pub(crate) struct StreamTurn(usize);
 
@@ -44,11 +43,13 @@ impl StreamTurn {
     /// Counts an item, or makes the reader's task yield first.
     pub(crate) fn poll_proceed(&mut self, cx: &Context<'_>) -> Poll<()> {
         self.0 += 1;
-        // A waker without data belongs to no task. `now_or_never` has one, and would take a pause
-        // for the last item.
+
+        // A waker without data belongs to no task. `now_or_never` has such a waker, and would
+        // mistake `Pending` for the end of the ready items.
         if self.0 <= TURN || cx.waker().data().is_null() {
             return Poll::Ready(());
         }
+
         self.0 = 0;
         cx.waker().wake_by_ref();
         Poll::Pending

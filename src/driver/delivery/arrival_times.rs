@@ -1,5 +1,5 @@
-//! The times that the latest records of peers took to arrive. They depend on the wall clocks of
-//! writer and reader.
+//! Samples how long the latest records of peers took to arrive. The samples depend on the wall
+//! clocks of writer and reader.
 
 use std::{
     collections::VecDeque,
@@ -15,10 +15,10 @@ use crate::{
     util::{clock, sync::lock},
 };
 
-/// Samples kept, across all writers.
+/// The maximum number of samples, across all writers.
 const SAMPLES_MAX: usize = 5_000;
 
-/// The records of a batch share one time, so that no record needs to be looked at.
+/// Arrival times by batch. The records of a batch share one time, so no record needs to be read.
 #[derive(Default)]
 pub(crate) struct ArrivalTimes {
     readers: AtomicUsize,
@@ -31,11 +31,13 @@ impl ArrivalTimes {
         if self.readers.load(Relaxed) == 0 {
             return;
         }
+
         let now = clock::wall_now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         // Zero if the writer's clock is ahead.
         let elapsed = now.saturating_sub(Duration::from_millis(written_ms));
+
         let mut batches = lock(&self.batches);
         if batches.len() == SAMPLES_MAX {
             batches.pop_front();
@@ -43,7 +45,7 @@ impl ArrivalTimes {
         batches.push_back((source, elapsed, records));
     }
 
-    /// Takes samples until `end`.
+    /// Collects samples until `end`.
     #[cfg(all(feature = "control", unix))]
     pub(crate) async fn sample_until(&self, end: impl Future<Output = ()>) {
         self.readers.fetch_add(1, Relaxed);
@@ -54,8 +56,10 @@ impl ArrivalTimes {
     /// The writer and the time of each sample.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn samples(&self) -> Vec<(NodeId, Duration)> {
-        let batches = lock(&self.batches).clone().into_iter().rev();
+        let batches = lock(&self.batches).clone();
         batches
+            .into_iter()
+            .rev()
             .flat_map(|(source, elapsed, records)| std::iter::repeat_n((source, elapsed), records))
             .take(SAMPLES_MAX)
             .collect()

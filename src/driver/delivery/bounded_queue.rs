@@ -19,7 +19,7 @@ pub(in crate::driver) enum Item<T> {
     Lagged(u64),
 }
 
-/// An item's claim to a place in the queue.
+/// Decides when an item is dropped from a full queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rank {
     /// The item comes in bursts. It is dropped while the queue is full of any items.
@@ -38,12 +38,12 @@ pub(in crate::driver) struct BoundedQueue<T> {
 }
 
 struct State<T> {
-    /// Invariant: at most `capacity` are bulk, at most `capacity` are usual, and no two `Lagged`
+    /// Invariant: at most `capacity` are bulk, at most `capacity` are normal, and no two `Lagged`
     /// are adjacent.
     items: VecDeque<(Item<T>, Rank)>,
-    /// How many `items` are `Next`.
+    /// The number of `items` that are `Next`.
     waiting: usize,
-    /// How many `items` are bulk.
+    /// The number of `items` that are bulk.
     bulk: usize,
     closed: bool,
     waker: Option<Waker>,
@@ -76,6 +76,7 @@ impl<T> BoundedQueue<T> {
         if state.closed {
             return;
         }
+
         let is_full = match priority {
             Rank::Bulk => state.waiting >= self.capacity,
             Rank::Usual => state.waiting - state.bulk >= self.capacity,
@@ -88,6 +89,7 @@ impl<T> BoundedQueue<T> {
             }
             return;
         }
+
         // The reader only sleeps on an empty queue, and a notification costs even when nobody
         // sleeps.
         let was_empty = state.items.is_empty();
@@ -95,6 +97,7 @@ impl<T> BoundedQueue<T> {
         state.waiting += 1;
         state.bulk += usize::from(priority == Rank::Bulk);
         self.longest.note(state.waiting);
+
         let waker = state.waker.take();
         drop(state);
         if was_empty {
@@ -111,6 +114,7 @@ impl<T> BoundedQueue<T> {
         state.closed = true;
         let waker = state.waker.take();
         drop(state);
+
         self.arrived.notify_all();
         if let Some(waker) = waker {
             waker.wake();
@@ -126,8 +130,9 @@ impl<T> BoundedQueue<T> {
             state.bulk = 0;
             std::mem::take(&mut state.items)
         };
+
         self.close();
-        drop(discarded); // user code may run in a drop: not under the lock
+        drop(discarded); // outside the lock, since a drop may run user code
     }
 
     #[cfg(test)]
@@ -153,7 +158,7 @@ impl<T> BoundedQueue<T> {
             None => {
                 match &mut state.waker {
                     Some(waker) => waker.clone_from(cx.waker()),
-                    none => *none = Some(cx.waker().clone()),
+                    slot @ None => *slot = Some(cx.waker().clone()),
                 }
                 Poll::Pending
             }
@@ -186,9 +191,11 @@ mod tests {
         for number in 0..1_030 {
             queue.push(number);
         }
+
         assert_eq!(queue.next_blocking(), Some(Item::Next(0)));
         queue.push(5_000);
         queue.push(5_001);
+
         let remaining = queue.drain();
         assert_eq!(remaining.len(), 1_023 + 1 + 1 + 1);
         assert_eq!(
@@ -213,6 +220,7 @@ mod tests {
         for (number, priority) in priorities.into_iter().enumerate() {
             queue.push_as(priority, number);
         }
+
         let next = Item::Next;
         assert_eq!(
             queue.drain(),
@@ -234,6 +242,7 @@ mod tests {
         queue.push(1);
         queue.close();
         queue.push(2);
+
         assert_eq!(queue.drain(), [Item::Next(1)]);
         assert_eq!(queue.next_blocking(), None);
     }
@@ -243,7 +252,19 @@ mod tests {
         let queue = BoundedQueue::with_capacity(FEED_LEN_MAX);
         queue.push(1);
         queue.abandon();
+
         assert_eq!(queue.next_blocking(), None);
+    }
+
+    /// The number of pushes that `item` represents. Panics unless it follows `seen` earlier ones.
+    fn pushes_represented(item: &Item<u32>, seen: u64) -> u64 {
+        match *item {
+            Item::Next(number) => {
+                assert_eq!(u64::from(number), seen, "{number} after {seen}");
+                1
+            }
+            Item::Lagged(missed) => missed,
+        }
     }
 
     #[test]
@@ -251,24 +272,25 @@ mod tests {
         use proptest::prelude::*;
         proptest!(|(steps in proptest::collection::vec((0_u32..700, 0_usize..700), 1..12))| {
             let queue = BoundedQueue::with_capacity(FEED_LEN_MAX);
-            let (mut pushed, mut seen) = (0_u64, 0_u64);
-            let mut take = |item| seen += match item {
-                Item::Next(number) if u64::from(number) != seen => panic!("{number} after {seen}"),
-                Item::Next(_) => 1,
-                Item::Lagged(missed) => missed,
-            };
+            let mut pushed = 0_u64;
+            let mut seen = 0_u64;
+
             for (pushes, reads) in steps {
                 for _ in 0..pushes {
                     queue.push(u32::try_from(pushed).unwrap());
                     pushed += 1;
                 }
+
                 for _ in 0..reads {
                     if let Some(item) = lock(&queue.state).pop() {
-                        take(item);
+                        seen += pushes_represented(&item, seen);
                     }
                 }
             }
-            queue.drain().into_iter().for_each(&mut take);
+
+            for item in queue.drain() {
+                seen += pushes_represented(&item, seen);
+            }
             prop_assert_eq!(seen, pushed);
         });
     }

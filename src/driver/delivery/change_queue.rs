@@ -1,8 +1,8 @@
-//! The queue of changes on their way to one watcher. Once it is long, it keeps one change for each
+//! The queue of changes for one watcher. Once it is long, it keeps one change for each
 //! key, so that a slow reader skips versions but still ends with the right records.
 //!
 //! It is made of B-trees, because it grows under the core's lock, where a hash table or a ring
-//! would stall to move its items.
+//! buffer would stall to move its items.
 
 use std::collections::BTreeMap;
 use std::task::{Context, Poll, Waker};
@@ -31,7 +31,7 @@ pub(crate) enum TableInput {
 /// The reader of a queue, which decides what a full queue does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::driver) enum ChangeReader {
-    /// Changes of one key are merged, and a record that comes and goes is left out.
+    /// Changes of one key are merged, and a record that is added and removed again is left out.
     Program,
     /// Changes of one key are merged. No removal is left out, since a table also learns of records
     /// in other ways.
@@ -50,7 +50,7 @@ pub(in crate::driver) struct ChangeQueue {
     capacity: usize,
     waiting: WaitingChanges,
     last_number: u64,
-    /// The changes that were merged or dropped since the last `Lagged`.
+    /// The number of changes that were merged or dropped since the last `Lagged`.
     missed: u64,
     longest: usize,
     is_closed: bool,
@@ -87,11 +87,12 @@ impl ChangeQueue {
     }
 
     /// Queues a change. With `has_old_records`, the reader may have records of an earlier run,
-    /// which the store lacks.
+    /// which are missing from the store.
     pub(super) fn push_change(&mut self, change: &StateChange, epoch: u64, has_old_records: bool) {
         let Some(record) = change.record() else {
             return;
         };
+
         if self.waiting.by_number.len() < self.capacity {
             if !self.waiting.mergeable.is_empty() {
                 self.waiting.mergeable.remove(&name_of(record));
@@ -99,29 +100,43 @@ impl ChangeQueue {
             self.push(TableInput::Record(change.clone(), epoch));
             return;
         }
+
         if self.reader == ChangeReader::Client {
             self.missed += 1;
             return;
         }
-        let name = name_of(record);
+
+        self.push_or_merge(name_of(record), change, epoch, has_old_records);
+    }
+
+    /// Adds a change to a full queue, merging it with the register's last change if possible.
+    fn push_or_merge(
+        &mut self,
+        name: RegisterName,
+        change: &StateChange,
+        epoch: u64,
+        has_old_records: bool,
+    ) {
         let Some(Mergeable { number, is_new }) = self.waiting.mergeable.get(&name).copied() else {
             let may_leave_out = self.reader == ChangeReader::Program && !has_old_records;
             let is_new = may_leave_out && matches!(change, StateChange::Put { old: None, .. });
             self.push(TableInput::Record(change.clone(), epoch));
-            self.waiting.mergeable.insert(
-                name,
-                Mergeable {
-                    number: self.last_number,
-                    is_new,
-                },
-            );
+
+            let number = self.last_number;
+            let mergeable = Mergeable { number, is_new };
+            self.waiting.mergeable.insert(name, mergeable);
             return;
         };
+
+        // The reader never had the record, so its insertion and its removal cancel out.
         if is_new && !matches!(change, StateChange::Put { .. }) {
             self.waiting.by_number.remove(&number);
             self.waiting.mergeable.remove(&name);
             self.missed += 2;
-        } else if let Some(input) = self.waiting.by_number.get_mut(&number)
+            return;
+        }
+
+        if let Some(input) = self.waiting.by_number.get_mut(&number)
             && let TableInput::Record(earlier, _) = &**input
         {
             **input = TableInput::Record(merged(earlier, change.clone()), epoch);
@@ -132,9 +147,9 @@ impl ChangeQueue {
     /// Queues an input whatever the queue's length.
     pub(in crate::driver) fn push(&mut self, input: TableInput) {
         self.last_number += 1;
-        self.waiting
-            .by_number
-            .insert(self.last_number, Box::new(input));
+        let input = Box::new(input);
+        self.waiting.by_number.insert(self.last_number, input);
+
         self.longest = self.longest.max(self.waiting.by_number.len());
         self.wake();
     }
@@ -147,15 +162,17 @@ impl ChangeQueue {
             let missed = std::mem::take(&mut self.missed);
             return Poll::Ready(Some(TableInput::Record(StateChange::Lagged { missed }, 0)));
         }
+
         let next = self.waiting.next();
         if next.is_none() && !self.is_closed {
             self.waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
+
         Poll::Ready(next)
     }
 
-    /// Takes all inputs, in constant time.
+    /// Removes and returns all inputs, in constant time.
     pub(super) fn take_all(&mut self) -> WaitingChanges {
         std::mem::take(&mut self.waiting)
     }
@@ -169,10 +186,8 @@ impl ChangeQueue {
     /// The current length, and the peak since the last call.
     #[cfg(feature = "metrics")]
     pub(super) fn take_lengths(&mut self) -> (usize, usize) {
-        (
-            self.waiting.by_number.len(),
-            std::mem::take(&mut self.longest),
-        )
+        let peak_len = std::mem::take(&mut self.longest);
+        (self.waiting.by_number.len(), peak_len)
     }
 
     fn wake(&mut self) {
@@ -187,36 +202,47 @@ impl Iterator for WaitingChanges {
 
     fn next(&mut self) -> Option<TableInput> {
         let (number, input) = self.by_number.pop_first()?;
-        if !self.mergeable.is_empty()
-            && let TableInput::Record(change, _) = &*input
-            && let Some(name) = change.record().map(name_of)
-            && self
-                .mergeable
-                .get(&name)
-                .is_some_and(|last| last.number == number)
-        {
-            self.mergeable.remove(&name);
+        if !self.mergeable.is_empty() {
+            self.forget_mergeable(number, &input);
         }
         Some(*input)
     }
 }
 
-fn name_of(record: &SyncableState) -> RegisterName {
-    (
-        record.key.clone(),
-        record
-            .state_type
-            .is_per_node()
-            .then(|| record.source_node.clone()),
-    )
+impl WaitingChanges {
+    /// Prevents merges into an input that has left the queue.
+    fn forget_mergeable(&mut self, number: u64, input: &TableInput) {
+        let TableInput::Record(change, _) = input else {
+            return;
+        };
+        let Some(name) = change.record().map(name_of) else {
+            return;
+        };
+
+        let last_change = self.mergeable.get(&name);
+        if last_change.is_some_and(|last_change| last_change.number == number) {
+            self.mergeable.remove(&name);
+        }
+    }
 }
 
-/// The change that has the effect of both: `later`, from the record that `earlier` has replaced.
+fn name_of(record: &SyncableState) -> RegisterName {
+    let key = record.key.clone();
+    if record.state_type.is_per_node() {
+        (key, Some(record.source_node.clone()))
+    } else {
+        (key, None)
+    }
+}
+
+/// Combines two changes of one register: `later`, applied to the record that `earlier` has
+/// replaced.
 fn merged(earlier: &StateChange, mut later: StateChange) -> StateChange {
     let replaced = match earlier {
         StateChange::Put { old, .. } => old.clone(),
         removal => removal.record().cloned(),
     };
+
     match (&mut later, replaced) {
         (StateChange::Put { old, .. }, replaced) => *old = replaced,
         (StateChange::Removed { old } | StateChange::Expired { old }, Some(replaced)) => {
@@ -224,6 +250,7 @@ fn merged(earlier: &StateChange, mut later: StateChange) -> StateChange {
         }
         _ => {}
     }
+
     later
 }
 
@@ -237,23 +264,18 @@ mod tests {
     type Records = BTreeMap<String, SyncableState>;
 
     fn record(key: u32, version: u64) -> SyncableState {
-        SyncableState::new(
-            "t",
-            key.to_string(),
-            Value::NIL,
-            version,
-            NodeId::new("a").unwrap(),
-        )
+        let source = NodeId::new("a").unwrap();
+        SyncableState::new("t", key.to_string(), Value::NIL, version, source)
     }
 
     /// Applies the next change, which must replace what the copy has. Returns how many changes it
-    /// stands for.
+    /// represents.
     fn read_one(queue: &mut ChangeQueue, copy: &mut Records) -> Option<u64> {
-        let Poll::Ready(Some(TableInput::Record(change, _))) =
-            queue.poll_next(&Context::from_waker(Waker::noop()))
-        else {
+        let polled = queue.poll_next(&Context::from_waker(Waker::noop()));
+        let Poll::Ready(Some(TableInput::Record(change, _))) = polled else {
             return None;
         };
+
         match change {
             StateChange::Put { new, old } => assert_eq!(copy.insert(new.key.clone(), new), old),
             StateChange::Removed { old } | StateChange::Expired { old } => {
@@ -272,13 +294,18 @@ mod tests {
             let mut copy = Records::new();
             let mut pushed = 0;
             let mut accounted = 0;
+
             for (action, key) in steps {
                 let new = record(key, pushed);
                 let change = match action {
-                    0 | 1 => Some(StateChange::Put { old: store.insert(new.key.clone(), new.clone()), new }),
+                    0 | 1 => {
+                        let old = store.insert(new.key.clone(), new.clone());
+                        Some(StateChange::Put { old, new })
+                    }
                     2 => store.remove(&new.key).map(|old| StateChange::Removed { old }),
                     _ => None,
                 };
+
                 if let Some(change) = change {
                     queue.push_change(&change, 0, false);
                     pushed += 1;
@@ -286,7 +313,10 @@ mod tests {
                     accounted += read_one(&mut queue, &mut copy).unwrap_or(0);
                 }
             }
-            accounted += std::iter::from_fn(|| read_one(&mut queue, &mut copy)).sum::<u64>();
+
+            while let Some(changes) = read_one(&mut queue, &mut copy) {
+                accounted += changes;
+            }
             prop_assert_eq!(copy, store);
             prop_assert_eq!(accounted, pushed);
         });
@@ -301,23 +331,19 @@ mod tests {
             (ChangeReader::Client, true, 0),
         ] {
             let mut queue = ChangeQueue::new(reader, 0);
+
             for key in 0..100 {
-                queue.push_change(
-                    &StateChange::Put {
-                        new: record(key, 1),
-                        old: None,
-                    },
-                    0,
-                    has_old_records,
-                );
-                queue.push_change(
-                    &StateChange::Removed {
-                        old: record(key, 1),
-                    },
-                    0,
-                    has_old_records,
-                );
+                let put = StateChange::Put {
+                    new: record(key, 1),
+                    old: None,
+                };
+                let removal = StateChange::Removed {
+                    old: record(key, 1),
+                };
+                queue.push_change(&put, 0, has_old_records);
+                queue.push_change(&removal, 0, has_old_records);
             }
+
             assert_eq!(queue.take_all().count(), len, "{reader:?}");
         }
     }

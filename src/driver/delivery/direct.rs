@@ -1,5 +1,5 @@
 //! Routes direct messages to their channel's reader, and its replies back. Each handler of the
-//! program has its own thread, runtime and bounded queue, so it cannot affect anything else.
+//! application has its own thread, runtime and bounded queue, so it cannot affect anything else.
 
 use std::{
     fmt, io,
@@ -24,7 +24,7 @@ use tracing::Instrument as _;
 
 use super::threads::Threads;
 use crate::{
-    DirectFault, Error, NodeId, NodeInfo, NodeStatus, Subscription,
+    DirectFault, Error, NodeId, NodeStatus, Subscription,
     driver::{Driver, core_clock, monitoring::log},
     net::{ChannelLanes, Peak, Reply, Taker},
     types::error::OneLine,
@@ -45,10 +45,11 @@ use crate::{
     },
 };
 
-/// The longest error text of a handler that is sent back, in bytes.
+/// The maximum length of a handler's error message that is sent back, in bytes.
 const REASON_LEN_MAX: usize = 1_024;
-/// How long a message to the node itself waits for a full channel to finish another. No network
-/// paces such messages, so a burst would otherwise overrun a handler that keeps up with any peer.
+/// How long a message to the node itself waits for a full channel to finish another message. No
+/// network paces such messages, so a burst would otherwise overrun a handler that keeps up with any
+/// peer.
 const OWN_PATIENCE: Duration = Duration::from_millis(100);
 
 pub(crate) type HandlerResult = Result<Bytes, Box<dyn std::error::Error + Send + Sync>>;
@@ -75,7 +76,7 @@ impl Driver {
         self.channels.handle(name, handler, run)
     }
 
-    /// Registers a quick handler of our own, which runs on the background thread.
+    /// Registers a quick internal handler, which runs on the background thread.
     pub(crate) fn handle_own_channel(
         &self,
         name: &str,
@@ -92,19 +93,14 @@ impl Driver {
         message: Bytes,
         time_limit: Duration,
     ) -> Result<Bytes, Error> {
-        self.deliver(
-            to,
-            Head {
-                channel: channel.into(),
-                wants_answer: true,
-            },
-            message,
-            time_limit,
-        )
-        .await
+        let head = Head {
+            channel: channel.into(),
+            wants_answer: true,
+        };
+        self.deliver(to, head, message, time_limit).await
     }
 
-    /// Sends a message and waits for its receipt or answer, `limit` at most.
+    /// Sends a message and waits for its receipt or answer, for at most `time_limit`.
     pub(crate) async fn deliver(
         &self,
         to: &NodeId,
@@ -113,43 +109,37 @@ impl Driver {
         time_limit: Duration,
     ) -> Result<Bytes, Error> {
         let was_sent = Arc::new(AtomicBool::new(false));
-        let replied = match self.ask(to, &head, message, &was_sent)? {
-            Ok(asking) => match self.within(time_limit, asking).await {
+        let reply = match self.ask(to, &head, message, &was_sent)? {
+            Ok(pending_reply) => match self.within(time_limit, pending_reply).await {
                 // The node stopped meanwhile. A caller that retries must know that the message may
                 // have arrived.
                 Err(_) if was_sent.load(SeqCst) => Some(Err(DirectFault::Lost {
                     may_have_arrived: true,
                 })),
-                replied => replied?,
+                reply => reply?,
             },
-            Err(fault) => Some(Err(fault)),
+            Err(error) => Some(Err(error)),
         };
+
         let may_have_arrived = was_sent.load(SeqCst);
-        let fault = match replied {
-            None => DirectFault::TimedOut {
+        let answer = match reply {
+            None => Err(DirectFault::TimedOut {
                 limit: time_limit,
                 may_have_arrived,
-            },
-            Some(Err(DirectFault::Lost { .. })) => DirectFault::Lost { may_have_arrived },
-            Some(Err(fault)) => fault,
-            Some(Ok((outcome, bytes))) => match Outcome::decode(outcome) {
-                Outcome::Taken | Outcome::Answer => return Ok(bytes),
-                Outcome::Failed => DirectFault::Failed {
-                    reason: one_line(&String::from_utf8_lossy(&bytes)),
-                },
-                Outcome::NoHandler => DirectFault::NoHandler,
-                Outcome::Busy => DirectFault::Busy,
-                Outcome::Unknown => DirectFault::Unsupported,
-            },
+            }),
+            Some(Err(DirectFault::Lost { .. })) => Err(DirectFault::Lost { may_have_arrived }),
+            Some(Err(error)) => Err(error),
+            Some(Ok(reply)) => decode_reply(reply),
         };
-        Err(Error::Direct {
+
+        answer.map_err(|error| Error::Direct {
             node_id: to.clone(),
             channel: head.channel,
-            fault,
+            fault: error,
         })
     }
 
-    /// Returns the future of the reply, or the fault if sending is known to be pointless.
+    /// Returns the future of the reply, or the error if sending is known to be pointless.
     fn ask(
         &self,
         to: &NodeId,
@@ -158,38 +148,42 @@ impl Driver {
         was_sent: &Arc<AtomicBool>,
     ) -> Result<Result<PendingReply, DirectFault>, Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
+
         if *to == self.node_id {
-            let asking = Arc::clone(&self.channels).ask_own(
-                to.clone(),
-                head.clone(),
-                message,
-                Arc::clone(was_sent),
-            );
-            return Ok(Ok(Box::pin(asking)));
+            let channels = Arc::clone(&self.channels);
+            let reply = channels.ask_own(to.clone(), head.clone(), message, Arc::clone(was_sent));
+            return Ok(Ok(Box::pin(reply)));
         }
+
         let peer = run
             .read_core(|protocol| protocol.node(to))
             .ok_or(Error::NotRunning)?;
-        let peer = match peer {
-            None => return Ok(Err(DirectFault::UnknownNode)),
-            Some(NodeInfo {
-                status: status @ (NodeStatus::Dead | NodeStatus::Left),
-                ..
-            }) => {
-                return Ok(Err(DirectFault::NotAlive(status)));
-            }
-            Some(peer) => peer,
+        let Some(peer) = peer else {
+            return Ok(Err(DirectFault::UnknownNode));
         };
+        if matches!(peer.status, NodeStatus::Dead | NodeStatus::Left) {
+            return Ok(Err(DirectFault::NotAlive(peer.status)));
+        }
+
         let transport = run.transport().ok_or(Error::NotRunning)?;
-        let asking = transport.direct(
-            to.clone(),
-            peer.address,
-            (head.encode(), message),
-            Arc::clone(was_sent),
-        );
-        Ok(Ok(Box::pin(
-            asking.instrument(log::message(&self.node_id, &peer)),
-        )))
+        let request = (head.encode(), message);
+        let reply = transport.direct(to.clone(), peer.address, request, Arc::clone(was_sent));
+
+        let span = log::message(&self.node_id, &peer);
+        Ok(Ok(Box::pin(reply.instrument(span))))
+    }
+}
+
+/// The answer that a reply carries, or the error that it reports.
+fn decode_reply((outcome, bytes): Reply) -> Result<Bytes, DirectFault> {
+    match Outcome::decode(outcome) {
+        Outcome::Taken | Outcome::Answer => Ok(bytes),
+        Outcome::Failed => Err(DirectFault::Failed {
+            reason: one_line(&String::from_utf8_lossy(&bytes)),
+        }),
+        Outcome::NoHandler => Err(DirectFault::NoHandler),
+        Outcome::Busy => Err(DirectFault::Busy),
+        Outcome::Unknown => Err(DirectFault::Unsupported),
     }
 }
 
@@ -200,7 +194,7 @@ pub(in crate::driver) struct Channels {
     last_id: AtomicU64,
     panics: Arc<AtomicU64>,
     threads: Arc<Threads>,
-    /// The messages of this node to itself.
+    /// The lanes for this node's messages to itself.
     own_lanes: ChannelLanes,
 }
 
@@ -208,6 +202,46 @@ struct Channel {
     id: u64,
     queue: mpsc::Sender<DirectMessage>,
     quota: Arc<Quota>,
+}
+
+impl Channel {
+    /// Queues a message for the reader, and returns the receiver of its receipt or answer.
+    fn enqueue(
+        &self,
+        from: NodeId,
+        bytes: Bytes,
+        wants_answer: bool,
+        reservation: Reservation,
+    ) -> oneshot::Receiver<Reply> {
+        let (sender, receiver) = oneshot::channel();
+        let (answer_sender, receipt_sender) = if wants_answer {
+            (Some(sender), None)
+        } else {
+            (None, Some(sender))
+        };
+        let message = DirectMessage {
+            from,
+            bytes,
+            reply: Responder(answer_sender),
+            _reservation: reservation,
+        };
+
+        // The queue cannot be full: each queued message holds a reservation.
+        let outcome = match self.queue.try_send(message) {
+            Ok(()) => Outcome::Taken,
+            Err(error) => {
+                // The reader was dropped while the message was arriving.
+                let message = error.into_inner();
+                message.reply.send(Outcome::NoHandler, Bytes::new());
+                Outcome::NoHandler
+            }
+        };
+
+        if let Some(receipt_sender) = receipt_sender {
+            let _ = receipt_sender.send(refusal(outcome));
+        }
+        receiver
+    }
 }
 
 impl Channels {
@@ -221,7 +255,7 @@ impl Channels {
         }
     }
 
-    /// Delivers a message of this node to itself, within the limits of one to a peer.
+    /// Delivers a message from this node to itself, within the same limits as a message to a peer.
     async fn ask_own(
         self: Arc<Self>,
         local_id: NodeId,
@@ -231,22 +265,29 @@ impl Channels {
     ) -> Result<Reply, DirectFault> {
         let encoded = head.encode();
         let _lane = self.own_lanes.enter(&encoded).await;
+
         let quota = read(&self.readers)
             .get(&head.channel)
             .map(|channel| Arc::clone(&channel.quota));
         let Some(quota) = quota else {
             return Ok(no_handler());
         };
+
         let body_handler = loop {
             let freed = quota.freed.notified();
             let rejection = match self.offer(&local_id, &encoded, message.len()) {
                 Ok(body_handler) => break body_handler,
                 Err(refused) => refused,
             };
-            if rejection != refusal(Outcome::Busy) || timeout(OWN_PATIENCE, freed).await.is_err() {
+
+            if rejection != refusal(Outcome::Busy) {
+                return Ok(rejection);
+            }
+            if timeout(OWN_PATIENCE, freed).await.is_err() {
                 return Ok(rejection);
             }
         };
+
         was_sent.store(true, SeqCst);
         body_handler(message).await.map_err(|_| DirectFault::Lost {
             may_have_arrived: true,
@@ -263,38 +304,14 @@ impl Channels {
         let head = Head::decode(head).ok_or_else(|| refusal(Outcome::Unknown))?;
         let channel = read(&self.readers).get(&head.channel).cloned();
         let channel = channel.ok_or_else(|| refusal(Outcome::NoHandler))?;
+
         let reservation =
             Reservation::take(&channel.quota, from, size).ok_or_else(|| refusal(Outcome::Busy))?;
+
         let from = from.clone();
+        let wants_answer = head.wants_answer;
         Ok(Box::new(move |bytes| {
-            let (reply, replied) = oneshot::channel();
-            let (reply, receipt) = if head.wants_answer {
-                (Some(reply), None)
-            } else {
-                (None, Some(reply))
-            };
-            let message = DirectMessage {
-                from,
-                bytes,
-                reply: Responder(reply),
-                _reservation: reservation,
-            };
-            // The queue cannot be full: each queued message holds a reservation.
-            let outcome = match channel.queue.try_send(message) {
-                Ok(()) => Outcome::Taken,
-                Err(error) => {
-                    // The reader was dropped while the message was arriving.
-                    error
-                        .into_inner()
-                        .reply
-                        .send(Outcome::NoHandler, Bytes::new());
-                    Outcome::NoHandler
-                }
-            };
-            if let Some(receipt) = receipt {
-                let _ = receipt.send(refusal(outcome));
-            }
-            replied
+            channel.enqueue(from, bytes, wants_answer, reservation)
         }))
     }
 
@@ -305,16 +322,16 @@ impl Channels {
                 channel: name.into(),
             });
         }
+
         let (queue, messages) = mpsc::channel(DIRECT_WAITING_MAX);
         let id = self.last_id.fetch_add(1, SeqCst) + 1;
-        readers.insert(
-            name.into(),
-            Arc::new(Channel {
-                id,
-                queue,
-                quota: Arc::default(),
-            }),
-        );
+        let channel = Channel {
+            id,
+            queue,
+            quota: Arc::default(),
+        };
+        readers.insert(name.into(), Arc::new(channel));
+
         Ok(DirectMessages {
             messages,
             channels: Arc::downgrade(self),
@@ -332,17 +349,15 @@ impl Channels {
     ) -> Result<Subscription, Error> {
         let messages = self.read(name)?;
         let id = messages.id;
+
         let (unsubscribe, unsubscribed) = watch::channel(false);
-        let serve = serve(
-            messages,
-            handler.into(),
-            unsubscribed,
-            Arc::clone(&self.panics),
-        );
+        let panics = Arc::clone(&self.panics);
+        let serve = serve(messages, handler.into(), unsubscribed, panics);
         let job = run(&self.threads, boxed(serve)).map_err(|source| Error::System {
             action: "start a thread for a handler of messages",
             source,
         })?;
+
         let channels = Arc::downgrade(self);
         let channel = name.to_owned();
         Ok(Subscription::new(id, move || {
@@ -369,10 +384,9 @@ impl Channels {
     /// Each channel's number of unfinished messages, and its peak since the last call.
     #[cfg(feature = "metrics")]
     pub(in crate::driver) fn waiting(&self) -> Vec<(usize, usize)> {
-        let waiting = |quota: &Quota| (lock(&quota.used).all.messages, quota.longest.take());
         read(&self.readers)
             .values()
-            .map(|channel| waiting(&channel.quota))
+            .map(|channel| channel.quota.take_lengths())
             .collect()
     }
 
@@ -384,9 +398,24 @@ impl Channels {
 
 fn run_on_own_runtime(threads: &Threads, task: BoxedTask) -> io::Result<Option<u64>> {
     let (error_sender, build_error) = std::sync::mpsc::channel();
+
     // Built on the new thread: if spawning failed, the runtime would be dropped inside the
     // caller's, which panics.
-    let work = move || match Builder::new_current_thread().enable_all().build() {
+    let work = move || build_runtime_and_run(task, error_sender);
+    let job = threads.run("phalanx-messages", work)?;
+
+    // Without a job id, the thread has started, and its runtime is about to be built.
+    if job.is_none()
+        && let Ok(error) = build_error.recv()
+    {
+        return Err(error);
+    }
+    Ok(job)
+}
+
+/// Runs `task` on a new runtime. Drops `error_sender` once that is built, or sends the error.
+fn build_runtime_and_run(task: BoxedTask, error_sender: std::sync::mpsc::Sender<io::Error>) {
+    match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
             drop(error_sender);
             runtime.block_on(task);
@@ -400,14 +429,7 @@ fn run_on_own_runtime(threads: &Threads, task: BoxedTask) -> io::Result<Option<u
             );
             let _ = error_sender.send(error); // awaited if the node has started
         }
-    };
-    let job = threads.run("phalanx-messages", work)?;
-    if job.is_none()
-        && let Ok(error) = build_error.recv()
-    {
-        return Err(error);
     }
-    Ok(job)
 }
 
 fn refusal(outcome: Outcome) -> Reply {
@@ -428,20 +450,20 @@ async fn serve(
 ) {
     let mut running = JoinSet::new();
     let mut panic_log = Repeats::default();
+
     loop {
         tokio::select! {
             biased;
             // Merely dropping the `Subscription` keeps the handler.
-            Ok(_) = unsubscribed.wait_for(|ended| *ended) => break,
+            Ok(_) = unsubscribed.wait_for(|is_set| *is_set) => break,
             Some(result) = running.join_next() => note_panic(result, &mut panic_log, &panics),
-            message = messages.messages.recv(), if running.len() < DIRECT_RUNNING_MAX => match message {
-                Some(message) => {
-                    running.spawn(boxed(handle(Arc::clone(&handler), message)));
-                }
-                None => break,
-            },
+            message = messages.messages.recv(), if running.len() < DIRECT_RUNNING_MAX => {
+                let Some(message) = message else { break };
+                running.spawn(boxed(handle(Arc::clone(&handler), message)));
+            }
         }
     }
+
     drop(messages);
     while let Some(result) = running.join_next().await {
         note_panic(result, &mut panic_log, &panics);
@@ -454,6 +476,7 @@ fn note_panic(result: Result<(), JoinError>, panic_log: &mut Repeats, panics: &A
     let Ok(payload) = error.try_into_panic() else {
         return;
     };
+
     if let Some(times) = panic_log.note(clock::monotonic()) {
         tracing::warn!(
             target: "phalanx::driver::direct",
@@ -470,6 +493,7 @@ async fn handle(handler: Arc<Handler>, message: DirectMessage) {
     if message.is_abandoned() {
         return;
     }
+
     let DirectMessage {
         from,
         bytes,
@@ -490,6 +514,14 @@ struct Quota {
     freed: Notify,
 }
 
+impl Quota {
+    /// The number of unfinished messages, and its peak since the last call.
+    #[cfg(feature = "metrics")]
+    fn take_lengths(&self) -> (usize, usize) {
+        (lock(&self.used).all.messages, self.longest.take())
+    }
+}
+
 #[derive(Default)]
 struct Usage {
     all: Used,
@@ -503,15 +535,16 @@ struct Used {
 }
 
 impl Used {
-    /// Adds a message, if it fits into one of that many shares of the channel's limits.
+    /// Adds a message, if the result fits into the channel's limits divided by `shares`.
     fn with(self, bytes: usize, shares: usize) -> Option<Self> {
-        let used = Self {
+        let backlog = Self {
             messages: self.messages + 1,
             bytes: self.bytes + bytes,
         };
-        (used.messages <= DIRECT_WAITING_MAX / shares
-            && used.bytes <= DIRECT_WAITING_BYTES_MAX / shares)
-            .then_some(used)
+
+        let fits = backlog.messages <= DIRECT_WAITING_MAX / shares
+            && backlog.bytes <= DIRECT_WAITING_BYTES_MAX / shares;
+        fits.then_some(backlog)
     }
 
     fn without(self, bytes: usize) -> Self {
@@ -532,13 +565,15 @@ struct Reservation {
 impl Reservation {
     fn take(quota: &Arc<Quota>, peer: &NodeId, bytes: usize) -> Option<Self> {
         let mut usage = lock(&quota.used);
-        let Usage { all, of_peer } = &mut *usage;
-        let previous = of_peer.get(peer).copied().unwrap_or_default();
-        let total = all.with(bytes, 1)?;
-        let peer_usage = previous.with(bytes, DIRECT_WAITING_SHARES)?;
-        *all = total;
+
+        let previous = usage.of_peer.get(peer).copied().unwrap_or_default();
+        let total = usage.all.with(bytes, 1)?;
+        let peer_backlog = previous.with(bytes, DIRECT_WAITING_SHARES)?;
+
+        usage.all = total;
         quota.longest.note(total.messages);
-        of_peer.insert(peer.clone(), peer_usage);
+        usage.of_peer.insert(peer.clone(), peer_backlog);
+
         Some(Self {
             quota: Arc::clone(quota),
             peer: peer.clone(),
@@ -550,14 +585,15 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         let mut usage = lock(&self.quota.used);
-        let Usage { all, of_peer } = &mut *usage;
-        *all = all.without(self.bytes);
-        if let Some(peer_usage) = of_peer.get_mut(&self.peer) {
-            *peer_usage = peer_usage.without(self.bytes);
-            if peer_usage.messages == 0 {
-                of_peer.remove(&self.peer);
+        usage.all = usage.all.without(self.bytes);
+
+        if let Some(peer_backlog) = usage.of_peer.get_mut(&self.peer) {
+            *peer_backlog = peer_backlog.without(self.bytes);
+            if peer_backlog.messages == 0 {
+                usage.of_peer.remove(&self.peer);
             }
         }
+
         self.quota.freed.notify_waiters();
     }
 }
@@ -588,17 +624,13 @@ impl DirectMessage {
     /// Returns whether the sender asked for an answer and is still waiting.
     #[must_use]
     pub fn wants_answer(&self) -> bool {
-        self.reply
-            .0
-            .as_ref()
-            .is_some_and(|reply| !reply.is_closed())
+        let sender = self.reply.0.as_ref();
+        sender.is_some_and(|sender| !sender.is_closed())
     }
 
     fn is_abandoned(&self) -> bool {
-        self.reply
-            .0
-            .as_ref()
-            .is_some_and(oneshot::Sender::is_closed)
+        let sender = self.reply.0.as_ref();
+        sender.is_some_and(oneshot::Sender::is_closed)
     }
 
     /// Answers with at most 1 MiB. Does nothing if the sender is not waiting.
@@ -632,6 +664,7 @@ impl Responder {
 
     fn reply(&mut self, outcome: Outcome, bytes: Bytes) {
         let Some(reply) = self.0.take() else { return };
+
         let size = bytes.len();
         let (outcome, bytes) = match outcome {
             Outcome::Answer if size > DIRECT_LEN_MAX => {
@@ -641,16 +674,15 @@ impl Responder {
             Outcome::Failed => (outcome, bytes.slice(..size.min(REASON_LEN_MAX))),
             _ => (outcome, bytes),
         };
+
         let _ = reply.send((outcome as u8, bytes)); // the sender may be gone
     }
 }
 
 impl Drop for Responder {
     fn drop(&mut self) {
-        self.reply(
-            Outcome::Failed,
-            Bytes::from_static(b"it ended without an answer"),
-        );
+        let reason = Bytes::from_static(b"it ended without an answer");
+        self.reply(Outcome::Failed, reason);
     }
 }
 
@@ -685,6 +717,7 @@ impl Drop for DirectMessages {
         if let Some(channels) = self.channels.upgrade() {
             channels.forget(&self.name, self.id);
         }
+
         self.messages.close();
         while let Ok(message) = self.messages.try_recv() {
             message.reply.send(Outcome::NoHandler, Bytes::new());

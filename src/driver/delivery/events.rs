@@ -1,5 +1,5 @@
 //! Delivers events to callbacks and streams. Each reader has a bounded queue, and each callback of
-//! the program its own thread, so a slow or panicking reader affects no other.
+//! the application its own thread, so a slow or panicking reader affects no other.
 
 use std::{
     fmt, io,
@@ -15,7 +15,7 @@ use futures_core::Stream;
 
 use super::{
     bounded_queue::{BoundedQueue, FEED_LEN_MAX, Item, Rank},
-    threads::Threads,
+    threads::{ThreadJob, Threads},
 };
 use crate::{
     ClusterEvent, EventData, EventKind,
@@ -29,7 +29,7 @@ use crate::{
 
 /// An item that can be published to subscribers.
 pub(crate) trait Publishable: Clone + Send + Sync + 'static {
-    /// The item that stands for `missed` dropped ones.
+    /// The item that represents `missed` dropped items.
     fn lagged(missed: u64) -> Self;
 
     fn rank(&self) -> Rank {
@@ -76,13 +76,10 @@ enum Reader<T> {
 
 impl<T> Reader<T> {
     fn skips_records(&self) -> bool {
-        matches!(
-            self,
-            Self::Stream {
-                skips_records: true,
-                ..
-            }
-        )
+        match self {
+            Self::Callback(_) => false,
+            Self::Stream { skips_records, .. } => *skips_records,
+        }
     }
 
     fn queue(&self) -> &BoundedQueue<Arc<T>> {
@@ -109,11 +106,15 @@ impl<T: Publishable> Subscribers<T> {
         if readers.is_empty() {
             return;
         }
+
         let priority = event.rank();
         let event = Arc::new(event);
         for reader in readers.values() {
+            if reader.skips_records() && event.is_record_change() {
+                continue;
+            }
+
             match reader {
-                _ if reader.skips_records() && event.is_record_change() => {}
                 Reader::Callback(subscriber) => {
                     subscriber.queue.push_as(priority, Arc::clone(&event));
                     let _ = self.start_thread(subscriber); // `subscribe` has logged a failure
@@ -149,6 +150,7 @@ impl<T: Publishable> Subscribers<T> {
         if let Err(error) = self.start_thread(&subscriber) {
             warn_of_missing_thread(&error);
         }
+
         let id = self.add(Reader::Callback(subscriber));
         let subscribers = Arc::clone(self);
         Subscription::new(id, move || subscribers.unsubscribe(id))
@@ -164,7 +166,7 @@ impl<T: Publishable> Subscribers<T> {
         self.add_stream(filter, false)
     }
 
-    /// A stream of all items but the changes of records, which then need not be made.
+    /// A stream of all items except record changes, which then need not be built.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn stream_without_records(self: &Arc<Self>) -> Listening<T> {
         self.add_stream(|_| true, true)
@@ -177,6 +179,7 @@ impl<T: Publishable> Subscribers<T> {
             wants: filter,
             skips_records,
         });
+
         Listening {
             subscribers: Arc::clone(self),
             queue,
@@ -210,7 +213,7 @@ impl<T: Publishable> Subscribers<T> {
         let id = self.last_id.fetch_add(1, SeqCst) + 1;
         write(&self.readers).insert(id, reader);
         if self.closed.load(SeqCst) {
-            self.close(); // added after the close
+            self.close(); // the reader was added after the close
         }
         id
     }
@@ -223,12 +226,15 @@ impl<T: Publishable> Subscribers<T> {
     /// Starts the callback's thread if it has none. Logs nothing, because events are published
     /// under locks.
     fn start_thread(&self, subscriber: &Arc<Subscriber<T>>) -> io::Result<()> {
+        let make_job = || self.thread_job(subscriber);
         self.threads
-            .ensure("phalanx-events", &subscriber.has_thread, || {
-                let subscriber = Arc::clone(subscriber);
-                let panics = Arc::clone(&self.panics);
-                Box::new(move || subscriber.serve(&panics))
-            })
+            .ensure("phalanx-events", &subscriber.has_thread, make_job)
+    }
+
+    fn thread_job(&self, subscriber: &Arc<Subscriber<T>>) -> ThreadJob {
+        let subscriber = Arc::clone(subscriber);
+        let panics = Arc::clone(&self.panics);
+        Box::new(move || subscriber.serve(&panics))
     }
 }
 
@@ -248,7 +254,9 @@ impl<T: Publishable> Subscriber<T> {
                 Item::Next(event) => event,
                 Item::Lagged(missed) => Arc::new(T::lagged(missed)),
             };
-            if guarded("a subscriber of events", || (self.callback)(&event)).is_none() {
+
+            let result = guarded("a subscriber of events", || (self.callback)(&event));
+            if result.is_none() {
                 panics.fetch_add(1, SeqCst);
             }
         }
@@ -257,12 +265,8 @@ impl<T: Publishable> Subscriber<T> {
 
 impl Publishable for ClusterEvent {
     fn lagged(missed: u64) -> Self {
-        Self::new(
-            EventKind::Lagged,
-            None,
-            clock::wall_now(),
-            EventData::Lagged { missed },
-        )
+        let data = EventData::Lagged { missed };
+        Self::new(EventKind::Lagged, None, clock::wall_now(), data)
     }
 
     fn rank(&self) -> Rank {
@@ -297,8 +301,8 @@ impl Subscription {
         }
     }
 
-    /// Ends the subscription: the callback is not called again, though a call under way on another
-    /// thread may still be ending. May be called from within the callback.
+    /// Ends the subscription: the callback is not called again, though a call in progress on
+    /// another thread may still be ending. May be called from within the callback.
     pub fn unsubscribe(self) {
         (self.end)();
     }
@@ -325,20 +329,25 @@ impl<T: Publishable> Listening<T> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
-    /// Calls a quick callback of our own with each item, on the background thread.
+    /// Calls a quick internal callback with each item, on the background thread.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn follow(mut self, callback: impl Fn(&T) + Send + 'static) -> Subscription {
         let subscribers = Arc::clone(&self.subscribers);
         let id = self.id;
-        let spawn_result = subscribers.threads.run_task(Box::pin(async move {
+
+        let task = Box::pin(async move {
             while let Some(item) = self.recv().await {
                 guarded("a subscriber of events", || callback(&item));
             }
-        }));
-        let job = spawn_result
-            .inspect_err(warn_of_missing_thread)
-            .ok()
-            .flatten();
+        });
+        let job = match subscribers.threads.run_task(task) {
+            Ok(job) => job,
+            Err(error) => {
+                warn_of_missing_thread(&error);
+                None
+            }
+        };
+
         Subscription::new(id, move || {
             subscribers.unsubscribe(id);
             subscribers.threads.forget(job);

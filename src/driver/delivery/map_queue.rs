@@ -1,4 +1,4 @@
-//! The queue of packed changes on their way to one map.
+//! The queue of packed changes for one map.
 //!
 //! Changes get their numbers under the core's lock, so a higher number means a later state of the
 //! store. A queue that has grown much larger than the stored type takes no more changes, and its
@@ -14,7 +14,7 @@ use crate::driver::{Core, Driver, TableInput, core_clock::CoreClock};
 use crate::proto::store::{MapBatch, TypeSize};
 use crate::util::sync::{lock, read, write};
 
-/// The bytes that may wait for a map of any size.
+/// The number of bytes that may be queued for a map, however small its type is.
 const ROOM_MIN: usize = 4 << 20;
 /// The bytes of a queued record besides its key and value.
 const RECORD_OVERHEAD: usize = 64;
@@ -75,8 +75,8 @@ struct WaitingInputs {
     is_muted: bool,
 }
 
-/// The queues of a node's maps. A type has one for each Rust type into which the program decodes
-/// it.
+/// The queues of a node's maps. A type has one for each Rust type into which the application
+/// decodes it.
 #[derive(Default)]
 pub(crate) struct MapQueues(RwLock<Vec<Arc<MapQueue>>>);
 
@@ -100,13 +100,14 @@ impl WaitingInputs {
         self.size += input.size();
         self.unapplied += usize::from(matches!(input, MapInput::Changes(_)));
         self.has_lagged |= matches!(input, MapInput::Lagged);
+
         let number = self.next_number();
         self.inputs.push_back((number, input));
     }
 }
 
 impl MapQueue {
-    /// Takes the next input with its number.
+    /// Removes and returns the next input with its number.
     pub(crate) fn pop(&self) -> Option<(u64, MapInput)> {
         let mut waiting = lock(&self.waiting);
         let (number, input) = waiting.inputs.pop_front()?;
@@ -131,50 +132,65 @@ impl MapQueue {
     pub(crate) fn without_echo<R>(&self, write: impl FnOnce() -> R) -> (R, u64) {
         lock(&self.waiting).is_muted = true;
         let result = write();
+
         let mut waiting = lock(&self.waiting);
         waiting.is_muted = false;
         (result, waiting.next_number())
     }
 
-    /// Takes changes again. Returns a number below all of theirs.
+    /// Accepts changes again. Returns a number that is lower than any of theirs.
     pub(crate) fn resume(&self) -> u64 {
         let mut waiting = lock(&self.waiting);
         waiting.has_lagged = false;
         waiting.next_number()
     }
 
-    /// Queues a page of the store, which thus has its place among the changes. Returns whether
+    /// Queues a page of the store, which is thus ordered among the changes. Returns whether
     /// there is a store.
     pub(crate) fn read_page(&self, driver: &Driver, page_start: u32) -> bool {
         let Some(run) = driver.lifecycle.readable() else {
             return false;
         };
+
         run.give_way();
-        run.read_core(|core| self.push_page(core, run.clock, page_start))
-            .is_some()
+        let pushed = run.read_core(|core| self.push_page(core, run.clock, page_start));
+        pushed.is_some()
     }
 
     fn push_page(&self, core: &Core, clock: CoreClock, page_start: u32) {
         let (page, next_page) = core.as_store().packed_page(&self.of, page_start);
+
         let mut waiting = lock(&self.waiting);
         for batch in page {
-            waiting.push(MapInput::Changes(Arc::new(QueuedBatch { batch, clock })));
+            let queued = Arc::new(QueuedBatch { batch, clock });
+            waiting.push(MapInput::Changes(queued));
         }
         waiting.push(MapInput::PageEnd(next_page));
     }
 
     fn push_changes(&self, batch: &Arc<QueuedBatch>, type_size: TypeSize) {
-        let stored_size =
-            type_size.bytes + (type_size.records + type_size.tombstones) * RECORD_OVERHEAD;
+        let entries = type_size.records + type_size.tombstones;
+        let stored_size = type_size.bytes + entries * RECORD_OVERHEAD;
+
         let mut waiting = lock(&self.waiting);
         if waiting.has_lagged {
             return;
         }
+
         if waiting.size > ROOM_MIN + 2 * stored_size {
             waiting.push(MapInput::Lagged);
         } else {
             waiting.push(MapInput::Changes(Arc::clone(batch)));
         }
+    }
+}
+
+#[cfg(feature = "metrics")]
+impl MapQueue {
+    /// The map's type and its number of unreadable entries; `None` if the map was dropped.
+    fn unreadable_count(&self) -> Option<(StateType, usize)> {
+        let reader = self.reader.upgrade()?;
+        Some((self.of.clone(), reader.unreadable()))
     }
 }
 
@@ -188,6 +204,7 @@ impl MapQueues {
             reader,
             waiting: Mutex::new(waiting),
         });
+
         write(&self.0).push(Arc::clone(&queue));
         queue
     }
@@ -198,9 +215,10 @@ impl MapQueues {
 
     #[cfg(feature = "metrics")]
     pub(in crate::driver) fn unreadable(&self) -> Vec<(StateType, usize)> {
-        let count =
-            |queue: &Arc<MapQueue>| Some((queue.of.clone(), queue.reader.upgrade()?.unreadable()));
-        read(&self.0).iter().filter_map(count).collect()
+        read(&self.0)
+            .iter()
+            .filter_map(|queue| queue.unreadable_count())
+            .collect()
     }
 
     pub(super) fn follow(&self, state_type: &StateType) -> bool {
@@ -217,18 +235,19 @@ impl MapQueues {
         batch: MapBatch,
     ) -> Vec<Arc<dyn MapReader>> {
         let queued = Arc::new(QueuedBatch { batch, clock });
+        let state_type = queued.batch.records.state_type();
+
         let mut readers = Vec::new();
-        for queue in read(&self.0)
-            .iter()
-            .filter(|queue| queue.of == *queued.batch.records.state_type())
-        {
-            queue.push_changes(&queued, core.as_store().size_of(&queue.of));
-            readers.extend(queue.reader.upgrade());
+        for queue in read(&self.0).iter() {
+            if queue.of == *state_type {
+                queue.push_changes(&queued, core.as_store().size_of(&queue.of));
+                readers.extend(queue.reader.upgrade());
+            }
         }
         readers
     }
 
-    /// Passes on the news for tables that concerns maps too.
+    /// Forwards a table input to the maps that it concerns.
     pub(super) fn notify(&self, input: &TableInput) {
         self.push_to_each(|state_type| match input {
             TableInput::Reset if state_type.is_per_node() => Some(MapInput::Members),
@@ -251,6 +270,7 @@ impl MapQueues {
             let Some(input) = input_for(&queue.of) else {
                 continue;
             };
+
             lock(&queue.waiting).push(input);
             if let Some(reader) = queue.reader.upgrade() {
                 reader.wake();

@@ -1,4 +1,5 @@
-//! Delivers events, changes of records and direct messages to the program, through bounded queues.
+//! Delivers events, changes of records and direct messages to the application, through bounded
+//! queues.
 
 pub(super) mod arrival_times;
 pub(super) mod bounded_queue;

@@ -1,8 +1,8 @@
 //! Marks the writes that an operator makes through the node's own control socket.
 //!
-//! A provider gets no writes of its own node, because the program knows of them. It knows nothing
-//! of an operator's. Commands write in many ways, directly and through tables, so the mark is on
-//! the task that answers them.
+//! A provider gets no writes of its own node, because the application knows of them. The
+//! application does not know of an operator's writes. Commands write in many ways, directly and
+//! through tables, so the mark is on the task that answers them.
 
 use crate::{StateChange, SyncableState, proto::Protocol};
 
@@ -25,9 +25,11 @@ pub(in crate::driver) fn written(core: &Protocol, change: &StateChange) -> Optio
     if !is_operator() {
         return None;
     }
+
     let record = change.record()?;
-    let last_write = core
-        .as_store()
-        .last_write(&record.state_type, &record.key)?;
-    (last_write.source_node == core.local_node().node_id).then_some(last_write)
+    let store = core.as_store();
+    let last_write = store.last_write(&record.state_type, &record.key)?;
+
+    let is_local = last_write.source_node == core.local_node().node_id;
+    is_local.then_some(last_write)
 }

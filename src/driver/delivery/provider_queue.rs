@@ -1,4 +1,4 @@
-//! The queue of records on their way to a provider. When it grows long, it keeps only the newest
+//! The queue of records for a provider. When it grows long, it keeps only the newest
 //! version of each key.
 
 use std::collections::{HashMap, VecDeque};
@@ -21,8 +21,8 @@ pub(in crate::driver) struct ProviderQueue {
     packed: VecDeque<Delivery>,
     /// The number of records in `packed`.
     packed_len: usize,
-    /// The number dequeued from `records` so far. A record's index is its sequence number minus
-    /// this.
+    /// The number of records dequeued from `records` so far. A record's index is its sequence
+    /// number minus this.
     taken: usize,
     /// The sequence number of each register's newest record before `indexed`. The record may have
     /// been dequeued.
@@ -45,6 +45,7 @@ impl ProviderQueue {
             self.packed.push_back(delivery);
             return;
         }
+
         for record in delivery.records() {
             self.push(record);
         }
@@ -56,13 +57,12 @@ impl ProviderQueue {
             self.records.push_back(record);
             return;
         }
+
         self.update_index();
-        let place = self
-            .newest
-            .get(&register(&record))
-            .and_then(|number| number.checked_sub(self.taken));
-        match place {
-            Some(place) => self.records[place] = record,
+        let number = self.newest.get(&register(&record));
+        let queued_index = number.and_then(|number| number.checked_sub(self.taken));
+        match queued_index {
+            Some(index) => self.records[index] = record,
             None => self.records.push_back(record),
         }
     }
@@ -81,22 +81,23 @@ impl ProviderQueue {
         {
             self.unpack(); // the limit was lowered meanwhile
         }
+
         let mut len = max_len.min(self.records.len());
         let mut batch = ProviderBatch {
             unpacked: self.records.drain(..len).collect(),
             packed: Vec::new(),
         };
         self.taken += len;
-        while self
-            .packed
-            .front()
-            .is_some_and(|next| len + next.len() <= max_len)
+
+        while let Some(next_len) = self.packed.front().map(Delivery::len)
+            && len + next_len <= max_len
             && let Some(delivery) = self.packed.pop_front()
         {
             len += delivery.len();
             self.packed_len -= delivery.len();
             batch.packed.push(delivery);
         }
+
         if self.newest.len() > 2 * self.len() {
             self.drop_index(); // most of its entries are stale
         }
@@ -115,8 +116,8 @@ impl ProviderQueue {
     fn update_index(&mut self) {
         let end = self.taken + self.records.len();
         for number in self.indexed.max(self.taken)..end {
-            self.newest
-                .insert(register(&self.records[number - self.taken]), number);
+            let record = &self.records[number - self.taken];
+            self.newest.insert(register(record), number);
         }
         self.indexed = end;
     }
@@ -128,11 +129,12 @@ impl ProviderQueue {
 }
 
 fn register(record: &SyncableState) -> (String, Option<NodeId>) {
-    let owner = record
-        .state_type
-        .is_per_node()
-        .then(|| record.source_node.clone());
-    (record.key.clone(), owner)
+    let key = record.key.clone();
+    if record.state_type.is_per_node() {
+        (key, Some(record.source_node.clone()))
+    } else {
+        (key, None)
+    }
 }
 
 #[cfg(test)]
@@ -142,13 +144,8 @@ mod tests {
 
     fn record(key: usize, version: u64) -> SyncableState {
         let value = Value::encode(&version).unwrap();
-        SyncableState::new(
-            "t",
-            format!("k{key}"),
-            value,
-            version,
-            NodeId::new("a").unwrap(),
-        )
+        let source = NodeId::new("a").unwrap();
+        SyncableState::new("t", format!("k{key}"), value, version, source)
     }
 
     #[test]
@@ -157,12 +154,9 @@ mod tests {
         for version in 1..=100 {
             queue.add(record(0, version).into());
         }
-        let versions: Vec<_> = queue
-            .take(200)
-            .to_vec()
-            .iter()
-            .map(|record| record.version)
-            .collect();
+
+        let records = queue.take(200).to_vec();
+        let versions: Vec<_> = records.iter().map(|record| record.version).collect();
         assert_eq!(versions, (1..=100).collect::<Vec<_>>());
     }
 
@@ -170,9 +164,12 @@ mod tests {
     fn a_long_queue_is_no_longer_than_there_are_keys() {
         let mut queue = ProviderQueue::default();
         for version in 1..=100_000_u64 {
-            queue.add(record(usize::try_from(version % 5_000).unwrap(), version).into());
+            let key = usize::try_from(version % 5_000).unwrap();
+            queue.add(record(key, version).into());
         }
+
         assert_eq!(queue.len(), 5_000);
+
         let mut newest = HashMap::new();
         while !queue.is_empty() {
             for record in queue.take(100).to_vec() {
@@ -193,6 +190,7 @@ mod tests {
                 queue.add(record(0, version).into());
             }
         }
+
         let calls = [(); 3].map(|()| queue.take(4).versions().collect::<Vec<_>>());
         assert_eq!(calls, [vec![1, 2, 3, 4], vec![5, 6, 7, 8], vec![9]]);
         assert!(queue.is_empty());
@@ -210,28 +208,36 @@ mod tests {
                 let mut version = 0;
                 let mut written = HashMap::new();
                 let mut delivered = HashMap::<String, u64>::new();
-                let mut hear = |batch: ProviderBatch| for record in batch.to_vec() {
-                    let before = heard.insert(record.key, record.version);
-                    assert!(before.is_none_or(|before| before < record.version));
-                };
+
                 for (pushes, takes) in steps {
                     for _ in 0..pushes {
                         version += 1;
-                        let new = record(usize::try_from(version * 7_919 % 6_007).unwrap(), version);
+                        let key = usize::try_from(version * 7_919 % 6_007).unwrap();
+                        let new = record(key, version);
                         written.insert(new.key.clone(), version);
+
                         if version % 97 == 0 {
                             queue.push(new);
                         } else {
                             queue.add(new.into());
                         }
                     }
-                    hear(queue.take(takes));
+                    deliver(&queue.take(takes), &mut delivered);
                 }
+
                 while !queue.is_empty() {
-                    hear(queue.take(100));
+                    deliver(&queue.take(100), &mut delivered);
                 }
-                prop_assert_eq!(written, heard);
+                prop_assert_eq!(written, delivered);
             });
+        }
+
+        /// Stores the version of each record, which must be newer than the last for its key.
+        fn deliver(batch: &ProviderBatch, versions: &mut HashMap<String, u64>) {
+            for record in batch.to_vec() {
+                let previous = versions.insert(record.key, record.version);
+                assert!(previous.is_none_or(|previous| previous < record.version));
+            }
         }
     }
 }

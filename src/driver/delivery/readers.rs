@@ -1,5 +1,5 @@
-//! Registers the program's subscribers, watchers and providers, and publishes events and changes to
-//! them.
+//! Registers the application's subscribers, watchers and providers, and publishes events and
+//! changes to them.
 
 use std::sync::Arc;
 
@@ -50,9 +50,9 @@ impl Driver {
     ) -> Result<(), Error> {
         let state_type = provider.provider_type(); // user code: before any lock
         check(&state_type)?;
-        self.providers
-            .register(Worker::new(state_type, provider, self))?
-            .start_thread();
+
+        let worker = Worker::new(state_type, provider, self);
+        self.providers.register(worker)?.start_thread();
         Ok(())
     }
 
@@ -71,29 +71,26 @@ impl Driver {
 
     /// Publishes an event about this node.
     pub(in crate::driver) fn publish_own(&self, kind: EventKind, data: EventData) {
-        self.publish(ClusterEvent::new(
-            kind,
-            Some(self.node_id()),
-            clock::wall_now(),
-            data,
-        ));
+        let event = ClusterEvent::new(kind, Some(self.node_id()), clock::wall_now(), data);
+        self.publish(event);
     }
 
     pub(in crate::driver) fn publish(&self, event: ClusterEvent) {
         log::event(&self.node_id, &event);
+
         match &event.data {
             EventData::Started { .. } => self.watchers.notify_tables(&TableInput::Reset),
             EventData::Switched { state_type, .. } => {
+                let is_switched = |table_type: &StateType| table_type.as_str() == state_type;
                 self.watchers
-                    .notify_tables_of(&TableInput::Reset, |table_type| {
-                        table_type.as_str() == state_type
-                    });
+                    .notify_tables_of(&TableInput::Reset, is_switched);
             }
             _ if event.kind == EventKind::ClusterStopped => {
                 self.watchers.notify_tables(&TableInput::Reset);
             }
             _ => {}
         }
+
         self.subscribers.publish(event);
     }
 
@@ -102,36 +99,35 @@ impl Driver {
         let subscribers = Arc::clone(&self.subscribers);
         let watchers = Arc::clone(&self.watchers);
         let providers = Arc::clone(&self.providers);
+
         RecordListeners::new(move |state_type| {
-            let records = providers.has(state_type);
+            let has_provider = providers.has(state_type);
             let has_readers = subscribers.has_readers() || watchers.watch(state_type);
-            let changes = has_readers || (records && operator_writes::is_operator());
             Heard {
-                changes,
-                records,
+                changes: has_readers || (has_provider && operator_writes::is_operator()),
+                records: has_provider,
                 map: watchers.maps.follow(state_type),
             }
         })
     }
 
-    /// Publishes a record change. A million may arrive at once, so records are cloned only for
+    /// Publishes a record change. A million may arrive in one burst, so records are cloned only for
     /// actual readers.
     pub(in crate::driver) fn publish_change(&self, change: &StateChange) {
         self.watchers.publish(change);
-        if let Some(record) = change.record()
-            && self.subscribers.has_readers()
-        {
-            let removed = !matches!(change, StateChange::Put { .. });
-            let source = record.source_node.clone();
-            let record = Box::new(record.clone());
-            let data = EventData::State { record, removed };
-            let event = ClusterEvent::new(
-                EventKind::StateChanged,
-                Some(source),
-                clock::wall_now(),
-                data,
-            );
-            self.subscribers.publish(event);
+
+        let Some(record) = change.record() else {
+            return;
+        };
+        if !self.subscribers.has_readers() {
+            return;
         }
+
+        let removed = !matches!(change, StateChange::Put { .. });
+        let source = Some(record.source_node.clone());
+        let record = Box::new(record.clone());
+        let data = EventData::State { record, removed };
+        let event = ClusterEvent::new(EventKind::StateChanged, source, clock::wall_now(), data);
+        self.subscribers.publish(event);
     }
 }

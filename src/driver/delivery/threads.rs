@@ -1,8 +1,8 @@
 //! Spawns a node's threads, but none before the first `start`: a daemon forks between its set-up
 //! and `start`, and a fork keeps only the calling thread.
 //!
-//! Each callback of the program gets a thread. The library's own tasks share the *background
-//! thread*, where busy workers of the program cannot delay them. That thread ends with its last
+//! Each callback of the application gets a thread. The library's own tasks share the *background
+//! thread*, where busy workers of the application cannot delay them. That thread ends with its last
 //! task.
 
 use std::{
@@ -28,41 +28,48 @@ use crate::{
     },
 };
 
-/// The pause after a failed spawn, for all queues together.
+/// The delay after a failed spawn, for all queues together.
 const RETRY: Duration = Duration::from_secs(1);
 
-type Job = Box<dyn FnOnce() + Send>;
+pub(super) type ThreadJob = Box<dyn FnOnce() + Send>;
 
 pub(crate) struct Threads {
     have_begun: AtomicBool,
     waiting: Mutex<Waiting>,
-    spawn: fn(&str, Job) -> io::Result<()>,
+    spawn: fn(&str, ThreadJob) -> io::Result<()>,
     failed_at: Mutex<Option<Instant>>,
-    /// The way to the background thread. Each of its tasks has a strong sender.
+    /// The queue to the background thread. Each of its tasks has a strong sender.
     background: Mutex<Option<mpsc::WeakSender<BoxedTask>>>,
 }
 
 impl Default for Threads {
     fn default() -> Self {
-        Self::new(|name, job| {
-            thread::Builder::new()
-                .name(name.into())
-                .spawn(job)
-                .map(drop)
-        })
+        Self::new(spawn_os_thread)
     }
+}
+
+fn spawn_os_thread(name: &str, job: ThreadJob) -> io::Result<()> {
+    thread::Builder::new().name(name.into()).spawn(job)?;
+    Ok(())
 }
 
 /// Jobs that wait for the first start, by id, with their thread names.
 #[derive(Default)]
 struct Waiting {
-    jobs: SmallMap<u64, (&'static str, Job)>,
+    jobs: SmallMap<u64, (&'static str, ThreadJob)>,
     tasks: SmallMap<u64, BoxedTask>,
     last: u64,
 }
 
+impl Waiting {
+    fn next_id(&mut self) -> u64 {
+        self.last += 1;
+        self.last
+    }
+}
+
 impl Threads {
-    pub(in crate::driver) fn new(spawn: fn(&str, Job) -> io::Result<()>) -> Self {
+    pub(in crate::driver) fn new(spawn: fn(&str, ThreadJob) -> io::Result<()>) -> Self {
         Self {
             have_begun: false.into(),
             waiting: Mutex::default(),
@@ -78,17 +85,23 @@ impl Threads {
         &self,
         name: &str,
         has_thread: &AtomicBool,
-        make_job: impl FnOnce() -> Job,
+        make_job: impl FnOnce() -> ThreadJob,
     ) -> io::Result<()> {
-        if !self.have_begun() || has_thread.swap(true, SeqCst) {
+        if !self.have_begun() {
             return Ok(());
         }
+        let is_claimed = has_thread.swap(true, SeqCst);
+        if is_claimed {
+            return Ok(());
+        }
+
         let mut failed_at = lock(&self.failed_at);
         let now = clock::monotonic();
         if failed_at.is_some_and(|last| now.duration_since(last) < RETRY) {
             has_thread.store(false, SeqCst);
             return Err(io::ErrorKind::WouldBlock.into());
         }
+
         let spawned = (self.spawn)(name, make_job());
         if spawned.is_err() {
             *failed_at = Some(now);
@@ -108,15 +121,14 @@ impl Threads {
         name: &'static str,
         job: impl FnOnce() + Send + 'static,
     ) -> io::Result<Option<u64>> {
-        {
-            let mut deferred = lock(&self.waiting);
-            if !self.have_begun() {
-                deferred.last += 1;
-                let id = deferred.last;
-                deferred.jobs.insert(id, (name, Box::new(job)));
-                return Ok(Some(id));
-            }
+        let mut deferred = lock(&self.waiting);
+        if !self.have_begun() {
+            let id = deferred.next_id();
+            deferred.jobs.insert(id, (name, Box::new(job)));
+            return Ok(Some(id));
         }
+        drop(deferred);
+
         (self.spawn)(name, Box::new(job))?;
         Ok(None)
     }
@@ -130,19 +142,20 @@ impl Threads {
             runtime.spawn(task);
             return Ok(None);
         }
+
         let mut deferred = lock(&self.waiting);
         if !self.have_begun() {
-            deferred.last += 1;
-            let id = deferred.last;
+            let id = deferred.next_id();
             deferred.tasks.insert(id, task);
             return Ok(Some(id));
         }
         drop(deferred);
+
         send_task(&self.background()?, task)?;
         Ok(None)
     }
 
-    /// Moves a task's slow work to a passing thread. Returns `None` if it panics.
+    /// Moves a task's slow work to a temporary thread. Returns `None` if it panics.
     pub(crate) async fn unblock<R: Send + 'static>(
         work: impl FnOnce() -> R + Send + 'static,
     ) -> Option<R> {
@@ -158,6 +171,7 @@ impl Threads {
         if let Some(queue) = background.as_ref().and_then(mpsc::WeakSender::upgrade) {
             return Ok(queue);
         }
+
         let (queue, tasks) = mpsc::channel(UNSTARTED_TASKS_MAX);
         (self.spawn)("phalanx-tasks", Box::new(move || serve_tasks(tasks)))?;
         *background = Some(queue.downgrade());
@@ -168,7 +182,7 @@ impl Threads {
         let Some(id) = id else { return };
         let job = lock(&self.waiting).jobs.remove(&id);
         let task = lock(&self.waiting).tasks.remove(&id);
-        drop((job, task)); // user code may run in a drop: not under the lock
+        drop((job, task)); // outside the lock, since a drop may run user code
     }
 
     /// Spawns the deferred jobs. If the system runs out of threads, the rest wait for the next
@@ -177,28 +191,26 @@ impl Threads {
         let mut deferred = lock(&self.waiting);
         while let Some((id, (name, job))) = deferred.jobs.pop_first() {
             // Shared, because a failed spawn drops its closure.
-            let lent = Arc::new(Mutex::new(Some(job)));
-            let job = Arc::clone(&lent);
-            let run = move || {
-                let job = lock(&job).take(); // the lock is free while it runs
-                if let Some(job) = job {
-                    job();
-                }
-            };
-            if let Err(error) = (self.spawn)(name, Box::new(run)) {
-                let job = lock(&lent).take();
+            let slot = Arc::new(Mutex::new(Some(job)));
+            let thread_slot = Arc::clone(&slot);
+            let spawned = (self.spawn)(name, Box::new(move || run_from_slot(&thread_slot)));
+
+            if let Err(error) = spawned {
+                let job = lock(&slot).take();
                 if let Some(job) = job {
                     deferred.jobs.insert(id, (name, job));
                 }
                 return Err(error);
             }
         }
+
         if !deferred.tasks.is_empty() {
             let queue = self.background()?;
             for task in std::mem::take(&mut deferred.tasks).into_values() {
                 send_task(&queue, task)?;
             }
         }
+
         self.have_begun.store(true, SeqCst);
         Ok(())
     }
@@ -211,32 +223,43 @@ impl Threads {
     }
 }
 
-/// The tasks that may wait for the background thread to start them. A further one is refused.
+fn run_from_slot(slot: &Mutex<Option<ThreadJob>>) {
+    let job = lock(slot).take(); // the lock is free while the job runs
+    if let Some(job) = job {
+        job();
+    }
+}
+
+/// The maximum number of tasks that wait for the background thread to start them. A further one is
+/// refused.
 const UNSTARTED_TASKS_MAX: usize = 65_536;
 
 fn send_task(queue: &mpsc::Sender<BoxedTask>, task: BoxedTask) -> io::Result<()> {
     let keep_alive = queue.clone();
-    let sent = queue.try_send(boxed(async move {
+    let task = boxed(async move {
         task.await;
         drop(keep_alive);
-    }));
-    sent.map_err(|_| io::Error::other("the background thread takes no further task"))
+    });
+
+    queue
+        .try_send(task)
+        .map_err(|_| io::Error::other("the background thread takes no further task"))
 }
 
 fn serve_tasks(mut tasks: mpsc::Receiver<BoxedTask>) {
-    // Two passing threads, so that a disk that hangs holds up no query.
+    // Two blocking threads, so that a disk that hangs delays no query.
     let runtime = Builder::new_current_thread()
         .enable_time()
         .max_blocking_threads(2)
         .thread_name("phalanx-slow")
-        .build();
-    runtime
-        .expect("a runtime without sockets needs nothing of the system")
-        .block_on(async {
-            while let Some(task) = tasks.recv().await {
-                tokio::spawn(task);
-            }
-        });
+        .build()
+        .expect("a runtime without sockets needs nothing of the system");
+
+    runtime.block_on(async {
+        while let Some(task) = tasks.recv().await {
+            tokio::spawn(task);
+        }
+    });
 }
 
 impl Driver {
@@ -267,15 +290,20 @@ mod tests {
             let ran = sender.clone();
             move || ran.send(number).unwrap()
         };
+
         let first = threads.run("first", job(1)).unwrap();
         let second = threads.run("second", job(2)).unwrap();
-        assert!(first.is_some() && finished.try_recv().is_err());
+        assert!(first.is_some());
+        assert!(finished.try_recv().is_err());
+
         threads.forget(first);
         threads.begin().unwrap();
         assert_eq!(finished.recv_timeout(Duration::from_secs(20)), Ok(2));
-        threads.forget(second); // it runs: nothing waits
+
+        threads.forget(second); // no effect: the job has already started
         assert_eq!(threads.run("third", job(3)).unwrap(), None);
         assert_eq!(finished.recv_timeout(Duration::from_secs(20)), Ok(3));
+
         threads.begin().unwrap();
         assert!(finished.try_recv().is_err());
     }

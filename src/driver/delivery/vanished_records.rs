@@ -12,7 +12,7 @@ use crate::{
     util::sync::lock,
 };
 
-/// Records compared under one lock of the core.
+/// The number of records that are compared under one lock of the core.
 const PAGE: usize = 1_024;
 
 /// The records of earlier runs that no sync has confirmed yet.
@@ -20,18 +20,17 @@ const PAGE: usize = 1_024;
 pub(in crate::driver) struct LastSeen {
     /// The key is the type, the record's key and, for a per-node type, the source.
     records: BTreeMap<(StateType, String, Option<NodeId>), SyncableState>,
-    /// The last handle is gone, so there is no next run.
+    /// The last handle was dropped, so there is no next run.
     is_closed: bool,
 }
 
 impl LastSeen {
     pub(in crate::driver) fn extend(&mut self, records: impl IntoIterator<Item = SyncableState>) {
         for record in records {
-            let owner = record
-                .state_type
-                .is_per_node()
-                .then(|| record.source_node.clone());
+            let is_per_node = record.state_type.is_per_node();
+            let owner = is_per_node.then(|| record.source_node.clone());
             let key = (record.state_type.clone(), record.key.clone(), owner);
+
             // A removal that a provider has missed must not hide a later record from the streams.
             if !record.deleted || !self.records.contains_key(&key) {
                 self.records.insert(key, record);
@@ -52,13 +51,15 @@ impl LastSeen {
 }
 
 impl Driver {
-    /// Remembers the records that streams and providers have got from a run that ends.
+    /// Remembers the records that streams and providers have received from a run that ends.
     pub(in crate::driver) fn remember_records(&self, core: &Protocol) {
         if lock(&self.last_seen).is_closed {
             return;
         }
+
         let mut types = self.watchers.streamed_types();
         types.extend(self.providers.types());
+
         for state_type in types {
             let mut next_page = Some(0);
             while let Some(page_start) = next_page {
@@ -67,9 +68,9 @@ impl Driver {
                 next_page = next_start;
             }
         }
-        self.watchers
-            .have_old_records
-            .store(self.has_records_to_compare(), SeqCst);
+
+        let has_records = self.has_records_to_compare();
+        self.watchers.have_old_records.store(has_records, SeqCst);
     }
 
     pub(in crate::driver) fn has_records_to_compare(&self) -> bool {
@@ -81,17 +82,20 @@ impl Driver {
     pub(in crate::driver) fn report_vanished_page(&self, core: &Protocol, peers: usize) -> bool {
         let page = lock(&self.last_seen).take_page();
         let is_full = page.len() == PAGE;
+
         for old in page.into_iter().filter(|old| !core.is_shown(old)) {
             // A node without peers has only lost its store. A provider may have the last copy, so
             // it keeps that.
             if peers > 0 {
                 self.providers.vanished(old.gone());
             }
+
             if !old.deleted {
-                self.watchers
-                    .publish_to_streams(&StateChange::Removed { old });
+                let removal = StateChange::Removed { old };
+                self.watchers.publish_to_streams(&removal);
             }
         }
+
         self.watchers.have_old_records.store(is_full, SeqCst);
         is_full
     }

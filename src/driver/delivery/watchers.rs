@@ -1,9 +1,10 @@
-//! Delivers a type's records and then its changes, to the program's streams and to the feeds of
+//! Delivers a type's records and then its changes, to the application's streams and to the feeds of
 //! tables.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
+    ops::RangeInclusive,
     pin::Pin,
     sync::{
         Arc, Mutex, RwLock, Weak,
@@ -43,10 +44,10 @@ pub(crate) struct Watchers {
 impl Watchers {
     /// Publishes a change of the visible records.
     pub(crate) fn publish(&self, change: &StateChange) {
-        let hears = |state_type: &StateType, watcher: &Watcher| {
+        // Tables get the changes of a type that is hidden at death from `publish_stored`.
+        self.publish_to(change, 0, |state_type, watcher| {
             !watcher.by_table || !state_type.stops_counting_at_death()
-        };
-        self.publish_to(change, 0, hears);
+        });
     }
 
     /// Publishes a change of the store to tables, whether or not the record is visible.
@@ -54,12 +55,12 @@ impl Watchers {
         self.publish_to(change, epoch, |_, watcher| watcher.by_table);
     }
 
-    /// Publishes a change to the program's streams alone.
+    /// Publishes a change to the application's streams alone.
     pub(super) fn publish_to_streams(&self, change: &StateChange) {
         self.publish_to(change, 0, |_, watcher| !watcher.by_table);
     }
 
-    /// The types that the program's streams follow.
+    /// The types that the application's streams follow.
     pub(super) fn streamed_types(&self) -> BTreeSet<StateType> {
         let queues = read(&self.queues);
         queues
@@ -82,12 +83,12 @@ impl Watchers {
         let Some(state_type) = change.record().map(|record| &record.state_type) else {
             return;
         };
-        let all = (state_type.clone(), 0)..=(state_type.clone(), u64::MAX);
-        for (_, watcher) in queues
-            .range(all)
-            .filter(|(_, watcher)| is_recipient(state_type, watcher))
-        {
-            lock(&watcher.queue).push_change(change, epoch, self.have_old_records.load(SeqCst));
+
+        for (_, watcher) in queues.range(key_range(state_type)) {
+            if is_recipient(state_type, watcher) {
+                let mut queue = lock(&watcher.queue);
+                queue.push_change(change, epoch, self.have_old_records.load(SeqCst));
+            }
         }
     }
 
@@ -103,17 +104,16 @@ impl Watchers {
         matches_type: impl Fn(&StateType) -> bool,
     ) {
         let queues = read(&self.queues);
-        for (_, watcher) in queues
-            .iter()
-            .filter(|((state_type, _), watcher)| watcher.by_table && matches_type(state_type))
-        {
-            lock(&watcher.queue).push(input.clone());
+        for ((state_type, _), watcher) in &*queues {
+            if watcher.by_table && matches_type(state_type) {
+                lock(&watcher.queue).push(input.clone());
+            }
         }
     }
 
     pub(crate) fn watch(&self, state_type: &StateType) -> bool {
-        let all = (state_type.clone(), 0)..=(state_type.clone(), u64::MAX);
-        read(&self.queues).range(all).next().is_some()
+        let keys = key_range(state_type);
+        read(&self.queues).range(keys).next().is_some()
     }
 
     /// Each watcher's queue length, and its peak since the last call.
@@ -137,6 +137,7 @@ impl Watchers {
             queue: Arc::clone(&queue),
             by_table: reader == ChangeReader::Feed,
         };
+
         write(&self.queues).insert((state_type.clone(), id), watcher);
         if self.closed.load(SeqCst) {
             self.close();
@@ -151,6 +152,11 @@ impl Watchers {
             lock(&watcher.queue).close();
         }
     }
+}
+
+/// The keys of all watchers of a type.
+fn key_range(state_type: &StateType) -> RangeInclusive<(StateType, u64)> {
+    (state_type.clone(), 0)..=(state_type.clone(), u64::MAX)
 }
 
 /// A stream of a type's records, followed by every change.
@@ -180,6 +186,7 @@ impl StateStream {
     ) -> Self {
         let watchers = Arc::clone(&driver.watchers);
         let (id, queue) = watchers.add(state_type, capacity, reader);
+
         let mut stream = Self {
             driver: Arc::downgrade(driver),
             watchers,
@@ -190,7 +197,8 @@ impl StateStream {
             ready: VecDeque::new(),
             turn: StreamTurn::default(),
         };
-        stream.read_page(); // now, however late the first poll comes
+
+        stream.read_page(); // immediately, however late the first poll comes
         stream
     }
 
@@ -223,6 +231,7 @@ impl StateStream {
         if let Some(run) = driver.run() {
             run.give_way();
         }
+
         // Under one lock of the core, so that no change falls between the queue and the page.
         let snapshot = driver.read_core(|core| {
             let queued_inputs = lock(&self.queue).take_all();
@@ -231,14 +240,18 @@ impl StateStream {
         let Some((queued_inputs, (page, next_start))) = snapshot else {
             return;
         };
+
         let mut queued_inputs = queued_inputs.peekable();
         while queued_inputs.peek().is_some() {
             let mut chunk: Vec<_> = queued_inputs.by_ref().take(PAGE as usize).collect();
             driver.read_core(|core| chunk.retain(|input| !is_covered(core, input, page_start)));
             self.ready.extend(chunk);
         }
-        let put = |(new, epoch)| TableInput::Record(StateChange::Put { new, old: None }, epoch);
-        self.ready.extend(page.into_iter().map(put));
+
+        for (new, epoch) in page {
+            let put = StateChange::Put { new, old: None };
+            self.ready.push_back(TableInput::Record(put, epoch));
+        }
         self.next_page = next_start;
     }
 
@@ -251,17 +264,17 @@ impl StateStream {
         if self.by_table {
             return core.stored_from(&self.key.0, page_start);
         }
-        let (page, next_start) = core.states_from(&self.key.0, page_start);
-        (
-            page.into_iter().map(|record| (record, 0)).collect(),
-            next_start,
-        )
+
+        let (records, next_start) = core.states_from(&self.key.0, page_start);
+        let page = records.into_iter().map(|record| (record, 0)).collect();
+        (page, next_start)
     }
 
     pub(crate) fn poll_news(&mut self, cx: &mut Context<'_>) -> Poll<Option<TableInput>> {
         while self.ready.is_empty() && self.next_page.is_some() {
             self.read_page();
         }
+
         match self.ready.pop_front() {
             Some(input) => Poll::Ready(Some(input)),
             None => lock(&self.queue).poll_next(cx),
@@ -269,7 +282,7 @@ impl StateStream {
     }
 }
 
-/// Whether an input is the put of a record that lies in a page from `first` on.
+/// Whether an input is the put of a record that lies in a page from `page_start` on.
 fn is_covered(core: &Protocol, input: &TableInput, page_start: u32) -> bool {
     let TableInput::Record(StateChange::Put { new, .. }, _) = input else {
         return false;
@@ -284,6 +297,7 @@ impl Stream for StateStream {
         if self.is_catching_up() {
             ready!(self.turn.poll_proceed(cx)); // a type may have millions of records
         }
+
         loop {
             match ready!(self.poll_news(cx)) {
                 Some(TableInput::Record(change, _)) => return Poll::Ready(Some(change)),
@@ -314,6 +328,13 @@ mod tests {
 
     use super::*;
 
+    fn put(state_type: &str) -> StateChange {
+        let value = crate::Value::encode(&1).unwrap();
+        let source = crate::NodeId::new("a").unwrap();
+        let new = SyncableState::new(state_type, "k", value, 1, source);
+        StateChange::Put { new, old: None }
+    }
+
     #[test]
     fn a_dropped_stream_is_forgotten() {
         let driver = Driver::new(crate::Config::default()).unwrap();
@@ -324,21 +345,12 @@ mod tests {
     #[test]
     fn a_watcher_hears_of_its_own_type_only() {
         let driver = Driver::new(crate::Config::default()).unwrap();
-        let put = |state_type: &str| {
-            let value = crate::Value::encode(&1).unwrap();
-            let new = crate::SyncableState::new(
-                state_type,
-                "k",
-                value,
-                1,
-                crate::NodeId::new("a").unwrap(),
-            );
-            StateChange::Put { new, old: None }
-        };
+
         let mut stream = driver.watch(&StateType::from("b"));
         for state_type in ["a", "b", "c"] {
             driver.watchers.publish(&put(state_type));
         }
+
         let Some(StateChange::Put { new, .. }) = stream.next().now_or_never().unwrap() else {
             panic!()
         };

@@ -44,6 +44,7 @@ impl Setup {
                 tasks.push(seed);
             }
         }
+
         tasks.extend(self.config.seeds_file.clone().map(Task::SeedsFile));
         let tls = &self.config.tls;
         if tls.watch
@@ -52,13 +53,14 @@ impl Setup {
         {
             tasks.push(Task::Watch(files, tls.watch_interval));
         }
+
         tasks
     }
 }
 
 impl Driver {
-    /// Starts the tasks of a new run, and one for each of `others`. Each seed task reports its
-    /// first outcome.
+    /// Starts the tasks of a new run, and one for each of `other_origins`. Each seed task reports
+    /// its first outcome.
     pub(in crate::driver) fn start_background(
         self: &Arc<Self>,
         run: &Arc<Running>,
@@ -68,18 +70,17 @@ impl Driver {
         let setup = self.setup(); // a concurrent change waits at the lock, then adjusts the tasks
         let desired = setup.background();
         let (first_outcome, outcomes) = mpsc::channel(desired.len() + other_origins.len());
+
         background.begun_in = run.run_id;
         background.running.clear();
         for kind in desired {
             let task = self.begin(run, &kind, &first_outcome);
             background.running.push((kind, task));
         }
+
         for origin in other_origins {
-            run.spawn(seeds::contact(
-                Arc::downgrade(run),
-                origin,
-                first_outcome.clone(),
-            ));
+            let contact = seeds::contact(Arc::downgrade(run), origin, first_outcome.clone());
+            run.spawn(contact);
         }
         outcomes
     }
@@ -90,20 +91,19 @@ impl Driver {
         if background.begun_in != run.run_id {
             return; // the start in progress spawns them
         }
+
         let desired = self.setup().background();
-        for (_, task) in background
+        let obsolete = background
             .running
-            .extract_if(.., |(kind, _)| !desired.contains(kind))
-        {
+            .extract_if(.., |(kind, _)| !desired.contains(kind));
+        for (_, task) in obsolete {
             task.abort();
         }
+
         let (first_outcome, _) = mpsc::channel(1); // nobody waits for it
         for kind in desired {
-            if !background
-                .running
-                .iter()
-                .any(|(running, _)| *running == kind)
-            {
+            let is_running = background.running.iter().any(|(other, _)| *other == kind);
+            if !is_running {
                 let task = self.begin(run, &kind, &first_outcome);
                 background.running.push((kind, task));
             }
@@ -118,17 +118,16 @@ impl Driver {
     ) -> AbortHandle {
         let weak_run = Arc::downgrade(run);
         let first_outcome = first_outcome.clone();
+
         match kind.clone() {
-            Task::Seed(seed) => run.spawn(seeds::contact(
-                weak_run,
-                SeedOrigin::Seed(seed),
-                first_outcome,
-            )),
-            Task::SeedsFile(path) => run.spawn(seeds::contact(
-                weak_run,
-                SeedOrigin::File(path),
-                first_outcome,
-            )),
+            Task::Seed(seed) => {
+                let origin = SeedOrigin::Seed(seed);
+                run.spawn(seeds::contact(weak_run, origin, first_outcome))
+            }
+            Task::SeedsFile(path) => {
+                let origin = SeedOrigin::File(path);
+                run.spawn(seeds::contact(weak_run, origin, first_outcome))
+            }
             Task::Watch(files, interval) => {
                 run.spawn(file_polling::watch(Arc::downgrade(self), files, interval))
             }

@@ -15,7 +15,7 @@ use crate::driver::{
 
 /// How long the first sync waits for providers to apply the state.
 const APPLY_MAX: Duration = Duration::from_secs(10);
-/// How long the first sync waits for the participant. A peer must not hold it up for ever.
+/// How long the first sync waits for the participant. A peer must not delay it indefinitely.
 const PARTICIPANT_MAX: Duration = Duration::from_secs(600);
 
 impl Running {
@@ -25,21 +25,22 @@ impl Running {
         driver.watchers.notify_tables(&TableInput::Synced);
         let feed_barrier = mark_feeds(driver);
         let must_compare = driver.has_records_to_compare();
+
         let providers = Arc::clone(&driver.providers);
         let synced = Arc::clone(&self.synced);
         let run = self.this.clone();
         let ready = driver.ask_participant(ParticipantDuty::BecomeReady);
+
         self.spawn(async move {
-            let report_page = || {
-                let run = run.upgrade()?;
-                let driver = run.driver()?;
-                run.read_core(|core| driver.report_vanished_page(core, peers))
-            };
-            while must_compare && report_page() == Some(true) {
-                tokio::task::yield_now().await;
+            if must_compare {
+                while report_vanished_page(&run, peers) == Some(true) {
+                    tokio::task::yield_now().await;
+                }
             }
+
             await_readers(feed_barrier, &providers).await;
             let _ = timeout(PARTICIPANT_MAX, ready).await;
+
             take_jobs(&run);
             synced.send_replace(Some(peers));
         });
@@ -52,12 +53,21 @@ impl Running {
         let providers = Arc::clone(&driver.providers);
         let synced = Arc::clone(&self.synced);
         let run = self.this.clone();
+
         self.spawn(async move {
             await_readers(feed_barrier, &providers).await;
+
             take_jobs(&run);
             synced.send_modify(|peers| *peers = peers.or(Some(0)));
         });
     }
+}
+
+/// Returns whether there may be more vanished records; `None` if the run has ended.
+fn report_vanished_page(run: &Weak<Running>, peers: usize) -> Option<bool> {
+    let run = run.upgrade()?;
+    let driver = run.driver()?;
+    run.read_core(|core| driver.report_vanished_page(core, peers))
 }
 
 fn take_jobs(run: &Weak<Running>) {
@@ -75,22 +85,22 @@ fn mark_feeds(driver: &Driver) -> mpsc::Receiver<()> {
     feed_barrier
 }
 
-/// Waits for the providers, within a limit, and for the feeds however long they take: a synced
-/// node's maps are whole.
+/// Waits for the providers, within a timeout, and for the feeds however long they take: a synced
+/// node's maps are complete.
 async fn await_readers(feed_barrier: mpsc::Receiver<()>, providers: &Providers) {
     let (barrier, provider_barrier) = mpsc::channel(1);
     providers.mark(&barrier);
     drop(barrier); // the providers drop the clones
-    if timeout(APPLY_MAX, await_marks(provider_barrier))
-        .await
-        .is_err()
-    {
+
+    let applied = timeout(APPLY_MAX, await_marks(provider_barrier)).await;
+    if applied.is_err() {
         tracing::warn!(
             target: "phalanx::driver::running",
             advice = "look for locks or slow I/O in it; the records still follow",
             "a provider has not applied the initial state within {APPLY_MAX:?}; continuing"
         );
     }
+
     await_marks(feed_barrier).await;
 }
 

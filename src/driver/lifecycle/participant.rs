@@ -6,23 +6,23 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{driver::Driver, util::sync::lock};
 
-/// The node waits for each duty, so only a participant that hangs lets so many queue up. Further
-/// ones are skipped.
+/// The maximum number of queued requests; further ones are skipped. The node waits for each
+/// request, so only a participant that hangs reaches this limit.
 const DUTIES_MAX: usize = 8;
 
 /// A step for which the node waits. The participant drops the reply's sender when it is done.
 pub(crate) enum ParticipantDuty {
     /// Get from the peers whatever must be ready before the node counts as synced.
     BecomeReady,
-    /// Send the peers all that they lack. The participant limits the time.
+    /// Send the peers all that they are missing. The participant limits the time.
     Flush,
-    /// Reply with the whole state, for the next process.
+    /// Reply with the complete state, for the next process.
     #[cfg_attr(
         not(unix),
         allow(dead_code, reason = "a hand-over needs a Unix socket")
     )]
     Export,
-    /// Take the state of the previous process.
+    /// Restore the state of the previous process.
     Import(Vec<u8>),
 }
 
@@ -41,25 +41,28 @@ impl Driver {
     pub(crate) fn participate(&self) -> ParticipantDuties {
         let (sender, requests) = mpsc::channel(DUTIES_MAX);
         let mut link = lock(&self.participant);
+
         if let Some(state) = link.inherited.take() {
-            // Nobody waits any more.
-            let _ = sender.try_send((ParticipantDuty::Import(state), oneshot::channel().0));
+            // Nobody waits for the reply any more.
+            let (reply, _) = oneshot::channel();
+            let _ = sender.try_send((ParticipantDuty::Import(state), reply));
         }
+
         link.duties = Some(sender);
         requests
     }
 
-    /// The result is ready once the duty is done, and at once if the node has no participant.
+    /// Sends a request to the participant. The result is ready once the request is handled, and
+    /// immediately if the node has no participant.
     pub(in crate::driver) fn ask_participant(
         &self,
         request: ParticipantDuty,
     ) -> oneshot::Receiver<Vec<u8>> {
         let (reply, reply_receiver) = oneshot::channel();
+
         let mut link = lock(&self.participant);
-        if let Some(requests) = link
-            .duties
-            .as_ref()
-            .filter(|requests| !requests.is_closed())
+        if let Some(requests) = &link.duties
+            && !requests.is_closed()
         {
             let _ = requests.try_send((request, reply)); // a failure drops `reply`
         } else if let ParticipantDuty::Import(state) = request {

@@ -53,8 +53,12 @@ const SWITCHES: [Switch; 4] = [
 /// The built-in types that a configuration does not share.
 pub(in crate::driver) fn switched_off(config: &Config) -> BTreeSet<StateType> {
     let mut config = config.clone();
-    let off = SWITCHES.iter().filter(|switch| !*(switch.get)(&mut config));
-    off.flat_map(|switch| switch.types).cloned().collect()
+    SWITCHES
+        .iter()
+        .filter(|switch| !*(switch.get)(&mut config))
+        .flat_map(|switch| switch.types)
+        .cloned()
+        .collect()
 }
 
 /// The current configuration. Current tags, switched types and identity are stored separately.
@@ -64,9 +68,10 @@ pub(in crate::driver) struct Setup {
 }
 
 impl Setup {
-    /// Makes paths absolute, since a daemonising program may change its directory.
+    /// Makes paths absolute, since a daemonising application may change its directory.
     pub(in crate::driver) fn new(mut config: Config, checked: Checked) -> Self {
         config.zone.clone_from(&checked.zone);
+
         let Config {
             seeds_file,
             state_dir,
@@ -88,6 +93,7 @@ impl Setup {
                 *path = absolute;
             }
         }
+
         Self { config, checked }
     }
 }
@@ -107,6 +113,7 @@ impl Driver {
         self.check_name(&config, &checked)?;
         let setup = Setup::new(config, checked);
         let Setup { config, checked } = &setup;
+
         let _guard = lock(&self.updating);
         let mut changes = self.config().changes_to(config);
         if matches!(self.status(), Status::Starting | Status::Running) {
@@ -121,32 +128,35 @@ impl Driver {
                 });
             }
         }
+
         // The last step that can fail.
         let identity_changes = self.update_identity(checked.identity.as_ref(), config.tls.policy());
         if let Err(error) = &identity_changes {
             self.report_failed_reload(error);
         }
         changes.extend(identity_changes?);
+
         for warning in &checked.warnings {
             tracing::warn!(target: "phalanx::driver::reconfigure", "{}", OneLine(warning));
         }
+
         let setup = Arc::new(setup);
         *write(&self.setup) = Arc::clone(&setup);
         self.lifecycle.note_enabled(setup.config.enabled);
         self.batch_len.store(setup.config.max_batch_size, SeqCst);
+
         if let Some(run) = self.run() {
-            run.reconfigure(&self.protocol_config(
-                run.cluster.clone(),
-                run.advertised(),
-                run.epoch,
-            ));
+            let settings = self.protocol_config(run.cluster.clone(), run.advertised(), run.epoch);
+            run.reconfigure(&settings);
             self.update_background(&run);
         }
+
         self.put_tags(setup.config.tags.clone());
         for switch in &SWITCHES {
             let on = *(switch.get)(&mut setup.config.clone());
             self.switch(switch, on);
         }
+
         for change in &changes {
             tracing::info!(
                 target: "phalanx::driver::reconfigure",
@@ -154,6 +164,7 @@ impl Driver {
                 "a setting has changed"
             );
         }
+
         #[cfg(feature = "authority")]
         self.enrolment.wake(); // there may be a new token
         Ok(Updated { changes })
@@ -161,14 +172,17 @@ impl Driver {
 
     /// Refuses a change of node id: providers and tables depend on it.
     fn check_name(&self, config: &Config, checked: &Checked) -> Result<(), Error> {
-        let names_none = checked.enrolment.is_none()
-            && checked
-                .identity
-                .as_ref()
-                .is_none_or(|identity| identity.node_id().is_none());
-        if checked.node_id == self.node_id || config.has_no_name() && names_none {
+        if checked.node_id == self.node_id {
             return Ok(());
         }
+
+        let identity = checked.identity.as_ref();
+        let identity_has_id = identity.is_some_and(|identity| identity.node_id().is_some());
+        let names_no_node = config.has_no_name() && checked.enrolment.is_none() && !identity_has_id;
+        if names_no_node {
+            return Ok(());
+        }
+
         let error = ConfigFault::new(
             "node-id",
             format_args!("\"{}\"", checked.node_id),
@@ -180,14 +194,17 @@ impl Driver {
         })
     }
 
-    /// The given configuration with all later changes applied.
+    /// The supplied configuration with all later changes applied.
     pub(crate) fn config(&self) -> Config {
         let settings = lock(&self.settings);
         let mut config = self.setup().config.clone();
+
         for switch in &SWITCHES {
-            *(switch.get)(&mut config) =
-                !switch.types.iter().any(|of| read(&self.off).contains(of));
+            let mut types = switch.types.iter();
+            let is_off = types.any(|state_type| read(&self.off).contains(state_type));
+            *(switch.get)(&mut config) = !is_off;
         }
+
         config.tags.clone_from(&settings.tags);
         config.identity = config.identity.and(settings.identity.clone());
         config
@@ -234,6 +251,7 @@ impl Driver {
                 further: config.guard_types.iter().cloned().collect(),
             },
         };
+
         if config.fast_detection {
             settings.detecting_fast()
         } else {
@@ -247,6 +265,7 @@ impl Driver {
         if disabled_types.is_empty() || !disabled_types.contains(state_type) {
             return None;
         }
+
         SWITCHES
             .iter()
             .find(|switch| switch.types.contains(state_type))
@@ -261,6 +280,7 @@ impl Driver {
         let switch = switch.ok_or_else(|| Error::NotSwitchable {
             state_type: state_type.to_string(),
         })?;
+
         let _guard = lock(&self.updating);
         Ok(self.switch(switch, on))
     }
@@ -268,9 +288,11 @@ impl Driver {
     /// Like `set_sync`, for callers that hold `updating`.
     fn switch(&self, switch: &Switch, on: bool) -> bool {
         let state_type = &switch.types[0];
-        if read(&self.off).contains(state_type) != on {
+        let is_on = !read(&self.off).contains(state_type);
+        if is_on == on {
             return false;
         }
+
         for switched_type in switch.types {
             if on {
                 write(&self.off).remove(switched_type);
@@ -278,25 +300,32 @@ impl Driver {
                 write(&self.off).insert(switched_type.clone());
             }
             self.command(|protocol, now| protocol.set_sync(switched_type, on, now));
-            // Page by page, so that a million records do not hold up the protocol.
-            let mut next_page = (!on).then_some(0);
-            while let Some(page_start) = next_page {
-                next_page = self
-                    .command(|protocol, now| protocol.drop_page(switched_type, page_start, now))
-                    .flatten();
+
+            if !on {
+                self.drop_records(switched_type);
             }
         }
-        self.publish_own(
-            EventKind::SyncSwitched,
-            EventData::Switched {
-                state_type: state_type.to_string(),
-                on,
-            },
-        );
+
+        let data = EventData::Switched {
+            state_type: state_type.to_string(),
+            on,
+        };
+        self.publish_own(EventKind::SyncSwitched, data);
+
         if on {
             self.providers
                 .offer_if(|provided_type| switch.types.contains(provided_type));
         }
         true
+    }
+
+    /// Drops a type's records page by page, so that a million of them do not stall the protocol.
+    fn drop_records(&self, state_type: &StateType) {
+        let mut next_page = Some(0);
+        while let Some(page_start) = next_page {
+            let result =
+                self.command(|protocol, now| protocol.drop_page(state_type, page_start, now));
+            next_page = result.flatten();
+        }
     }
 }

@@ -1,5 +1,5 @@
 //! Checks that the caller's tokio runtime has I/O and timers. tokio only reveals their absence by
-//! panicking (tokio-rs/tokio#8361). The panic is caught, but the program's panic hook sees it:
+//! panicking (tokio-rs/tokio#8361). The panic is caught, but the application's panic hook sees it:
 //! hiding it would mean replacing the hook, which belongs to the whole process.
 
 use std::{panic::catch_unwind, time::Duration};
@@ -11,6 +11,7 @@ use crate::{Error, driver::core_clock};
 /// Fails unless a node can run on the current runtime.
 pub(in crate::driver) fn check() -> Result<(), Error> {
     Handle::try_current().map_err(|_| Error::NoRuntime)?;
+
     let probed = catch_unwind(|| {
         drop(tokio::time::sleep(Duration::ZERO));
         // The in-memory network needs no sockets.
@@ -39,17 +40,24 @@ mod tests {
 
     use super::*;
 
+    fn passes_check(builder: &mut Builder) -> bool {
+        let runtime = builder.build().unwrap();
+        runtime.block_on(async { check().is_ok() })
+    }
+
     #[test]
     fn a_runtime_without_time_or_sockets_is_none() {
-        let ask =
-            |runtime: &mut Builder| runtime.build().unwrap().block_on(async { check().is_ok() });
-        assert!(ask(Builder::new_current_thread().enable_all()));
-        for runtime in [
+        assert!(passes_check(Builder::new_current_thread().enable_all()));
+
+        for builder in [
             &mut Builder::new_current_thread(),
             &mut Builder::new_multi_thread(),
         ] {
-            assert!(!ask(runtime.enable_io()) && !ask(runtime) && check().is_err());
+            assert!(!passes_check(builder.enable_io()));
+            assert!(!passes_check(builder));
+            assert!(check().is_err());
         }
-        assert!(!ask(Builder::new_current_thread().enable_time()));
+
+        assert!(!passes_check(Builder::new_current_thread().enable_time()));
     }
 }

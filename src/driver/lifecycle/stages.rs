@@ -49,8 +49,11 @@ impl Stage {
     }
 
     fn jobs(&self) -> JobShare {
+        if self.is_disabled {
+            return JobShare::All;
+        }
+
         match &self.synced_as {
-            _ if self.is_disabled => JobShare::All,
             Some(node_id) if self.is(self.run_id, Status::Running) => {
                 JobShare::OwnedBy(node_id.clone())
             }
@@ -88,7 +91,7 @@ pub(in crate::driver) enum StartClaim {
     After(u64),
 }
 
-/// The duty of the caller of `begin_stop`.
+/// The action that the caller of `begin_stop` must take.
 pub(in crate::driver) enum StopDuty {
     Leave(Arc<Running>),
     CancelStart,
@@ -100,8 +103,11 @@ pub(in crate::driver) enum StopDuty {
 impl Lifecycle {
     pub(in crate::driver) fn begin_start(&self, is_taken_back: bool) -> StartClaim {
         let mut stage = lock(&self.stage);
+        if is_taken_back && stage.hand_over != HandOver::InProgress {
+            return StartClaim::Refused;
+        }
+
         match stage.status {
-            _ if is_taken_back && stage.hand_over != HandOver::InProgress => StartClaim::Refused,
             Status::Stopped => {
                 *stage = Stage {
                     run_id: stage.run_id + 1,
@@ -133,15 +139,16 @@ impl Lifecycle {
         if stage.hand_over == HandOver::InProgress {
             stage.hand_over = HandOver::Awaited; // also while stopped, which cancels the take-back
         }
+
         let action = match stage.status {
             Status::Stopping if stage.hand_over == HandOver::Done => StopDuty::End,
             Status::Stopping | Status::Stopped => StopDuty::Wait,
             Status::Starting | Status::Running => {
                 self.enter(&mut stage, Status::Stopping);
-                stage
-                    .run
-                    .clone()
-                    .map_or(StopDuty::CancelStart, StopDuty::Leave)
+                match &stage.run {
+                    Some(run) => StopDuty::Leave(Arc::clone(run)),
+                    None => StopDuty::CancelStart,
+                }
             }
         };
         (stage.run_id, action)
@@ -154,13 +161,16 @@ impl Lifecycle {
         if stage.run_id != run_id || stage.status == Status::Stopped || stage.ending {
             return false;
         }
+
         stage.ending = true;
         let run = stage.run.take();
         self.publish_members(&stage);
         drop(stage);
+
         if let Some(run) = &run {
             close(run);
         }
+
         let mut stage = lock(&self.stage);
         stage.ending = false;
         self.enter(&mut stage, Status::Stopped);
@@ -175,6 +185,7 @@ impl Lifecycle {
             Status::Stopped => stage.status != Status::Stopped,
         };
         debug_assert!(is_allowed, "{:?} to {next:?}", stage.status);
+
         stage.status = next;
         self.is_running.store(next == Status::Running, SeqCst);
         self.publish_members(stage);
@@ -213,14 +224,15 @@ impl Lifecycle {
     }
 
     fn publish_members(&self, stage: &Stage) {
-        let members = stage
-            .readable()
-            .map(|_| Arc::clone(&stage.members))
-            .unwrap_or_default();
+        let members = match stage.readable() {
+            Some(_) => Arc::clone(&stage.members),
+            None => LiveMembers::default(),
+        };
         let snapshot = MemberSnapshot {
             members,
             jobs: stage.jobs(),
         };
+
         let has_changed = *self.members.borrow() != snapshot;
         if has_changed {
             self.members.send_replace(snapshot);
@@ -264,16 +276,17 @@ impl Lifecycle {
 
     /// Waits until the run is stopping or has ended.
     pub(in crate::driver) async fn stopping(&self, run_id: u64) {
-        let is_over =
-            |now: &(u64, _)| now.0 != run_id || matches!(now.1, Status::Stopping | Status::Stopped);
-        let _ = self.progress.subscribe().wait_for(is_over).await; // `self` owns the sender
+        let mut progress = self.progress.subscribe();
+        let wait = progress.wait_for(|&(current_id, status)| {
+            current_id != run_id || matches!(status, Status::Stopping | Status::Stopped)
+        });
+        let _ = wait.await; // `self` owns the sender
     }
 
     pub(in crate::driver) async fn ended(&self, run_id: u64) {
-        let _ = self
-            .progress
-            .subscribe()
-            .wait_for(|now| now.0 != run_id || now.1 == Status::Stopped)
+        let mut progress = self.progress.subscribe();
+        let _ = progress
+            .wait_for(|&(current_id, status)| current_id != run_id || status == Status::Stopped)
             .await;
     }
 }
@@ -297,6 +310,7 @@ impl Lifecycle {
         if stage.run_id != run_id {
             return false;
         }
+
         self.is_handed_over.send_replace(true);
         let is_stop_waiting = stage.hand_over == HandOver::Awaited;
         stage.hand_over = HandOver::Done;
@@ -304,11 +318,8 @@ impl Lifecycle {
     }
 
     pub(super) async fn handed_over(&self) {
-        let _ = self
-            .is_handed_over
-            .subscribe()
-            .wait_for(|is_so| *is_so)
-            .await; // `self` owns the sender
+        let mut receiver = self.is_handed_over.subscribe();
+        let _ = receiver.wait_for(|is_handed_over| *is_handed_over).await; // `self` owns the sender
     }
 
     pub(super) fn is_stop_waiting(&self) -> bool {

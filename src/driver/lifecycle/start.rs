@@ -3,6 +3,8 @@
 use std::sync::{Arc, atomic::Ordering::SeqCst};
 
 use super::{runtime_check, stages::StartClaim, transitions::Transition};
+#[cfg(feature = "metrics")]
+use crate::driver::monitoring::metrics_report;
 use crate::{
     Error, EventData, EventKind, Identity, Status,
     driver::{
@@ -30,13 +32,16 @@ impl Driver {
         if is_enabled {
             runtime_check::check()?;
         }
+
         self.begin_threads()?; // tables work without a running node
         let runtime = tokio::runtime::Handle::try_current().ok();
+
         if !is_enabled {
             tracing::info!(target: "phalanx::node", "the node runs alone; set `enabled = true` to join a cluster");
             self.announce(Transition::Start(runtime.as_ref()));
             return Ok(None);
         }
+
         let is_inherited = initial.is_some();
         let is_taken_back = initial
             .as_ref()
@@ -48,75 +53,50 @@ impl Driver {
                 StartClaim::After(run_id) => self.lifecycle.ended(run_id).await,
             }
         };
+
         let mut attempt = Attempt {
             driver: self,
             run_id,
             is_complete: false,
         };
         self.announce(Transition::Start(runtime.as_ref()));
-        // A disk, a name server or an issuer that does not answer must not hold up a stop.
-        let initial = async {
-            #[cfg(feature = "authority")]
-            self.get_certificate().await?;
-            self.restore_lists().await;
-            Ok::<_, Error>(match initial {
-                Some(initial) => initial,
-                None => self.initial_state().await,
-            })
-        };
-        let InitialState {
-            saved,
-            fault,
-            advertised,
-            port,
-            ..
-        } = tokio::select! {
+
+        // A disk, a name server or an issuer that does not answer must not delay a stop.
+        let initial = tokio::select! {
             biased;
             () = self.lifecycle.stopping(run_id) => return Err(Error::StoppedWhileStarting),
-            initial = initial => initial?,
+            initial = self.prepare_start(initial) => initial?,
         };
-        let (run, epoch) = {
-            let _no_update = lock(&self.updating);
-            if !self.lifecycle.is(run_id, Status::Starting) {
-                return Err(Error::StoppedWhileStarting); // the next start may have begun already
-            }
-            let (identity, epoch) = self.begin_epoch(saved.summary.epoch)?;
-            let run = transport_host::attach(|host| {
-                Running::open(self, run_id, &identity, epoch, advertised, port, host)
-            })?;
-            // Before the first write, so that the previous run's records cannot win over it.
-            run.step(|protocol, now| protocol.restore_clock(saved.summary.clock, now));
-            if !self.lifecycle.install(&run) {
-                run.kill();
-                return Err(Error::StoppedWhileStarting);
-            }
-            (run, epoch)
-        };
+        let (run, epoch) = self.open_run(run_id, &initial)?;
+        let saved = initial.saved;
+
         self.report_start(&run, epoch);
         run.spawn(certificate_expiry::watch(Arc::downgrade(&run)));
         #[cfg(feature = "authority")]
         self.watch_enrolment(&run, saved.summary.epoch == 0);
         #[cfg(feature = "metrics")]
-        run.spawn(
-            crate::driver::monitoring::metrics_report::report_periodically(Arc::downgrade(self)),
-        );
+        run.spawn(metrics_report::report_periodically(Arc::downgrade(self)));
         self.providers.offer_if(|_| true);
+
         let fallback = saved.fallback(is_inherited);
         run.saving.was_whole.store(fallback.is_some(), SeqCst);
-        self.restore(&run, saved, fault).await;
+        self.restore(&run, saved, initial.fault).await;
         if let Some(fallback) = fallback {
             run.spawn(fallback::await_silence(Arc::downgrade(&run), fallback));
         }
+
         tokio::select! {
             biased;
             () = self.lifecycle.stopping(run_id) => {}
             result = self.first_round(&run) => result?,
         }
+
         // From here on a concurrent stop is responsible for ending the run.
         attempt.is_complete = true;
         if !self.lifecycle.is(run_id, Status::Running) {
             return Err(Error::StoppedWhileStarting);
         }
+
         #[cfg(feature = "metrics")]
         self.report_metrics(); // shows the new status
         Ok(Some(Started {
@@ -125,12 +105,61 @@ impl Driver {
         }))
     }
 
+    /// Obtains the certificate and the revocation lists, and the state to start from unless it is
+    /// `inherited`.
+    async fn prepare_start(
+        self: &Arc<Self>,
+        inherited: Option<InitialState>,
+    ) -> Result<InitialState, Error> {
+        #[cfg(feature = "authority")]
+        self.get_certificate().await?;
+        self.restore_lists().await;
+
+        match inherited {
+            Some(initial) => Ok(initial),
+            None => Ok(self.initial_state().await),
+        }
+    }
+
+    /// Opens a run and lets it accept commands. Returns the run and its epoch.
+    fn open_run(
+        self: &Arc<Self>,
+        run_id: u64,
+        initial: &InitialState,
+    ) -> Result<(Arc<Running>, u64), Error> {
+        let _no_update = lock(&self.updating);
+        if !self.lifecycle.is(run_id, Status::Starting) {
+            return Err(Error::StoppedWhileStarting); // the next start may have begun already
+        }
+
+        let summary = &initial.saved.summary;
+        let (identity, epoch) = self.begin_epoch(summary.epoch)?;
+
+        let InitialState {
+            advertised, port, ..
+        } = *initial;
+        let run = transport_host::attach(|host| {
+            Running::open(self, run_id, &identity, epoch, advertised, port, host)
+        })?;
+
+        // Before the first write, so that the previous run's records cannot win over it.
+        run.step(|protocol, now| protocol.restore_clock(summary.clock, now));
+
+        let is_installed = self.lifecycle.install(&run);
+        if !is_installed {
+            run.kill();
+            return Err(Error::StoppedWhileStarting);
+        }
+        Ok((run, epoch))
+    }
+
     /// Logs that the node serves, and publishes the event.
     fn report_start(&self, run: &Running, epoch: u64) {
         let address = run.bound;
         let node_id = self.node_id();
         let cluster = run.cluster.as_str();
         let zone = self.setup().config.zone.clone();
+
         tracing::info!(target: "phalanx::node", node = %node_id, zone, %address, cluster, epoch, "the node serves");
         self.publish_own(EventKind::ClusterStarted, EventData::Started { address });
     }
@@ -147,19 +176,23 @@ impl Driver {
             remedy: "set tls.ca, tls.cert and tls.key, or give the config an identity".into(),
             source: None,
         })?;
+
         // An epoch far in the future came from a wrong clock, and peers would refuse it.
         let now = proto::time::wall_ms(clock::wall_now());
         let is_usable = |epoch: &u64| *epoch <= now.saturating_add(proto::AHEAD_MAX_MS);
-        let last = [settings.last_epoch, saved_epoch]
+        let previous_epoch = [settings.last_epoch, saved_epoch]
             .into_iter()
             .filter(is_usable)
             .max()
             .unwrap_or(0);
+
         // Random, because the file may be an old one, from which another run has started. The two
         // would share dots.
         let step = fastrand::Rng::with_seed(clock::entropy()).u64(1..=proto::EPOCH_STEP_MAX_MS);
-        let is_from_file = last > settings.last_epoch && last >= now;
-        let epoch = now.max(last.saturating_add(if is_from_file { step } else { 1 }));
+        let is_from_file = previous_epoch > settings.last_epoch && previous_epoch >= now;
+        let increment = if is_from_file { step } else { 1 };
+        let epoch = now.max(previous_epoch.saturating_add(increment));
+
         settings.last_epoch = epoch;
         Ok((identity, epoch))
     }

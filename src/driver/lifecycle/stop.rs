@@ -13,7 +13,8 @@ use crate::{
     util::sync::lock,
 };
 
-/// Time limit of a stop: spreading the leave, draining connections, and slack for a loaded machine.
+/// The time limit of a stop, which covers disseminating the leave, draining connections, and slack
+/// for a loaded machine.
 const STOP_MAX: Duration = Duration::from_secs(4);
 
 impl Driver {
@@ -26,6 +27,7 @@ impl Driver {
             let _ = self.ask_participant(ParticipantDuty::Flush).await;
         }
         pending_stop.0 = None;
+
         self.lifecycle.ended(self.begin_stop()).await;
     }
 
@@ -34,6 +36,7 @@ impl Driver {
         #[cfg(feature = "metrics")]
         self.report_metrics(); // the counters end with the run
         self.announce(Transition::Leave);
+
         let (run_id, action) = self.lifecycle.begin_stop();
         match action {
             StopDuty::Leave(run) => self.close_down(run_id, run),
@@ -60,6 +63,7 @@ impl Driver {
     pub(crate) fn abandon(&self) {
         lock(&self.last_seen).close();
         self.end(self.lifecycle.run_id());
+
         self.subscribers.close();
         self.watchers.close();
         self.providers.close();
@@ -67,44 +71,27 @@ impl Driver {
         self.threads.close();
     }
 
-    /// Spreads the leave on the run's runtime and ends the run from a thread, so that a stop
+    /// Disseminates the leave on the run's runtime and ends the run from a thread, so that a stop
     /// completes even if its future is dropped or the runtime is gone or stalled.
     pub(in crate::driver) fn close_down(self: &Arc<Self>, run_id: u64, run: Arc<Running>) {
         let (leave_guard, leave_finished) = mpsc::channel::<()>();
         let leaving = Arc::clone(&run);
         let file = self.state_file();
+
         run.runtime.spawn(async move {
             leaving.note_peers();
+
             // Concurrently, so that a slow disk does not delay the leave, nor the leave the file.
-            let write = async {
-                if let Some(file) = file
-                    && leaving.saving.is_restored.load(SeqCst)
-                    && let Err(error) = state_file::write(Arc::clone(&leaving), file.clone()).await
-                {
-                    tracing::warn!(
-                        target: "phalanx::driver",
-                        fault = file.fault(&error),
-                        advice = "check the free space and the permissions of state-dir",
-                        "stopping without saving the state file"
-                    );
-                }
-            };
-            tokio::join!(leaving.leave(), write);
+            tokio::join!(leaving.leave(), save_state(&leaving, file));
             drop(leave_guard);
         });
+
         let driver = Arc::clone(self);
         let thread = std::thread::Builder::new()
             .name("phalanx-stop".into())
             .spawn(move || {
-                let _ = leave_finished.recv_timeout(STOP_MAX); // ends when the sender does
-                // A writer of the state file finishes first or finds the run ended: the file never
-                // changes after a stop.
-                let writing = state_file::lock_within(&driver.writing, QUIESCE_MAX);
-                run.kill();
-                drop(writing);
-                let removals = driver.providers.rest(QUIESCE_MAX);
-                lock(&driver.last_seen).extend(removals);
-                driver.end(run_id);
+                let _ = leave_finished.recv_timeout(STOP_MAX); // returns when the sender is dropped
+                driver.finish_stop(run_id, &run);
             });
         if let Err(error) = thread {
             tracing::warn!(
@@ -117,6 +104,20 @@ impl Driver {
         }
     }
 
+    /// Closes a run after its leave, and ends it once its providers are idle.
+    fn finish_stop(&self, run_id: u64, run: &Running) {
+        // A writer of the state file finishes first or finds the run ended: the file never changes
+        // after a stop.
+        let writing = state_file::lock_within(&self.writing, QUIESCE_MAX);
+        run.kill();
+        drop(writing);
+
+        let removals = self.providers.rest(QUIESCE_MAX);
+        lock(&self.last_seen).extend(removals);
+
+        self.end(run_id);
+    }
+
     /// Ends a run at any stage. Anything still open is closed as in a crash.
     pub(in crate::driver) fn end(&self, run_id: u64) {
         let has_ended = self.lifecycle.end(run_id, |run| {
@@ -124,6 +125,7 @@ impl Driver {
             tracing::info!(target: "phalanx::node", node = %self.node_id(), "the node has stopped");
             self.publish_own(EventKind::ClusterStopped, EventData::None);
         });
+
         if has_ended {
             #[cfg(feature = "metrics")]
             self.report_metrics();
@@ -131,7 +133,24 @@ impl Driver {
     }
 }
 
-/// A stop that waits for the participant. Dropping it begins the stop at once.
+/// Writes the state file of a run that stops, unless the run has not restored it yet.
+async fn save_state(run: &Arc<Running>, file: Option<state_file::StateFile>) {
+    let Some(file) = file else { return };
+    if !run.saving.is_restored.load(SeqCst) {
+        return;
+    }
+
+    if let Err(error) = state_file::write(Arc::clone(run), file.clone()).await {
+        tracing::warn!(
+            target: "phalanx::driver",
+            fault = file.fault(&error),
+            advice = "check the free space and the permissions of state-dir",
+            "stopping without saving the state file"
+        );
+    }
+}
+
+/// A stop that waits for the participant. Dropping it begins the stop immediately.
 struct PendingStop<'a>(Option<&'a Arc<Driver>>);
 
 impl Drop for PendingStop<'_> {

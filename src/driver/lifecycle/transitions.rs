@@ -1,4 +1,4 @@
-//! Tells the tables of the node's starts, stops and upgrades before they happen. An event would
+//! Notifies the tables of the node's starts, stops and upgrades before they happen. An event would
 //! come too late for that.
 
 #[cfg(unix)]
@@ -10,17 +10,18 @@ use crate::{driver::Driver, util::sync::lock};
 /// A step that the node is about to take. The hook runs on the caller's thread, under no lock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Transition<'a> {
-    /// The program has called `start`, perhaps with `enabled = false`.
+    /// The application has called `start`, perhaps with `enabled = false`.
     Start(Option<&'a tokio::runtime::Handle>),
-    /// The node leaves. Records that the hook writes are still spread.
+    /// The node leaves. Records that the hook writes are still disseminated.
     Leave,
     /// The node starts, and owns this upgrade socket.
     #[cfg(unix)]
     TakeOver(&'a Path),
-    /// Another process has asked for the node. Records that the hook writes are still passed on.
+    /// Another process has requested the node. Records that the hook writes are still passed on.
     #[cfg(unix)]
     BeforeHandOver,
-    /// The node takes no more writes, and goes to the process that has asked at this socket.
+    /// The node accepts no more writes, and goes to the process that has requested it at this
+    /// socket.
     #[cfg(unix)]
     HandOver(&'a Path),
 }
@@ -48,7 +49,7 @@ pub(crate) enum TransitionListener {
 
 type Hook = dyn Fn(Transition<'_>) + Send + Sync;
 
-/// The hooks, and what a table that is attached later has missed.
+/// The hooks, and the transitions that are replayed to a table that is attached later.
 #[derive(Clone, Default)]
 pub(in crate::driver) struct Transitions {
     hooks: [Option<Arc<Hook>>; 2],
@@ -70,6 +71,7 @@ impl Driver {
             transitions.hooks[listener as usize] = Some(Arc::clone(&hook));
             transitions.clone()
         };
+
         #[cfg(unix)]
         if let Some(socket) = &missed.socket {
             hook(Transition::TakeOver(socket));
@@ -91,8 +93,10 @@ impl Driver {
             #[cfg(unix)]
             Transition::HandOver(_) => transitions.socket = None,
         }
+
         let hooks = transitions.hooks.clone();
         drop(transitions);
+
         for hook in hooks.into_iter().flatten() {
             hook(transition);
         }

@@ -1,7 +1,7 @@
 //! Graceful upgrade: hands a running node over to a new process through a Unix socket.
 //!
 //! Only the node's user can open the socket, so a stolen certificate cannot displace a live node.
-//! The new process likewise believes only a listener of its own user or of root. The old process
+//! The new process likewise trusts only a listener of its own user or of root. The old process
 //! stops writing, passes on its state and port, and resumes the node unless the new one confirms
 //! that it serves.
 //!
@@ -11,7 +11,8 @@
 //! next: ready
 //! old:  yours, once it has let go of the port, or answers to the node's name no more
 //! next: serving
-//! old:  the participant's state, up to the end of the stream. 0.1.1 and earlier neither send nor read it
+//! old:  the participant's state, up to the end of the stream.
+//!       0.1.1 and earlier neither send nor read it
 //! ```
 
 use std::{
@@ -53,12 +54,12 @@ const GREETING: &str = "phalanx upgrade 1";
 /// Time limit for each read and write. A million records take seconds to save or load.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
 /// The wait for the participant's state. The node serves by then, so a process that hangs must not
-/// hold up its program for long.
+/// delay the application for long.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a port may take to be free after its socket was closed.
 const PORT_FREE: Duration = Duration::from_millis(500);
 const LINE_LEN_MAX: u64 = 1_024;
-/// Pause after a failed accept, for instance when file descriptors run out.
+/// The delay after a failed accept, for instance when file descriptors run out.
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 
 /// The connection to the old process, which resumes the node if this is dropped without `let_go`.
@@ -73,44 +74,37 @@ impl Predecessor {
         bind: SocketAddr,
     ) -> io::Result<Option<(Self, SavedState, u16)>> {
         let stream = match UnixStream::connect(socket) {
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    ErrorKind::NotFound | ErrorKind::ConnectionRefused
-                ) =>
-            {
-                return Ok(None);
-            }
-            stream => stream?,
+            Ok(stream) => stream,
+            Err(error) if is_nobody_listening(&error) => return Ok(None),
+            Err(error) => return Err(error),
         };
-        let mut predecessor = Self(with_timeouts(of_trusted_listener(stream, socket)?)?);
-        write_line(
-            &mut predecessor.0,
-            &format!("{GREETING} {cluster} {node} {}", bind.port()),
-        )?;
-        let answer = read_line(&mut predecessor.0)?;
-        let (length, port) = match answer.split(' ').collect::<Vec<_>>()[..] {
-            ["state", length, port] => (length.parse().ok(), port.parse().ok()),
-            _ => (None, None),
+        let stream = of_trusted_listener(stream, socket)?;
+        let mut stream = with_timeouts(stream)?;
+
+        let request = format!("{GREETING} {cluster} {node} {}", bind.port());
+        write_line(&mut stream, &request)?;
+
+        let answer = read_line(&mut stream)?;
+        let Some((length, port)) = parse_state_header(&answer) else {
+            let reason = answer.strip_prefix("no ").unwrap_or(&answer);
+            return Err(io::Error::other(one_line(reason)));
         };
-        let refused = || io::Error::other(one_line(answer.strip_prefix("no ").unwrap_or(&answer)));
-        let (length, port) = length.zip(port).ok_or_else(refused)?;
+
         let mut state = Vec::new();
-        predecessor
-            .0
-            .by_ref()
-            .take(length)
-            .read_to_end(&mut state)?;
+        stream.by_ref().take(length).read_to_end(&mut state)?;
         let saved = state_file::parse(&state.into()).map_err(io::Error::other)?;
-        write_line(&mut predecessor.0, "ready")?;
-        expect(&mut predecessor.0, "yours")?;
+
+        write_line(&mut stream, "ready")?;
+        expect(&mut stream, "yours")?;
+
         if bind.port() == 0 || bind.port() == port {
             await_port(SocketAddr::new(bind.ip(), port));
         }
-        Ok(Some((predecessor, saved, port)))
+        Ok(Some((Self(stream), saved, port)))
     }
 
-    /// Returns the state of the process's participant, if it has any.
+    /// Confirms that this process serves. Returns the state of the old process's participant, if it
+    /// has any.
     fn let_go(mut self) -> Option<Vec<u8>> {
         if let Err(error) = write_line(&mut self.0, "serving") {
             tracing::warn!(
@@ -121,12 +115,34 @@ impl Predecessor {
             );
             return None;
         }
+
         // macOS refuses this once the other end has closed, and the read then does not wait.
         let _ = self.0.get_ref().set_read_timeout(Some(EXPORT_TIMEOUT));
+
         let mut exported = Vec::new();
         self.0.read_to_end(&mut exported).ok()?;
-        Some(exported).filter(|exported| !exported.is_empty())
+        if exported.is_empty() {
+            None
+        } else {
+            Some(exported)
+        }
     }
+}
+
+fn is_nobody_listening(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::NotFound | ErrorKind::ConnectionRefused
+    )
+}
+
+/// Parses `state <length> <port>`.
+fn parse_state_header(line: &str) -> Option<(u64, u16)> {
+    let words: Vec<_> = line.split(' ').collect();
+    let ["state", length, port] = words[..] else {
+        return None;
+    };
+    Some((length.parse().ok()?, port.parse().ok()?))
 }
 
 /// Returns the connection if this user or root listens at its other end. Anybody else could have
@@ -136,6 +152,7 @@ fn of_trusted_listener(stream: UnixStream, socket: &Path) -> io::Result<UnixStre
     stream.set_nonblocking(true)?;
     let stream = tokio::net::UnixStream::from_std(stream)?;
     let user = stream.peer_cred()?.uid();
+
     if !files::is_trusted_user(user) {
         let message = format!(
             "a process of user {user} listens at {}; run both processes as one user, and keep the socket in a \
@@ -144,17 +161,20 @@ fn of_trusted_listener(stream: UnixStream, socket: &Path) -> io::Result<UnixStre
         );
         return Err(io::Error::new(ErrorKind::PermissionDenied, message));
     }
+
     stream.into_std()
 }
 
 /// Waits for the port to be free: a child being forked briefly shares the old process's socket.
 fn await_port(address: SocketAddr) {
     let started_at = clock::monotonic();
-    while UdpSocket::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-        && started_at.elapsed() < PORT_FREE
-    {
+    while is_in_use(address) && started_at.elapsed() < PORT_FREE {
         std::thread::park_timeout(Duration::from_millis(1));
     }
+}
+
+fn is_in_use(address: SocketAddr) -> bool {
+    UdpSocket::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 fn with_timeouts(stream: UnixStream) -> io::Result<BufReader<UnixStream>> {
@@ -182,14 +202,11 @@ fn read_line(stream: &mut BufReader<UnixStream>) -> io::Result<String> {
 
 fn expect(stream: &mut BufReader<UnixStream>, expected: &str) -> io::Result<()> {
     let line = read_line(stream)?;
-    if line == expected {
-        Ok(())
-    } else {
-        Err(io::Error::other(format!(
-            "{:?} in place of {expected}",
-            one_line(&line)
-        )))
+    if line != expected {
+        let message = format!("{:?} in place of {expected}", one_line(&line));
+        return Err(io::Error::other(message));
     }
+    Ok(())
 }
 
 /// The upgrade socket. Its file is removed on drop, unless the next process owns the path.
@@ -201,20 +218,17 @@ struct UpgradeSocket {
 }
 
 impl UpgradeSocket {
-    /// Binds a socket for this user only. Replaces a stale socket or, if `is_ours`, that of the
-    /// predecessor.
+    /// Binds a socket for this user only. Replaces a stale socket or, if `is_inherited`, that of
+    /// the predecessor.
     fn open(path: &Path, is_inherited: bool) -> io::Result<Self> {
         files::check_links(path)?;
         if is_inherited {
             let _ = files::remove(path); // `bind` reports any problem
         }
+
         let listener = match UnixListener::bind(path) {
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
-                // Linux refuses a connection to a regular file too.
-                let is_refused = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;
-                if !fs::metadata(path)?.file_type().is_socket()
-                    || !UnixStream::connect(path).is_err_and(is_refused)
-                {
+                if !is_stale_socket(path)? {
                     return Err(error);
                 }
                 files::remove(path)?;
@@ -222,6 +236,7 @@ impl UpgradeSocket {
             }
             result => result?,
         };
+
         files::set_mode(path, 0o600)?;
         let user = fs::symlink_metadata(path)?.uid();
         Ok(Self {
@@ -235,11 +250,7 @@ impl UpgradeSocket {
     /// Accepts the next connection from this user or root.
     async fn next(&self) -> UnixStream {
         loop {
-            let asked = match self.listener.accept().await {
-                Ok((stream, _)) => stream.peer_cred().map(|peer| (peer.uid(), stream)),
-                Err(error) => Err(error),
-            };
-            match asked.and_then(|(user, stream)| Ok((user, stream.into_std()?))) {
+            match self.accept_any_user().await {
                 Ok((user, stream)) if user == self.user || user == 0 => return stream,
                 Ok((user, _)) => {
                     tracing::warn!(
@@ -260,6 +271,24 @@ impl UpgradeSocket {
             }
         }
     }
+
+    /// Accepts a connection, and returns it with the id of its user.
+    async fn accept_any_user(&self) -> io::Result<(u32, UnixStream)> {
+        let (stream, _) = self.listener.accept().await?;
+        let user = stream.peer_cred()?.uid();
+        Ok((user, stream.into_std()?))
+    }
+}
+
+/// Whether the file is a socket at which no process listens.
+fn is_stale_socket(path: &Path) -> io::Result<bool> {
+    // Linux refuses a connection to a regular file too.
+    if !fs::metadata(path)?.file_type().is_socket() {
+        return Ok(false);
+    }
+
+    let connection = UnixStream::connect(path);
+    Ok(connection.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused))
 }
 
 impl Drop for UpgradeSocket {
@@ -276,13 +305,15 @@ async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: 
         let Some((run, driver)) = run.upgrade().zip(driver.upgrade()) else {
             return;
         };
+
         let socket = listener.path.clone();
         let is_passed_on = Arc::clone(&listener.is_passed_on);
+
         // On a thread, because this task ends with the run.
-        let thread = std::thread::Builder::new().name("phalanx-upgrade".into());
-        if let Err(error) =
-            thread.spawn(move || driver.hand_over(&run, stream, socket, &is_passed_on))
-        {
+        let thread = std::thread::Builder::new()
+            .name("phalanx-upgrade".into())
+            .spawn(move || driver.hand_over(&run, stream, socket, &is_passed_on));
+        if let Err(error) = thread {
             tracing::warn!(
                 target: "phalanx::driver::upgrade",
                 error = %OneLine(&error),
@@ -307,64 +338,68 @@ impl Driver {
         self: &Arc<Self>,
         socket: PathBuf,
     ) -> Result<Option<Started>, Error> {
-        use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-
         let socket = std::path::absolute(&socket).unwrap_or(socket);
         if !self.setup().config.enabled || self.status() != Status::Stopped {
             return self.start().await;
         }
         runtime_check::check()?;
-        let system_error = |source| Error::System {
-            action: "take the node over from the process that runs it",
-            source,
-        };
+
         // Resolve first: a slow name server must not prolong the gap between the two processes.
         let advertised = self.advertised_ip().await;
-        let cluster = self
-            .identity()
-            .map(|identity| identity.cluster_name().to_owned());
+
+        let Some((predecessor, saved, port)) = self.request_from_predecessor(&socket).await? else {
+            return self.serve_until_asked(socket, None).await;
+        };
+
+        let initial = InitialState {
+            saved,
+            advertised,
+            port: Some(port),
+            ..InitialState::default()
+        };
+        let started = self.serve_until_asked(socket, Some(initial)).await?;
+
+        let released = spawn_blocking(|| predecessor.let_go()).await;
+        if let Ok(Some(exported)) = released {
+            let request = ParticipantDuty::Import(exported);
+            let _ = self.ask_participant(request).await;
+        }
+        Ok(started)
+    }
+
+    /// Requests the node from the process that listens at `socket`. Returns the connection, the
+    /// state and the port; `None` if no such process runs.
+    async fn request_from_predecessor(
+        &self,
+        socket: &Path,
+    ) -> Result<Option<(Predecessor, SavedState, u16)>, Error> {
+        use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+
+        let identity = self.identity();
+        let cluster = identity
+            .map(|identity| identity.cluster_name().to_owned())
+            .unwrap_or_default();
         let node = self.node_id();
-        let at = socket.clone();
+        let socket = socket.to_owned();
         let bind = self.setup().config.bound();
-        let asking = spawn_blocking(move || {
-            Predecessor::ask(&at, &cluster.unwrap_or_default(), &node, bind)
-        });
-        let asked = match asking
+
+        let task = spawn_blocking(move || Predecessor::ask(&socket, &cluster, &node, bind));
+        let result = task
             .await
-            .map_err(io::Error::other)
-            .and_then(|asked| asked)
-        {
+            .unwrap_or_else(|error| Err(io::Error::other(error)));
+
+        match result {
+            Ok(response) => Ok(response),
             // The old process has exited. If not, it still has the port and the id, and the start
             // fails.
             Err(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {
-                None
+                Ok(None)
             }
-            asked => asked.map_err(system_error)?,
-        };
-        let (old, initial) = match asked {
-            Some((old, saved, port)) => {
-                let port = Some(port);
-                (
-                    Some(old),
-                    Some(InitialState {
-                        saved,
-                        advertised,
-                        port,
-                        ..InitialState::default()
-                    }),
-                )
-            }
-            None => (None, None),
-        };
-        let started = self.serve_until_asked(socket, initial).await?;
-        if let Some(old) = old
-            && let Ok(Some(exported)) = spawn_blocking(|| old.let_go()).await
-        {
-            let _ = self
-                .ask_participant(ParticipantDuty::Import(exported))
-                .await;
+            Err(source) => Err(Error::System {
+                action: "take the node over from the process that runs it",
+                source,
+            }),
         }
-        Ok(started)
     }
 
     pub(crate) async fn handed_over(&self) {
@@ -376,19 +411,18 @@ impl Driver {
         socket: PathBuf,
         initial: Option<InitialState>,
     ) -> Result<Option<Started>, Error> {
-        let listener =
-            UpgradeSocket::open(&socket, initial.is_some()).map_err(|source| Error::System {
-                action: "listen on the upgrade socket",
-                source,
-            })?;
+        let listener = UpgradeSocket::open(&socket, initial.is_some());
+        let listener = listener.map_err(|source| Error::System {
+            action: "listen on the upgrade socket",
+            source,
+        })?;
+
         self.announce(Transition::TakeOver(&socket));
         let started = self.start_with(initial).await?;
+
         if let Some(run) = self.run() {
-            run.spawn(accept_successors(
-                listener,
-                Arc::downgrade(&run),
-                Arc::downgrade(self),
-            ));
+            let task = accept_successors(listener, Arc::downgrade(&run), Arc::downgrade(self));
+            run.spawn(task);
         }
         Ok(started)
     }
@@ -406,21 +440,26 @@ impl Driver {
         let Ok(request) = read_line(&mut successor) else {
             return;
         };
+
         let port = match self.accept_request(&request, run) {
             Ok(port) => port,
             Err(reason) => {
-                let _ = write_line(&mut successor, &format!("no {reason}")); // it may have gone
+                let _ = write_line(&mut successor, &format!("no {reason}")); // it may have exited
                 return;
             }
         };
+
         tracing::info!(target: "phalanx::node", "another process takes the node over");
         is_passed_on.store(true, SeqCst);
         self.announce(Transition::HandOver(&socket));
+
         match self.pass_on(run, &mut successor, port) {
             Ok(()) => {
                 tracing::info!(target: "phalanx::node", "hand-over complete; the last state stays readable");
                 self.publish_own(EventKind::ClusterHandedOver, EventData::None);
-                if self.lifecycle.finish_hand_over(run.run_id) {
+
+                let is_stop_waiting = self.lifecycle.finish_hand_over(run.run_id);
+                if is_stop_waiting {
                     self.end(run.run_id);
                 }
             }
@@ -442,8 +481,8 @@ impl Driver {
         let port = self.wanted_port(request, run)?;
         self.announce(Transition::BeforeHandOver);
 
-        let has_begun = self.lifecycle.begin_hand_over(run.run_id);
-        if has_begun {
+        let has_started = self.lifecycle.begin_hand_over(run.run_id);
+        if has_started {
             Ok(port)
         } else {
             Err("the node is stopping")
@@ -451,18 +490,16 @@ impl Driver {
     }
 
     fn wanted_port(&self, request: &str, run: &Running) -> Result<u16, &'static str> {
-        let asked = request
-            .strip_prefix(GREETING)
-            .map(|rest| rest.split_ascii_whitespace().collect::<Vec<_>>());
-        match asked.as_deref() {
-            Some([cluster, node, port])
-                if *cluster == run.cluster.as_str() && *node == self.node_id.as_str() =>
-            {
-                port.parse().map_err(|_| "the port is not a number")
-            }
-            Some([_, _, _]) => Err("another node runs here"),
-            _ => Err("unsupported hand-over protocol version"),
+        let arguments = request.strip_prefix(GREETING).unwrap_or_default();
+        let words: Vec<_> = arguments.split_ascii_whitespace().collect();
+        let [cluster, node, port] = words[..] else {
+            return Err("unsupported hand-over protocol version");
+        };
+
+        if cluster != run.cluster.as_str() || node != self.node_id.as_str() {
+            return Err("another node runs here");
         }
+        port.parse().map_err(|_| "the port is not a number")
     }
 
     /// Sends the state and releases the port. Returns once the new process serves.
@@ -475,23 +512,26 @@ impl Driver {
         run.step(Protocol::announce_hand_over);
         run.seal(); // so that the state contains every accepted write
         let state = state_file::state_of(run)?;
+
         let port = run.bound.port();
         write_line(successor, &format!("state {} {port}", state.len()))?;
         successor.get_mut().write_all(&state)?;
         drop(state);
         expect(successor, "ready")?;
+
         // Wait for a write of the state file in progress: from now on the file belongs to the new
         // process.
         let writing = state_file::lock_within(&self.writing, QUIESCE_MAX);
-        run.retire(requested_port == 0 || requested_port == port);
+        let reuses_port = requested_port == 0 || requested_port == port;
+        run.retire(reuses_port);
         drop(writing);
+
         write_line(successor, "yours")?;
         expect(successor, "serving")?;
         run.retire(true); // peers know the new address by now
-        if let Ok(exported) = self
-            .ask_participant(ParticipantDuty::Export)
-            .blocking_recv()
-        {
+
+        let export = self.ask_participant(ParticipantDuty::Export);
+        if let Ok(exported) = export.blocking_recv() {
             let _ = successor.get_mut().write_all(&exported); // an earlier release has closed the stream
         }
         Ok(())
@@ -503,6 +543,7 @@ impl Driver {
             self.close_down(run.run_id, Arc::clone(run)); // it can still announce a leave
             return;
         }
+
         let saved = state_file::state_of(run)
             .ok()
             .and_then(|state| state_file::parse(&state.into()).ok());
@@ -513,6 +554,7 @@ impl Driver {
             port: Some(run.bound.port()),
             is_taken_back: true,
         };
+
         self.end(run.run_id);
         let driver = Arc::clone(self);
         run.runtime.spawn(boxed(async move {

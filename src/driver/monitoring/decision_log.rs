@@ -17,7 +17,7 @@ pub(in crate::driver) struct DecisionLog {
 }
 
 impl DecisionLog {
-    /// Logs a decision, unless the same was logged recently. The caller holds no lock.
+    /// Logs a decision, unless the same decision was logged recently. The caller holds no lock.
     pub(in crate::driver) fn note(&self, node: &NodeId, decision: CoreDecision) {
         let repeats = match decision {
             CoreDecision::HandoffRepeated { .. } | CoreDecision::HandoffGivenUp { .. } => {
@@ -25,9 +25,11 @@ impl DecisionLog {
             }
             CoreDecision::OrderRefused { .. } => &self.orders,
         };
+
         let Some(times) = lock(repeats).note(decision.clone(), clock::monotonic()) else {
             return;
         };
+
         match decision {
             CoreDecision::HandoffRepeated {
                 relay,

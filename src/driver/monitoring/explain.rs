@@ -10,15 +10,19 @@ use crate::{
     util::sync::lock,
 };
 
-/// The most nodes for which the last close and dial error are remembered.
+/// The maximum number of nodes for which the last close and dial error are remembered.
 const HISTORY_MAX: usize = 4_096;
 
 impl Running {
     pub(in crate::driver) fn explain(&self, node: &NodeId) -> Option<Explanation> {
-        let (info, member) =
-            self.read_core(|protocol| Some((protocol.node(node)?, protocol.explain(node)?)))??;
+        let (info, member) = self.read_core(|protocol| {
+            let info = protocol.node(node)?;
+            let member = protocol.explain(node)?;
+            Some((info, member))
+        })??;
         let link = self.transport().and_then(|transport| transport.link(node));
         let link_history = lock(&self.history).get(node).cloned().unwrap_or_default();
+
         let connection = link.map(|link| ConnectionInfo {
             // The certificate may have been renewed since the handshake.
             certificate_end: info.certificate_end.unwrap_or(link.certificate_end),
@@ -38,6 +42,7 @@ impl Running {
         if history.len() >= HISTORY_MAX && !history.contains_key(node) {
             history.pop_first();
         }
+
         update(history.entry(node.clone()).or_default());
     }
 

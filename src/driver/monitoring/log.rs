@@ -21,32 +21,52 @@ pub(in crate::driver) fn probe(
     outcome: ProbeOutcome,
 ) {
     let ms = elapsed.as_secs_f64() * 1_000.0;
+
     // The core reports a probe only at its end, so the span is short and `ms` has the duration.
-    tracing::debug_span!(target: "phalanx::membership", "probe", %node, %peer, zone, probe).in_scope(|| {
-        tracing::debug!(target: "phalanx::membership", %node, %peer, zone, probe, ?outcome, ms, "a probe has ended");
-    });
+    let span =
+        tracing::debug_span!(target: "phalanx::membership", "probe", %node, %peer, zone, probe);
+    let _entered = span.enter();
+    tracing::debug!(
+        target: "phalanx::membership",
+        %node,
+        %peer,
+        zone,
+        probe,
+        ?outcome,
+        ms,
+        "a probe has ended"
+    );
 }
 
 pub(in crate::driver) fn event(node: &NodeId, event: &ClusterEvent) {
-    // These have their own, more detailed log lines.
     use EventKind::{ClusterHandedOver, ClusterStarted, ClusterStopped};
 
+    // These events have their own, more detailed log lines.
     if matches!(
         event.kind,
         ClusterStarted | ClusterStopped | ClusterHandedOver
     ) {
         return;
     }
+
     let peer = event.node_id.as_ref().map(display);
     let zone = match &event.data {
         EventData::Member { info, .. } => info.zone.as_deref(),
         EventData::Zone { zone, .. } => zone.as_deref(),
         _ => None,
     };
+
     // The span is at `debug`, so that lines at `info` do not repeat its fields.
-    tracing::debug_span!(target: "phalanx::membership", "membership", %node, peer, zone).in_scope(|| {
-        tracing::info!(target: "phalanx::membership", %node, peer, zone, event = %OneLine(event), "cluster event");
-    });
+    let span = tracing::debug_span!(target: "phalanx::membership", "membership", %node, peer, zone);
+    let _entered = span.enter();
+    tracing::info!(
+        target: "phalanx::membership",
+        %node,
+        peer,
+        zone,
+        event = %OneLine(event),
+        "cluster event"
+    );
 }
 
 pub(in crate::driver) fn wrong_clock(
@@ -60,10 +80,9 @@ pub(in crate::driver) fn wrong_clock(
         minutes @ ..2_880 => format!("{} hours", (minutes + 30) / 60),
         minutes => format!("{} days", (minutes + 720) / 1_440),
     };
-    let reason = format!(
-        "the clock of {peer} was {amount} {} that of {node}",
-        if is_ahead { "ahead of" } else { "behind" }
-    );
+    let direction = if is_ahead { "ahead of" } else { "behind" };
+    let reason = format!("the clock of {peer} was {amount} {direction} that of {node}");
+
     tracing::warn!(
         target: "phalanx::driver::log",
         %node,

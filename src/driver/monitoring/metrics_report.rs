@@ -15,7 +15,7 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// A queue's peak length is reported for at least this long, so that a scrape sees it.
+/// The minimum time for which a queue's peak length is reported, so that a scrape sees it.
 const SHOWN: Duration = Duration::from_secs(60);
 
 pub(in crate::driver) async fn report_periodically(driver: Weak<Driver>) {
@@ -45,10 +45,8 @@ struct Peaks {
 
 impl Peaks {
     fn begin(&mut self, now: Instant) {
-        if self
-            .begun
-            .is_none_or(|begun| now.saturating_duration_since(begun) >= SHOWN)
-        {
+        let window_age = self.begun.map(|start| now.saturating_duration_since(start));
+        if window_age.is_none_or(|age| age >= SHOWN) {
             self.begun = Some(now);
             self.before = std::mem::take(&mut self.now);
         }
@@ -58,6 +56,7 @@ impl Peaks {
     fn note(&mut self, (name, length, peak_len): (&'static str, usize, usize)) -> Queue {
         let peak = self.now.entry(name).or_default();
         *peak = length.max(peak_len).max(*peak);
+
         let longest = self.before.get(name).copied().unwrap_or(0).max(*peak);
         Queue {
             name,
@@ -68,12 +67,13 @@ impl Peaks {
 }
 
 impl Driver {
-    /// Has a table report its metrics with the node's, in place of an earlier table of that name.
+    /// Registers a table's report, which runs with the node's. Replaces an earlier one of that
+    /// name.
     pub(crate) fn on_report(&self, table: &'static str, report: impl Fn() + Send + Sync + 'static) {
         lock(&self.reported).tables.insert(table, Arc::new(report));
     }
 
-    /// Call it under no lock: the tables take theirs.
+    /// Runs the tables' reports. The caller must hold no lock, since the tables take theirs.
     pub(crate) fn report_tables(&self) {
         let tables = lock(&self.reported).tables.clone();
         for report in tables.values() {
@@ -84,6 +84,7 @@ impl Driver {
     pub(crate) fn report_metrics(&self) {
         // Lock first, so that the later of two reports cannot carry older numbers.
         let mut reported = lock(&self.reported);
+
         let levels = self.read_core(|protocol| Levels {
             sizes: protocol.as_store().sizes(),
             unspread_bytes: protocol.unspread_bytes(),
@@ -92,15 +93,17 @@ impl Driver {
         });
         let mut levels = levels.unwrap_or_default();
         levels.unreadable = self.map_queues().unreadable();
-        levels.connections = self
-            .run()
-            .and_then(|run| run.transport())
-            .map_or(0, |net| net.connections());
+        levels.connections = match self.run().and_then(|run| run.transport()) {
+            Some(transport) => transport.connections(),
+            None => 0,
+        };
+
         let Reported { report, peaks, .. } = &mut *reported;
         peaks.begin(clock::monotonic());
         for queue in self.queues() {
             levels.queues.push(peaks.note(queue));
         }
+
         report.update(&self.stats(), &levels);
     }
 
@@ -108,6 +111,7 @@ impl Driver {
     /// reader.
     fn queues(&self) -> Vec<(&'static str, usize, usize)> {
         let mut queues = self.run().map(|run| run.queues()).unwrap_or_default();
+
         for (name, lengths) in [
             ("events to a subscriber", self.subscribers.waiting()),
             ("changes to a watcher", self.watchers.waiting()),
@@ -127,18 +131,22 @@ mod tests {
 
     #[test]
     fn a_burst_is_shown_for_a_minute_at_least_and_two_at_most() {
-        let (mut peaks, started_at) = (Peaks::default(), clock::monotonic());
+        let mut peaks = Peaks::default();
+        let started_at = clock::monotonic();
         let mut longest = |second, length, peak_len| {
             peaks.begin(started_at + Duration::from_secs(second));
             peaks.note(("pings", length, peak_len)).longest
         };
+
         assert_eq!(longest(0, 1, 0), 1);
         assert_eq!(
             longest(59, 0, 700),
             700,
             "it was over before anybody looked"
         );
-        assert_eq!((longest(60, 2, 3), longest(119, 0, 0)), (700, 700));
-        assert_eq!((longest(120, 0, 0), longest(180, 0, 0)), (3, 0));
+        assert_eq!(longest(60, 2, 3), 700);
+        assert_eq!(longest(119, 0, 0), 700);
+        assert_eq!(longest(120, 0, 0), 3);
+        assert_eq!(longest(180, 0, 0), 0);
     }
 }

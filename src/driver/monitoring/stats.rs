@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    GossipStats, MembershipStats, NodeStatus, Stats, Status, ZoneStats, driver::Driver, util::clock,
+    GossipStats, MembershipStats, NetStats, NodeStatus, Stats, Status, ZoneStats, driver::Driver,
+    util::clock,
 };
 
 impl Driver {
@@ -19,9 +20,11 @@ impl Driver {
         });
         let (nodes, lost_zones, counters, seen_at) = snapshot.unwrap_or_default();
         let count = |status| nodes.values().filter(|node| node.status == status).count();
+
         let status = self.status();
         let config = self.config();
         let providers = self.providers.stats();
+
         Stats {
             status,
             membership: MembershipStats {
@@ -42,12 +45,14 @@ impl Driver {
             config,
             providers,
             identity: self.renewal_stats(clock::wall_now()),
-            net: self
-                .run()
-                .and_then(|run| Some(run.transport()?.counters()))
-                .unwrap_or_default(),
+            net: self.net_stats().unwrap_or_default(),
             subscriber_panics: self.subscribers.panics(),
             handler_panics: self.channels.panics(),
         }
+    }
+
+    fn net_stats(&self) -> Option<NetStats> {
+        let run = self.run()?;
+        Some(run.transport()?.counters())
     }
 }

@@ -7,7 +7,7 @@ use crate::util::{clock, log_backoff::Repeats, small_map::SmallMap};
 #[derive(Default)]
 pub(in crate::driver) struct UnverifiedNodes {
     pub(super) reasons: SmallMap<NodeId, String>,
-    /// One back-off for all, since a whole zone has the same cause.
+    /// One back-off for all, since an entire zone has the same cause.
     warnings: Repeats,
 }
 

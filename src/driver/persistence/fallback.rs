@@ -17,23 +17,30 @@ pub(in crate::driver) async fn await_silence(run: Weak<Running>, fallback: Fallb
     loop {
         sleep(FIRST_ROUND).await;
         let Some(run) = run.upgrade() else { return };
-        let Some((is_synced, alive)) = run.read_core(|core| (core.is_synced(), core.alive().len()))
-        else {
+
+        let status = run.read_core(|core| (core.is_synced(), core.alive().len()));
+        let Some((is_synced, alive_count)) = status else {
             return;
         };
         if is_synced {
             return;
         }
-        if alive <= 1 {
-            run.fallback.get_or_init(|| fallback);
-            tracing::info!(target: "phalanx::node", "no peer answers; the node has only its saved state");
-            let Some(driver) = run.driver() else { return };
-            driver.watchers.notify_tables(&TableInput::Members);
-            if fallback != Fallback::Saved {
-                run.settle_for_inherited(&driver);
-            }
+
+        if alive_count <= 1 {
+            fall_back(&run, fallback);
             return;
         }
+    }
+}
+
+fn fall_back(run: &Running, fallback: Fallback) {
+    run.fallback.get_or_init(|| fallback);
+    tracing::info!(target: "phalanx::node", "no peer answers; the node has only its saved state");
+
+    let Some(driver) = run.driver() else { return };
+    driver.watchers.notify_tables(&TableInput::Members);
+    if fallback != Fallback::Saved {
+        run.settle_for_inherited(&driver);
     }
 }
 

@@ -19,17 +19,20 @@ impl Driver {
         ))
     }
 
-    /// Returns the saved state, and the fault if it could not be read.
+    /// Returns the saved state, and the error if it could not be read.
     pub(in crate::driver) async fn read_state_file(
         &self,
     ) -> (state_file::SavedState, Option<ReadFault>) {
         let (Some(file), Some(identity)) = (self.state_file(), self.identity()) else {
             return (state_file::SavedState::default(), None);
         };
-        let late = file.kept(&format_args!("it was not read within {READ_MAX:?}"));
+
+        let timeout_error = file.kept(&format_args!("it was not read within {READ_MAX:?}"));
         let reading = spawn_blocking(move || file.read(identity.cluster_name()));
-        let read = timeout(READ_MAX, reading).await.ok().and_then(Result::ok);
-        read.unwrap_or((state_file::SavedState::default(), Some(late)))
+        match timeout(READ_MAX, reading).await {
+            Ok(Ok(result)) => result,
+            _ => (state_file::SavedState::default(), Some(timeout_error)),
+        }
     }
 
     /// Loads saved state into a new run, then starts the task that writes the state file.
@@ -44,25 +47,27 @@ impl Driver {
         if !has_file && saved.is_empty() {
             return;
         }
+
         run.expect_peers(&saved.summary);
         let new_run = Arc::clone(run);
         let restoring = spawn_blocking(move || {
             saved.restore(&new_run);
             read_error.or_else(|| file?.check_access())
         });
-        let Ok(reason) = restoring.await else { return };
-        run.saving
-            .is_unread
-            .store(matches!(reason, Some(ReadFault::Kept(_))), SeqCst);
-        if let Some(ReadFault::Kept(reason) | ReadFault::SetAside(reason)) = reason {
+        let Ok(read_error) = restoring.await else {
+            return;
+        };
+
+        let is_unread = matches!(read_error, Some(ReadFault::Kept(_)));
+        run.saving.is_unread.store(is_unread, SeqCst);
+        if let Some(ReadFault::Kept(reason) | ReadFault::SetAside(reason)) = read_error {
             self.report_state_file_fault(reason);
         }
+
         if has_file {
             run.saving.is_restored.store(true, SeqCst);
-            run.spawn(state_file::write_periodically(
-                Arc::downgrade(run),
-                Arc::downgrade(self),
-            ));
+            let task = state_file::write_periodically(Arc::downgrade(run), Arc::downgrade(self));
+            run.spawn(task);
         }
     }
 }

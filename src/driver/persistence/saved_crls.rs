@@ -28,8 +28,8 @@ const MAGIC: &[u8] = b"phalanx lists 1\n";
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct SavedLists {
-    /// The intermediate CAs that peers have shown. Their lists cannot be verified with the roots
-    /// alone.
+    /// The intermediate CAs that peers have presented. Their lists cannot be verified with the
+    /// roots alone.
     authorities: Vec<Bytes>,
     lists: Vec<Bytes>,
 }
@@ -42,7 +42,7 @@ pub(in crate::driver) struct UnsavedLists {
 }
 
 impl UnsavedLists {
-    /// Asks to save the lists of `identity` that the operator's identity lacks.
+    /// Schedules a save of those lists of `identity` that are missing from the operator's identity.
     pub(in crate::driver) fn set(&self, identity: &Identity, supplied_lists: Option<&Identity>) {
         let supplied_lists = supplied_lists.map(Identity::lists).unwrap_or_default();
         let lists = identity
@@ -54,10 +54,12 @@ impl UnsavedLists {
             .shown_authorities()
             .iter()
             .map(|der| Bytes::copy_from_slice(der));
+
         let saved = SavedLists {
             authorities: authorities.collect(),
             lists: lists.collect(),
         };
+
         let encoded = rmp_serde::to_vec_named(&saved).expect("byte strings can be encoded");
         *lock(&self.contents) = Some([MAGIC, &encoded].concat().into());
         self.changes.notify_one();
@@ -79,9 +81,10 @@ impl UnsavedLists {
         let Some(contents) = lock(&self.contents).take() else {
             return Ok(());
         };
+
         let result = write(&contents);
         if result.is_err() {
-            // Unless newer contents have come meanwhile.
+            // Keep the contents for a retry, unless newer ones have arrived meanwhile.
             lock(&self.contents).get_or_insert(contents);
         }
         result
@@ -92,6 +95,7 @@ fn read(path: &Path) -> io::Result<SavedLists> {
     if !path.is_file() {
         return Ok(SavedLists::default());
     }
+
     let bytes = files::read(path)?;
     let saved = bytes
         .strip_prefix(MAGIC)
@@ -108,6 +112,7 @@ impl SavedLists {
             .map(|der| Vec::from(der).into())
             .collect();
         authorities.retain(|der| !identity.shown_authorities().contains(der));
+
         let mut identity = identity.with_authorities(authorities);
         let mut is_newer = false;
         for list in &self.lists {
@@ -121,20 +126,24 @@ impl SavedLists {
 }
 
 impl Driver {
-    /// Puts the saved lists in force. Call before the node accepts connections.
+    /// Applies the saved lists. Call before the node accepts connections.
     pub(in crate::driver) async fn restore_lists(self: &Arc<Self>) {
         let Some((file, identity)) = self.state_file().zip(self.identity()) else {
             return;
         };
+
         let path = file.lists_path();
         let reading = spawn_blocking(move || read(&path).map(|saved| saved.added_to(&identity)));
-        let read = match timeout(READ_MAX, reading).await {
-            Ok(read) => read.unwrap_or_else(|error| Err(io::Error::other(error))),
-            Err(_) => Err(io::Error::other(format!(
-                "it was not read within {READ_MAX:?}"
-            ))),
+        let result = match timeout(READ_MAX, reading).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(join_error)) => Err(io::Error::other(join_error)),
+            Err(_) => {
+                let message = format!("it was not read within {READ_MAX:?}");
+                Err(io::Error::other(message))
+            }
         };
-        match read {
+
+        match result {
             Ok(None) => {}
             Ok(Some(with_lists)) => self.take_saved_lists(&with_lists),
             Err(error) => {

@@ -1,5 +1,5 @@
 //! The state file: a node's peers, epoch and version clock and, with `persist-state`, its records.
-//! It is replaced atomically and read once per start. Faults are reported, and the node runs
+//! It is replaced atomically and read once per start. Errors are reported, and the node runs
 //! without it. A file that could not be read is never replaced.
 
 mod format;
@@ -10,7 +10,7 @@ use std::{
     fmt::Display,
     fs,
     io::{self, BufWriter, Write},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, TryLockError, Weak, atomic::Ordering::SeqCst},
     time::Duration,
@@ -21,7 +21,7 @@ use tokio::{task::spawn_blocking, time::timeout};
 use self::format::{Basis, StateSummary, StateWriter};
 pub(in crate::driver) use self::format::{SavedState, parse};
 use crate::{
-    EventData, EventKind, NodeId,
+    EventData, EventKind, NodeId, StateType,
     driver::{
         Driver, core_clock,
         running::{Fallback, Running},
@@ -37,11 +37,11 @@ use crate::{
     },
 };
 
-/// The most damaged files that are kept besides the latest.
+/// The maximum number of damaged files that are kept besides the latest.
 const SET_ASIDE_MAX: u32 = 9;
 /// How often the file is written, if anything has changed.
 const EVERY: Duration = Duration::from_secs(10);
-/// The pause after a write is at least this many times its duration.
+/// The minimum delay after a write, as a multiple of the time that the write took.
 const PAUSE_FACTOR: u32 = 30;
 /// How often the file is written when only its ages have changed.
 const REFRESH: Duration = Duration::from_secs(3_600);
@@ -64,7 +64,7 @@ pub(in crate::driver) struct InitialState {
 /// The reason why a node starts without its state file.
 #[derive(Debug)]
 pub(in crate::driver) enum ReadFault {
-    /// The file is still in its place, and may be the only copy of the records.
+    /// The file is still at its path, and may be the only copy of the records.
     Kept(String),
     SetAside(String),
 }
@@ -91,29 +91,29 @@ impl StateFile {
         }
     }
 
-    /// Returns the saved state, or an empty one and the fault. A damaged or foreign file is
+    /// Returns the saved state, or an empty one and the error. A damaged or foreign file is
     /// renamed.
     pub(in crate::driver) fn read(&self, cluster: &str) -> (SavedState, Option<ReadFault>) {
-        let path = &self.path;
-        let read = match fs::metadata(path) {
+        let contents = match fs::metadata(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return (SavedState::default(), None);
             }
             Ok(metadata) if !metadata.is_file() => {
                 Err(io::Error::other("it is not a regular file"))
             }
-            _ => files::read(path),
+            _ => files::read(&self.path),
         };
-        let fault = match read.map(|bytes| parse(&bytes.into())) {
+
+        let read_error = match contents.map(|bytes| parse(&bytes.into())) {
             Err(error) => self.kept(&error),
             Ok(Ok(saved)) if saved.summary.cluster == cluster => return (saved, None),
-            Ok(Ok(saved)) => self.set_aside(&format!(
-                "it belongs to cluster {:?}",
-                saved.summary.cluster
-            )),
-            Ok(Err(fault)) => self.set_aside(fault),
+            Ok(Ok(saved)) => {
+                let reason = format!("it belongs to cluster {:?}", saved.summary.cluster);
+                self.set_aside(&reason)
+            }
+            Ok(Err(reason)) => self.set_aside(reason),
         };
-        (SavedState::default(), Some(fault))
+        (SavedState::default(), Some(read_error))
     }
 
     pub(in crate::driver) fn kept(&self, cause: &dyn Display) -> ReadFault {
@@ -128,12 +128,14 @@ impl StateFile {
     fn set_aside(&self, reason: &str) -> ReadFault {
         let quarantine_path = self.path.with_extension("damaged");
         if quarantine_path.exists() {
-            let mut numbered = (1..=SET_ASIDE_MAX)
-                .map(|number| self.path.with_extension(format!("damaged-{number}")));
-            if let Some(free) = numbered.find(|path| !path.exists()) {
-                let _ = files::rename(&quarantine_path, &free);
+            let unused_path = (1..=SET_ASIDE_MAX)
+                .map(|number| self.path.with_extension(format!("damaged-{number}")))
+                .find(|path| !path.exists());
+            if let Some(unused_path) = unused_path {
+                let _ = files::rename(&quarantine_path, &unused_path);
             }
         }
+
         match files::rename(&self.path, &quarantine_path) {
             Ok(()) => ReadFault::SetAside(format!(
                 "{}: {reason}; it is now {}",
@@ -144,11 +146,13 @@ impl StateFile {
         }
     }
 
-    /// The fault if the file cannot be opened. A process that was handed its state has not read it.
+    /// Returns an error if the file cannot be opened. A process that was handed its state has not
+    /// read the file.
     pub(in crate::driver) fn check_access(&self) -> Option<ReadFault> {
         if !self.path.is_file() {
             return None;
         }
+
         let error = files::open(&self.path).err()?;
         Some(self.kept(&error))
     }
@@ -168,19 +172,27 @@ impl StateFile {
     fn write(&self, run: &Running) -> io::Result<()> {
         let _writing = lock(&self.writing);
         files::create_dir(self.path.parent().unwrap_or(Path::new(".")))?;
-        let lists = run.saving.lists.save(|bytes| {
-            replace(&self.lists_path(), |mut out| {
-                out.write_all(bytes).map(|()| out)
-            })
-        });
+
+        let lists_result = run.saving.lists.save(|bytes| self.write_lists(bytes));
+
+        // A file that could not be read is never replaced, until the operator has removed it.
         if run.saving.is_unread.load(SeqCst) {
-            if !matches!(self.path.try_exists(), Ok(false)) {
-                return lists;
+            let is_removed = matches!(self.path.try_exists(), Ok(false));
+            if !is_removed {
+                return lists_result;
             }
             run.saving.is_unread.store(false, SeqCst);
         }
+
         replace(&self.path, |out| write_to(out, run, self.with_records))?;
-        lists
+        lists_result
+    }
+
+    fn write_lists(&self, bytes: &[u8]) -> io::Result<()> {
+        replace(&self.lists_path(), |mut out| {
+            out.write_all(bytes)?;
+            Ok(out)
+        })
     }
 }
 
@@ -189,8 +201,11 @@ fn replace(
     path: &Path,
     fill: impl FnOnce(BufWriter<Replacement>) -> io::Result<BufWriter<Replacement>>,
 ) -> io::Result<()> {
-    let draft = fill(BufWriter::new(Replacement::of(path, 0o600)?))?.into_inner()?;
-    files::sync_name(&draft.publish()?)
+    let out = BufWriter::new(Replacement::of(path, 0o600)?);
+    let draft = fill(out)?.into_inner()?;
+
+    let published = draft.publish()?;
+    files::sync_name(&published)
 }
 
 #[cfg(unix)]
@@ -205,61 +220,76 @@ pub(in crate::driver) fn state_of(run: &Running) -> io::Result<Vec<u8>> {
 }
 
 fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W> {
-    let over = || io::Error::other("the node has stopped");
-    let mut out = StateWriter::new(out)?;
+    let mut writer = StateWriter::new(out)?;
     let written_ms = proto::time::wall_ms(clock::wall_now());
-    let basis = if with_records {
-        run.basis()
-    } else {
-        Basis::Synced
-    };
-    let types = if with_records {
-        run.read_core(Protocol::kept_types).ok_or_else(over)?
-    } else {
-        vec![]
-    };
-    for of in types {
-        let mut written = Written::default();
-        loop {
-            run.give_way();
-            let slice = run.step(|protocol, now| protocol.snapshot_slice(&of, &mut written, now));
-            match slice.ok_or_else(over)? {
-                Slice::Some(slice) => out.slice(&slice)?,
-                Slice::Last(slice) => {
-                    out.slice(&slice)?;
-                    break;
-                }
-                Slice::Void => return Err(io::ErrorKind::Interrupted.into()),
-            }
-        }
-    }
+
+    let mut origin = Basis::Synced;
     if with_records {
-        out.slice(
-            &run.step(|protocol, now| protocol.closing_slice(now))
-                .ok_or_else(over)?,
-        )?;
+        origin = run.basis();
+        write_records(&mut writer, run)?;
     }
+
     // Last, so that the clock covers all records and a run that ends meanwhile leaves no valid
     // file.
-    let (epoch, clock) = run.read_core(Protocol::epoch_and_clock).ok_or_else(over)?;
-    let seen =
-        |absence: Duration| written_ms.saturating_sub(absence.as_secs().saturating_mul(1_000));
-    let peers = run
-        .peers
-        .all()
-        .into_iter()
-        .map(|(peer, absence)| (peer, seen(absence)))
-        .collect();
-    out.finish(
-        &StateSummary {
-            cluster: run.cluster.clone(),
-            epoch,
-            clock,
-            written_ms,
-            peers,
-        },
-        basis,
-    )
+    let (epoch, clock) = run
+        .read_core(Protocol::epoch_and_clock)
+        .ok_or_else(stopped_error)?;
+
+    let summary = StateSummary {
+        cluster: run.cluster.clone(),
+        epoch,
+        clock,
+        written_ms,
+        peers: peers_last_seen(run, written_ms),
+    };
+    writer.finish(&summary, origin)
+}
+
+fn write_records<W: Write>(writer: &mut StateWriter<W>, run: &Running) -> io::Result<()> {
+    let types = run
+        .read_core(Protocol::kept_types)
+        .ok_or_else(stopped_error)?;
+    for state_type in types {
+        write_type(writer, run, &state_type)?;
+    }
+
+    let closing_slice = run.step(|protocol, now| protocol.closing_slice(now));
+    writer.slice(&closing_slice.ok_or_else(stopped_error)?)
+}
+
+/// Writes the records of one type, taking the core's lock once for each slice.
+fn write_type<W: Write>(
+    writer: &mut StateWriter<W>,
+    run: &Running,
+    state_type: &StateType,
+) -> io::Result<()> {
+    let mut progress = Written::default();
+    loop {
+        run.give_way();
+        let slice =
+            run.step(|protocol, now| protocol.snapshot_slice(state_type, &mut progress, now));
+
+        match slice.ok_or_else(stopped_error)? {
+            Slice::Some(slice) => writer.slice(&slice)?,
+            Slice::Last(slice) => return writer.slice(&slice),
+            Slice::Void => return Err(io::ErrorKind::Interrupted.into()),
+        }
+    }
+}
+
+/// Each known peer, with the Unix time in milliseconds at which it was last seen.
+fn peers_last_seen(run: &Running, now_ms: u64) -> Vec<(SocketAddr, u64)> {
+    let peers = run.peers.all().into_iter();
+    peers
+        .map(|(peer, absence)| {
+            let absence_ms = absence.as_secs().saturating_mul(1_000);
+            (peer, now_ms.saturating_sub(absence_ms))
+        })
+        .collect()
+}
+
+fn stopped_error() -> io::Error {
+    io::Error::other("the node has stopped")
 }
 
 impl SavedState {
@@ -270,8 +300,11 @@ impl SavedState {
     /// The use of this state while no peer answers; `None` if it has no records, or only a part of
     /// the cluster's.
     pub(in crate::driver) fn fallback(&self, is_inherited: bool) -> Option<Fallback> {
+        if self.slices.is_empty() {
+            return None;
+        }
+
         match self.basis {
-            _ if self.slices.is_empty() => None,
             Basis::Partial => None,
             Basis::Synced if is_inherited && self.summary.peers.is_empty() => {
                 Some(Fallback::Latest)
@@ -284,17 +317,19 @@ impl SavedState {
     pub(in crate::driver) fn restore(&self, run: &Running) {
         let written_ms = self.summary.written_ms;
         let mut refused = Refused::default();
+
         for slice in &self.slices {
             run.give_way();
-            let taken =
+            let result =
                 run.step(|protocol, now| protocol.restore(slice, written_ms, &mut refused, now));
-            if let Some(Err(fault)) = taken {
+
+            if let Some(Err(error)) = result {
                 tracing::warn!(
-                    target: "phalanx::driver::state_file",
-                    fault = fault.0,
-                    advice = "nothing is lost, since peers supply that part",
-                    "a part of the state file was written by another version"
-                );
+                target: "phalanx::driver::state_file",
+                fault = error.0,
+                                advice = "nothing is lost, since peers supply that part",
+                                "a part of the state file was written by another version"
+                            );
             }
         }
     }
@@ -304,24 +339,22 @@ impl Running {
     /// Adopts an earlier process's peers. This node's downtime does not count towards forgetting
     /// them.
     pub(in crate::driver) fn expect_peers(&self, summary: &StateSummary) {
-        let absence = |seen| Duration::from_millis(summary.written_ms.saturating_sub(seen));
-        self.peers.adopt(
-            summary
-                .peers
-                .iter()
-                .map(|(peer, seen)| (*peer, absence(*seen))),
-        );
+        let absences = summary.peers.iter().map(|&(peer, last_seen_ms)| {
+            let absence_ms = summary.written_ms.saturating_sub(last_seen_ms);
+            (peer, Duration::from_millis(absence_ms))
+        });
+        self.peers.adopt(absences);
     }
 
     /// Remembers the current peers for the next run, and forgets those that left: they have no
     /// state to offer.
     pub(in crate::driver) fn note_peers(&self) {
-        let Some((peers, left)) =
-            self.read_core(|core| (core.peer_addresses(), core.left_addresses()))
-        else {
+        let addresses = self.read_core(|core| (core.peer_addresses(), core.left_addresses()));
+        let Some((peers, left_peers)) = addresses else {
             return;
         };
-        self.peers.remove(|peer| left.contains(peer));
+
+        self.peers.remove(|peer| left_peers.contains(peer));
         self.peers.see(&peers, self.run_id, self.uptime());
     }
 
@@ -342,52 +375,58 @@ impl Running {
 
 /// Writes the file whenever something has changed, until the run ends.
 pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: Weak<Driver>) {
-    let mut written = None;
-    let mut reported = false;
-    let mut wait = Duration::ZERO;
-    let Some((new_lists, mut looked)) = run
-        .upgrade()
-        .map(|run| (run.saving.lists.changes(), run.clock.now()))
-    else {
+    let Some(first_run) = run.upgrade() else {
         return;
     };
+    let new_lists = first_run.saving.lists.changes();
+    let mut last_check = first_run.clock.now();
+    drop(first_run); // do not keep the run alive while waiting
+
+    let mut last_write = None;
+    let mut has_reported_error = false;
+    let mut delay = Duration::ZERO;
     loop {
-        let _ = timeout(wait, new_lists.notified()).await;
-        let Some(alive) = run.upgrade() else { return };
+        let _ = timeout(delay, new_lists.notified()).await;
+        delay = EVERY;
+
+        let Some(run) = run.upgrade() else { return };
         let Some(file) = driver.upgrade().and_then(|driver| driver.state_file()) else {
             return;
         };
-        alive.note_peers();
-        let Some(hashes) = alive.read_core(Protocol::hashes) else {
+
+        run.note_peers();
+        let Some(hashes) = run.read_core(Protocol::hashes) else {
             return;
         };
-        wait = EVERY;
-        let now = alive.clock.now();
-        if is_clock_set(looked, now) {
-            alive.step(Protocol::handle_clock_step);
+
+        let now = run.clock.now();
+        if is_clock_set(last_check, now) {
+            run.step(Protocol::handle_clock_step);
         }
-        looked = now;
-        let contents = (
-            hashes.0,
-            file.with_records.then(|| (hashes.1, alive.basis())),
-        );
-        let is_saved =
-            written.is_some_and(|(saved, at)| saved == contents && !is_outdated(at, now));
-        let has_fault = alive.saving.is_unread.load(SeqCst) || lock(&alive.saving.fault).is_some();
-        if is_saved && alive.saving.lists.is_empty() && !has_fault {
+        last_check = now;
+
+        // Skip the write if the file on disk is up to date.
+        let records = file.with_records.then(|| (hashes.1, run.basis()));
+        let contents = (hashes.0, records);
+        let is_saved = last_write
+            .is_some_and(|(saved, written_at)| saved == contents && !is_outdated(written_at, now));
+        let has_error = run.saving.is_unread.load(SeqCst) || lock(&run.saving.fault).is_some();
+        if is_saved && run.saving.lists.is_empty() && !has_error {
             continue;
         }
+
         let started_at = clock::monotonic();
-        let result = write(alive, file.clone()).await;
-        wait = EVERY.max(started_at.elapsed() * PAUSE_FACTOR);
+        let result = write(run, file.clone()).await;
+        delay = EVERY.max(started_at.elapsed() * PAUSE_FACTOR);
+
         match result {
             Ok(()) => {
-                written = Some((contents, now));
-                reported = false;
+                last_write = Some((contents, now));
+                has_reported_error = false;
             }
-            Err(error) if reported || error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if has_reported_error || error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
-                reported = true;
+                has_reported_error = true;
                 if let Some(driver) = driver.upgrade() {
                     driver.report_state_file_fault(file.fault(&error));
                 }
@@ -401,28 +440,41 @@ fn is_outdated(written_at: Now, now: Now) -> bool {
     now.time.since(written_at.time) >= REFRESH || is_clock_set(written_at, now)
 }
 
+/// Whether the wall clock was set between two readings.
 fn is_clock_set(before: Now, now: Now) -> bool {
-    let wall = |of: Now| Duration::from_millis(of.wall_ms);
     // On paused time the two clocks always differ.
-    core_clock::paused().is_none()
-        && (wall(before) + now.time.since(before.time)).abs_diff(wall(now)) >= CLOCK_STEP
+    if core_clock::paused().is_some() {
+        return false;
+    }
+
+    let expected = Duration::from_millis(before.wall_ms) + now.time.since(before.time);
+    let actual = Duration::from_millis(now.wall_ms);
+    expected.abs_diff(actual) >= CLOCK_STEP
 }
 
 /// Writes the file on the blocking pool.
 pub(in crate::driver) async fn write(run: Arc<Running>, file: StateFile) -> io::Result<()> {
-    let writing = move || {
-        let written = file.write(&run);
-        if !is_interrupted(&written) {
-            *lock(&run.saving.fault) = written
-                .as_ref()
-                .err()
-                .map(|error| format!("{} cannot be written: {error}", file.path.display()));
-        }
-        written
-    };
-    spawn_blocking(writing)
+    spawn_blocking(move || write_and_track_error(&run, &file))
         .await
         .unwrap_or_else(|error| Err(io::Error::other(error)))
+}
+
+/// Writes the file, and stores the reason for a failure in the run.
+fn write_and_track_error(run: &Running, file: &StateFile) -> io::Result<()> {
+    let result = file.write(run);
+    if is_interrupted(&result) {
+        return result;
+    }
+
+    let reason = match &result {
+        Ok(()) => None,
+        Err(error) => Some(format!(
+            "{} cannot be written: {error}",
+            file.path.display()
+        )),
+    };
+    *lock(&run.saving.fault) = reason;
+    result
 }
 
 /// Whether the records have changed in a way that calls for another write.
@@ -432,7 +484,7 @@ fn is_interrupted(result: &io::Result<()>) -> bool {
         .is_err_and(|error| error.kind() == io::ErrorKind::Interrupted)
 }
 
-/// Waits for a write in progress; `None` if it takes longer than `limit`.
+/// Waits for a write in progress; `None` if it takes longer than `timeout`.
 pub(in crate::driver) fn lock_within(
     writing: &Mutex<()>,
     timeout: Duration,
@@ -466,11 +518,22 @@ impl Driver {
         let Some(file) = self.state_file().filter(|file| file.with_records) else {
             return Ok(());
         };
-        // A file that is written before the old one is loaded would lack its records.
+
+        // A file that is written before the old one is loaded would be missing its records.
         let run = self.run().filter(|run| run.saving.is_restored.load(SeqCst));
         let run = run.ok_or("the node does not run")?;
-        while is_interrupted(&write(Arc::clone(&run), file.clone()).await) {}
-        self.save_fault().map_or(Ok(()), Err)
+
+        loop {
+            let result = write(Arc::clone(&run), file.clone()).await;
+            if !is_interrupted(&result) {
+                break;
+            }
+        }
+
+        match self.save_fault() {
+            Some(reason) => Err(reason),
+            None => Ok(()),
+        }
     }
 
     /// With `persist-state`, the reason why a restart would lose records.
@@ -478,6 +541,7 @@ impl Driver {
     pub(crate) fn save_fault(&self) -> Option<String> {
         let file = self.state_file().filter(|file| file.with_records)?;
         let run = self.run()?;
+
         if run.saving.is_unread.load(SeqCst) {
             return Some(format!(
                 "{} could not be read, and so is not replaced",
@@ -495,6 +559,7 @@ impl Driver {
                       it or restart the node",
             "cannot use the state file"
         );
+
         self.publish_own(EventKind::StateFileFault, EventData::Reason(reason));
     }
 }

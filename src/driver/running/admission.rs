@@ -16,24 +16,25 @@ impl Running {
     ) -> Result<Option<NodeId>, Error> {
         let transport = self.transport().ok_or(Error::NotRunning)?;
         let result = transport.dial_seed_within(address, timeout).await;
-        if let Some(at) = result.as_ref().err().and_then(incumbent) {
-            *lock(&self.incumbent) = Some(at);
+        if let Err(error) = &result
+            && let Some(address) = incumbent(error)
+        {
+            *lock(&self.incumbent) = Some(address);
         }
+
         let peer = result?;
         if peer == self.node_id {
             return Ok(None);
         }
+
         self.is_admitted.store(true, Relaxed);
         Ok(Some(peer))
     }
 
     /// Waits for the first connection to a peer.
     pub(in crate::driver) async fn met(&self) {
-        let _ = self
-            .is_connected
-            .subscribe()
-            .wait_for(|is_connected| *is_connected)
-            .await; // `self` owns the sender
+        let mut receiver = self.is_connected.subscribe();
+        let _ = receiver.wait_for(|is_connected| *is_connected).await; // `self` owns the sender
     }
 
     /// The address of another live process with this node's id, unless some seed has admitted us.
@@ -56,8 +57,12 @@ pub(in crate::driver) fn incumbent(error: &Error) -> Option<String> {
     if *code != CloseCode::DUPLICATE_ID.0 {
         return None;
     }
-    let at = reason
+
+    let address = reason
         .rsplit_once(" at ")
-        .and_then(|(_, at)| at.parse::<SocketAddr>().ok());
-    Some(at.map_or_else(|| "an unknown address".into(), |at| at.to_string()))
+        .and_then(|(_, address)| address.parse::<SocketAddr>().ok());
+    match address {
+        Some(address) => Some(address.to_string()),
+        None => Some("an unknown address".into()),
+    }
 }

@@ -42,24 +42,27 @@ impl Driver {
     ) -> Result<(R, Confirmation<'_>), Error> {
         let run = self.run_for_command().ok_or(Error::NotRunning)?;
 
-        let step = |core: &mut Core, now| {
-            let written = write(&mut core.protocol, now)?;
-            let is_removal = core.protocol.as_store().has_tombstone(state_type, key);
-            let confirmation = Confirmation {
-                driver: self,
-                run_id: run.run_id,
-                result: core.confirm(state_type, key, timeout, now),
-                is_removal,
-            };
-            Ok((written, confirmation))
-        };
-        run.step_if(|core| !core.is_sealed, step)
-            .ok_or(Error::NotRunning)?
+        let result = run.step_if(
+            |core| !core.is_sealed,
+            |core, now| {
+                let written = write(&mut core.protocol, now)?;
+
+                let is_removal = core.protocol.as_store().has_tombstone(state_type, key);
+                let confirmation = Confirmation {
+                    driver: self,
+                    run_id: run.run_id,
+                    result: core.confirm(state_type, key, timeout, now),
+                    is_removal,
+                };
+                Ok((written, confirmation))
+            },
+        );
+        result.ok_or(Error::NotRunning)?
     }
 }
 
 impl Core {
-    /// Starts a confirmation. Its result arrives within `limit`, unless the run ends.
+    /// Starts a confirmation. Its result arrives within `timeout`, unless the run ends.
     fn confirm(
         &mut self,
         state_type: &StateType,
@@ -75,9 +78,10 @@ impl Core {
 
         let (sender, receiver) = oneshot::channel();
         self.last_ticket += 1;
-        self.tickets.insert(self.last_ticket, sender);
-        self.protocol
-            .confirm(state_type, key, timeout, self.last_ticket, now);
+        let ticket = self.last_ticket;
+        self.tickets.insert(ticket, sender);
+
+        self.protocol.confirm(state_type, key, timeout, ticket, now);
         Ok(receiver)
     }
 }
@@ -89,7 +93,7 @@ impl Confirmation<'_> {
             return self.holders_of_last_write().await;
         }
 
-        // Only a node with the tombstone is known to lack the record.
+        // Only a node with the tombstone is known not to have the record.
         let Spread { reached, missing } = self.holders_of_last_write().await?.into();
         Ok(Holders {
             lacking: reached,

@@ -1,4 +1,4 @@
-//! Puts a new certificate, new roots or new CRLs in force, for the core and the transport at once.
+//! Applies a new certificate, new roots or new CRLs to the core and the transport together.
 
 use super::Running;
 use crate::{
@@ -43,17 +43,18 @@ impl Running {
         let Some(transport) = self.transport() else {
             return Ok(0);
         };
-        let successor = self
-            .crypto
-            .in_force
-            .successor(identity, policy, clock::wall_now())?;
+
+        let credentials = &self.crypto.in_force;
+        let successor = credentials.successor(identity, policy, clock::wall_now())?;
         let lists = reload::lists_of(identity);
+
         self.step(|protocol, now| {
             // In the same step, or a record signed in between would name the old certificate.
-            self.crypto.in_force.replace(successor);
+            credentials.replace(successor);
             protocol.take_lists(lists, now);
             after_switch(protocol, now);
         });
+
         Ok(transport.judge_again())
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::HashMap,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU64},
@@ -22,7 +22,7 @@ use super::{
 #[cfg(feature = "metrics")]
 use crate::metrics::Meter;
 use crate::{
-    Error, Identity,
+    Config, Error, Identity, NodeId,
     driver::{
         Driver,
         core_clock::CoreClock,
@@ -36,16 +36,16 @@ use crate::{
     },
     identity::InForce,
     net::{NetConfig, Transport, TransportHost},
-    proto::{CoreCrypto, Now, Protocol, Time},
+    proto::{CoreCrypto, Now, Protocol, Time, revocation_lists::List},
     util::{clock, step_lock::StepLock},
 };
 
-/// Revocation lists from peers that may wait for verification, at most 16 MiB each.
+/// The maximum number of peers' revocation lists that wait for verification, at most 16 MiB each.
 const LISTS_WAITING_MAX: usize = 4;
 
 impl Running {
-    /// Binds the socket and starts the core on the current runtime, which `runtime::check` must
-    /// have checked.
+    /// Binds the socket and starts the core on the current runtime, which `runtime_check::check`
+    /// must have checked.
     pub(in crate::driver) fn open(
         driver: &Arc<Driver>,
         run_id: u64,
@@ -58,6 +58,7 @@ impl Running {
         let runtime = Handle::try_current().map_err(|_| Error::NoRuntime)?;
         let setup = driver.setup();
         let config = &setup.config;
+
         let policy = config.tls.policy();
         identity.check_usable(policy, clock::wall_now())?;
         identity.check_zone(config.zone.as_deref())?; // it may differ from the configured identity
@@ -66,12 +67,8 @@ impl Running {
             in_force: credentials.clone(),
             key: Mutex::default(),
         });
-        let mut bind = config.bound();
-        if bind.port() == 0
-            && let Some(port) = port
-        {
-            bind.set_port(port);
-        }
+
+        let bind = bind_address(config, port);
         let net = NetConfig {
             bind,
             cluster: identity.cluster_name().into(),
@@ -79,13 +76,16 @@ impl Running {
             max_connections: config.max_connections,
             has_zone: config.zone.is_some(),
         };
+
         let clock = CoreClock::new();
         let transport = Transport::bind(net.clone(), credentials, host)?;
         let bound = transport.local_address();
+
         let advertised = match setup.checked.advertise.as_ref().zip(advertised) {
             Some((advertise, ip)) => advertise.at(ip, bound),
             None => routes::at_start(bound, &setup.checked.seeds),
         };
+
         let settings = driver.protocol_config(net.cluster.clone(), advertised, epoch);
         let signs_nothing = settings.signs_nothing();
         let mut protocol = Protocol::new(
@@ -110,6 +110,7 @@ impl Running {
             #[cfg(feature = "metrics")]
             longest: [0; crate::proto::QUEUES],
         };
+
         let run = Arc::new_cyclic(|this| Self {
             this: this.clone(),
             driver: Arc::downgrade(driver),
@@ -148,18 +149,40 @@ impl Running {
             cluster: net.cluster,
             epoch,
         });
-        run.spawn(run_timer(RuntimeGuard(Arc::downgrade(&run))));
-        run.spawn(reload::judge_lists(Arc::downgrade(driver), list_receiver));
-        run.spawn(reload::take_authorities(
-            Arc::downgrade(driver),
-            Arc::clone(run.crypto.in_force.shown()),
-        ));
+
+        run.spawn_initial_tasks(driver, list_receiver);
         Ok(run)
+    }
+
+    fn spawn_initial_tasks(
+        self: &Arc<Self>,
+        driver: &Arc<Driver>,
+        lists: mpsc::Receiver<(NodeId, List)>,
+    ) {
+        self.spawn(run_timer(RuntimeGuard(Arc::downgrade(self))));
+        self.spawn(reload::judge_lists(Arc::downgrade(driver), lists));
+
+        let authorities = Arc::clone(self.crypto.in_force.shown());
+        self.spawn(reload::take_authorities(
+            Arc::downgrade(driver),
+            authorities,
+        ));
     }
 }
 
-/// Gives a new core what outlasts a run: the listeners, the clocks, and the identity's lists and
-/// validity.
+/// The configured address. If that leaves the port to the system, a previous process's is reused.
+fn bind_address(config: &Config, previous_port: Option<u16>) -> SocketAddr {
+    let mut address = config.bound();
+    if address.port() == 0
+        && let Some(port) = previous_port
+    {
+        address.set_port(port);
+    }
+    address
+}
+
+/// Gives a new core the state that outlasts a run: the listeners, the clocks, and the identity's
+/// lists and validity.
 fn prepare_core(protocol: &mut Protocol, driver: &Driver, identity: &Identity, now: Now) {
     driver.map_queues().note_new_store();
     protocol.set_listeners(driver.audience());

@@ -6,7 +6,7 @@ use super::{Core, Running};
 use crate::{
     ProbeOutcome,
     driver::{Driver, TableInput, delivery::operator_writes, monitoring::log},
-    proto::Output,
+    proto::{Output, Protocol},
     types::error::OneLine,
     util::{
         clock, debug_log,
@@ -22,58 +22,77 @@ impl Running {
     pub(super) fn settle(&self, core: &mut Core) -> DeferredLogs<'_> {
         let mut after_unlock = DeferredLogs::default();
         if let Some(driver) = self.driver.upgrade() {
-            let presence = core.protocol.presence_revision();
-            let has_member_news = core.presence != presence;
-            if has_member_news {
-                core.presence = presence;
-                // Before the outputs, so that the snapshot has an event's change, and tables see a
-                // node revive before they see its records.
-                driver
-                    .lifecycle
-                    .update_members(self.run_id, |before| core.protocol.live_members(before));
-                driver.watchers.notify_tables(&TableInput::Members);
-            }
-            while let Some(output) = core.protocol.poll_output() {
-                self.perform(core, &driver, output, &mut after_unlock);
-            }
-            if has_member_news {
-                // After the outputs, so that this node's entries have moved to a new epoch before
-                // the old one is hidden.
-                driver.map_queues().note_members();
-            }
+            self.perform_all(core, &driver, &mut after_unlock);
+
             // Never the last reference, whose drop would lock again: the caller holds a handle or
             // the run.
             drop(driver);
         }
-        if self.waiting.receiver_count() > 0 {
-            let (_, waiting) = core.protocol.written_and_waiting();
-            self.waiting.send_if_modified(|oldest| {
-                let has_changed = *oldest != waiting;
-                *oldest = waiting;
-                has_changed
-            });
+
+        self.publish_oldest_unsent(&core.protocol);
+        if let Some(result) = self.crypto.take_news() {
+            after_unlock.push(move || log_signing_result(result));
         }
-        if let Some(news) = self.crypto.take_news() {
-            after_unlock.push(move || match news {
-                Ok(()) => tracing::info!(target: "phalanx::driver::running", "the private key signs again"),
-                Err(error) => tracing::warn!(
-                    target: "phalanx::driver::running",
-                    error = %OneLine(&error),
-                    advice = "check the signing device, and that the certificate matches its key",
-                    "the private key refuses to sign"
-                ),
-            });
-        }
-        let next = core.protocol.poll_timeout();
-        if core.armed != next {
-            core.armed = next;
-            let deadline = next.and_then(|next| self.clock.instant(next));
-            clock::move_timer(
-                core.alarm.as_mut(),
-                deadline.unwrap_or_else(|| clock::monotonic() + ALARM_MAX),
-            );
-        }
+
+        self.rearm_timer(core);
         after_unlock
+    }
+
+    /// Performs the pending outputs, and publishes any change of the members.
+    fn perform_all<'a>(
+        &'a self,
+        core: &mut Core,
+        driver: &Driver,
+        after_unlock: &mut DeferredLogs<'a>,
+    ) {
+        let revision = core.protocol.presence_revision();
+        let have_members_changed = core.presence != revision;
+
+        // Before the outputs, so that the snapshot has an event's change, and tables see a node
+        // revive before they see its records.
+        if have_members_changed {
+            core.presence = revision;
+            let lifecycle = &driver.lifecycle;
+            lifecycle.update_members(self.run_id, |previous| core.protocol.live_members(previous));
+            driver.watchers.notify_tables(&TableInput::Members);
+        }
+
+        while let Some(output) = core.protocol.poll_output() {
+            self.perform(core, driver, output, after_unlock);
+        }
+
+        // After the outputs, so that this node's entries have moved to a new epoch before the old
+        // one is hidden.
+        if have_members_changed {
+            driver.map_queues().note_members();
+        }
+    }
+
+    /// Updates the number of the oldest local write in the outbox, if anybody waits for it.
+    fn publish_oldest_unsent(&self, protocol: &Protocol) {
+        if self.waiting.receiver_count() == 0 {
+            return;
+        }
+
+        let (_, oldest_unsent) = protocol.written_and_waiting();
+        self.waiting.send_if_modified(|published| {
+            let has_changed = *published != oldest_unsent;
+            *published = oldest_unsent;
+            has_changed
+        });
+    }
+
+    fn rearm_timer(&self, core: &mut Core) {
+        let next_timeout = core.protocol.poll_timeout();
+        if core.armed == next_timeout {
+            return;
+        }
+        core.armed = next_timeout;
+
+        let deadline = next_timeout
+            .and_then(|time| self.clock.instant(time))
+            .unwrap_or_else(|| clock::monotonic() + ALARM_MAX);
+        clock::move_timer(core.alarm.as_mut(), deadline);
     }
 
     #[expect(clippy::too_many_lines, reason = "one arm for each output")]
@@ -113,7 +132,7 @@ impl Running {
             }
             Output::OldState(age) => after_unlock.push(move || log::old_state(&self.node_id, age)),
             Output::Orders(change) => {
-                after_unlock.push(move || log::orders(&self.node_id, &change))
+                after_unlock.push(move || log::orders(&self.node_id, &change));
             }
             Output::Decided(decision) => {
                 if debug_log::is_on() {
@@ -223,5 +242,20 @@ impl Running {
                 self.leave_spread.send_replace(true);
             }
         }
+    }
+}
+
+/// Logs that the private key has begun to fail, or works again.
+fn log_signing_result(result: Result<(), String>) {
+    match result {
+        Ok(()) => {
+            tracing::info!(target: "phalanx::driver::running", "the private key signs again");
+        }
+        Err(error) => tracing::warn!(
+            target: "phalanx::driver::running",
+            error = %OneLine(&error),
+            advice = "check the signing device, and that the certificate matches its key",
+            "the private key refuses to sign"
+        ),
     }
 }

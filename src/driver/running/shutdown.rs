@@ -11,29 +11,33 @@ use crate::{proto::Protocol, util::sync::lock, wire::CloseCode};
 const LEAVE_MAX: Duration = Duration::from_millis(2_500);
 
 impl Running {
-    /// Spreads the leave, then closes every connection.
+    /// Disseminates the leave, then closes every connection.
     pub(in crate::driver) async fn leave(&self) {
-        let mut spread = self.leave_spread.subscribe();
-        if self.step(Protocol::leave).is_none() {
+        let mut is_disseminated = self.leave_spread.subscribe();
+        let has_left = self.step(Protocol::leave).is_some();
+        if !has_left {
             return;
         }
-        if timeout(LEAVE_MAX, spread.wait_for(|spread| *spread))
-            .await
-            .is_err()
-        {
+
+        let acknowledgement = is_disseminated.wait_for(|is_set| *is_set);
+        let has_timed_out = timeout(LEAVE_MAX, acknowledgement).await.is_err();
+        if has_timed_out {
             tracing::warn!(
                 target: "phalanx::driver::running",
                 advice = "check the network if this happens at every stop",
                 "no peer acknowledged the leave; peers will detect it as a failure"
             );
         }
-        if self.read_core(Protocol::oldest_to_sign).flatten().is_some() {
+
+        let oldest_unsigned = self.read_core(Protocol::oldest_to_sign).flatten();
+        if oldest_unsigned.is_some() {
             tracing::warn!(
                 target: "phalanx::driver::running",
                 advice = "peers lack them; write with `broadcast_many_flushed`, or set persist-state",
                 "stopping with records that the key has not signed"
             );
         }
+
         if let Some(transport) = self.transport() {
             transport.shutdown(CloseCode::LEFT, "left").await;
         }
@@ -45,9 +49,11 @@ impl Running {
         // First, so that `RuntimeGuard` does not mistake this for a runtime shutdown.
         let tasks = lock(&self.tasks).take();
         let core = self.core.lock().take();
+
         for task in tasks.into_iter().flatten() {
             task.abort();
         }
+
         if let Some(core) = core {
             core.transport.halt(); // a task may still hold it
             if let Some(driver) = self.driver() {
@@ -58,14 +64,16 @@ impl Running {
     }
 
     /// Yields the node to another process. State stays readable, but nothing is sent or received.
-    /// If the socket stays open, it answers echoes as a stranger, so that peers admit the
+    /// If the socket stays open, it answers echoes as an unrelated node, so that peers admit the
     /// successor.
     #[cfg(unix)]
     pub(in crate::driver) fn retire(&self, frees_port: bool) {
         self.has_retired.store(true, Relaxed);
+
         for task in lock(&self.tasks).take().into_iter().flatten() {
             task.abort();
         }
+
         if let Some(transport) = self.transport()
             && frees_port
         {

@@ -29,6 +29,7 @@ impl Drop for RuntimeGuard {
         if was_killed {
             return;
         }
+
         let Some(driver) = run.driver() else { return };
         if driver.status() != Status::Stopping {
             run.note_peers();
@@ -51,16 +52,17 @@ pub(super) async fn run_timer(guard: RuntimeGuard) {
 impl Running {
     /// Whether the runtime has stopped running the node's tasks.
     pub(in crate::driver) fn is_stalled(&self) -> bool {
-        let due = self.read_core(Protocol::poll_timeout).flatten();
-        due.is_some_and(|due| self.clock.now().time.since(due) > STALLED)
+        let deadline = self.read_core(Protocol::poll_timeout).flatten();
+        deadline.is_some_and(|deadline| self.clock.now().time.since(deadline) > STALLED)
     }
 
-    /// Polls the timer. Yields `true` when it rings, and `false` once the run has ended.
+    /// Polls the timer. Yields `true` when it fires, and `false` once the run has ended.
     fn poll_alarm(&self, cx: &mut Context<'_>) -> Poll<bool> {
         let mut slot = self.core.lock();
         let Some(core) = slot.as_mut() else {
             return Poll::Ready(false);
         };
+
         ready!(core.alarm.as_mut().poll(cx));
         core.armed = None;
         Poll::Ready(true)

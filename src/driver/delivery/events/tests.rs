@@ -40,8 +40,10 @@ fn events_before_the_first_start_are_delivered_at_it() {
     let _subscription = subscribers.subscribe(Box::new(move |event: &ClusterEvent| {
         sender.send(event.kind).unwrap();
     }));
+
     subscribers.publish(event(EventKind::SyncSwitched));
     assert!(received.try_recv().is_err());
+
     threads.begin().unwrap();
     subscribers.begin();
     assert_eq!(
@@ -55,13 +57,14 @@ fn a_callback_gets_events_in_order_on_a_thread_of_its_own() {
     let subscribers = subscribers();
     let (sender, received) = mpsc::channel();
     let _subscription = subscribers.subscribe(Box::new(move |event| {
-        sender
-            .send((std::thread::current().id(), event.clone()))
-            .unwrap();
+        let thread = std::thread::current().id();
+        sender.send((thread, event.clone())).unwrap();
     }));
+
     for number in 0..100 {
         subscribers.publish(reason(number));
     }
+
     for number in 0..100 {
         let (thread, event) = received.recv_timeout(LIMIT).unwrap();
         assert_ne!(thread, std::thread::current().id());
@@ -71,30 +74,31 @@ fn a_callback_gets_events_in_order_on_a_thread_of_its_own() {
 
 #[tokio::test(start_paused = true)]
 async fn where_there_are_no_threads_one_is_asked_for_once_a_second_for_all() {
-    static ASKED: AtomicU64 = AtomicU64::new(0);
-    let threads = Threads::new(|_, job| match ASKED.fetch_add(1, SeqCst) {
+    static SPAWN_ATTEMPTS: AtomicU64 = AtomicU64::new(0);
+    let threads = Threads::new(|_, job| match SPAWN_ATTEMPTS.fetch_add(1, SeqCst) {
         ..3 => Err(io::Error::other("none left")),
         _ => std::thread::Builder::new().spawn(job).map(drop),
     });
     threads.begin().unwrap();
     let subscribers = Subscribers::<ClusterEvent>::new(Arc::new(threads));
+
     let (sender, received) = mpsc::channel();
-    let subscriber = || Subscriber {
-        queue: BoundedQueue::with_capacity(FEED_LEN_MAX),
-        callback: Box::new({
-            let sender = sender.clone();
-            move |_: &ClusterEvent| sender.send(()).unwrap()
-        }),
-        has_thread: AtomicBool::new(false),
-    };
     for _ in 0..10 {
-        subscribers.add(Reader::Callback(Arc::new(subscriber())));
+        let sender = sender.clone();
+        let subscriber = Subscriber {
+            queue: BoundedQueue::with_capacity(FEED_LEN_MAX),
+            callback: Box::new(move |_: &ClusterEvent| sender.send(()).unwrap()),
+            has_thread: AtomicBool::new(false),
+        };
+        subscribers.add(Reader::Callback(Arc::new(subscriber)));
     }
+
     for number in 0..30 {
         subscribers.publish(reason(number));
         tokio::time::advance(Duration::from_millis(100)).await;
     }
-    assert_eq!(ASKED.load(SeqCst), 3);
+    assert_eq!(SPAWN_ATTEMPTS.load(SeqCst), 3);
+
     subscribers.publish(reason(30));
     for _ in 0..10 * 31 {
         received.recv_timeout(LIMIT).unwrap();
@@ -103,18 +107,20 @@ async fn where_there_are_no_threads_one_is_asked_for_once_a_second_for_all() {
 
 #[test]
 fn a_callback_that_panics_is_called_for_the_next_event() {
-    struct Bomb;
-    impl Drop for Bomb {
+    struct PanicsOnDrop;
+    impl Drop for PanicsOnDrop {
         fn drop(&mut self) {
             panic!("in the drop of a payload");
         }
     }
+
     let subscribers = subscribers();
     let (sender, received) = mpsc::channel();
     let _subscription = subscribers.subscribe(Box::new(move |event| match event.kind {
-        EventKind::NodeDead => std::panic::panic_any(Bomb),
+        EventKind::NodeDead => std::panic::panic_any(PanicsOnDrop),
         kind => sender.send(kind).unwrap(),
     }));
+
     for kind in [
         EventKind::NodeDead,
         EventKind::NodeDead,
@@ -122,6 +128,7 @@ fn a_callback_that_panics_is_called_for_the_next_event() {
     ] {
         subscribers.publish(event(kind));
     }
+
     assert_eq!(received.recv_timeout(LIMIT).unwrap(), EventKind::NodeJoin);
     assert_eq!(subscribers.panics(), 2);
 }
@@ -130,6 +137,7 @@ fn a_callback_that_panics_is_called_for_the_next_event() {
 fn a_callback_that_blocks_misses_an_exact_number_and_harms_no_other() {
     let subscribers = subscribers();
     let (entered, gate) = (Arc::new(Barrier::new(2)), Arc::new(Barrier::new(2)));
+
     let (sender, received) = mpsc::channel();
     let barriers = [Arc::clone(&entered), Arc::clone(&gate)];
     let is_first_call = AtomicBool::new(true);
@@ -142,12 +150,14 @@ fn a_callback_that_blocks_misses_an_exact_number_and_harms_no_other() {
         sender.send(event.data.clone()).unwrap();
     }));
     let mut quick_stream = subscribers.stream(|_| true);
+
     subscribers.publish(reason(0));
     entered.wait();
     for number in 1..=FEED_LEN_MAX + 7 {
         subscribers.publish(reason(number));
         while quick_stream.next().now_or_never().is_some() {}
     }
+
     gate.wait();
     let event_data: Vec<_> = (0..=FEED_LEN_MAX + 1)
         .map(|_| received.recv_timeout(LIMIT).unwrap())
@@ -172,11 +182,13 @@ fn unsubscribing_from_within_the_callback_ends_the_calls() {
         sender.send(()).unwrap();
     }));
     *lock(&slot) = Some(subscription);
+
     for _ in 0..10 {
         subscribers.publish(event(EventKind::NodeJoin));
     }
+
     received.recv_timeout(LIMIT).unwrap();
-    // The callback and its sender go with the thread.
+    // The callback and its sender are dropped with the thread.
     assert_eq!(
         received.recv_timeout(LIMIT),
         Err(mpsc::RecvTimeoutError::Disconnected)
@@ -188,13 +200,14 @@ fn a_stream_is_drained_before_it_ends_with_the_cluster() {
     let subscribers = subscribers();
     let mut stream = subscribers.stream(|_| true);
     assert!(stream.next().now_or_never().is_none());
+
     subscribers.publish(event(EventKind::NodeJoin));
     subscribers.close();
-    assert_eq!(
-        stream.next().now_or_never().unwrap().unwrap().kind,
-        EventKind::NodeJoin
-    );
+
+    let drained = stream.next().now_or_never().unwrap().unwrap();
+    assert_eq!(drained.kind, EventKind::NodeJoin);
     assert_eq!(stream.next().now_or_never().unwrap(), None);
+
     let mut late_stream = subscribers.stream(|_| true);
     assert_eq!(late_stream.next().now_or_never().unwrap(), None);
 }
@@ -217,6 +230,7 @@ fn a_subscriber_without_records_is_not_called_for_them() {
             sender.send(event.kind).unwrap();
         }));
     assert!(!subscribers.has_readers());
+
     subscribers.publish(event(EventKind::StateChanged));
     subscribers.publish(event(EventKind::RecordQuarantined));
     assert_eq!(kinds.recv_timeout(LIMIT), Ok(EventKind::RecordQuarantined));

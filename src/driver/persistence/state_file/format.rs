@@ -60,12 +60,12 @@ struct Additions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(in crate::driver) enum Basis {
-    /// The writer was synced, or was of a release that does not say.
+    /// The writer was synced, or its release does not record the origin.
     #[default]
     Synced,
-    /// The writer was not synced, but had restored a whole state.
+    /// The writer was not synced, but had restored a complete state.
     Restored,
-    /// The writer never had the cluster's whole state.
+    /// The writer never had the cluster's complete state.
     #[serde(other)]
     Partial,
 }
@@ -77,7 +77,7 @@ impl Basis {
     }
 }
 
-/// An optional part, and its place among all parts of its slice.
+/// An optional part, and its position among all parts of its slice.
 #[derive(Serialize, Deserialize)]
 struct OptionalPart {
     slice: usize,
@@ -116,6 +116,7 @@ impl<W: Write> StateWriter<W> {
 
     pub(super) fn slice(&mut self, slice: &Bytes) -> io::Result<()> {
         let parts = codec::parts(slice).map_err(|Malformed(reason)| io::Error::other(reason))?;
+
         let mut required = Packet::new();
         for (position, (kind, body)) in parts.into_iter().enumerate() {
             if kind < OPTIONAL_FROM {
@@ -131,6 +132,7 @@ impl<W: Write> StateWriter<W> {
                 });
             }
         }
+
         self.slices += 1;
         self.frame(&required.into_bytes())
     }
@@ -141,9 +143,9 @@ impl<W: Write> StateWriter<W> {
             sections: std::mem::take(&mut self.sections),
             basis: origin,
         };
-        let head =
-            rmp_serde::to_vec_named(&FileHead { summary, additions }).map_err(io::Error::other)?;
-        self.end(&head)
+        let head = FileHead { summary, additions };
+        let encoded = rmp_serde::to_vec_named(&head).map_err(io::Error::other)?;
+        self.end(&encoded)
     }
 
     fn end(mut self, head: &[u8]) -> io::Result<W> {
@@ -170,6 +172,7 @@ pub(in crate::driver) fn parse(file: &Bytes) -> Result<SavedState, &'static str>
     if !file.starts_with(MAGIC) {
         return Err("it is not a state file of this version");
     }
+
     frames(file)
         .and_then(decode)
         .ok_or("it is damaged, or was cut short")
@@ -181,33 +184,36 @@ fn frames(file: &Bytes) -> Option<Vec<Bytes>> {
     if SipHasher13::new().hash(hashed).to_be_bytes() != *hash {
         return None;
     }
+
     let mut remaining = hashed.strip_prefix(MAGIC)?;
     let mut frames = Vec::new();
     while remaining != END {
-        let (len, after) = remaining.split_first_chunk()?;
-        let (frame, after) =
-            after.split_at_checked(usize::try_from(u32::from_be_bytes(*len)).ok()?)?;
+        let (len, after_len) = remaining.split_first_chunk()?;
+        let len = usize::try_from(u32::from_be_bytes(*len)).ok()?;
+
+        let (frame, after_frame) = after_len.split_at_checked(len)?;
         frames.push(file.slice_ref(frame));
-        remaining = after;
+        remaining = after_frame;
     }
     Some(frames)
 }
 
 fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
     let head = frames.pop()?;
+    // The first byte of a MessagePack map. A head that is not a map has no additions.
     let is_map = matches!(head.first()?, 0x80..=0x8f | 0xde | 0xdf);
     let additions = if is_map {
         codec::decode(&head).ok()?
     } else {
         Additions::default()
     };
-    for sections in additions
-        .sections
-        .chunk_by(|one, next| one.slice == next.slice)
-    {
+
+    let by_slice = additions.sections.chunk_by(|a, b| a.slice == b.slice);
+    for sections in by_slice {
         let slice = frames.get_mut(sections[0].slice)?;
         *slice = with_optional_parts(slice, sections)?;
     }
+
     Some(SavedState {
         summary: codec::decode(&head).ok()?,
         slices: frames,
@@ -218,11 +224,10 @@ fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
 fn with_optional_parts(slice: &Bytes, optional: &[OptionalPart]) -> Option<Bytes> {
     let mut parts = codec::parts(slice).ok()?;
     for part in optional {
-        parts.insert(
-            part.position.min(parts.len()),
-            (part.kind, part.body.clone()),
-        );
+        let position = part.position.min(parts.len());
+        parts.insert(position, (part.kind, part.body.clone()));
     }
+
     let mut packet = Packet::new();
     for (kind, body) in parts {
         packet.push_raw(kind, &[&body]);
@@ -269,6 +274,7 @@ mod tests {
     fn a_file_that_was_cut_or_changed_is_never_taken_for_whole() {
         let intact = file(&[slice(&[14, 200])]);
         assert_eq!(parse(&intact).unwrap().summary, summary());
+
         for cut in 0..intact.len() {
             assert!(parse(&intact.slice(..cut)).is_err(), "cut at {cut}");
             let mut changed = intact.to_vec();
@@ -286,32 +292,27 @@ mod tests {
         ];
         let file = file(&slices);
         assert_eq!(parse(&file).unwrap().slices, slices);
+
         let mut frames = frames(&file).unwrap();
-        assert_eq!(
-            rmp_serde::from_slice::<StateSummary>(&frames.pop().unwrap()).unwrap(),
-            summary()
-        );
+        let head = frames.pop().unwrap();
+        let decoded: StateSummary = rmp_serde::from_slice(&head).unwrap();
+        assert_eq!(decoded, summary());
         assert_eq!(frames, [slice(&[14, 34]), slice(&[14]), slice(&[])]);
     }
 
     #[test]
     fn only_an_unsynced_writer_states_its_basis_and_earlier_readers_skip_it() {
         for origin in [Basis::Synced, Basis::Restored, Basis::Partial] {
-            let file = StateWriter::new(Vec::new())
-                .unwrap()
-                .finish(&summary(), origin)
-                .unwrap()
-                .into();
+            let writer = StateWriter::new(Vec::new()).unwrap();
+            let file = writer.finish(&summary(), origin).unwrap().into();
             assert_eq!(parse(&file).unwrap().basis, origin);
+
             let head = frames(&file).unwrap().pop().unwrap();
-            assert_eq!(
-                head.windows(5).any(|word| word == b"basis"),
-                origin != Basis::Synced
-            );
-            assert_eq!(
-                rmp_serde::from_slice::<StateSummary>(&head).unwrap(),
-                summary()
-            );
+            let has_origin_field = head.windows(5).any(|word| word == b"basis");
+            assert_eq!(has_origin_field, origin != Basis::Synced);
+
+            let decoded: StateSummary = rmp_serde::from_slice(&head).unwrap();
+            assert_eq!(decoded, summary());
         }
     }
 
@@ -320,6 +321,7 @@ mod tests {
         let mut by_name = rmp_serde::to_vec_named(&summary()).unwrap();
         by_name[0] += 2;
         by_name.extend(b"\xa6format\x03\xa5later\x91\x01");
+
         for head in [by_name, with_more_fields(&summary())] {
             let file = StateWriter::new(Vec::new()).unwrap().end(&head).unwrap();
             assert_eq!(parse(&file.into()).unwrap().summary, summary());

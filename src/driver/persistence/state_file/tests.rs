@@ -1,4 +1,4 @@
-//! Tests of whole nodes that return from their state files, on the in-memory network and paused
+//! Tests of complete nodes that restart from their state files, on the in-memory network and paused
 //! time.
 
 use bytes::Bytes;
@@ -35,16 +35,18 @@ impl Site {
         }
     }
 
+    /// Forms a cluster that has saved a record with a time to live, one without, and a tombstone.
     async fn formed() -> (Self, Vec<Cluster>) {
         let site = Self::new();
         let fleet = site.start(&[1]).await;
         meet(&fleet).await;
-        fleet[0]
-            .write("routes", "lease", &1, WriteOptions::new().with_ttl(HOUR))
-            .unwrap();
+
+        let options = WriteOptions::new().with_ttl(HOUR);
+        fleet[0].write("routes", "lease", &1, options).unwrap();
         fleet[1].broadcast("routes", "kept", &1).unwrap();
         fleet[2].broadcast("routes", "deleted", &1).unwrap();
         fleet[2].remove("routes", "deleted").unwrap();
+
         sleep(2 * EVERY).await;
         (site, fleet)
     }
@@ -66,13 +68,11 @@ impl Site {
     }
 
     async fn node_as(&self, identity: Identity, number: u8, seeds: &[u8]) -> Cluster {
+        let seeds = seeds.iter().map(|seed| address(*seed).to_string());
         let config = Config {
             enabled: true,
             bind_address: address(number).ip(),
-            seeds: seeds
-                .iter()
-                .map(|seed| address(*seed).to_string())
-                .collect(),
+            seeds: seeds.collect(),
             identity: Some(identity),
             state_dir: Some(self.dir.path().into()),
             persist_state: true,
@@ -85,26 +85,9 @@ impl Site {
     async fn cut_power(&self, fleet: Vec<Cluster>, off_ms: i64) {
         drop(fleet);
         sleep(EVERY).await;
+
         for number in 1..=3 {
-            let SavedState {
-                mut summary,
-                slices,
-                basis: origin,
-            } = parse(&fs::read(self.path(number)).unwrap().into()).unwrap();
-            for time in summary
-                .peers
-                .iter_mut()
-                .map(|(_, seen)| seen)
-                .chain([&mut summary.written_ms])
-            {
-                *time = time.saturating_add_signed(-off_ms);
-            }
-            let mut writer =
-                StateWriter::new(fs::File::create(self.path(number)).unwrap()).unwrap();
-            for slice in &slices {
-                writer.slice(slice).unwrap();
-            }
-            writer.finish(&summary, origin).unwrap();
+            backdate(&self.path(number), off_ms);
         }
     }
 
@@ -114,27 +97,51 @@ impl Site {
 
     fn set_switch(&self, is_connected: bool) {
         for number in 1..=3 {
-            self.network
-                .group(address(number), if is_connected { 0 } else { number });
+            let group = if is_connected { 0 } else { number };
+            self.network.group(address(number), group);
         }
     }
 }
 
+/// Moves the times in a state file into the past.
+fn backdate(path: &Path, by_ms: i64) {
+    let mut saved = parse(&fs::read(path).unwrap().into()).unwrap();
+
+    let summary = &mut saved.summary;
+    summary.written_ms = summary.written_ms.saturating_add_signed(-by_ms);
+    for (_, last_seen_ms) in &mut summary.peers {
+        *last_seen_ms = last_seen_ms.saturating_add_signed(-by_ms);
+    }
+
+    let mut writer = StateWriter::new(fs::File::create(path).unwrap()).unwrap();
+    for slice in &saved.slices {
+        writer.slice(slice).unwrap();
+    }
+    writer.finish(&saved.summary, saved.basis).unwrap();
+}
+
 async fn meet(fleet: &[Cluster]) {
-    until("all see all", || {
-        fleet.iter().all(|node| node.cluster_size() == 3)
-    })
-    .await;
+    let is_complete = || fleet.iter().all(|node| node.cluster_size() == 3);
+    until("all see all", is_complete).await;
+}
+
+/// The number of entries in all revocation lists of a node.
+fn revoked_count(node: &Cluster) -> usize {
+    let lists = node.stats().identity.revocation_lists;
+    lists.iter().map(|list| list.entries).sum()
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_file_of_a_quiet_node_is_refreshed_hourly() {
     let site = Site::new();
-    let (_node, path) = (site.node(1, &[]).await, site.path(1));
+    let _node = site.node(1, &[]).await;
+    let path = site.path(1);
     sleep(2 * EVERY).await;
+
     fs::remove_file(&path).unwrap();
     sleep(2 * EVERY).await;
     assert!(!path.exists(), "nothing has changed");
+
     advance(HOUR).await;
     until("it is written", || path.exists()).await;
 }
@@ -160,76 +167,64 @@ fn the_file_is_dated_again_when_the_wall_clock_is_set() {
 #[test]
 fn a_file_of_0_1_0_is_restored_and_unknown_optional_parts_are_skipped() {
     let saved = parse(&Bytes::from_static(include_bytes!("0.1.0.state"))).unwrap();
-    assert_eq!(
-        (saved.summary.cluster.as_str(), saved.summary.peers.len()),
-        ("edge", 1)
-    );
-    let (mut node, now) = (
-        core("a"),
-        Now {
-            wall_ms: saved.summary.written_ms,
-            ..at(0)
-        },
-    );
+    assert_eq!(saved.summary.cluster.as_str(), "edge");
+    assert_eq!(saved.summary.peers.len(), 1);
+
+    let mut node = core("a");
+    let now = Now {
+        wall_ms: saved.summary.written_ms,
+        ..at(0)
+    };
     for slice in &saved.slices {
         let mut extended = Packet::new();
         extended.push(255, &"unknown");
         extended.push_parts(&slice[1..]);
-        node.restore(
-            &extended.into_bytes(),
-            now.wall_ms,
-            &mut Refused::default(),
-            now,
-        )
-        .unwrap();
+
+        let slice = extended.into_bytes();
+        node.restore(&slice, now.wall_ms, &mut Refused::default(), now)
+            .unwrap();
     }
-    let text = |(of, key): (&str, &str)| {
-        Some(node.get(&of.into(), key)?.value.decode::<String>().unwrap())
-    };
-    let texts = [
-        ("routes", "kept"),
-        ("routes", "lease"),
-        ("routes", "gone"),
-        ("signed", "k"),
-    ]
-    .map(text);
-    assert_eq!(
-        texts.each_ref().map(Option::as_deref),
-        [Some("up"), Some("x"), None, Some("v")]
-    );
+
+    for (state_type, key, expected) in [
+        ("routes", "kept", Some("up")),
+        ("routes", "lease", Some("x")),
+        ("routes", "gone", None),
+        ("signed", "k", Some("v")),
+    ] {
+        let record = node.get(&state_type.into(), key);
+        let value = record.map(|record| record.value.decode::<String>().unwrap());
+        assert_eq!(value.as_deref(), expected);
+    }
 }
 
 #[test]
 fn a_damaged_file_is_set_aside_and_one_of_another_cluster_too() {
     let dir = tempfile::tempdir().unwrap();
-    let file = StateFile::of(
-        dir.path(),
-        &NodeId::new("lb-1").unwrap(),
-        true,
-        &Arc::default(),
-    );
+    let node_id = NodeId::new("lb-1").unwrap();
+    let file = StateFile::of(dir.path(), &node_id, true, &Arc::default());
     assert!(file.read("edge").1.is_none(), "none is no fault");
+
     let summary = StateSummary {
         cluster: "core".into(),
         ..StateSummary::default()
     };
-    let foreign_file = StateWriter::new(Vec::new())
-        .unwrap()
-        .finish(&summary, Basis::Synced)
-        .unwrap();
+    let writer = StateWriter::new(Vec::new()).unwrap();
+    let foreign_file = writer.finish(&summary, Basis::Synced).unwrap();
+
     for (contents, expected_text) in [
         (&b"phalanx state 1\ntorn"[..], "damaged"),
         (&foreign_file, "\"core\""),
     ] {
         fs::write(&file.path, contents).unwrap();
         let (saved, error) = file.read("edge");
-        assert!(
-            saved.slices.is_empty()
-                && matches!(error, Some(ReadFault::SetAside(text)) if text.contains(expected_text))
-        );
+
+        assert!(saved.slices.is_empty());
+        assert!(matches!(error, Some(ReadFault::SetAside(text)) if text.contains(expected_text)));
+
         assert_eq!(fs::read(dir.path().join("lb-1.damaged")).unwrap(), contents);
         assert!(!file.path.exists());
     }
+
     assert_eq!(
         fs::read(dir.path().join("lb-1.damaged-1")).unwrap(),
         b"phalanx state 1\ntorn"
@@ -244,10 +239,12 @@ async fn a_file_that_cannot_be_read_is_kept_until_it_is_removed() {
     std::os::unix::fs::symlink(site.path(1), site.path(1)).unwrap();
     #[cfg(not(unix))]
     fs::create_dir(site.path(1)).unwrap();
+
     let node = site.node(1, &[]).await;
     node.broadcast("routes", "k", &1).unwrap();
     sleep(2 * EVERY).await;
     assert!(!fs::symlink_metadata(site.path(1)).unwrap().is_file());
+
     fs::remove_file(site.path(1))
         .or_else(|_| fs::remove_dir(site.path(1)))
         .unwrap();
@@ -259,35 +256,29 @@ async fn a_revocation_list_from_a_peer_is_in_force_after_a_restart_without_peers
     let site = Site::new();
     let mut fleet = vec![site.node(1, &[]).await, site.node(2, &[1]).await];
     let without_list = site.identity(2);
+
     site.authority.revoke(&site.identity(3)).unwrap();
-    let identity = site.identity(1);
-    fleet[0]
-        .reload_identity(identity.with_crl_pem(&site.authority.crl_pem()).unwrap())
-        .unwrap();
+    let with_list = site.identity(1).with_crl_pem(&site.authority.crl_pem());
+    fleet[0].reload_identity(with_list.unwrap()).unwrap();
+
     let path = site.dir.path().join("n2.lists");
     let elapsed = until("it is saved", || path.exists()).await;
     assert!(
         elapsed < EVERY / 2,
         "it does not wait for the next state file: {elapsed:?}"
     );
+
     fleet.clear();
     sleep(EVERY).await;
-    let entries = |node: &Cluster| {
-        node.stats()
-            .identity
-            .revocation_lists
-            .iter()
-            .map(|list| list.entries)
-            .sum::<usize>()
-    };
-    assert_eq!(
-        entries(&site.node_as(without_list.clone(), 2, &[]).await),
-        1
-    );
+    let node = site.node_as(without_list.clone(), 2, &[]).await;
+    assert_eq!(revoked_count(&node), 1);
+    drop(node);
+
     sleep(EVERY).await;
     fs::write(&path, "phalanx lists 1\ntorn").unwrap();
+    let node = site.node_as(without_list.clone(), 2, &[]).await;
     assert_eq!(
-        entries(&site.node_as(without_list.clone(), 2, &[]).await),
+        revoked_count(&node),
         0,
         "a damaged file does not prevent a start"
     );
@@ -298,22 +289,23 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn a_cluster_without_power_for_a_weekend_returns_whole_with_its_state() {
-        // The second clock has lost its time instead.
+        // In the second case, the wall clock has gone backwards instead.
         for (off_ms, expected) in [
             (WEEKEND_MS, [true, false, false]),
             (-WEEKEND_MS, [true, true, false]),
         ] {
             let (site, fleet) = Site::formed().await;
             site.cut_power(fleet, off_ms).await;
+
             let fleet = site.start(&[]).await;
             meet(&fleet).await;
+
             for node in &fleet {
                 node.wait_synced(HOUR).await.unwrap();
-                assert_eq!(
-                    ["kept", "lease", "deleted"]
-                        .map(|key| node.get(&"routes".into(), key).is_some()),
-                    expected
-                );
+
+                let keys = ["kept", "lease", "deleted"];
+                let is_present = keys.map(|key| node.get(&"routes".into(), key).is_some());
+                assert_eq!(is_present, expected);
             }
         }
     }
@@ -324,11 +316,13 @@ mod slow {
             let (site, fleet) = Site::formed().await;
             site.cut_power(fleet, 0).await;
             site.set_switch(false);
+
             let mut fleet = site.start(&[]).await;
             assert!(
                 fleet[0].wait_synced(2 * EVERY).await.is_err(),
                 "it expects its peers"
             );
+
             advance(60 * HOUR).await;
             sleep(3 * EVERY).await;
             if restarts {
@@ -336,6 +330,7 @@ mod slow {
                 fleet = site.start(&[]).await;
             }
             fleet[0].wait_synced(2 * EVERY).await.unwrap();
+
             site.set_switch(true);
             meet(&fleet).await;
         }
