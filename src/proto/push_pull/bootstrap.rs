@@ -60,9 +60,9 @@ impl Bootstrap {
     /// Notes a completed exchange, and returns whether it was more than a repetition.
     pub(super) fn note_exchange(&mut self, peer: NodeId, was_synced: bool) -> bool {
         self.refused.remove(&peer);
-        let before = self.exchanged.insert(peer, was_synced);
-        self.has_joined |= was_synced && before.is_none();
-        before != Some(was_synced)
+        let previous = self.exchanged.insert(peer, was_synced);
+        self.has_joined |= was_synced && previous.is_none();
+        previous != Some(was_synced)
     }
 
     /// Notes an exchange in which orders were refused, and returns whether it was more than a
@@ -207,8 +207,8 @@ impl Protocol {
     }
 
     /// Forbids or allows that this node founds a cluster. It can join one in either case.
-    pub(crate) fn hold_founding(&mut self, is_held: bool) {
-        self.bootstrap.is_founding_held = is_held;
+    pub(crate) fn hold_founding(&mut self, is_forbidden: bool) {
+        self.bootstrap.is_founding_held = is_forbidden;
     }
 
     pub(in crate::proto) fn poll_synced(&mut self) {

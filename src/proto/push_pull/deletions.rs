@@ -54,12 +54,12 @@ impl Deletions {
             .vectors
             .iter()
             .map(|dots| StateType::from(&dots.state_type));
-        !self.types.is_empty() && types.any(|of| self.types.contains(&of))
+        !self.types.is_empty() && types.any(|state_type| self.types.contains(&state_type))
     }
 
     /// Notes records of the peer's delta.
-    pub(super) fn note_sent<K, B>(&mut self, place: &EntryKey, records: &[WireRecord<K, B>]) {
-        if let Some(bypassing) = self.bypassing.get_mut(place) {
+    pub(super) fn note_sent<K, B>(&mut self, entry_key: &EntryKey, records: &[WireRecord<K, B>]) {
+        if let Some(bypassing) = self.bypassing.get_mut(entry_key) {
             *bypassing = bypassing.minus(&dots_of(records.iter()));
         }
     }
@@ -84,14 +84,14 @@ impl Deletions {
     pub(super) fn add(
         &mut self,
         store: &Store,
-        place: EntryKey,
+        entry_key: EntryKey,
         ranges: &Ranges,
     ) -> Result<(), Malformed> {
         let Some((first, last)) = ranges.min().zip(ranges.max()) else {
             return Ok(());
         };
-        let previous = self.last.insert(place.clone(), last);
-        if previous.is_some_and(|before| before >= first) {
+        let previous = self.last.insert(entry_key.clone(), last);
+        if previous.is_some_and(|previous| previous >= first) {
             return Err(Malformed("bygone dots that do not ascend"));
         }
         if self.last.len() > ENTRIES_MAX {
@@ -100,12 +100,12 @@ impl Deletions {
             ));
         }
         self.ranges += ranges.len();
-        self.types.insert(place.0.clone());
-        self.dots.entry(place).or_default().append(ranges);
+        self.types.insert(entry_key.0.clone());
+        self.dots.entry(entry_key).or_default().append(ranges);
         if self.ranges > RANGES_MAX {
             self.ranges = 0;
-            for ((of, source, epoch), ranges) in &mut self.dots {
-                *ranges = store.living(of, source, *epoch, ranges);
+            for ((state_type, source, epoch), ranges) in &mut self.dots {
+                *ranges = store.living(state_type, source, *epoch, ranges);
             }
         }
         Ok(())
@@ -115,20 +115,20 @@ impl Deletions {
     /// them.
     pub(super) fn infer(&mut self, store: &Store, covers: &Covers) {
         for dots in &covers.vectors {
-            let place = dots.entry_key();
-            let Some(bypassing) = self.bypassing.get(&place) else {
+            let entry_key = dots.entry_key();
+            let Some(bypassing) = self.bypassing.get(&entry_key) else {
                 continue;
             };
             let covered = Ranges::from_wire(&dots.ranges).unwrap_or_default();
             let gone = store.living(
-                &place.0,
-                &place.1,
-                place.2,
+                &entry_key.0,
+                &entry_key.1,
+                entry_key.2,
                 &bypassing.intersection(&covered),
             );
             if !gone.is_empty() {
-                self.types.insert(place.0.clone());
-                self.dots.entry(place).or_default().union(&gone);
+                self.types.insert(entry_key.0.clone());
+                self.dots.entry(entry_key).or_default().union(&gone);
             }
         }
     }
@@ -138,8 +138,9 @@ impl Unapplied {
     /// The part of the peer's coverage that holds without these deletions.
     fn remove_from(&self, vectors: &[Dots], floors: Vec<u64>) -> Covers {
         let holds = |(dots, _): &(Dots, u64)| {
-            let of = StateType::from(&dots.state_type);
-            !self.types.contains(&of) && !self.owners.contains(&(of, dots.source.clone()))
+            let state_type = StateType::from(&dots.state_type);
+            !self.types.contains(&state_type)
+                && !self.owners.contains(&(state_type, dots.source.clone()))
         };
         let (vectors, floors) = vectors.iter().cloned().zip(floors).filter(holds).unzip();
         Covers { vectors, floors }
@@ -161,8 +162,8 @@ impl PushPull {
             if !awaits || exchange.bygone.bypassed > RANGES_MAX {
                 continue;
             }
-            let of = StateType::from(&batch.state_type);
-            let known = store.ranges(&of, &batch.source, batch.epoch);
+            let state_type = StateType::from(&batch.state_type);
+            let known = store.ranges(&state_type, &batch.source, batch.epoch);
             let new = dots_of(
                 batch
                     .records
@@ -177,7 +178,7 @@ impl PushPull {
                 } = &mut exchange.bygone;
                 *bypassed += new.len();
                 bypassing
-                    .entry((of, batch.source.clone(), batch.epoch))
+                    .entry((state_type, batch.source.clone(), batch.epoch))
                     .or_default()
                     .union(&new);
             }
@@ -188,18 +189,23 @@ impl PushPull {
 impl Exchange {
     /// Removes dots from a vector for a synced peer, so that it sends their records again. It will
     /// not report them as bygone then, and neither those that the vector lacks anyway.
-    pub(super) fn ask_again_for(&mut self, dots: Vector, of: &StateType, vector: &mut Vector) {
-        for (entry, mut wanted) in dots {
+    pub(super) fn ask_again_for(
+        &mut self,
+        dots: Vector,
+        state_type: &StateType,
+        vector: &mut Vector,
+    ) {
+        for (entry, mut requested) in dots {
             match vector.get_mut(&entry) {
-                Some(known) if self.unsynced => wanted = wanted.minus(known),
-                Some(known) => *known = known.minus(&wanted),
+                Some(known) if self.unsynced => requested = requested.minus(known),
+                Some(known) => *known = known.minus(&requested),
                 None => {}
             }
             self.bygone
                 .bypassing
-                .entry((of.clone(), entry.0, entry.1))
+                .entry((state_type.clone(), entry.0, entry.1))
                 .or_default()
-                .union(&wanted);
+                .union(&requested);
         }
     }
 
@@ -213,34 +219,39 @@ impl Exchange {
     ) -> Unapplied {
         // A refused record may be the one that superseded a dot, so its type waits for a later
         // exchange.
-        let mut types: BTreeSet<StateType> =
-            self.refused.keys().map(|(of, _, _)| of.clone()).collect();
+        let mut types: BTreeSet<StateType> = self
+            .refused
+            .keys()
+            .map(|(state_type, _, _)| state_type.clone())
+            .collect();
         let mut owners: BTreeSet<(StateType, NodeId)> = BTreeSet::new();
-        let mut under_way: usize = sync_state
+        let mut queued_ranges: usize = sync_state
             .purges
             .iter()
             .map(|(_, ranges)| ranges.len())
             .sum();
 
-        for ((of, source, epoch), ranges) in dots {
-            if under_way > 2 * RANGES_MAX {
-                types.insert(of.clone());
+        for ((state_type, source, epoch), ranges) in dots {
+            if queued_ranges > 2 * RANGES_MAX {
+                types.insert(state_type.clone());
             }
-            if types.contains(&of) {
+            if types.contains(&state_type) {
                 cx.io.counters.bygone_refused += 1;
-            } else if may_report_bygone(&cx.members, &self.peer, &of, &source, epoch) {
+            } else if may_report_bygone(&cx.members, &self.peer, &state_type, &source, epoch) {
                 // A purge blocks exchanges of its type, so skip empty ones.
-                let by_owner = has_live_owner(&cx.members, &of, &source, epoch);
-                if store.holds_any(&of, (&source, epoch), &ranges, by_owner) {
-                    under_way += ranges.len();
-                    sync_state.purges.push_back(((of, source, epoch), ranges));
+                let by_owner = has_live_owner(&cx.members, &state_type, &source, epoch);
+                if store.holds_any(&state_type, (&source, epoch), &ranges, by_owner) {
+                    queued_ranges += ranges.len();
+                    sync_state
+                        .purges
+                        .push_back(((state_type, source, epoch), ranges));
                 }
             } else {
                 cx.io.counters.bygone_refused += 1;
                 // Keep the coverage of this node's own dots: only it can report invented dots of
                 // its earlier epochs as bygone, so it must learn of them.
                 if source != cx.members.me().body.node_id {
-                    owners.insert((of, source));
+                    owners.insert((state_type, source));
                 }
             }
         }
@@ -261,17 +272,22 @@ impl SyncState {
         let Some(member) = cx.members.get(peer) else {
             return;
         };
-        for of in member
+        for state_type in member
             .notes()
             .disabled
             .iter()
-            .filter(|of| of.stops_counting_at_death())
+            .filter(|state_type| state_type.stops_counting_at_death())
         {
             let epoch = member.body.epoch;
-            let living = store.living(of, peer, epoch, store.ranges(of, peer, epoch));
-            if !living.is_empty() && !self.is_purging(of) {
+            let living = store.living(
+                state_type,
+                peer,
+                epoch,
+                store.ranges(state_type, peer, epoch),
+            );
+            if !living.is_empty() && !self.is_purging(state_type) {
                 self.purges
-                    .push_back(((of.clone(), peer.clone(), epoch), living));
+                    .push_back(((state_type.clone(), peer.clone(), epoch), living));
                 cx.io.timers.set_by(Timer::Purge, cx.now.time);
             }
         }
@@ -338,11 +354,11 @@ impl Protocol {
         const MOST: usize = PAGE as usize;
         let mut looked_at = 0; // records, and ranges that held none
         while looked_at < MOST
-            && let Some(((of, source, epoch), ranges)) = self.sync_state.purges.pop_front()
+            && let Some(((state_type, source, epoch), ranges)) = self.sync_state.purges.pop_front()
         {
             // If the owner reported the dots, a tombstone under them is forged and hides the real
             // record.
-            let by_owner = has_live_owner(&self.cx.members, &of, &source, epoch);
+            let by_owner = has_live_owner(&self.cx.members, &state_type, &source, epoch);
             let mut rest = None;
             for (lo, hi) in ranges.iter() {
                 if looked_at >= MOST {
@@ -351,7 +367,7 @@ impl Protocol {
                 }
                 let (dropped, next) =
                     self.store
-                        .drop_bygone(&of, (&source, epoch), (lo, hi), by_owner);
+                        .drop_bygone(&state_type, (&source, epoch), (lo, hi), by_owner);
                 looked_at += if next.is_some() {
                     MOST
                 } else {
@@ -370,7 +386,7 @@ impl Protocol {
             if let Some(first) = rest {
                 self.sync_state
                     .purges
-                    .push_front(((of, source, epoch), ranges.within(first, u64::MAX)));
+                    .push_front(((state_type, source, epoch), ranges.within(first, u64::MAX)));
             }
         }
         if !self.sync_state.purges.is_empty() {
@@ -388,31 +404,31 @@ impl Protocol {
 fn may_report_bygone(
     members: &Members,
     peer: &NodeId,
-    of: &StateType,
+    state_type: &StateType,
     source: &NodeId,
     epoch: u64,
 ) -> bool {
     let me = &members.me().body;
-    let forgotten = if *source == me.node_id {
+    let is_owner_gone = if *source == me.node_id {
         epoch < me.epoch
     } else {
         !members.is_live(source)
     };
-    !of.is_per_node() || peer == source || forgotten
+    !state_type.is_per_node() || peer == source || is_owner_gone
 }
 
 /// Whether these are registers of a live peer's current epoch. Only that owner may repair them, or
 /// other nodes would restore and purge them for each other endlessly.
 pub(super) fn has_live_owner(
     members: &Members,
-    of: &StateType,
+    state_type: &StateType,
     source: &NodeId,
     epoch: u64,
 ) -> bool {
     let owner = members
         .get(source)
         .filter(|owner| owner.is_live() && *source != members.me().body.node_id);
-    of.is_per_node() && owner.is_some_and(|owner| epoch >= owner.body.epoch)
+    state_type.is_per_node() && owner.is_some_and(|owner| epoch >= owner.body.epoch)
 }
 
 fn dots_of<'a, K: 'a, B: 'a>(records: impl Iterator<Item = &'a WireRecord<K, B>>) -> Ranges {

@@ -58,8 +58,8 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    pub(super) fn has_differing_leases(&self, of: &StateType) -> bool {
-        self.differing_leases.contains(of)
+    pub(super) fn has_differing_leases(&self, state_type: &StateType) -> bool {
+        self.differing_leases.contains(state_type)
     }
 
     /// Takes the resent records that arrived before the peer's wants.
@@ -72,17 +72,17 @@ impl Divergence {
     /// Forgets old mismatches. Most come from records in flight, and are never seen again.
     pub(in crate::proto) fn sweep(&mut self, now: Now) {
         self.sightings
-            .retain(|_, first| now.time.since(*first) < SIGHTING_KEPT);
+            .retain(|_, first_seen| now.time.since(*first_seen) < SIGHTING_KEPT);
     }
 
     /// Notes a mismatch, and returns whether it has persisted. Under constant writes, whole vectors
     /// may never be equal.
-    fn note_sighting(&mut self, sighting: Sighting, now: Time) -> bool {
-        let first = *self.sightings.entry(sighting).or_insert(now);
+    fn note_sighting(&mut self, mismatch: Sighting, now: Time) -> bool {
+        let first_seen = *self.sightings.entry(mismatch).or_insert(now);
         if self.sightings.len() > SIGHTINGS_MAX {
             self.sightings.clear();
         }
-        now.since(first) >= STILL
+        now.since(first_seen) >= STILL
     }
 
     /// Returns whether to follow up an exchange that has revealed a divergence, and notes the
@@ -126,22 +126,22 @@ impl Divergence {
         } = self;
         let mut due = BTreeSet::new();
         compared.retain(|_, last| now.since(*last) < PAUSE);
-        for of in types {
-            let key = (of.clone(), exchange.peer.clone());
+        for state_type in types {
+            let key = (state_type.clone(), exchange.peer.clone());
             if !compared.contains_key(&key) && noticed.remove(&key) {
                 compared.insert(key, now);
-                due.insert(of.clone());
+                due.insert(state_type.clone());
             }
         }
         // Drop types that agree by now, and peers that are gone.
-        noticed.retain(|(of, whom)| {
+        noticed.retain(|(state_type, whom)| {
             if *whom == exchange.peer {
-                types.contains(of)
+                types.contains(state_type)
             } else {
                 members.is_live(whom)
             }
         });
-        sightings.retain(|(of, ..), _| !due.contains(of));
+        sightings.retain(|(state_type, ..), _| !due.contains(state_type));
         exchange.comparison.compares.clone_from(&due);
         due.into_iter().collect()
     }
@@ -161,21 +161,21 @@ impl PushPull {
         };
         let Some(open) = &exchange.opened else { return };
         for (name, theirs) in leases.types.iter().take(limits::ALL_TYPES_MAX) {
-            let of = StateType::from(name);
-            if !of.is_per_node()
+            let state_type = StateType::from(name);
+            if !state_type.is_per_node()
                 && store
-                    .lease_hash(&of, cx.now.time + STILL)
+                    .lease_hash(&state_type, cx.now.time + STILL)
                     .is_some_and(|mine| mine != *theirs)
                 && open
                     .types
                     .iter()
-                    .any(|(listed, digest)| listed == name && *digest == store.digest(&of))
+                    .any(|(listed, digest)| listed == name && *digest == store.digest(&state_type))
             {
                 cx.io.counters.digests_unexplained += 1;
                 self.divergence
                     .noticed
-                    .insert((of.clone(), exchange.peer.clone()));
-                exchange.comparison.differing_leases.insert(of);
+                    .insert((state_type.clone(), exchange.peer.clone()));
+                exchange.comparison.differing_leases.insert(state_type);
             }
         }
     }
@@ -187,7 +187,7 @@ impl TypeDelta {
         &self,
         members: &Members,
         store: &Store,
-        held: &Holdings,
+        peer_dots: &Holdings,
         packet: &mut Packet,
     ) {
         let me = &members.me().body;
@@ -195,7 +195,7 @@ impl TypeDelta {
         if !self.of.is_per_node() || !self.is_above_floors() {
             return;
         }
-        let Some(there) = held.dots.get(&place) else {
+        let Some(there) = peer_dots.dots.get(&place) else {
             return;
         };
         let here = store
@@ -221,12 +221,12 @@ impl Protocol {
         peer: &NodeId,
         stream: StreamId,
         wants: &Wants,
-        theirs: &BTreeMap<StateType, Vector>,
+        peer_vectors: &BTreeMap<StateType, Vector>,
     ) {
-        let same = |of: &StateType| {
-            theirs
-                .get(of)
-                .is_some_and(|theirs| *theirs == self.store.vector(of))
+        let same = |state_type: &StateType| {
+            peer_vectors
+                .get(state_type)
+                .is_some_and(|theirs| *theirs == self.store.vector(state_type))
         };
         let types = wants
             .types
@@ -235,16 +235,16 @@ impl Protocol {
         let same: BTreeSet<_> = types.filter(same).collect();
         // A side that has yet to apply deletions differs for a known reason, and a repair would
         // undo them.
-        let behind = theirs
+        let behind = peer_vectors
             .iter()
-            .filter(|(of, theirs)| self.store.is_below_floor(of, theirs))
-            .map(|(of, _)| of);
+            .filter(|(state_type, theirs)| self.store.is_below_floor(state_type, theirs))
+            .map(|(state_type, _)| state_type);
         let behind: BTreeSet<_> = behind.cloned().collect();
         let purging: BTreeSet<_> = self
             .sync_state
             .purges
             .iter()
-            .map(|((of, ..), _)| of)
+            .map(|((state_type, ..), _)| state_type)
             .chain(&behind)
             .cloned()
             .collect();
@@ -252,37 +252,42 @@ impl Protocol {
             exchange.comparison.behind = Some(behind);
         }
         for (dots, stays) in wants.vectors.iter().zip(&wants.stays) {
-            let Some(of) = self.store.kept_type(&dots.state_type) else {
+            let Some(state_type) = self.store.kept_type(&dots.state_type) else {
                 continue;
             };
             let source = &dots.source;
             let epoch = dots.epoch;
-            let mine = self.store.stays(&of, source, epoch);
-            if mine == *stays || purging.contains(&of) {
+            let mine = self.store.stays(&state_type, source, epoch);
+            if mine == *stays || purging.contains(&state_type) {
                 continue;
             }
-            let known = theirs.get(&of);
+            let known = peer_vectors.get(&state_type);
             // Registers depend only on their source's dots; any source may supersede a shared
             // record.
-            let settled = same.contains(&of)
-                || of.is_per_node()
-                    && known.is_some_and(|known| self.store.knows_alike(&of, source, epoch, known));
+            let settled = same.contains(&state_type)
+                || state_type.is_per_node()
+                    && known.is_some_and(|known| {
+                        self.store.knows_alike(&state_type, source, epoch, known)
+                    });
             let known = known.and_then(|theirs| theirs.get(&(source.clone(), epoch)));
-            let sighting = (of.clone(), source.clone(), epoch, [mine, *stays]);
+            let sighting = (state_type.clone(), source.clone(), epoch, [mine, *stays]);
             if settled
-                || known == Some(self.store.ranges(&of, source, epoch))
+                || known == Some(self.store.ranges(&state_type, source, epoch))
                     && self
                         .sync
                         .divergence
                         .note_sighting(sighting, self.cx.io.entered)
             {
                 self.cx.io.counters.digests_unexplained += 1;
-                let whom = if has_live_owner(&self.cx.members, &of, source, epoch) {
+                let whom = if has_live_owner(&self.cx.members, &state_type, source, epoch) {
                     source
                 } else {
                     peer
                 };
-                self.sync.divergence.noticed.insert((of, whom.clone()));
+                self.sync
+                    .divergence
+                    .noticed
+                    .insert((state_type, whom.clone()));
                 self.begin_early_exchange(whom);
             }
         }
@@ -294,7 +299,7 @@ impl Protocol {
     pub(super) fn add_divergent(
         &mut self,
         peer: &NodeId,
-        part: &mut TypeDelta,
+        delta: &mut TypeDelta,
         packet: &mut Packet,
     ) -> bool {
         let epoch = self
@@ -302,37 +307,37 @@ impl Protocol {
             .members
             .get(peer)
             .map_or(0, |member| member.body.epoch);
-        while let Some((held, first)) = part.held.take() {
+        while let Some((held, first)) = delta.held.take() {
             if first == 0 {
-                part.add_withdrawn(&self.cx.members, &self.store, &held, packet);
+                delta.add_withdrawn(&self.cx.members, &self.store, &held, packet);
             }
-            let theirs = (&part.first, &held, (peer, epoch));
-            let limit_ms = if part.lists_all_held {
-                deleted_if_before(&self.cx, &self.store, &part.of)
+            let theirs = (&delta.first, &held, (peer, epoch));
+            let limit_ms = if delta.lists_all_held {
+                deleted_if_before(&self.cx, &self.store, &delta.of)
             } else {
                 None
             };
             let mut unheld =
                 self.store
-                    .unheld(&part.of, theirs, limit_ms, first, FRAME_LEN, self.cx.now);
-            part.held = unheld.next.map(|next| (held, next));
+                    .unheld(&delta.of, theirs, limit_ms, first, FRAME_LEN, self.cx.now);
+            delta.held = unheld.next.map(|next| (held, next));
             if !unheld.gone.is_empty()
-                && !part.of.is_per_node()
-                && !self.store.knows_all(&part.of, &part.first)
+                && !delta.of.is_per_node()
+                && !self.store.knows_all(&delta.of, &delta.first)
             {
                 unheld.gone.clear(); // a record on its way here may have replaced them
             }
             for ((source, epoch), dots) in unheld.gone {
                 self.sync_state
                     .purges
-                    .push_back(((part.of.clone(), source, epoch), dots));
+                    .push_back(((delta.of.clone(), source, epoch), dots));
                 self.cx
                     .io
                     .timers
                     .set_by(Timer::Purge, self.cx.now.time + PURGE_PAUSE);
             }
             for batch in &mut unheld.batches {
-                self.restored.guesses.remove_from(&part.of, batch);
+                self.restored.guesses.remove_from(&delta.of, batch);
             }
             unheld.batches.retain(|batch| !batch.records.is_empty());
             let sent = !unheld.batches.is_empty();
@@ -360,23 +365,23 @@ impl Protocol {
             resent,
             ..
         } = &mut exchange.comparison;
-        let of = StateType::from(&batch.state_type);
-        if !compares.contains(&of) {
+        let state_type = StateType::from(&batch.state_type);
+        if !compares.contains(&state_type) {
             return;
         }
         // The comparison was decided in an earlier exchange, and the peer may have restored an old
         // file since.
         match behind {
-            _ if of.is_per_node() => {}
+            _ if state_type.is_per_node() => {}
             None if exchange.brought <= WAITING_MAX => {
                 resent.push(batch);
                 return;
             }
-            Some(behind) if !behind.contains(&of) => {}
+            Some(behind) if !behind.contains(&state_type) => {}
             _ => return,
         }
         if batch.source != *peer
-            && has_live_owner(&self.cx.members, &of, &batch.source, batch.epoch)
+            && has_live_owner(&self.cx.members, &state_type, &batch.source, batch.epoch)
         {
             return;
         }
@@ -384,7 +389,7 @@ impl Protocol {
         if batch
             .records
             .iter()
-            .any(|record| self.store.is_doubled_by(&of, &batch, record))
+            .any(|record| self.store.is_doubled_by(&state_type, &batch, record))
         {
             // Two records under one dot prove a lie. Both are kept, so that replicas converge.
             self.cx.io.counters.dots_doubled += 1;
@@ -407,9 +412,9 @@ impl Protocol {
 
     /// Accepts resent records of a type, as if this side had asked for a comparison.
     #[cfg(test)]
-    pub(in crate::proto) fn expect_resent(&mut self, stream: StreamId, of: &StateType) {
+    pub(in crate::proto) fn expect_resent(&mut self, stream: StreamId, state_type: &StateType) {
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            exchange.comparison.compares.insert(of.clone());
+            exchange.comparison.compares.insert(state_type.clone());
             exchange.comparison.behind.get_or_insert_default();
         }
     }
@@ -422,9 +427,13 @@ pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
         .types()
         .into_iter()
         .take(limits::ALL_TYPES_MAX)
-        .filter(|of| !of.is_per_node());
-    let hashes =
-        shared.filter_map(|of| Some(((&of).into(), store.lease_hash(&of, now.time + STILL)?)));
+        .filter(|state_type| !state_type.is_per_node());
+    let hashes = shared.filter_map(|state_type| {
+        Some((
+            (&state_type).into(),
+            store.lease_hash(&state_type, now.time + STILL)?,
+        ))
+    });
     let types: Vec<_> = hashes.filter(|(_, hash)| *hash != 0).collect();
     if !types.is_empty() {
         packet.push(kind::LEASES, &LeaseHashes { types });
@@ -437,10 +446,11 @@ pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
 /// Among honest nodes it always is, once its tombstone can have been collected. A malicious member
 /// can fake that, but can also forge the tombstone of an unsigned record. A signed one must not
 /// vanish without a signature.
-fn deleted_if_before(cx: &Context, store: &Store, of: &StateType) -> Option<u64> {
-    let is_forgeable = !of.is_per_node() && !cx.config.requires_signatures(of.as_str());
-    let kept_ms = millis(store.kept_after_its_end(of));
-    (is_forgeable && store.oldest_collected(of).is_some())
+fn deleted_if_before(cx: &Context, store: &Store, state_type: &StateType) -> Option<u64> {
+    let is_forgeable =
+        !state_type.is_per_node() && !cx.config.requires_signatures(state_type.as_str());
+    let kept_ms = millis(store.kept_after_its_end(state_type));
+    (is_forgeable && store.oldest_collected(state_type).is_some())
         .then(|| cx.now.wall_ms.saturating_sub(kept_ms))
 }
 
@@ -451,7 +461,7 @@ mod tests {
 
     #[test]
     fn a_lease_that_one_node_has_kept_after_its_tombstone_is_deleted() {
-        let of = StateType::shared("routes");
+        let state_type = StateType::shared("routes");
         let mut cluster = Lockstep::new(2, |config| config.tombstone_ttl = Duration::from_secs(30));
         let (now, value) = (cluster.now(), crate::Value::encode(&1).unwrap());
         let lease = crate::Options {
@@ -459,13 +469,14 @@ mod tests {
             ..crate::Options::default()
         };
         cluster.cores[0]
-            .broadcast(&of, "key", value, lease, now)
+            .broadcast(&state_type, "key", value, lease, now)
             .unwrap();
         cluster.agree(&[0, 1]);
-        let (batches, _) = cluster.cores[0]
-            .store
-            .delta(&of, &Vector::new(), FRAME_LEN, now);
-        cluster.write(0, &of, "key", None);
+        let (batches, _) =
+            cluster.cores[0]
+                .store
+                .delta(&state_type, &Vector::new(), FRAME_LEN, now);
+        cluster.write(0, &state_type, "key", None);
         cluster.agree(&[0, 1]);
         cluster.pass(Duration::from_secs(40));
         (0..2).for_each(|node| cluster.sweep(node));
@@ -477,8 +488,8 @@ mod tests {
             1
         );
         assert_eq!(
-            cluster.cores[0].store.digest(&of),
-            cluster.cores[1].store.digest(&of)
+            cluster.cores[0].store.digest(&state_type),
+            cluster.cores[1].store.digest(&state_type)
         );
         cluster.exchange(0, 1);
         cluster.pass(Duration::from_secs(1));
@@ -487,17 +498,17 @@ mod tests {
             cluster
                 .cores
                 .iter()
-                .all(|core| core.get(&of, "key").is_none())
+                .all(|core| core.get(&state_type, "key").is_none())
         );
     }
 
     #[test]
     fn a_peer_that_has_missed_a_collected_tombstone_does_not_resend_the_record() {
-        let of = StateType::shared("routes");
+        let state_type = StateType::shared("routes");
         let mut cluster = Lockstep::new(2, |config| config.tombstone_ttl = Duration::from_secs(30));
-        cluster.write(0, &of, "key", Some(1));
+        cluster.write(0, &state_type, "key", Some(1));
         cluster.agree(&[0, 1]);
-        cluster.write(0, &of, "key", None);
+        cluster.write(0, &state_type, "key", None);
         cluster.pass(Duration::from_secs(40));
         cluster.sweep(0);
         let peer = cluster.cores[1].me.clone();
@@ -505,13 +516,13 @@ mod tests {
             .sync
             .divergence
             .noticed
-            .insert((of.clone(), peer));
+            .insert((state_type.clone(), peer));
         cluster.exchange(0, 1);
         assert!(
             cluster
                 .cores
                 .iter()
-                .all(|core| core.get(&of, "key").is_none())
+                .all(|core| core.get(&state_type, "key").is_none())
         );
     }
 }

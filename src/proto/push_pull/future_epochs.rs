@@ -24,13 +24,16 @@ impl FutureEpochs {
     pub(super) fn note_lacking(
         &mut self,
         store: &Store,
-        of: &StateType,
-        theirs: &Vector,
+        state_type: &StateType,
+        peer_vector: &Vector,
         now: Now,
     ) {
-        for (source, epoch) in store.entries(of) {
-            if self.do_both_refuse(epoch, now) && !theirs.contains_key(&(source.clone(), epoch)) {
-                self.entries.push((of.clone(), source.clone(), epoch));
+        for (source, epoch) in store.entries(state_type) {
+            if self.do_both_refuse(epoch, now)
+                && !peer_vector.contains_key(&(source.clone(), epoch))
+            {
+                self.entries
+                    .push((state_type.clone(), source.clone(), epoch));
             }
         }
     }
@@ -60,7 +63,7 @@ impl Protocol {
     /// their keys.
     pub(super) fn drop_future_entries(&mut self, exchange: &Exchange) {
         let now = self.cx.now;
-        for (of, source, epoch) in &exchange.future.entries {
+        for (state_type, source, epoch) in &exchange.future.entries {
             // Records that this node writes in a wrong epoch would not spread either.
             if self.swim.leave.has_begun()
                 || is_future(self.cx.members.me().body.epoch, now.wall_ms)
@@ -68,19 +71,19 @@ impl Protocol {
                 return;
             }
             let mut effects = Vec::new();
-            let may_write = !of.is_per_node() && self.check_grant(of, now).is_ok();
+            let may_write = !state_type.is_per_node() && self.check_grant(state_type, now).is_ok();
             if may_write
                 && self
                     .store
-                    .take_over(of, (source, *epoch), now, &mut effects)
+                    .take_over(state_type, (source, *epoch), now, &mut effects)
             {
-                self.note_own_write(of);
+                self.note_own_write(state_type);
                 self.flush_soon();
             }
             self.perform_effects(effects);
             let is_gone = |other: &NodeId, of_other| (other, of_other) == (source, *epoch);
-            self.restored.guesses.forget(of, is_gone);
-            let dropped = self.store.drop_entries(of, is_gone);
+            self.restored.guesses.forget(state_type, is_gone);
+            let dropped = self.store.drop_entries(state_type, is_gone);
             self.cx.io.counters.records_bygone += dropped.len() as u64;
             self.emit_deleted(dropped);
         }

@@ -84,9 +84,9 @@ impl Protocol {
     /// Acts on members whose incarnation is equal on both sides but whose status differs.
     pub(super) fn consider_rows(&mut self, peer: &NodeId, rows: &BTreeMap<NodeId, MemberRow>) {
         self.cx.members.adopt_ages(rows.values(), self.cx.now);
-        let first = self.cx.io.rng.usize(..=rows.len());
+        let start = self.cx.io.rng.usize(..=rows.len());
         let mut pings = 0;
-        for (id, row) in rows.iter().cycle().skip(first).take(rows.len()) {
+        for (id, row) in rows.iter().cycle().skip(start).take(rows.len()) {
             let Some(member) = self.cx.members.get(id) else {
                 continue;
             };
@@ -94,14 +94,14 @@ impl Protocol {
                 continue;
             }
             let status = member.status;
-            let linked = member.linked;
+            let is_linked = member.linked;
             let is_gone = member.is_gone_unsigned();
-            let doubted = row.standing != RowStatus::Alive;
+            let is_accused = row.standing != RowStatus::Alive;
             if *id == self.me {
-                if doubted && !member.body.left {
+                if is_accused && !member.body.left {
                     self.refute(row.incarnation, peer);
                 }
-            } else if status == NodeStatus::Alive && doubted {
+            } else if status == NodeStatus::Alive && is_accused {
                 let accusation = Accusation {
                     node_id: id.clone(),
                     epoch: row.epoch,
@@ -116,7 +116,7 @@ impl Protocol {
                 }
             } else if status == NodeStatus::Dead && row.standing == RowStatus::Closed {
                 self.note_left(id, "a peer saw it leave");
-            } else if is_gone && row.standing == RowStatus::Alive && !linked {
+            } else if is_gone && row.standing == RowStatus::Alive && !is_linked {
                 self.cx.dial(id);
             }
         }

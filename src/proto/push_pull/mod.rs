@@ -171,15 +171,15 @@ impl PushPull {
 }
 
 impl Exchange {
-    fn new(stream: StreamId, peer: NodeId, inbound: bool, begun: Time) -> Self {
+    fn new(stream: StreamId, peer: NodeId, inbound: bool, started_at: Time) -> Self {
         Self {
             stream,
             peer,
             inbound,
-            begun,
+            begun: started_at,
             unsynced: false,
             opened: None,
-            asks_from: begun,
+            asks_from: started_at,
             asked: None,
             sent_rows: false,
             announced_backlog: false,
@@ -213,11 +213,11 @@ impl Exchange {
         !self.announced_past && self.memory.as_ref().is_some_and(PeerMemory::is_unchecked)
     }
 
-    fn note_refused(&mut self, place: EntryKey, dots: &Ranges) {
-        let there = self.refused.entry(place).or_default();
-        self.refusals -= there.len();
-        there.union(dots);
-        self.refusals += there.len();
+    fn note_refused(&mut self, entry_key: EntryKey, dots: &Ranges) {
+        let refused = self.refused.entry(entry_key).or_default();
+        self.refusals -= refused.len();
+        refused.union(dots);
+        self.refusals += refused.len();
     }
 }
 
@@ -226,32 +226,32 @@ impl Protocol {
     /// Runs the periodic exchange.
     pub(super) fn push_pull(&mut self) {
         let interval = self.cx.config.push_pull_interval;
-        let alone = self.cx.members.live() <= 1;
+        let is_alone = self.cx.members.live() <= 1;
         self.check_synced(); // an awaited peer may have died
-        let synced = self.sync_state.is_synced();
-        let next = if synced || alone {
+        let is_synced = self.sync_state.is_synced();
+        let delay = if is_synced || is_alone {
             interval
         } else {
             JOIN_RETRY.min(interval)
         };
-        let jitter = self.cx.io.jitter(next / 8);
+        let jitter = self.cx.io.jitter(delay / 8);
         self.cx.io.timers.set(
             Timer::PushPull,
-            self.cx.now.time + next - next / 16 + jitter,
+            self.cx.now.time + delay - delay / 16 + jitter,
         );
         if self.swim.leave.has_begun() {
             return;
         }
-        if synced || alone {
+        if is_synced || is_alone {
             self.cx.io.outputs.push_back(Output::AskProviders);
         }
         // The initial sync needs distinct peers.
-        let except = if synced {
+        let excluded = if is_synced {
             BTreeSet::new()
         } else {
             self.bootstrap.needless(self.cx.now)
         };
-        let part = if synced {
+        let ring_range = if is_synced {
             self.cx.part_to_compare_with()
         } else {
             0..self.cx.members.ring().len()
@@ -259,31 +259,31 @@ impl Protocol {
         let peer = self
             .cx
             .members
-            .some_alive_within(&mut self.cx.io.rng, part, 1, &except)
+            .some_alive_within(&mut self.cx.io.rng, ring_range, 1, &excluded)
             .pop();
         let Some(peer) = peer else { return };
-        if synced && self.spreader.in_transit.separates(&self.cx, &peer) {
+        if is_synced && self.spreader.in_transit.separates(&self.cx, &peer) {
             return;
         }
         if self.cx.members.is_linked(&peer) {
             self.begin_exchange(&peer);
-        } else if !synced {
+        } else if !is_synced {
             self.cx.dial(&peer); // connecting starts an exchange
         }
     }
 
     /// Starts a push-pull if the digests differ although both sides have settled.
-    pub(super) fn sync_if_digests_differ(&mut self, peer: &NodeId, theirs: &Digests) {
-        if !theirs.settled || self.spreader.in_transit.separates(&self.cx, peer) {
+    pub(super) fn sync_if_digests_differ(&mut self, peer: &NodeId, remote: &Digests) {
+        if !remote.settled || self.spreader.in_transit.separates(&self.cx, peer) {
             return;
         }
         self.retire_if_due();
-        let mine = self.digests(peer);
+        let local = self.digests(peer);
         // A member digest of 0 means unsettled. Membership churns in a partition, and state repair
         // must not wait.
         let members_differ =
-            mine.members != theirs.members && mine.members != 0 && theirs.members != 0;
-        if mine.settled && (mine.state != theirs.state || members_differ) {
+            local.members != remote.members && local.members != 0 && remote.members != 0;
+        if local.settled && (local.state != remote.state || members_differ) {
             self.begin_early_exchange(peer);
         }
     }

@@ -35,7 +35,7 @@ impl Plan {
     pub(super) fn sends_bygone_of(&self, types: &BTreeSet<StateType>) -> bool {
         self.types
             .iter()
-            .any(|part| types.contains(&part.of) && !part.is_above_floors())
+            .any(|delta| types.contains(&delta.of) && !delta.is_above_floors())
     }
 }
 
@@ -69,16 +69,21 @@ enum Slices {
 }
 
 impl TypeDelta {
-    fn new(of: StateType, theirs: Vector, held: Option<Holdings>, lists_all_held: bool) -> Self {
+    fn new(
+        state_type: StateType,
+        peer_vector: Vector,
+        peer_dots: Option<Holdings>,
+        lists_all_held: bool,
+    ) -> Self {
         Self {
-            of,
-            first: theirs.clone(),
-            theirs,
+            of: state_type,
+            first: peer_vector.clone(),
+            theirs: peer_vector,
             sent: BTreeMap::new(),
             postponed: Postponed::default(),
             bygone: Slices::None,
             is_whole: true,
-            held: held.map(|held| (held, 0)),
+            held: peer_dots.map(|held| (held, 0)),
             lists_all_held,
         }
     }
@@ -103,11 +108,11 @@ impl TypeDelta {
     /// Adds dots to the peer's vector, with the superseded dots below them. Unknown dots may yet
     /// arrive here.
     fn note_passed(&mut self, store: &Store, entry: (NodeId, u64), first: u64, last: u64) {
-        let sent = self.sent.entry(entry.clone()).or_default();
+        let last_sent = self.sent.entry(entry.clone()).or_default();
         let known = store
             .ranges(&self.of, &entry.0, entry.1)
-            .within(first.min(*sent + 1), last);
-        *sent = last.max(*sent);
+            .within(first.min(*last_sent + 1), last);
+        *last_sent = last.max(*last_sent);
         self.theirs.entry(entry).or_default().union(&known);
     }
 
@@ -120,14 +125,14 @@ impl TypeDelta {
     /// it did.
     fn add_bygone(&mut self, store: &Store, packet: &mut Packet) -> bool {
         loop {
-            let first = match &self.bygone {
+            let cursor = match &self.bygone {
                 Slices::All => return false,
                 Slices::None if !store.is_below_floor(&self.of, &self.first) => return false,
                 Slices::None => None,
                 Slices::UpTo(cursor) => Some(cursor),
             };
-            let (dots, next) = store.bygone(&self.of, &self.first, first);
-            self.bygone = next.map_or(Slices::All, Slices::UpTo);
+            let (dots, next_cursor) = store.bygone(&self.of, &self.first, cursor);
+            self.bygone = next_cursor.map_or(Slices::All, Slices::UpTo);
             if !dots.is_empty() {
                 packet.push(kind::BYGONE, &Bygone { dots });
                 return true;
@@ -212,29 +217,29 @@ impl Protocol {
         };
         let lists_all_held = lists_all_held(&wants);
         for name in types {
-            if let Some(of) = self
+            if let Some(state_type) = self
                 .store
                 .kept_type(name)
-                .filter(|of| !self.sync_state.is_purging(of))
+                .filter(|state_type| !self.sync_state.is_purging(state_type))
             {
-                let theirs = vectors.remove(&of).unwrap_or_default();
+                let theirs = vectors.remove(&state_type).unwrap_or_default();
                 if let Some(memory) = &memory
-                    && !self.cx.config.roles.enforces(of.as_str())
+                    && !self.cx.config.roles.enforces(state_type.as_str())
                 {
-                    self.drop_retired(&of, memory, &theirs);
+                    self.drop_retired(&state_type, memory, &theirs);
                 }
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
                     exchange
                         .future
-                        .note_lacking(&self.store, &of, &theirs, self.cx.now);
+                        .note_lacking(&self.store, &state_type, &theirs, self.cx.now);
                 }
-                let held = if compared.contains(&of) {
-                    Some(held.remove(&of).unwrap_or_default())
+                let held = if compared.contains(&state_type) {
+                    Some(held.remove(&state_type).unwrap_or_default())
                 } else {
                     None
                 };
                 plan.types
-                    .push_back(TypeDelta::new(of, theirs, held, lists_all_held));
+                    .push_back(TypeDelta::new(state_type, theirs, held, lists_all_held));
             }
         }
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
@@ -292,18 +297,18 @@ impl Protocol {
     fn add_delta(
         &mut self,
         peer: &NodeId,
-        part: &mut TypeDelta,
-        sent: &mut BTreeSet<(NodeId, u64)>,
+        delta: &mut TypeDelta,
+        sent_chains: &mut BTreeSet<(NodeId, u64)>,
         packet: &mut Packet,
     ) -> bool {
-        if !self.cx.config.signs(part.of.as_str()) {
+        if !self.cx.config.signs(delta.of.as_str()) {
             let (batches, more) = self.store.slice_in_place(
-                &part.of,
-                (&part.theirs, &mut part.postponed),
+                &delta.of,
+                (&delta.theirs, &mut delta.postponed),
                 FRAME_LEN,
                 self.cx.now,
             );
-            part.note_sent(&self.store, &batches);
+            delta.note_sent(&self.store, &batches);
             for batch in &batches {
                 let was_packed = self.cx.version_with(peer) >= 2 && packed::push(packet, batch);
                 if !was_packed {
@@ -314,19 +319,19 @@ impl Protocol {
         }
         let unsigned = self
             .store
-            .own_not_signed_by(&part.of, self.cx.members.me().signed.chain_hash);
+            .own_not_signed_by(&delta.of, self.cx.members.me().signed.chain_hash);
         let len = if unsigned > SIGNED_MAX {
             SIGNING_FRAME_LEN
         } else {
             SIGNED_FRAME_LEN
         };
         let (mut batches, more) = self.store.slice(
-            &part.of,
-            (&part.theirs, &mut part.postponed),
+            &delta.of,
+            (&delta.theirs, &mut delta.postponed),
             len,
             self.cx.now,
         );
-        part.note_sent(&self.store, &batches);
+        delta.note_sent(&self.store, &batches);
         if self.cx.version_with(peer) < 2 {
             for batch in &mut batches {
                 undate_tombstones(batch);
@@ -334,19 +339,23 @@ impl Protocol {
         }
         for batch in &mut batches {
             if !self.sign_batch(batch) {
-                part.is_whole = false;
+                delta.is_whole = false;
             }
             // The writer's current chain went with its claim. That of a revoked operator is
             // refused.
             let claimed = match self.cx.members.get(&batch.source) {
-                Some(writer) if !self.cx.config.roles.guards(part.of.as_str()) => {
+                Some(writer) if !self.cx.config.roles.guards(delta.of.as_str()) => {
                     Some(writer.signed.chain_hash)
                 }
                 _ => None,
             };
-            self.signatures
-                .chains
-                .add_except(claimed, &self.cx.members, batch, sent, packet);
+            self.signatures.chains.add_except(
+                claimed,
+                &self.cx.members,
+                batch,
+                sent_chains,
+                packet,
+            );
             packet.push(kind::RECORDS, batch);
         }
         more
@@ -357,9 +366,9 @@ impl Protocol {
 fn by_type(store: &Store, list: &[Dots]) -> BTreeMap<StateType, Vector> {
     let mut vectors: BTreeMap<StateType, Vector> = BTreeMap::new();
     for dots in list {
-        if let Some((of, ranges)) = store.kept_dots(dots) {
+        if let Some((state_type, ranges)) = store.kept_dots(dots) {
             // Parts of an entry that do not ascend are ignored, so their records are resent.
-            let vector = vectors.entry(of).or_default();
+            let vector = vectors.entry(state_type).or_default();
             vector
                 .entry((dots.source.clone(), dots.epoch))
                 .or_default()
@@ -374,9 +383,9 @@ fn holdings_by_type(store: &Store, wants: &Wants) -> BTreeMap<StateType, Holding
     let held = by_type(store, &wants.held);
     let mut held: BTreeMap<_, _> = held
         .into_iter()
-        .map(|(of, dots)| {
+        .map(|(state_type, dots)| {
             (
-                of,
+                state_type,
                 Holdings {
                     dots,
                     sums: BlockSums::new(),
@@ -384,12 +393,12 @@ fn holdings_by_type(store: &Store, wants: &Wants) -> BTreeMap<StateType, Holding
             )
         })
         .collect_map();
-    for sent in &wants.sums {
-        if let Some(of) = store.kept_type(&sent.state_type) {
-            let sums = &mut held.entry(of).or_default().sums;
-            sums.entry((sent.source.clone(), sent.epoch))
+    for dot_sums in &wants.sums {
+        if let Some(state_type) = store.kept_type(&dot_sums.state_type) {
+            let sums = &mut held.entry(state_type).or_default().sums;
+            sums.entry((dot_sums.source.clone(), dot_sums.epoch))
                 .or_default()
-                .extend(sent.blocks.iter().copied());
+                .extend(dot_sums.blocks.iter().copied());
         }
     }
     held

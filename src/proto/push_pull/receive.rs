@@ -28,11 +28,11 @@ impl Protocol {
         &mut self,
         peer: &NodeId,
         stream: StreamId,
-        input: StreamEvent,
+        event: StreamEvent,
         now: Now,
     ) {
         self.enter(now);
-        match input {
+        match event {
             StreamEvent::Opened => self.accept_exchange(peer, stream),
             StreamEvent::Lost => {
                 let lost = self.sync.remove(&mut self.cx.io, stream);
@@ -249,8 +249,8 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return Ok(());
         };
-        let types = open.types.len().max(open.disabled.len());
-        if exchange.opened.is_some() || types > limits::TYPES_MAX {
+        let type_count = open.types.len().max(open.disabled.len());
+        if exchange.opened.is_some() || type_count > limits::TYPES_MAX {
             return Err(Malformed(
                 "a second opening of one exchange, or one with too many types",
             ));
@@ -275,7 +275,7 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return Ok(());
         };
-        let last = wants.last;
+        let is_last = wants.last;
         exchange.add_wants(&mut self.unknown, wants)?;
         // If this side's opening was caught in an outage, the delta would repeat the hand-offs
         // queued since. The next opening announces them.
@@ -293,7 +293,7 @@ impl Protocol {
                 .has_just_separated(&self.cx, &exchange.peer);
         if !exchange.unsynced && (was_caught || is_overtaken) {
             self.sync.refuse(&mut self.cx.io, stream);
-        } else if last {
+        } else if is_last {
             self.make_plan(stream);
             self.send_delta(stream);
         }
@@ -332,31 +332,34 @@ impl Protocol {
         peer: &NodeId,
         stream: StreamId,
         batch: &RecordBatch<WireRecord<K, B>>,
-        to_verify: impl Fn() -> Result<RecordBatch, Malformed>,
+        decode_owned: impl Fn() -> Result<RecordBatch, Malformed>,
     ) -> Result<(), Malformed> {
         self.cx.io.counters.records_synced += batch.records.len() as u64;
-        let place = batch.entry_key();
-        let refused = if self.cx.config.signs(place.0.as_str()) {
-            self.take_records(peer, to_verify()?)
+        let entry_key = batch.entry_key();
+        let refused = if self.cx.config.signs(entry_key.0.as_str()) {
+            self.take_records(peer, decode_owned()?)
         } else {
             self.merge_records(peer, batch, RecordPath::Direct)
         };
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            exchange.bygone.note_sent(&place, &batch.records);
-            if self.cx.config.roles.enforces(place.0.as_str()) {
+            exchange.bygone.note_sent(&entry_key, &batch.records);
+            if self.cx.config.roles.enforces(entry_key.0.as_str()) {
                 if !refused.is_empty() {
-                    exchange
-                        .refused_orders
-                        .add(&self.store, &to_verify()?, &refused, self.cx.now);
+                    exchange.refused_orders.add(
+                        &self.store,
+                        &decode_owned()?,
+                        &refused,
+                        self.cx.now,
+                    );
                 }
             } else if !exchange.unsynced {
-                self.correct_guesses(&place, &batch.records);
+                self.correct_guesses(&entry_key, &batch.records);
             }
         }
         if !refused.is_empty()
             && let Some(exchange) = self.sync.exchanges.get_mut(&stream)
         {
-            exchange.note_refused(place, &refused.into_iter().collect());
+            exchange.note_refused(entry_key, &refused.into_iter().collect());
             if exchange.refusals > REFUSED_MAX {
                 // The rest would be refused too. Accepted records stay.
                 self.sync.refuse(&mut self.cx.io, stream);
@@ -421,12 +424,12 @@ impl Protocol {
                     dots.epoch,
                 );
             }
-            let place = (state_type, dots.source.clone(), dots.epoch);
+            let entry_key = (state_type, dots.source.clone(), dots.epoch);
             let ranges = exchange
                 .refused
-                .get(&place)
+                .get(&entry_key)
                 .map_or(ranges.clone(), |refused| ranges.minus(refused));
-            let (state_type, source, epoch) = place;
+            let (state_type, source, epoch) = entry_key;
             // Parts of an entry that do not ascend are ignored, and come again in a later exchange.
             vectors
                 .entry(state_type)
@@ -435,14 +438,14 @@ impl Protocol {
                 .or_default()
                 .append(&ranges);
         }
-        let mut forged = None;
+        let mut latest_forged_epoch = None;
         for (state_type, vector) in &vectors {
             let forged_epoch = self.store.cover(state_type, vector, self.cx.now);
-            forged = forged.max(forged_epoch);
+            latest_forged_epoch = latest_forged_epoch.max(forged_epoch);
         }
         if is_synced {
-            for (of, vector) in &vectors {
-                self.restored.guesses.settle(of, vector);
+            for (state_type, vector) in &vectors {
+                self.restored.guesses.settle(state_type, vector);
             }
         }
         for (dots, floor) in covers.vectors.iter().zip(&covers.floors) {
@@ -456,7 +459,7 @@ impl Protocol {
         if !vectors.is_empty() {
             self.sync_state.note_change(self.cx.now.time);
         }
-        if let Some(epoch) = forged {
+        if let Some(epoch) = latest_forged_epoch {
             self.raise_epoch_for_records(peer, epoch);
         }
     }
@@ -465,7 +468,7 @@ impl Protocol {
 impl PushPull {
     /// Delays the wants, or the delta would repeat the batches that are about to arrive.
     fn await_backlog(&mut self, stream: StreamId, is_synced: bool, now: Time) {
-        let wait = if is_synced {
+        let delay = if is_synced {
             BACKLOG_WAIT
         } else {
             BACKLOG_WAIT_UNSYNCED
@@ -476,17 +479,17 @@ impl PushPull {
             .get_mut(&stream)
             .filter(|it| it.asks_from == it.begun)
         {
-            exchange.asks_from = now + wait;
+            exchange.asks_from = now + delay;
         }
     }
 
-    fn add_types(&mut self, stream: StreamId, more: MoreTypes) -> Result<(), Malformed> {
+    fn add_types(&mut self, stream: StreamId, additional: MoreTypes) -> Result<(), Malformed> {
         let Some(exchange) = self.exchanges.get_mut(&stream) else {
             return Ok(());
         };
         match &mut exchange.opened {
-            Some(open) if open.types.len() + more.types.len() <= limits::ALL_TYPES_MAX => {
-                open.types.extend(more.types);
+            Some(open) if open.types.len() + additional.types.len() <= limits::ALL_TYPES_MAX => {
+                open.types.extend(additional.types);
                 Ok(())
             }
             _ => Err(Malformed("further types without an opening, or too many")),

@@ -95,11 +95,17 @@ impl PushPull {
             |exchange: &Exchange| source.is_some_and(|source| source.peer == exchange.peer);
         let waiting = self.exchanges.values().filter(|exchange| exchange.waits());
         let first = waiting
-            .map(|it| (is_repeated(it), it.asks_from.max(now), it.stream))
+            .map(|exchange| {
+                (
+                    is_repeated(exchange),
+                    exchange.asks_from.max(now),
+                    exchange.stream,
+                )
+            })
             .min();
-        let (is_repeated, at, stream) = first?;
-        if at > now {
-            io.timers.set_by(Timer::AskNext, at);
+        let (is_repeated, not_before, stream) = first?;
+        if not_before > now {
+            io.timers.set_by(Timer::AskNext, not_before);
             return None;
         }
         if is_repeated
@@ -132,8 +138,8 @@ impl PushPull {
         let mut others = self
             .exchanges
             .values()
-            .filter(|it| it.stream != source.stream);
-        others.find(|it| it.asked >= source.asked && !it.heard_all)
+            .filter(|exchange| exchange.stream != source.stream);
+        others.find(|exchange| exchange.asked >= source.asked && !exchange.heard_all)
     }
 
     /// Aborts one of two exchanges that fetch the same records, once the trial is over.
@@ -152,21 +158,21 @@ impl PushPull {
             return;
         }
         let is_faster = rival.rate(now) > WAIT_FOR_RATE.min(2 * source.rate(now));
-        let first = source.stream;
-        let second = rival.stream;
+        let source_stream = source.stream;
+        let rival_stream = rival.stream;
         let age = source.fetched_for(now);
         if rival.delivers(now) && (is_faster || age >= TURN) {
             // An abort must not waste more of a frame than the rival has made up for.
             if rival.progress.received() > source.progress.partial {
-                self.refuse(io, first);
+                self.refuse(io, source_stream);
             }
             return;
         }
         // Also if the rival has delivered nothing: a full queue may have dropped its first packets.
-        if let Some(source) = self.exchanges.get_mut(&first) {
+        if let Some(source) = self.exchanges.get_mut(&source_stream) {
             source.progress.next_trial = Some(now + WAIT_MAX.min(age * PAUSE_FACTOR));
         }
-        self.refuse(io, second);
+        self.refuse(io, rival_stream);
     }
 
     /// Notes that a peer's delta is complete. Aborts the slow exchanges that would hold up the
@@ -181,13 +187,17 @@ impl PushPull {
             return;
         };
         complete.heard_all = true;
-        let brought = complete.progress.received();
-        if brought < TRANSFER_MIN || is_synced {
+        let delta_len = complete.progress.received();
+        if delta_len < TRANSFER_MIN || is_synced {
             return;
         }
-        let is_slow = |it: &Exchange| it.awaits_delta() && it.rate(cx.now.time) < WAIT_FOR_RATE;
-        for overtaken in self.streams_where(|it| is_slow(it) && it.progress.partial < brought) {
-            self.refuse(&mut cx.io, overtaken);
+        let is_slow = |exchange: &Exchange| {
+            exchange.awaits_delta() && exchange.rate(cx.now.time) < WAIT_FOR_RATE
+        };
+        for slow_stream in self
+            .streams_where(|exchange| is_slow(exchange) && exchange.progress.partial < delta_len)
+        {
+            self.refuse(&mut cx.io, slow_stream);
         }
     }
 
@@ -198,12 +208,14 @@ impl PushPull {
             .exchanges
             .iter()
             .filter(|(_, exchange)| exchange.inbound);
-        let transfers = inbound.clone().filter(|(_, it)| it.transfers(cx.now.time));
+        let transfers = inbound
+            .clone()
+            .filter(|(_, exchange)| exchange.transfers(cx.now.time));
         let spared = transfers
             .min_by_key(|(_, exchange)| exchange.begun)
             .map(|(stream, _)| stream);
-        let long = inbound.filter(|(stream, it)| {
-            Some(*stream) != spared && cx.now.time.since(it.begun) >= YIELDS
+        let long = inbound.filter(|(stream, exchange)| {
+            Some(*stream) != spared && cx.now.time.since(exchange.begun) >= YIELDS
         });
         let Some((&stream, _)) = long.min_by_key(|(_, exchange)| exchange.begun) else {
             return false;

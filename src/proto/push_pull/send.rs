@@ -162,10 +162,10 @@ impl Protocol {
     /// Sends slices of the delta until the window is full, or a slice had to be signed. Each sent
     /// frame resumes this.
     pub(super) fn send_delta(&mut self, stream: StreamId) {
-        let signed = self.cx.io.counters.records_signed;
+        let signed_before = self.cx.io.counters.records_signed;
         while let Some(exchange) = self.sync.exchanges.get_mut(&stream)
             && exchange.has_room_for_slice()
-            && self.cx.io.counters.records_signed == signed
+            && self.cx.io.counters.records_signed == signed_before
             && let Some(mut plan) = exchange.plan.take()
         {
             let peer = exchange.peer.clone();
@@ -196,10 +196,14 @@ impl Protocol {
         }
         let has_state = !exchange.is_withheld();
         if has_state && let Some(memory) = &exchange.memory {
-            let is_refused =
-                |of: &StateType| exchange.refused.keys().any(|(refused, ..)| refused == of);
-            self.adopt_memory(memory, |core, of| {
-                core.cx.signs_alike(of, &exchange.peer) && !is_refused(of)
+            let is_refused = |state_type: &StateType| {
+                exchange
+                    .refused
+                    .keys()
+                    .any(|(refused, ..)| refused == state_type)
+            };
+            self.adopt_memory(memory, |core, state_type| {
+                core.cx.signs_alike(state_type, &exchange.peer) && !is_refused(state_type)
             });
         }
         let refused = std::mem::take(&mut exchange.refused_orders);
@@ -248,26 +252,26 @@ impl Protocol {
 }
 
 /// The digests with which an exchange begins.
-fn opening(store: &Store, members: u64) -> Packet {
-    let mut stored = store.types();
-    if stored.len() > limits::TYPES_MAX {
+fn opening(store: &Store, members_hash: u64) -> Packet {
+    let mut stored_types = store.types();
+    if stored_types.len() > limits::TYPES_MAX {
         // A release up to 0.1.3 reads only the first list.
-        stored.cold_sort_by_key(|of| !of.is_built_in());
+        stored_types.cold_sort_by_key(|state_type| !state_type.is_built_in());
     }
-    let mut types: Vec<_> = stored
+    let mut types: Vec<_> = stored_types
         .iter()
-        .map(|of| (of.into(), store.digest(of)))
+        .map(|state_type| (state_type.into(), store.digest(state_type)))
         .collect();
-    let more = types.split_off(types.len().min(limits::TYPES_MAX));
+    let more_types = types.split_off(types.len().min(limits::TYPES_MAX));
     let open = ExchangeOpen {
         clock: store.clock(),
-        members,
+        members: members_hash,
         types,
         disabled: store.disabled_types(),
     };
     let mut packet = Packet::of(kind::OPEN, &open);
-    if !more.is_empty() {
-        packet.push(kind::MORE_TYPES, &MoreTypes { types: more });
+    if !more_types.is_empty() {
+        packet.push(kind::MORE_TYPES, &MoreTypes { types: more_types });
     }
     packet
 }

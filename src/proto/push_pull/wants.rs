@@ -55,15 +55,16 @@ impl Protocol {
         let orphans = &self.guard.orphans;
         // The peer may have a valid signature for an orphan. A joiner's first peer can choose which
         // orders to withhold, and so can make its digest match.
-        let is_doubted = |of: &StateType| {
-            orphans.of_type(of).is_some()
-                || self.cx.config.roles.enforces(of.as_str()) && !self.sync_state.is_synced()
+        let is_doubted = |state_type: &StateType| {
+            orphans.of_type(state_type).is_some()
+                || self.cx.config.roles.enforces(state_type.as_str())
+                    && !self.sync_state.is_synced()
         };
         let mut types = exchange.differing_types(&self.store, &self.restored.guesses, is_doubted);
-        types.retain(|of| {
-            disabled.is_none_or(|disabled| !disabled.contains(of))
-                && self.cx.signs_alike(of, &exchange.peer)
-                && !self.sync_state.is_purging(of)
+        types.retain(|state_type| {
+            disabled.is_none_or(|disabled| !disabled.contains(state_type))
+                && self.cx.signs_alike(state_type, &exchange.peer)
+                && !self.sync_state.is_purging(state_type)
         });
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return;
@@ -78,19 +79,26 @@ impl Protocol {
         if members_differ && !exchange.sent_rows {
             exchange.send_rows(&mut self.cx);
         }
-        let vector = |of: &StateType| {
-            if self.cx.config.roles.enforces(of.as_str()) {
-                store.held_dots(of)
+        let vector = |state_type: &StateType| {
+            if self.cx.config.roles.enforces(state_type.as_str()) {
+                store.held_dots(state_type)
             } else {
-                store.vector(of)
+                store.vector(state_type)
             }
         };
-        let mut vectors: Vec<_> = types.iter().map(|of| (of.clone(), vector(of))).collect();
-        for (of, vector) in &mut vectors {
-            if !self.cx.config.roles.enforces(of.as_str()) {
-                exchange.ask_again_for(self.restored.guesses.dots(of), of, vector);
+        let mut vectors: Vec<_> = types
+            .iter()
+            .map(|state_type| (state_type.clone(), vector(state_type)))
+            .collect();
+        for (state_type, vector) in &mut vectors {
+            if !self.cx.config.roles.enforces(state_type.as_str()) {
+                exchange.ask_again_for(self.restored.guesses.dots(state_type), state_type, vector);
             }
-            exchange.ask_again_for(orphans.of_type(of).cloned().unwrap_or_default(), of, vector);
+            exchange.ask_again_for(
+                orphans.of_type(state_type).cloned().unwrap_or_default(),
+                state_type,
+                vector,
+            );
         }
         exchange.send_vectors(&mut self.cx, store, &self.unknown, vectors);
         let mut compared = self.sync.divergence.begin_to_compare(
@@ -102,7 +110,10 @@ impl Protocol {
         exchange.send_holdings(&mut self.cx, store, &mut compared);
         let wants = Wants {
             types: types.iter().map(Into::into).collect(),
-            digests: types.iter().map(|of| store.digest(of)).collect(),
+            digests: types
+                .iter()
+                .map(|state_type| store.digest(state_type))
+                .collect(),
             compared: compared.iter().map(Into::into).collect(),
             last: true,
             ..Wants::default()
@@ -118,7 +129,7 @@ impl Exchange {
         &self,
         store: &Store,
         guesses: &ExpiryGuesses,
-        is_doubted: impl Fn(&StateType) -> bool,
+        is_unverified: impl Fn(&StateType) -> bool,
     ) -> Vec<StateType> {
         let digests = self.opened.iter().flat_map(|open| &open.types);
         let theirs: BTreeMap<_, _> = digests
@@ -127,20 +138,20 @@ impl Exchange {
         let mut types = store.types();
         let new = theirs
             .keys()
-            .filter(|of| !store.has_type(of) && store.is_kept(of));
+            .filter(|state_type| !store.has_type(state_type) && store.is_kept(state_type));
         let (built_in, others): (Vec<_>, Vec<_>) = new.cloned().partition(StateType::is_built_in);
         types.extend(built_in);
         // Stay within the type limit, since the peer may have invented types.
         types.extend(others.into_iter().take(store.room_for_types()));
-        types.retain(|of| {
-            store.digest(of) != theirs.get(of).copied().unwrap_or(0)
-                || is_doubted(of)
-                || self.comparison.has_differing_leases(of)
-                || !self.unsynced && theirs.contains_key(of) && guesses.has_type(of)
+        types.retain(|state_type| {
+            store.digest(state_type) != theirs.get(state_type).copied().unwrap_or(0)
+                || is_unverified(state_type)
+                || self.comparison.has_differing_leases(state_type)
+                || !self.unsynced && theirs.contains_key(state_type) && guesses.has_type(state_type)
         });
         // Only a peer that has listed more types is known to accept more.
         if types.len() > limits::TYPES_MAX && theirs.len() <= limits::TYPES_MAX {
-            types.retain(|of| theirs.contains_key(of));
+            types.retain(|state_type| theirs.contains_key(state_type));
         }
         types
     }
@@ -150,16 +161,16 @@ impl Exchange {
         &mut self,
         cx: &mut Context,
         store: &Store,
-        unknown: &UnknownRoots,
+        unknown_roots: &UnknownRoots,
         mut vectors: Vec<(StateType, Vector)>,
     ) {
-        let refused = self.spare_refused(unknown, &mut vectors);
+        let refused = self.spare_refused(unknown_roots, &mut vectors);
         let stays = |dots: &Dots| {
-            let place = dots.entry_key();
+            let entry_key = dots.entry_key();
             refused
-                .get(&place)
+                .get(&entry_key)
                 .copied()
-                .unwrap_or_else(|| store.stays(&place.0, &place.1, place.2))
+                .unwrap_or_else(|| store.stays(&entry_key.0, &entry_key.1, entry_key.2))
         };
         for vectors in frames_of_dots(vectors, 2 * ENTRIES_SENT) {
             let stays = vectors.iter().map(stays).collect();
@@ -178,27 +189,30 @@ impl Exchange {
     /// does not resend them in every exchange. Locally they stay unknown.
     fn spare_refused(
         &mut self,
-        unknown: &UnknownRoots,
+        unknown_roots: &UnknownRoots,
         vectors: &mut [(StateType, Vector)],
     ) -> BTreeMap<EntryKey, u64> {
-        let mut sent = BTreeMap::new();
+        let mut peer_hashes = BTreeMap::new();
 
         let peer = self.peer.clone();
-        for (place, dots, stays) in unknown.spared_by(&peer) {
+        for (entry_key, dots, peer_hash) in unknown_roots.spared_by(&peer) {
             if self.refusals + dots.len() > REFUSED_MAX / 2 {
                 continue;
             }
-            let Some((_, vector)) = vectors.iter_mut().find(|(of, _)| *of == place.0) else {
+            let Some((_, vector)) = vectors
+                .iter_mut()
+                .find(|(state_type, _)| *state_type == entry_key.0)
+            else {
                 continue;
             };
             vector
-                .entry((place.1.clone(), place.2))
+                .entry((entry_key.1.clone(), entry_key.2))
                 .or_default()
                 .union(dots);
-            self.note_refused(place.clone(), dots);
-            sent.insert(place.clone(), stays);
+            self.note_refused(entry_key.clone(), dots);
+            peer_hashes.insert(entry_key.clone(), peer_hash);
         }
-        sent
+        peer_hashes
     }
 
     /// Sends the stored dots and block hashes of the types to compare. Drops the types of registers
@@ -208,21 +222,21 @@ impl Exchange {
         let mut sums = Vec::new();
         let mut entries = 0;
         let mut ranges = 0;
-        compared.cold_sort_by_key(|of| !of.is_per_node());
-        for of in std::mem::take(compared) {
-            let holdings = store.holdings(&of);
+        compared.cold_sort_by_key(|state_type| !state_type.is_per_node());
+        for state_type in std::mem::take(compared) {
+            let holdings = store.holdings(&state_type);
             let more: usize = holdings.dots.values().map(Ranges::len).sum();
             // If a list of registers were truncated, the peer would take the rest as withdrawn.
             let fits =
                 entries + holdings.dots.len() <= ENTRIES_SENT && ranges + more <= RANGES_SENT;
-            if of.is_per_node() && !fits {
+            if state_type.is_per_node() && !fits {
                 continue;
             }
             entries += holdings.dots.len();
             ranges += more;
-            held.push((of.clone(), holdings.dots));
-            sums.push((of.clone(), holdings.sums));
-            compared.push(of);
+            held.push((state_type.clone(), holdings.dots));
+            sums.push((state_type.clone(), holdings.sums));
+            compared.push(state_type);
         }
         for held in frames_of_dots(held, ENTRIES_SENT) {
             self.frame_wants(
@@ -251,7 +265,7 @@ impl Exchange {
     /// Adds a frame of the peer's wants.
     pub(super) fn add_wants(
         &mut self,
-        unknown: &mut UnknownRoots,
+        unknown_roots: &mut UnknownRoots,
         wants: Wants,
     ) -> Result<(), Malformed> {
         if self.opened.is_none() || self.plan.is_some() {
@@ -260,7 +274,7 @@ impl Exchange {
         if wants.vectors.len() != wants.stays.len() {
             return Err(Malformed("vectors without the hashes of what is held"));
         }
-        unknown.note_stays(&self.peer, &wants);
+        unknown_roots.note_stays(&self.peer, &wants);
 
         let ranges: usize = wants
             .vectors
@@ -310,51 +324,55 @@ pub(super) fn lists_all_held(wants: &Wants) -> bool {
 /// resends their records.
 fn frames_of_dots(
     vectors: Vec<(StateType, Vector)>,
-    most: usize,
+    max_entries: usize,
 ) -> impl Iterator<Item = Vec<Dots>> {
     let lists = vectors
         .into_iter()
         .flat_map(entries)
-        .take(most)
+        .take(max_entries)
         .map(|(key, dots)| (key, dots.to_wire()));
     cut_into_frames(lists, RANGES_SENT, to_dots)
         .into_iter()
         .filter(|dots| !dots.is_empty())
 }
 
-fn frames_of_sums(sums: Vec<(StateType, BlockSums)>) -> impl Iterator<Item = Vec<DotSums>> {
-    let lists = sums
+fn frames_of_sums(block_hashes: Vec<(StateType, BlockSums)>) -> impl Iterator<Item = Vec<DotSums>> {
+    let lists = block_hashes
         .into_iter()
         .flat_map(entries)
-        .map(|(key, sums)| (key, sums.into_iter().collect()));
-    let frames = cut_into_frames(lists, RANGES_SENT, |(of, source, epoch), blocks| DotSums {
-        state_type: of.into(),
-        source: source.clone(),
-        epoch: *epoch,
-        blocks,
+        .map(|(key, block_hashes)| (key, block_hashes.into_iter().collect()));
+    let frames = cut_into_frames(lists, RANGES_SENT, |(state_type, source, epoch), blocks| {
+        DotSums {
+            state_type: state_type.into(),
+            source: source.clone(),
+            epoch: *epoch,
+            blocks,
+        }
     });
-    frames.into_iter().filter(|sums| !sums.is_empty())
+    frames
+        .into_iter()
+        .filter(|block_hashes| !block_hashes.is_empty())
 }
 
 /// Cuts per-source lists into entries and groups those into frames that stay below 1 MiB. Takes at
 /// most `room` list items in all. The last frame is never full and may be empty.
 pub(super) fn cut_into_frames<E>(
     lists: impl Iterator<Item = (EntryKey, Vec<(u64, u64)>)>,
-    mut room: usize,
-    entry: impl Fn(&EntryKey, Vec<(u64, u64)>) -> E,
+    mut capacity: usize,
+    make_entry: impl Fn(&EntryKey, Vec<(u64, u64)>) -> E,
 ) -> Vec<Vec<E>> {
     let mut frames = Vec::new();
     let mut frame = Vec::new();
-    let mut items = 0;
+    let mut item_count = 0;
     for (key, mut list) in lists {
-        list.truncate(room);
-        room -= list.len();
+        list.truncate(capacity);
+        capacity -= list.len();
         for chunk in list.chunks(RANGES_PER_ENTRY) {
-            items += chunk.len();
-            frame.push(entry(&key, chunk.to_vec()));
-            if frame.len() >= ENTRIES_PER_FRAME || items >= RANGES_PER_FRAME {
+            item_count += chunk.len();
+            frame.push(make_entry(&key, chunk.to_vec()));
+            if frame.len() >= ENTRIES_PER_FRAME || item_count >= RANGES_PER_FRAME {
                 frames.push(std::mem::take(&mut frame));
-                items = 0;
+                item_count = 0;
             }
         }
     }
@@ -363,13 +381,13 @@ pub(super) fn cut_into_frames<E>(
 }
 
 pub(super) fn entries<V>(
-    (of, by_source): (StateType, BTreeMap<(NodeId, u64), V>),
+    (state_type, by_source): (StateType, BTreeMap<(NodeId, u64), V>),
 ) -> impl Iterator<Item = (EntryKey, V)> {
     by_source
         .into_iter()
-        .map(move |((source, epoch), value)| ((of.clone(), source, epoch), value))
+        .map(move |((source, epoch), value)| ((state_type.clone(), source, epoch), value))
 }
 
-pub(super) fn to_dots((of, source, epoch): &EntryKey, ranges: Vec<(u64, u64)>) -> Dots {
-    Dots::new(of, source, *epoch, ranges)
+pub(super) fn to_dots((state_type, source, epoch): &EntryKey, ranges: Vec<(u64, u64)>) -> Dots {
+    Dots::new(state_type, source, *epoch, ranges)
 }

@@ -47,28 +47,28 @@ impl OldWrites {
         sync: &SyncState,
         states: &mut Vec<SyncableState>,
     ) -> usize {
-        let limit_ms = store.tombstones_reach_ms(cx.now);
+        let cutoff_ms = store.tombstones_reach_ms(cx.now);
         // Only its owner deletes a per-node record.
         let is_old = |record: &mut SyncableState| {
-            is_before(record, limit_ms, cx.now)
+            is_before(record, cutoff_ms, cx.now)
                 && !record.deleted
                 && !record.state_type.is_per_node()
         };
-        let old: Vec<_> = states.extract_if(.., is_old).collect();
-        if old.is_empty() {
+        let old_records: Vec<_> = states.extract_if(.., is_old).collect();
+        if old_records.is_empty() {
             return 0;
         }
         self.note_collected(store, &cx.members);
-        let mut deferred = 0;
-        for record in old {
+        let mut deferred_count = 0;
+        for record in old_records {
             if !sync.is_synced() || sync.is_purging(&record.state_type) {
                 if self.defer(record) {
-                    deferred += 1;
+                    deferred_count += 1;
                 }
             } else if store
                 .place_of(&record.state_type, &record.key, &record.source_node)
                 .is_none()
-                && self.has_forgotten(&cx.members, &record.state_type, limit_ms)
+                && self.has_forgotten(&cx.members, &record.state_type, cutoff_ms)
             {
                 cx.io.counters.records_bygone += 1;
                 cx.io.outputs.push_back(Output::Apply(record.gone().into()));
@@ -77,18 +77,18 @@ impl OldWrites {
             }
         }
         self.plan_deferred(cx, sync);
-        deferred
+        deferred_count
     }
 
     /// Returns `false` if an equal or later version is deferred already.
     fn defer(&mut self, record: SyncableState) -> bool {
-        let place = (record.state_type.clone(), record.key.clone());
+        let key = (record.state_type.clone(), record.key.clone());
         let wins = self
             .deferred
-            .get(&place)
+            .get(&key)
             .is_none_or(|other| other.version < record.version);
         if wins {
-            self.deferred.insert(place, record);
+            self.deferred.insert(key, record);
         }
         wins
     }
@@ -104,16 +104,20 @@ impl OldWrites {
 /// types themselves.
 impl OldWrites {
     /// An epoch after `limit_ms` can only have lost the short-lived tombstones of expired records.
-    fn has_forgotten(&self, members: &Members, of: &StateType, limit_ms: u64) -> bool {
+    fn has_forgotten(&self, members: &Members, state_type: &StateType, cutoff_ms: u64) -> bool {
         self.collected
-            .get(&bucket(members, of))
-            .is_some_and(|epoch| *epoch <= limit_ms)
+            .get(&bucket(members, state_type))
+            .is_some_and(|epoch| *epoch <= cutoff_ms)
     }
 
     pub(in crate::proto) fn note_collected(&mut self, store: &Store, members: &Members) {
-        for of in store.types().iter().filter(|of| !of.is_per_node()) {
-            if let Some(epoch) = store.oldest_collected(of) {
-                self.note(bucket(members, of), epoch);
+        for state_type in store
+            .types()
+            .iter()
+            .filter(|state_type| !state_type.is_per_node())
+        {
+            if let Some(epoch) = store.oldest_collected(state_type) {
+                self.note(bucket(members, state_type), epoch);
             }
         }
     }
@@ -145,20 +149,22 @@ impl OldWrites {
     }
 }
 
-fn bucket(members: &Members, of: &StateType) -> u16 {
-    let [low, high, ..] = members.hash_of(of.as_str().as_bytes()).to_le_bytes();
+fn bucket(members: &Members, state_type: &StateType) -> u16 {
+    let [low, high, ..] = members
+        .hash_of(state_type.as_str().as_bytes())
+        .to_le_bytes();
     u16::from_le_bytes([low, high]) % BUCKETS
 }
 
 /// Whether a record was written before `limit_ms`. The version decides if it tells a time, because
 /// programs often store only that, and stamp the record again when they load it.
-fn is_before(record: &SyncableState, limit_ms: u64, now: Now) -> bool {
+fn is_before(record: &SyncableState, cutoff_ms: u64, now: Now) -> bool {
     let timed =
         lamport::least(CLOCK_VERSIONS_FROM_MS)..lamport::least(now.wall_ms.saturating_add(1));
     if timed.contains(&record.version) {
-        record.version < lamport::least(limit_ms)
+        record.version < lamport::least(cutoff_ms)
     } else {
-        (1..limit_ms).contains(&wall_ms(record.timestamp)) // 0 is a placeholder
+        (1..cutoff_ms).contains(&wall_ms(record.timestamp)) // 0 is a placeholder
     }
 }
 
@@ -166,7 +172,7 @@ impl Protocol {
     /// Like `remove`; before the initial sync it also removes an older record that the sync brings.
     pub(crate) fn remove_or_defer(
         &mut self,
-        of: &StateType,
+        state_type: &StateType,
         key: &str,
         now: Now,
     ) -> Option<SyncableState> {
@@ -174,12 +180,12 @@ impl Protocol {
             .restored
             .writes
             .deferred
-            .remove(&(of.clone(), key.into()));
-        let removed = self.remove(of, key, now);
-        let has_room = deferred.is_some() || self.restored.writes.deferred.len() < REMOVALS_MAX;
-        if removed.is_none() && !self.sync_state.is_synced() && has_room {
+            .remove(&(state_type.clone(), key.into()));
+        let removed = self.remove(state_type, key, now);
+        let has_capacity = deferred.is_some() || self.restored.writes.deferred.len() < REMOVALS_MAX;
+        if removed.is_none() && !self.sync_state.is_synced() && has_capacity {
             self.restored.writes.defer(SyncableState {
-                state_type: of.clone(),
+                state_type: state_type.clone(),
                 key: key.into(),
                 value: Value::NIL,
                 version: self.store.next_version(now),
@@ -205,13 +211,13 @@ impl Protocol {
             self.store.is_kept(state_type)
                 && (!record.deleted || self.store.is_live(state_type, key, source_node))
         });
-        for of_type in page.chunk_by(|a, b| a.state_type == b.state_type) {
-            if self.check_many(of_type, self.cx.now).is_err() {
+        for same_type in page.chunk_by(|a, b| a.state_type == b.state_type) {
+            if self.check_many(same_type, self.cx.now).is_err() {
                 // The sync has used up the types.
-                self.cx.io.counters.records_refused += of_type.len() as u64;
+                self.cx.io.counters.records_refused += same_type.len() as u64;
                 continue;
             }
-            self.take_many(of_type.to_vec(), self.cx.now);
+            self.take_many(same_type.to_vec(), self.cx.now);
         }
         // The provider has received the removed records from peers meanwhile.
         page.retain(|record| {

@@ -31,58 +31,64 @@ impl ExpiryGuesses {
     /// expired, and returns their sequence numbers.
     pub(in crate::proto) fn deduct_downtime(
         &mut self,
-        of: &StateType,
+        state_type: &StateType,
         batch: &mut RecordBatch,
         written_ms: u64,
         now: Now,
     ) -> Vec<u64> {
         self.restored = now.time;
-        let ago_ms = now.wall_ms.saturating_sub(written_ms);
-        let mut lapsed = Vec::new();
-        let place = (of.clone(), batch.source.clone(), batch.epoch);
-        let amount = self.amounts.entry(of.clone()).or_default();
+        let downtime_ms = now.wall_ms.saturating_sub(written_ms);
+        let mut expired = Vec::new();
+        let entry_key = (state_type.clone(), batch.source.clone(), batch.epoch);
+        let count = self.amounts.entry(state_type.clone()).or_default();
         batch.records.retain_mut(|record| {
             let Some(ttl_ms) = record.ttl_ms else {
                 return true;
             };
-            if !record.deleted && *amount < PER_TYPE_MAX {
-                *amount += 1;
+            if !record.deleted && *count < PER_TYPE_MAX {
+                *count += 1;
                 let saved = WireRecord {
                     ttl_ms: Some(written_ms.saturating_add(ttl_ms)),
                     ..record.clone()
                 };
                 self.saved
-                    .entry(place.clone())
+                    .entry(entry_key.clone())
                     .or_default()
                     .insert(record.seq, saved);
-                if ttl_ms <= ago_ms {
-                    lapsed.push(record.seq);
+                if ttl_ms <= downtime_ms {
+                    expired.push(record.seq);
                     return false;
                 }
             }
-            record.ttl_ms = Some(ttl_ms.saturating_sub(ago_ms));
+            record.ttl_ms = Some(ttl_ms.saturating_sub(downtime_ms));
             true
         });
-        lapsed
+        expired
     }
 
     pub(in crate::proto) fn forget(
         &mut self,
-        of: &StateType,
-        is_gone: impl Fn(&NodeId, u64) -> bool,
+        state_type: &StateType,
+        is_dropped: impl Fn(&NodeId, u64) -> bool,
     ) {
-        self.saved
-            .retain(|(guessed, source, epoch), _| guessed != of || !is_gone(source, *epoch));
+        self.saved.retain(|(saved_type, source, epoch), _| {
+            saved_type != state_type || !is_dropped(source, *epoch)
+        });
     }
 
-    pub(in crate::proto) fn has_type(&self, of: &StateType) -> bool {
-        self.saved.keys().any(|(guessed, ..)| guessed == of)
+    pub(in crate::proto) fn has_type(&self, state_type: &StateType) -> bool {
+        self.saved
+            .keys()
+            .any(|(saved_type, ..)| saved_type == state_type)
     }
 
     /// The guessed dots of a type, by source and epoch.
-    pub(in crate::proto) fn dots(&self, of: &StateType) -> Vector {
+    pub(in crate::proto) fn dots(&self, state_type: &StateType) -> Vector {
         let dots = |records: &BTreeMap<u64, WireRecord>| records.keys().copied().collect();
-        let of_type = self.saved.iter().filter(|((guessed, ..), _)| guessed == of);
+        let of_type = self
+            .saved
+            .iter()
+            .filter(|((saved_type, ..), _)| saved_type == state_type);
         of_type
             .map(|((_, source, epoch), records)| ((source.clone(), *epoch), dots(records)))
             .collect_map()
@@ -90,10 +96,10 @@ impl ExpiryGuesses {
 
     /// Removes the records whose times to live are guessed. A peer that no longer stores one may
     /// have seen it expire.
-    pub(in crate::proto) fn remove_from(&self, of: &StateType, batch: &mut RecordBatch) {
-        if let Some(saved) = self
-            .saved
-            .get(&(of.clone(), batch.source.clone(), batch.epoch))
+    pub(in crate::proto) fn remove_from(&self, state_type: &StateType, batch: &mut RecordBatch) {
+        if let Some(saved) =
+            self.saved
+                .get(&(state_type.clone(), batch.source.clone(), batch.epoch))
         {
             batch
                 .records
@@ -103,9 +109,9 @@ impl ExpiryGuesses {
 
     /// Forgets the guesses that a synced peer covers. It has sent their records, or they are
     /// bygone.
-    pub(in crate::proto) fn settle(&mut self, of: &StateType, covered: &Vector) {
-        self.saved.retain(|(guessed, source, epoch), records| {
-            if guessed == of
+    pub(in crate::proto) fn settle(&mut self, state_type: &StateType, covered: &Vector) {
+        self.saved.retain(|(saved_type, source, epoch), records| {
+            if saved_type == state_type
                 && let Some(dots) = covered.get(&(source.clone(), *epoch))
             {
                 records.retain(|seq, _| !dots.contains(*seq));
@@ -117,11 +123,11 @@ impl ExpiryGuesses {
     /// The records that were left out. A state file keeps them: the node may restart again before
     /// its clock is set.
     pub(in crate::proto) fn lapsed(&self, store: &Store) -> impl Iterator<Item = RecordBatch> {
-        let batches = self.saved.iter().map(|(place, saved)| {
+        let batches = self.saved.iter().map(|(entry_key, saved)| {
             let lapsed = saved
                 .values()
-                .filter(|own| !store.holds(&place.0, &place.1, place.2, own.seq));
-            batch_of(place, lapsed.cloned().collect())
+                .filter(|own| !store.holds(&entry_key.0, &entry_key.1, entry_key.2, own.seq));
+            batch_of(entry_key, lapsed.cloned().collect())
         });
         batches.filter(|batch| !batch.records.is_empty())
     }
@@ -131,15 +137,15 @@ impl ExpiryGuesses {
     fn retime(
         &mut self,
         store: &mut Store,
-        place: &EntryKey,
+        entry_key: &EntryKey,
         records: Vec<WireRecord>,
         now: Now,
     ) -> Vec<Effect> {
-        if self.saved.get(place).is_some_and(BTreeMap::is_empty) {
-            self.saved.remove(place);
+        if self.saved.get(entry_key).is_some_and(BTreeMap::is_empty) {
+            self.saved.remove(entry_key);
         }
         let mut effects = Vec::new();
-        store.retime(&batch_of(place, records), now, &mut effects);
+        store.retime(&batch_of(entry_key, records), now, &mut effects);
         effects
     }
 }
@@ -148,36 +154,36 @@ impl Protocol {
     /// Takes the remaining times from a slice of a synced peer's delta.
     pub(in crate::proto) fn correct_guesses<K, B>(
         &mut self,
-        place: &EntryKey,
-        sent: &[WireRecord<K, B>],
+        entry_key: &EntryKey,
+        received: &[WireRecord<K, B>],
     ) {
-        let Some(saved) = self.restored.guesses.saved.get_mut(place) else {
+        let Some(saved) = self.restored.guesses.saved.get_mut(entry_key) else {
             return;
         };
-        let mut answered = Vec::new();
-        for theirs in sent {
-            let ttl_ms = if theirs.deleted {
+        let mut corrected = Vec::new();
+        for remote in received {
+            let ttl_ms = if remote.deleted {
                 Some(0)
             } else {
-                theirs.ttl_ms
+                remote.ttl_ms
             };
             if let Some(ttl_ms) = ttl_ms
-                && let Some(own) = saved.remove(&theirs.seq)
+                && let Some(local) = saved.remove(&remote.seq)
             {
-                answered.push(with_ttl(own, ttl_ms, self.cx.now));
+                corrected.push(with_ttl(local, ttl_ms, self.cx.now));
             }
         }
-        let effects = self
-            .restored
-            .guesses
-            .retime(&mut self.store, place, answered, self.cx.now);
+        let effects =
+            self.restored
+                .guesses
+                .retime(&mut self.store, entry_key, corrected, self.cx.now);
         self.perform_effects(effects);
     }
 
     /// Guesses again, because the wall clock has been set.
     pub(crate) fn handle_clock_step(&mut self, now: Now) {
         self.enter(now);
-        for (place, saved) in self.restored.guesses.saved.clone() {
+        for (entry_key, saved) in self.restored.guesses.saved.clone() {
             let living = saved.into_values().filter_map(|own| {
                 let ttl_ms = own.ttl_ms?.checked_sub(now.wall_ms)?;
                 Some(WireRecord {
@@ -189,7 +195,7 @@ impl Protocol {
             let effects = merge_saved(
                 &mut self.store,
                 &mut self.sync_state,
-                &place,
+                &entry_key,
                 living.clone(),
                 now,
             );
@@ -197,7 +203,7 @@ impl Protocol {
             let effects = self
                 .restored
                 .guesses
-                .retime(&mut self.store, &place, living, now);
+                .retime(&mut self.store, &entry_key, living, now);
             self.perform_effects(effects);
         }
     }
@@ -209,7 +215,7 @@ impl Protocol {
         {
             return;
         }
-        for (place, saved) in std::mem::take(&mut self.restored.guesses).saved {
+        for (entry_key, saved) in std::mem::take(&mut self.restored.guesses).saved {
             // As tombstones, so that no reader sees them for a moment.
             let ended = |own| WireRecord {
                 deleted: true,
@@ -220,7 +226,7 @@ impl Protocol {
             let effects = merge_saved(
                 &mut self.store,
                 &mut self.sync_state,
-                &place,
+                &entry_key,
                 ended,
                 self.cx.now,
             );
@@ -233,13 +239,13 @@ impl Protocol {
 fn merge_saved(
     store: &mut Store,
     sync: &mut SyncState,
-    place: &EntryKey,
+    entry_key: &EntryKey,
     records: Vec<WireRecord>,
     now: Now,
 ) -> Vec<Effect> {
     let mut effects = Vec::new();
     if store
-        .merge(&batch_of(place, records), now, &mut effects)
+        .merge(&batch_of(entry_key, records), now, &mut effects)
         .new_dots
     {
         sync.note_change(now.time);
@@ -247,8 +253,8 @@ fn merge_saved(
     effects
 }
 
-fn batch_of((of, source, epoch): &EntryKey, records: Vec<WireRecord>) -> RecordBatch {
-    RecordBatch::new(of, source, *epoch, records)
+fn batch_of((state_type, source, epoch): &EntryKey, records: Vec<WireRecord>) -> RecordBatch {
+    RecordBatch::new(state_type, source, *epoch, records)
 }
 
 /// Sets a time to live that a peer has named. A signed record keeps the limits of its lease.

@@ -55,10 +55,12 @@ pub(in crate::proto) fn drop_ordered(core: &mut Protocol) {
         .filter_map(|key| NodeId::new(key.strip_prefix(PREFIX)?).ok())
         .collect();
     for node in nodes {
-        for (name, last) in order_for(&core.cx.members, &core.store, &node).unwrap_or_default() {
-            let dropped = core
-                .store
-                .remove_registers(&StateType::per_node(name), &node, last);
+        for (name, last_epoch) in
+            order_for(&core.cx.members, &core.store, &node).unwrap_or_default()
+        {
+            let dropped =
+                core.store
+                    .remove_registers(&StateType::per_node(name), &node, last_epoch);
             core.emit_deleted(dropped);
         }
     }
@@ -68,17 +70,17 @@ pub(in crate::proto) fn drop_ordered(core: &mut Protocol) {
 /// back.
 pub(in crate::proto) fn is_dropped(
     core: &Protocol,
-    of: &TypeName,
+    type_name: &TypeName,
     source: &NodeId,
     epoch: u64,
 ) -> bool {
-    if !of.per_node {
+    if !type_name.per_node {
         return false;
     }
     let order = order_for(&core.cx.members, &core.store, source).unwrap_or_default();
     order
         .iter()
-        .any(|(name, last)| *name == of.name && epoch <= *last)
+        .any(|(name, last_epoch)| *name == type_name.name && epoch <= *last_epoch)
 }
 
 fn order_for(members: &Members, store: &Store, node: &NodeId) -> Option<LastEpochs> {

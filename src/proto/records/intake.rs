@@ -55,11 +55,11 @@ impl Protocol {
             return batch.records.iter().map(|record| record.seq).collect();
         }
         if self.store.is_crowded() {
-            let of = StateType::from(&batch.state_type);
+            let state_type = StateType::from(&batch.state_type);
             reserve_entry(
                 &mut self.store,
                 &self.cx.members,
-                &of,
+                &state_type,
                 &batch.source,
                 batch.epoch,
             );
@@ -139,7 +139,7 @@ impl Members {
 pub(in crate::proto) fn reserve_entry(
     store: &mut Store,
     members: &Members,
-    of: &StateType,
+    state_type: &StateType,
     source: &NodeId,
     epoch: u64,
 ) {
@@ -147,6 +147,6 @@ pub(in crate::proto) fn reserve_entry(
         .get(source)
         .is_some_and(|member| member.body.epoch == epoch)
     {
-        store.reserve_entry(of, source, epoch);
+        store.reserve_entry(state_type, source, epoch);
     }
 }

@@ -37,18 +37,18 @@ impl SignedRecords {
     /// Decodes a packet; `None` if it has no signed record, or is malformed, which the core will
     /// report.
     pub(crate) fn find(packet: &Bytes) -> Option<Self> {
-        let mut found = Self::default();
+        let mut records = Self::default();
         for (kind, body) in codec::parts(packet).ok()? {
             if kind != kind::SPREAD {
-                found.add(kind, &body).ok()?;
+                records.add(kind, &body).ok()?;
                 continue;
             }
             let (_, payload) = codec::head_and_rest(&body).ok()?;
             for (kind, body) in codec::bare_parts(&payload).ok()? {
-                found.add(kind, &body).ok()?;
+                records.add(kind, &body).ok()?;
             }
         }
-        (!found.batches.is_empty()).then_some(found)
+        (!records.batches.is_empty()).then_some(records)
     }
 
     /// Selects the signatures of new and renewed records. Does no cryptography for a record.
@@ -58,12 +58,13 @@ impl SignedRecords {
             return checks;
         }
         for batch in &self.batches {
-            if let Some(of) = core.store.kept_type(&batch.state_type)
-                && core.cx.config.signs(of.as_str())
+            if let Some(state_type) = core.store.kept_type(&batch.state_type)
+                && core.cx.config.signs(state_type.as_str())
             {
                 let records = batch.records.iter();
                 checks.extend(
-                    records.filter_map(|record| self.check_of(core, &of, batch, record, now)),
+                    records
+                        .filter_map(|record| self.check_of(core, &state_type, batch, record, now)),
                 );
             }
         }
@@ -92,7 +93,7 @@ impl SignedRecords {
     fn check_of<'a>(
         &self,
         core: &mut Protocol,
-        of: &StateType,
+        state_type: &StateType,
         batch: &'a RecordBatch,
         record: &'a WireRecord,
         now: Now,
@@ -103,26 +104,40 @@ impl SignedRecords {
             signatures,
             guard,
             crypto,
-            unknown,
+            unknown: unknown_roots,
             ..
         } = core;
         // A known record is left to the core, which charges its verification to the sender's rate
         // limit.
-        let (proof, _) =
-            proof_to_verify(store, &cx.members, of, batch, record, RecordPath::Direct).ok()??;
+        let (proof, _) = proof_to_verify(
+            store,
+            &cx.members,
+            state_type,
+            batch,
+            record,
+            RecordPath::Direct,
+        )
+        .ok()??;
         let signer = (batch.source.clone(), proof.chain_hash);
-        if unknown.has_met(&signer.0, signer.1, now.time) {
+        if unknown_roots.has_met(&signer.0, signer.1, now.time) {
             return None;
         }
         // A peer offers such orders in every exchange, and the core drops them unverified.
-        if cx.config.roles.enforces(of.as_str())
-            && (store.precedence(of, batch, record, now) != Precedence::Wins
-                || guard.refuses_signer(cx, &**crypto, &signatures.chains, &signer, of, record))
+        if cx.config.roles.enforces(state_type.as_str())
+            && (store.precedence(state_type, batch, record, now) != Precedence::Wins
+                || guard.refuses_signer(
+                    cx,
+                    &**crypto,
+                    &signatures.chains,
+                    &signer,
+                    state_type,
+                    record,
+                ))
         {
             return None;
         }
-        let known = signatures.chains.get(&cx.members, &signer);
-        let chain = known.or_else(|| self.chains.get(&proof.chain_hash).cloned())?;
+        let cached_chain = signatures.chains.get(&cx.members, &signer);
+        let chain = cached_chain.or_else(|| self.chains.get(&proof.chain_hash).cloned())?;
         Some(Precheck {
             batch,
             record,
@@ -148,10 +163,10 @@ impl VerifiedSignatures {
             proof,
             chain,
         } = check;
-        let Some(value) = signed_digest(crypto, record, &proof) else {
+        let Some(value_digest) = signed_digest(crypto, record, &proof) else {
             return false;
         };
-        let message = signed_message(cluster, batch, record, &proof, &value);
+        let message = signed_message(cluster, batch, record, &proof, &value_digest);
         let is_valid = crypto.is_by(&chain, &message, &proof.signature);
         if is_valid {
             self.insert(chain, message, proof.signature);

@@ -80,8 +80,8 @@ impl Protocol {
 
 /// Types that are switched off and on.
 impl Protocol {
-    pub(in crate::proto) fn set_kept(&mut self, state_type: &StateType, on: bool) {
-        if on {
+    pub(in crate::proto) fn set_kept(&mut self, state_type: &StateType, is_replicated: bool) {
+        if is_replicated {
             self.store.set_kept(state_type, true);
             for (new, epoch) in self.store.of_source(state_type, &self.me) {
                 if self.is_visible(state_type, &self.me, epoch) {
@@ -95,8 +95,8 @@ impl Protocol {
         }
         if state_type.stops_counting_at_death() {
             // Otherwise this node's observations would go stale but stay in effect on peers.
-            for (own, _) in self.store.of_source(state_type, &self.me) {
-                self.remove(state_type, &own.key, self.cx.now);
+            for (record, _) in self.store.of_source(state_type, &self.me) {
+                self.remove(state_type, &record.key, self.cx.now);
             }
         }
         self.store.set_kept(state_type, false);
@@ -107,15 +107,15 @@ impl Protocol {
     pub(crate) fn drop_page(
         &mut self,
         state_type: &StateType,
-        first: u32,
+        first_slot: u32,
         now: Now,
     ) -> Option<u32> {
         self.enter(now);
-        let (page, _) = self.store.page(state_type, first);
+        let (page, _) = self.store.page(state_type, first_slot);
         for (old, epoch) in page {
             self.emit_dropped(old, epoch);
         }
-        self.store.drop_page(state_type, first)
+        self.store.drop_page(state_type, first_slot)
     }
 
     /// Reports records that went without a tombstone, each with its epoch, to their provider and as
@@ -167,11 +167,11 @@ impl Protocol {
 
     /// The type with this name and the other kind, if it has records and nobody has written this
     /// one.
-    pub(crate) fn other_kind(&self, of: &StateType) -> Option<StateType> {
-        if self.store.has_type(of) {
+    pub(crate) fn other_kind(&self, state_type: &StateType) -> Option<StateType> {
+        if self.store.has_type(state_type) {
             return None;
         }
-        Some(of.of_other_kind()).filter(|other| self.store.has_live_records(other))
+        Some(state_type.of_other_kind()).filter(|other| self.store.has_live_records(other))
     }
 
     pub(crate) fn state_types(&self) -> BTreeMap<StateType, usize> {
@@ -194,26 +194,26 @@ impl Protocol {
     pub(crate) fn states_from(
         &self,
         state_type: &StateType,
-        first: u32,
+        first_slot: u32,
     ) -> (Vec<SyncableState>, Option<u32>) {
-        let (page, next) = self.store.page(state_type, first);
+        let (page, next_slot) = self.store.page(state_type, first_slot);
         if !self.store.is_kept(state_type) {
-            return (Vec::new(), next);
+            return (Vec::new(), next_slot);
         }
         let visible = page
             .into_iter()
             .filter(|(record, epoch)| self.is_visible(state_type, &record.source_node, *epoch));
-        (visible.map(|(record, _)| record).collect(), next)
+        (visible.map(|(record, _)| record).collect(), next_slot)
     }
 
     /// Returns a page of records with their epochs, including hidden ones.
     pub(crate) fn stored_from(
         &self,
         state_type: &StateType,
-        first: u32,
+        first_slot: u32,
     ) -> (Vec<(SyncableState, u64)>, Option<u32>) {
         if self.store.is_kept(state_type) {
-            self.store.page(state_type, first)
+            self.store.page(state_type, first_slot)
         } else {
             (Vec::new(), None)
         }
@@ -284,7 +284,7 @@ impl Protocol {
     /// The members with matching tags. Changes with [`Protocol::presence_revision`].
     pub(crate) fn presences(
         &self,
-        fits: impl Fn(&BTreeMap<String, String>) -> bool,
+        matches_tags: impl Fn(&BTreeMap<String, String>) -> bool,
     ) -> BTreeMap<NodeId, Presence> {
         let presence = |(id, member): (&NodeId, &Member)| {
             let body = &member.body;
@@ -303,7 +303,7 @@ impl Protocol {
         self.cx
             .members
             .iter()
-            .filter(|(_, member)| fits(&member.body.tags))
+            .filter(|(_, member)| matches_tags(&member.body.tags))
             .map(presence)
             .collect()
     }
@@ -346,11 +346,11 @@ impl Protocol {
 /// The registers of a member that readers see, by type and key.
 fn visible_registers(core: &Protocol, id: &NodeId) -> BTreeMap<(StateType, String), SyncableState> {
     let built_in = StateType::BUILT_IN;
-    let types = built_in
-        .iter()
-        .filter(|of| of.stops_counting_at_death() && core.store.is_kept(of));
+    let types = built_in.iter().filter(|state_type| {
+        state_type.stops_counting_at_death() && core.store.is_kept(state_type)
+    });
     types
-        .flat_map(|of| core.store.of_source(of, id))
+        .flat_map(|state_type| core.store.of_source(state_type, id))
         .filter(|(record, epoch)| core.is_visible(&record.state_type, id, *epoch))
         .map(|(record, _)| ((record.state_type.clone(), record.key.clone()), record))
         .collect_map()

@@ -81,11 +81,11 @@ impl Protocol {
     /// Queues the next page of local records to be signed and sent again.
     pub(in crate::proto) fn resend_page(&mut self) {
         if self.store.unspread_bytes() + self.signatures.queue.bytes() < RESEND_ROOM
-            && let Some((of, first)) = self.renewal.unsent.pop_front()
+            && let Some((state_type, first)) = self.renewal.unsent.pop_front()
         {
             let key = RecordKey::new(&self.cx, &*self.crypto);
-            if let Some(next) = self.store.resend_page(&of, first, key.chain_hash()) {
-                self.renewal.unsent.push_front((of, next));
+            if let Some(next) = self.store.resend_page(&state_type, first, key.chain_hash()) {
+                self.renewal.unsent.push_front((state_type, next));
             }
             self.flush_soon();
         }
@@ -117,13 +117,13 @@ impl Protocol {
 
 impl Renewal {
     /// Restarts the re-signing of all local records at the given time.
-    pub(super) fn restart(&mut self, cx: &mut Context, store: &Store, at: Time) {
+    pub(super) fn restart(&mut self, cx: &mut Context, store: &Store, start_at: Time) {
         let types = store
             .types()
             .into_iter()
-            .filter(|of| cx.config.signs(of.as_str()));
-        self.unsent = types.map(|of| (of, 0)).collect();
-        cx.io.timers.set(Timer::Resend, at);
+            .filter(|state_type| cx.config.signs(state_type.as_str()));
+        self.unsent = types.map(|state_type| (state_type, 0)).collect();
+        cx.io.timers.set(Timer::Resend, start_at);
     }
 
     /// Finds the members with records that the certificate of their claim has not signed.
@@ -147,11 +147,11 @@ impl Renewal {
                     next: None,
                     helper: None,
                 };
-                let awaited = self.awaited.entry(writer.clone()).or_insert(fresh);
+                let pending = self.awaited.entry(writer.clone()).or_insert(fresh);
                 if cx.members.is_live(writer) {
-                    awaited.due = awaited.due.min(cx.now.time + QUIET_MAX); // it may have been gone
+                    pending.due = pending.due.min(cx.now.time + QUIET_MAX); // it may have been gone
                 }
-                cx.io.timers.set_by(Timer::PullRenewals, awaited.due);
+                cx.io.timers.set_by(Timer::PullRenewals, pending.due);
             }
         }
     }
@@ -163,34 +163,34 @@ impl Renewal {
         cx: &mut Context,
         writer: &NodeId,
         from: &NodeId,
-        way: RecordPath,
+        path: RecordPath,
     ) {
         cx.io.counters.records_renewed += 1;
-        let Some(awaited) = self.awaited.get_mut(writer) else {
+        let Some(pending) = self.awaited.get_mut(writer) else {
             return;
         };
-        awaited.quiet = QUIET;
-        match way {
+        pending.quiet = QUIET;
+        match path {
             RecordPath::Direct => {
-                awaited.due = cx.now.time;
-                awaited.helper = Some(from.clone());
+                pending.due = cx.now.time;
+                pending.helper = Some(from.clone());
             }
             RecordPath::Spread | RecordPath::Resent => {
-                awaited.due = cx.now.time + QUIET;
-                awaited.helper = None;
+                pending.due = cx.now.time + QUIET;
+                pending.helper = None;
             }
         }
-        cx.io.timers.set_by(Timer::PullRenewals, awaited.due);
+        cx.io.timers.set_by(Timer::PullRenewals, pending.due);
     }
 
     /// Returns the pulls that are due, and forgets the writers that have no old signature left.
     fn take_pulls(&mut self, cx: &mut Context, store: &Store) -> Vec<Pull> {
         let mut pulls = Vec::new();
-        self.awaited.retain(|writer, awaited| {
-            cx.now.time < awaited.due || awaited.scan_page(cx, store, writer, &mut pulls)
+        self.awaited.retain(|writer, pending| {
+            cx.now.time < pending.due || pending.scan_page(cx, store, writer, &mut pulls)
         });
-        if let Some(due) = self.awaited.values().map(|awaited| awaited.due).min() {
-            cx.io.timers.set(Timer::PullRenewals, due);
+        if let Some(next_pull_at) = self.awaited.values().map(|pending| pending.due).min() {
+            cx.io.timers.set(Timer::PullRenewals, next_pull_at);
         }
         pulls
     }
@@ -209,27 +209,30 @@ impl Awaited {
         let Some(member) = cx.members.get(writer) else {
             return false;
         };
-        let first = self.next.take();
-        let page = store.outdated((writer, member.signed.chain_hash), first.as_ref(), PULL_MAX);
+        let cursor = self.next.take();
+        let page = store.outdated(
+            (writer, member.signed.chain_hash),
+            cursor.as_ref(),
+            PULL_MAX,
+        );
         self.next = page.next;
         if page.dots.is_empty() {
             self.due = cx.now.time + PAGE_PAUSE;
-            return first.is_some() || self.next.is_some(); // after the last page, the first again
+            return cursor.is_some() || self.next.is_some(); // after the last page, the first again
         }
         self.due = cx.now.time + self.quiet;
-        let longest = if member.is_live() {
+        let delay_max = if member.is_live() {
             QUIET_MAX
         } else {
             QUIET_MAX_GONE
         };
-        self.quiet = backoff::doubled(self.quiet, longest);
+        self.quiet = backoff::doubled(self.quiet, delay_max);
         // The writer is not dialled: all replicas might do so at once.
         let mut likely = self.helper.take().into_iter().chain([writer.clone()]);
         let peer = likely.find(|peer| cx.members.is_live(peer) && cx.members.is_linked(peer));
-        let dots = page
-            .dots
-            .iter()
-            .map(|((of, epoch), dots)| Dots::new(of, writer, *epoch, dots.to_wire()));
+        let dots = page.dots.iter().map(|((state_type, epoch), dots)| {
+            Dots::new(state_type, writer, *epoch, dots.to_wire())
+        });
         pulls.push(Pull {
             peer,
             dots: DotList {

@@ -184,13 +184,15 @@ impl Protocol {
             .retirement
             .update_absence(&self.cx, &self.store)
             .max(unreachable.unwrap_or(0));
-        for of in self.store.types() {
+        for state_type in self.store.types() {
             // The tombstones of a guarded type keep its entries anyway, and this run may lack the
             // grant.
-            let is_guarded = self.cx.config.roles.guards(of.as_str());
-            if !is_guarded && !self.sync_state.is_purging(&of) && self.store.adopt(&of, absence_ms)
+            let is_guarded = self.cx.config.roles.guards(state_type.as_str());
+            if !is_guarded
+                && !self.sync_state.is_purging(&state_type)
+                && self.store.adopt(&state_type, absence_ms)
             {
-                self.note_own_write(&of);
+                self.note_own_write(&state_type);
                 self.flush_soon();
             }
         }

@@ -52,12 +52,17 @@ impl RecordFault {
 
     /// Whether `roles = "report"` stores the record all the same. Removes a proof that is not
     /// verified.
-    fn tolerate(self, config: &ProtocolConfig, of: &StateType, record: &mut WireRecord) -> bool {
+    fn tolerate(
+        self,
+        config: &ProtocolConfig,
+        state_type: &StateType,
+        record: &mut WireRecord,
+    ) -> bool {
         if self.is_of_rights() {
             return !config.roles.is_enforcing();
         }
         record.proof = Bytes::new();
-        self != Self::Mistimed && !config.requires_signatures(of.as_str())
+        self != Self::Mistimed && !config.requires_signatures(state_type.as_str())
     }
 
     /// The reason for the log.
@@ -157,17 +162,18 @@ impl Signatures {
 
     pub(crate) fn sweep(&mut self, now: Time) {
         self.chains.sweep(now);
-        self.reported.retain(|_, at| now.since(*at) < REPORT_EVERY);
+        self.reported
+            .retain(|_, reported_at| now.since(*reported_at) < REPORT_EVERY);
     }
 
-    fn report_forger(&mut self, cx: &mut Context, sender: &NodeId, what: &str) {
+    fn report_forger(&mut self, cx: &mut Context, sender: &NodeId, offence: &str) {
         if self
             .reported
             .get(sender)
             .is_none_or(|at| cx.now.time.since(*at) >= REPORT_EVERY)
         {
             self.reported.insert(sender.clone(), cx.now.time);
-            let data = EventData::Reason(format!("it sent {what}"));
+            let data = EventData::Reason(format!("it sent {offence}"));
             cx.event_data(EventKind::RecordForged, Some(sender.clone()), data);
         }
     }
@@ -180,38 +186,38 @@ impl Protocol {
         &mut self,
         from: &NodeId,
         batch: &mut RecordBatch,
-        way: RecordPath,
+        path: RecordPath,
     ) -> Vec<u64> {
         if !self.cx.config.signs(&batch.state_type.name) {
             return Vec::new();
         }
-        let Some(of) = self.store.kept_type(&batch.state_type) else {
+        let Some(state_type) = self.store.kept_type(&batch.state_type) else {
             return Vec::new();
         };
         let mut refused = Vec::new();
-        let is_order = self.cx.config.roles.guards(of.as_str());
+        let is_order = self.cx.config.roles.guards(state_type.as_str());
         let check = if is_order {
             Self::check_order
         } else {
             Self::check_record
         };
         for mut record in std::mem::take(&mut batch.records) {
-            match check(self, from, &of, batch, &mut record, way) {
+            match check(self, from, &state_type, batch, &mut record, path) {
                 Ok(()) => batch.records.push(record),
                 Err(RecordFault::Needless) => {}
-                Err(fault) if fault.tolerate(&self.cx.config, &of, &mut record) => {
+                Err(error) if error.tolerate(&self.cx.config, &state_type, &mut record) => {
                     if is_order {
                         self.cx.io.counters.orders_tolerated += 1;
                     }
                     batch.records.push(record);
                 }
-                Err(fault) => {
+                Err(error) => {
                     refused.push(record.seq);
-                    self.report_refusal(from, batch, &record, fault, way);
+                    self.report_refusal(from, batch, &record, error, path);
                 }
             }
         }
-        if !refused.is_empty() || self.cx.config.roles.enforces(of.as_str()) {
+        if !refused.is_empty() || self.cx.config.roles.enforces(state_type.as_str()) {
             // A refused record may have superseded these dots, and no signature covers them.
             batch.carried.clear();
         }
@@ -224,23 +230,23 @@ impl Protocol {
         from: &NodeId,
         batch: &RecordBatch,
         record: &WireRecord,
-        mut fault: RecordFault,
-        way: RecordPath,
+        mut error: RecordFault,
+        path: RecordPath,
     ) {
         let source = &batch.source;
         let name = &batch.state_type.name;
-        let of = StateType::from(&batch.state_type);
+        let state_type = StateType::from(&batch.state_type);
         let is_order = self.cx.config.roles.enforces(name);
         if is_order {
             self.cx.io.explain(CoreDecision::OrderRefused {
                 peer: from.clone(),
                 writer: source.clone(),
-                state_type: of.clone(),
+                state_type: state_type.clone(),
                 key: record.key.to_string(),
-                why: fault.why(),
+                why: error.why(),
             });
         }
-        match fault {
+        match error {
             RecordFault::Unknown if !is_order => {
                 let is_new =
                     self.unknown
@@ -249,29 +255,29 @@ impl Protocol {
                     self.cx.io.counters.records_unknown += 1;
                     self.cx.io.outputs.push_back(Output::UnknownSigner {
                         writer: source.clone(),
-                        state_type: of.clone(),
+                        state_type: state_type.clone(),
                     });
                 }
             }
             // Nodes in `report` still store the reports of runs with roles off.
             RecordFault::Unsigned
                 if !is_order
-                    && way != RecordPath::Spread
+                    && path != RecordPath::Spread
                     && !self.cx.config.signed.covers(name) =>
             {
-                fault = RecordFault::Unproved;
+                error = RecordFault::Unproved;
             }
             RecordFault::Unproved | RecordFault::Mistimed => {}
             _ => self.cx.io.counters.orders_refused += u64::from(is_order),
         }
         // A sender that does not require signatures or store the type has not verified the record.
-        if let Some(what) = fault.count(&mut self.cx.io.counters)
+        if let Some(what) = error.count(&mut self.cx.io.counters)
             && self
                 .cx
                 .members
                 .get(from)
-                .is_some_and(|sender| !sender.notes().disabled.contains(&of))
-            && (is_order || self.cx.signs_alike(&of, from))
+                .is_some_and(|sender| !sender.notes().disabled.contains(&state_type))
+            && (is_order || self.cx.signs_alike(&state_type, from))
         {
             let what = format!(
                 "a record of {source}, type {name:?}, key {:?}, {what}",
@@ -284,26 +290,32 @@ impl Protocol {
     fn check_record(
         &mut self,
         from: &NodeId,
-        of: &StateType,
+        state_type: &StateType,
         batch: &RecordBatch,
         record: &mut WireRecord,
-        way: RecordPath,
+        path: RecordPath,
     ) -> Result<(), RecordFault> {
-        let Some((proof, novelty)) =
-            proof_to_verify(&self.store, &self.cx.members, of, batch, record, way)?
+        let Some((proof, status)) = proof_to_verify(
+            &self.store,
+            &self.cx.members,
+            state_type,
+            batch,
+            record,
+            path,
+        )?
         else {
             return Ok(());
         };
-        self.verify_proof(from, batch, record, &proof, novelty == Novelty::Known)?;
-        if novelty == Novelty::Renewed {
+        self.verify_proof(from, batch, record, &proof, status == Novelty::Known)?;
+        if status == Novelty::Renewed {
             self.store.set_proof(
-                of,
+                state_type,
                 &record.key,
                 (&batch.source, batch.epoch, record.seq),
                 &record.proof,
             );
             self.renewal
-                .note_renewed(&mut self.cx, &batch.source, from, way);
+                .note_renewed(&mut self.cx, &batch.source, from, path);
         }
         Ok(())
     }
@@ -319,33 +331,35 @@ impl Protocol {
         is_charged: bool,
     ) -> Result<(), RecordFault> {
         let now = self.cx.now;
-        let limit = &mut self.swim.report_limit;
-        let may = if is_charged {
-            limit.take(from, now.time)
+        let rate_limit = &mut self.swim.report_limit;
+        let has_token = if is_charged {
+            rate_limit.take(from, now.time)
         } else {
-            limit.has_token(from, now.time)
+            rate_limit.has_token(from, now.time)
         };
-        if !may {
+        if !has_token {
             return Err(RecordFault::Unproved);
         }
         // A forgery costs a token, which limits the verifications that a forger can waste.
-        let Some(value) = signed_digest(&*self.crypto, record, proof) else {
-            limit.take(from, now.time);
+        let Some(value_digest) = signed_digest(&*self.crypto, record, proof) else {
+            rate_limit.take(from, now.time);
             return Err(RecordFault::Forged);
         };
-        let place = (batch.source.clone(), proof.chain_hash);
+        let chain_key = (batch.source.clone(), proof.chain_hash);
         let Some(chain) =
             self.signatures
                 .chains
-                .verify(&*self.crypto, &self.store, &self.cx.members, &place)
+                .verify(&*self.crypto, &self.store, &self.cx.members, &chain_key)
         else {
-            if self.unknown.has_met(&place.0, place.1, now.time) {
+            if self.unknown.has_met(&chain_key.0, chain_key.1, now.time) {
                 return Err(RecordFault::Unknown);
             }
-            self.signatures.chains.request(&mut self.cx, from, place);
+            self.signatures
+                .chains
+                .request(&mut self.cx, from, chain_key);
             return Err(RecordFault::Unproved);
         };
-        let message = signed_message(&self.cx.config.cluster, batch, record, proof, &value);
+        let message = signed_message(&self.cx.config.cluster, batch, record, proof, &value_digest);
         let is_verified = self
             .signatures
             .verified
@@ -355,40 +369,43 @@ impl Protocol {
             self.signatures.verified_in_core += u64::from(!is_verified);
         }
         if !is_verified && !self.crypto.is_by(&chain, &message, &proof.signature) {
-            limit.take(from, now.time);
+            rate_limit.take(from, now.time);
             return Err(RecordFault::Forged);
         }
         clamp_to_lease(record, proof, now)
     }
 
     /// Accepts a chain that was requested, or that precedes records in a push-pull.
-    pub(in crate::proto) fn on_chain(&mut self, from: &NodeId, sent: &Chain, in_exchange: bool) {
-        let place = (sent.node_id.clone(), chain_hash(&sent.chain));
-        let asked = self.signatures.chains.end_request(&place);
+    pub(in crate::proto) fn on_chain(&mut self, from: &NodeId, message: &Chain, in_exchange: bool) {
+        let chain_key = (message.node_id.clone(), chain_hash(&message.chain));
+        let was_requested = self.signatures.chains.end_request(&chain_key);
         if self.cx.config.signs_nothing()
-            || self.signatures.chains.contains(&place)
-            || !(asked || in_exchange)
+            || self.signatures.chains.contains(&chain_key)
+            || !(was_requested || in_exchange)
         {
             return;
         }
-        if sent.chain.len() > limits::CHAIN_LEN_MAX
+        if message.chain.len() > limits::CHAIN_LEN_MAX
             || !self.swim.report_limit.take(from, self.cx.now.time)
         {
             self.cx.io.counters.records_unproved += 1;
-        } else if self.crypto.has_issued(&place.0, &sent.chain) {
-            self.signatures
-                .chains
-                .keep(&self.store, &self.cx.members, &place, sent.chain.clone());
-            if asked {
+        } else if self.crypto.has_issued(&chain_key.0, &message.chain) {
+            self.signatures.chains.keep(
+                &self.store,
+                &self.cx.members,
+                &chain_key,
+                message.chain.clone(),
+            );
+            if was_requested {
                 self.sync_early(from); // fetches the refused records
             }
-        } else if self.crypto.is_of_unknown_root(&place.0, &sent.chain) {
-            self.unknown.note_chain(place, self.cx.now.time);
+        } else if self.crypto.is_of_unknown_root(&chain_key.0, &message.chain) {
+            self.unknown.note_chain(chain_key, self.cx.now.time);
         } else {
             self.cx.io.counters.records_forged += 1;
             let what = format!(
                 "certificates that no trusted authority issued to {}",
-                place.0
+                chain_key.0
             );
             self.signatures.report_forger(&mut self.cx, from, &what);
         }
@@ -399,35 +416,35 @@ impl Protocol {
 pub(super) fn proof_to_verify(
     store: &Store,
     members: &Members,
-    of: &StateType,
+    state_type: &StateType,
     batch: &RecordBatch,
     record: &WireRecord,
-    way: RecordPath,
+    path: RecordPath,
 ) -> Result<Option<(Proof, Novelty)>, RecordFault> {
-    let known = store.holds(of, &batch.source, batch.epoch, record.seq);
-    let alike = if known {
-        store.alike(of, batch, record)
+    let is_known = store.holds(state_type, &batch.source, batch.epoch, record.seq);
+    let record_match = if is_known {
+        store.alike(state_type, batch, record)
     } else {
         Alike::No
     };
     // Verifying a signature costs as much as merging about twenty records.
-    if alike == Alike::Wholly {
+    if record_match == Alike::Wholly {
         return Ok(None);
     }
-    if record.proof.is_empty() && known && way == RecordPath::Direct {
+    if record.proof.is_empty() && is_known && path == RecordPath::Direct {
         return Ok(None);
     }
     let proof = read_proof(record)?;
     let is_claimed = members
         .get(&batch.source)
         .is_some_and(|member| member.signed.chain_hash == proof.chain_hash);
-    let novelty = match alike {
+    let status = match record_match {
         Alike::ButProof(signer) if is_claimed && signer != proof.chain_hash => Novelty::Renewed,
-        _ if !known => Novelty::New,
-        _ if way == RecordPath::Direct => return Ok(None),
+        _ if !is_known => Novelty::New,
+        _ if path == RecordPath::Direct => return Ok(None),
         _ => Novelty::Known,
     };
-    Ok(Some((proof, novelty)))
+    Ok(Some((proof, status)))
 }
 
 pub(super) fn read_proof(record: &WireRecord) -> Result<Proof, RecordFault> {
@@ -444,11 +461,11 @@ pub(super) fn signed_digest(
     record: &WireRecord,
     proof: &Proof,
 ) -> Option<Bytes> {
-    let sent = crypto.digest(&record.value);
+    let value_digest = crypto.digest(&record.value);
     match &proof.lease {
-        None if record.deleted || record.ttl_ms.is_none() => Some(sent),
+        None if record.deleted || record.ttl_ms.is_none() => Some(value_digest),
         Some(lease) if record.deleted => Some(lease.value.clone()),
-        Some(lease) if record.ttl_ms.is_some() && lease.value == sent => Some(sent),
+        Some(lease) if record.ttl_ms.is_some() && lease.value == value_digest => Some(value_digest),
         _ => None,
     }
 }
@@ -458,7 +475,7 @@ fn clamp_to_lease(record: &mut WireRecord, proof: &Proof, now: Now) -> Result<()
     let Some(lease) = &proof.lease else {
         return Ok(());
     };
-    let left = lease.ends_ms.saturating_sub(now.wall_ms);
+    let remaining_ms = lease.ends_ms.saturating_sub(now.wall_ms);
     if !record.deleted
         && let Some(sent) = &mut record.ttl_ms
     {
@@ -466,8 +483,8 @@ fn clamp_to_lease(record: &mut WireRecord, proof: &Proof, now: Now) -> Result<()
         // ahead, the record lives longer, because peers would refuse an earlier tombstone.
         *sent = (*sent)
             .min(lease.ends_ms.saturating_sub(record.timestamp_ms))
-            .max(left);
-    } else if left > 0 {
+            .max(remaining_ms);
+    } else if remaining_ms > 0 {
         return Err(RecordFault::Mistimed); // accepted once the expiry has passed
     }
     Ok(())

@@ -73,7 +73,11 @@ impl Protocol {
 
 /// Signs `most` records in the first `bytes` of the outbox if more than that need it, and returns
 /// whether it did.
-pub(in crate::proto) fn sign_ahead(core: &mut Protocol, bytes: usize, most: usize) -> bool {
+pub(in crate::proto) fn sign_ahead(
+    core: &mut Protocol,
+    max_bytes: usize,
+    max_records: usize,
+) -> bool {
     let Protocol {
         cx,
         store,
@@ -85,11 +89,11 @@ pub(in crate::proto) fn sign_ahead(core: &mut Protocol, bytes: usize, most: usiz
         return false;
     }
     let key = RecordKey::new(cx, &**crypto);
-    let mut batches = store.next_to_sign(key.claimed, bytes, most + 1, cx.now);
-    if batches.len() <= most {
+    let mut batches = store.next_to_sign(key.claimed, max_bytes, max_records + 1, cx.now);
+    if batches.len() <= max_records {
         return false;
     }
-    for batch in &mut batches[..most] {
+    for batch in &mut batches[..max_records] {
         if key
             .sign_all(cx, store, &mut signatures.backoff, batch)
             .is_err()
@@ -159,18 +163,24 @@ impl<'a> RecordKey<'a> {
         backoff: &mut KeyBackoff,
         batch: &mut RecordBatch,
     ) -> Result<(), Time> {
-        for at in 0..batch.records.len() {
-            if keeps_proof(&cx.config, batch, &batch.records[at], self.claimed) {
+        for index in 0..batch.records.len() {
+            if keeps_proof(&cx.config, batch, &batch.records[index], self.claimed) {
                 continue;
             }
-            if let Some(until) = backoff.until(self, cx.now) {
-                return Err(until);
+            if let Some(retry_at) = backoff.until(self, cx.now) {
+                return Err(retry_at);
             }
-            let (proof, message) = self.draft_proof(cx, batch, &batch.records[at]);
+            let (proof, message) = self.draft_proof(cx, batch, &batch.records[index]);
             let Some(signature) = self.crypto.sign(&message) else {
                 return Err(backoff.on_failure(cx));
             };
-            attach_proof(&mut cx.io, store, batch, at, &Proof { signature, ..proof });
+            attach_proof(
+                &mut cx.io,
+                store,
+                batch,
+                index,
+                &Proof { signature, ..proof },
+            );
         }
         Ok(())
     }
@@ -178,10 +188,10 @@ impl<'a> RecordKey<'a> {
     /// Queues the records in a batch for one peer that are about to be signed again. `resend_page`
     /// would skip them afterwards, and no other peer would get them.
     fn resend_outdated(&self, cx: &mut Context, store: &mut Store, batch: &RecordBatch) {
-        let of = StateType::from(&batch.state_type);
+        let state_type = StateType::from(&batch.state_type);
         for record in &batch.records {
             if !record.proof.is_empty() && !keeps_proof(&cx.config, batch, record, self.current) {
-                store.resend(&of, &record.key);
+                store.resend(&state_type, &record.key);
                 cx.io.timers.set_by(Timer::Flush, cx.now.time);
             }
         }
@@ -194,7 +204,7 @@ impl<'a> RecordKey<'a> {
         batch: &RecordBatch,
         record: &WireRecord,
     ) -> (Proof, Vec<u8>) {
-        let value = self.crypto.digest(&record.value);
+        let value_digest = self.crypto.digest(&record.value);
         let mut lease = codec::decode::<Proof>(&record.proof)
             .ok()
             .and_then(|proof| proof.lease);
@@ -204,16 +214,18 @@ impl<'a> RecordKey<'a> {
         {
             lease = Some(Lease {
                 ends_ms: cx.now.wall_ms.saturating_add(ttl_ms),
-                value: value.clone(),
+                value: value_digest.clone(),
             });
         }
-        let value = lease.as_ref().map_or(value, |lease| lease.value.clone());
+        let value_digest = lease
+            .as_ref()
+            .map_or(value_digest, |lease| lease.value.clone());
         let proof = Proof {
             chain_hash: self.claimed,
             lease,
             signature: Bytes::new(),
         };
-        let message = signed_message(&cx.config.cluster, batch, record, &proof, &value);
+        let message = signed_message(&cx.config.cluster, batch, record, &proof, &value_digest);
         (proof, message)
     }
 }
@@ -235,7 +247,7 @@ impl KeyBackoff {
         if key.current != key.claimed {
             return Some(now.time + RETRY);
         }
-        self.0.filter(|until| now.time < *until)
+        self.0.filter(|retry_at| now.time < *retry_at)
     }
 }
 
@@ -244,10 +256,10 @@ pub(super) fn attach_proof(
     io: &mut Io,
     store: &mut Store,
     batch: &mut RecordBatch,
-    at: usize,
+    index: usize,
     proof: &Proof,
 ) {
-    let record = &mut batch.records[at];
+    let record = &mut batch.records[index];
     record.proof = codec::encode(proof).into();
     let dot = (&batch.source, batch.epoch, record.seq);
     store.set_proof(
@@ -266,7 +278,7 @@ pub(super) fn signed_message(
     batch: &RecordBatch,
     record: &WireRecord,
     proof: &Proof,
-    value: &[u8],
+    value_digest: &[u8],
 ) -> Vec<u8> {
     let ends_ms = proof.lease.as_ref().map(|lease| lease.ends_ms);
     // An expired record was signed while it was live.
@@ -286,7 +298,7 @@ pub(super) fn signed_message(
             ends_ms,
             proof.chain_hash,
         ),
-        serde_bytes::Bytes::new(value),
+        serde_bytes::Bytes::new(value_digest),
     ));
     [b"phalanx record v1\0", cluster.as_bytes(), b"\0", &body].concat()
 }

@@ -117,13 +117,13 @@ impl SigningQueue {
     pub(super) fn check_backlog(
         &self,
         config: &ProtocolConfig,
-        of: &StateType,
+        state_type: &StateType,
         urgent: bool,
     ) -> Result<(), Error> {
         let waiting = self.bytes;
         if waiting > QUEUED_MAX
-            && config.signs(of.as_str())
-            && SendLane::of(of, urgent) != SendLane::Urgent
+            && config.signs(state_type.as_str())
+            && SendLane::of(state_type, urgent) != SendLane::Urgent
         {
             return Err(Error::Overloaded {
                 waiting,
@@ -142,9 +142,9 @@ impl SigningQueue {
         batch: &mut RecordBatch,
         urgent: bool,
     ) -> bool {
-        let of = StateType::from(&batch.state_type);
+        let state_type = StateType::from(&batch.state_type);
         let epoch = batch.epoch;
-        let len = batch.records.len();
+        let original_len = batch.records.len();
         for record in &batch.records {
             if keeps_proof(&cx.config, batch, record, key.chain_hash()) {
                 continue;
@@ -152,7 +152,7 @@ impl SigningQueue {
             let carried =
                 Ranges::from_wire(&std::mem::take(&mut batch.carried)).unwrap_or_default();
             self.push(Entry {
-                of: of.clone(),
+                of: state_type.clone(),
                 epoch,
                 record: record.clone(),
                 read: cx.now.time,
@@ -161,7 +161,7 @@ impl SigningQueue {
             });
         }
         batch.records.retain(|record| !record.proof.is_empty());
-        batch.records.len() == len
+        batch.records.len() == original_len
     }
 
     /// Takes the next entry that is still this node's record under its key, and returns the message
@@ -213,19 +213,19 @@ impl SigningQueue {
     }
 
     fn insert(&mut self, mut rank: Rank, mut entry: Entry) {
-        let place = entry.place();
-        if let Some(&turn) = self.ranks.get(&place)
-            && let Some(queued) = self.entries.remove(&turn)
+        let key = entry.place();
+        if let Some(&queued_rank) = self.ranks.get(&key)
+            && let Some(queued) = self.entries.remove(&queued_rank)
         {
             self.bytes -= queued.size();
             rank = Rank {
-                number: rank.number.min(turn.number),
-                ..rank.min(turn)
+                number: rank.number.min(queued_rank.number),
+                ..rank.min(queued_rank)
             };
             entry = queued.merge(entry);
         }
         self.bytes += entry.size();
-        self.ranks.insert(place, rank);
+        self.ranks.insert(key, rank);
         self.entries.insert(rank, entry);
     }
 
@@ -264,10 +264,10 @@ impl SigningQueue {
 
 impl Protocol {
     /// The number of the latest record queued for the key, if records of this type go there.
-    pub(crate) fn last_to_sign(&self, of: &StateType) -> Option<u64> {
+    pub(crate) fn last_to_sign(&self, state_type: &StateType) -> Option<u64> {
         self.cx
             .config
-            .signs(of.as_str())
+            .signs(state_type.as_str())
             .then_some(self.signatures.queue.last_number)
     }
 

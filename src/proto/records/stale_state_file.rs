@@ -60,8 +60,8 @@ impl OldFile {
     pub(in crate::proto) fn restore(&mut self, store: &mut Store, retired: &Retired, now: Now) {
         self.as_of_ms = Some(retired.as_of_ms);
         store.witness_calendar(retired.as_of_ms.1, now);
-        for (of, times) in PeerMemory::read(store, retired).types {
-            store.adopt_retired(&of, &times, now);
+        for (state_type, times) in PeerMemory::read(store, retired).types {
+            store.adopt_retired(&state_type, &times, now);
         }
     }
 
@@ -74,17 +74,17 @@ impl OldFile {
         now: Now,
     ) -> Retired {
         let now_ms = store.calendar_ms(now);
-        let (first, last) = self.as_of_ms.unwrap_or((now_ms, now_ms));
+        let (first_ms, last_ms) = self.as_of_ms.unwrap_or((now_ms, now_ms));
         // Relays have brought records since the last exchange, and an exchange brings them before
         // the node is synced.
-        let has_later = sync.is_synced() || io.counters.records_accepted > 0;
+        let has_later_records = sync.is_synced() || io.counters.records_accepted > 0;
         Retired {
             types: store
                 .retired()
                 .iter()
-                .map(|(of, times)| (of.into(), times.to_wire()))
+                .map(|(state_type, times)| (state_type.into(), times.to_wire()))
                 .collect(),
-            as_of_ms: (first, if has_later { now_ms } else { last }),
+            as_of_ms: (first_ms, if has_later_records { now_ms } else { last_ms }),
             is_unchecked: self.unchecked_since(store, sync, now).is_some(),
         }
     }
@@ -100,8 +100,8 @@ impl OldFile {
     ) {
         self.has_met_recent |= age_if_forgotten(store, retired.as_of_ms.0, now).is_none();
         let is_shared = retired.is_unchecked && !sync.is_synced();
-        if is_shared && let Some((_, last)) = &mut self.as_of_ms {
-            *last = retired.as_of_ms.1.max(*last);
+        if is_shared && let Some((_, last_ms)) = &mut self.as_of_ms {
+            *last_ms = retired.as_of_ms.1.max(*last_ms);
         }
     }
 
@@ -185,15 +185,15 @@ impl Protocol {
     /// Drops the restored entries that a peer has retired, given its vector.
     pub(in crate::proto) fn drop_retired(
         &mut self,
-        of: &StateType,
+        state_type: &StateType,
         memory: &PeerMemory,
-        theirs: &Vector,
+        peer_vector: &Vector,
     ) {
         let unchecked =
             self.restored
                 .file
                 .unchecked_since(&self.store, &self.sync_state, self.cx.now);
-        let Some(((from, to), times)) = unchecked.zip(memory.types.get(of)) else {
+        let Some(((from, to), times)) = unchecked.zip(memory.types.get(state_type)) else {
             return;
         };
         let Some((first, _)) = times.iter().find(|(lo, hi)| *lo <= to && from <= *hi) else {
@@ -209,10 +209,10 @@ impl Protocol {
             (first..=to).contains(&epoch) && times.contains(epoch) && !runs(source, epoch)
         };
         let is_gone = |source: &NodeId, epoch| {
-            is_retired(source, epoch) && !theirs.contains_key(&(source.clone(), epoch))
+            is_retired(source, epoch) && !peer_vector.contains_key(&(source.clone(), epoch))
         };
-        self.restored.guesses.forget(of, is_gone);
-        let dropped = self.store.drop_entries(of, is_gone);
+        self.restored.guesses.forget(state_type, is_gone);
+        let dropped = self.store.drop_entries(state_type, is_gone);
         self.cx.io.counters.records_bygone += dropped.len() as u64;
         self.emit_deleted(dropped);
     }
@@ -222,11 +222,11 @@ impl Protocol {
     pub(in crate::proto) fn adopt_memory(
         &mut self,
         memory: &PeerMemory,
-        has_all: impl Fn(&Self, &StateType) -> bool,
+        is_caught_up: impl Fn(&Self, &StateType) -> bool,
     ) {
-        for (of, times) in &memory.types {
-            if has_all(self, of) {
-                self.store.adopt_retired(of, times, self.cx.now);
+        for (state_type, times) in &memory.types {
+            if is_caught_up(self, state_type) {
+                self.store.adopt_retired(state_type, times, self.cx.now);
             }
         }
     }

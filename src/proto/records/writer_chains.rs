@@ -34,16 +34,16 @@ pub(in crate::proto) struct WriterChains {
 
 /// The cache.
 impl WriterChains {
-    pub(super) fn contains(&self, place: &ChainKey) -> bool {
-        self.chains.contains_key(place)
+    pub(super) fn contains(&self, key: &ChainKey) -> bool {
+        self.chains.contains_key(key)
     }
 
     /// A chain from here or from the member table, verified or not.
-    pub(super) fn get(&self, members: &Members, place: &ChainKey) -> Option<Bytes> {
+    pub(super) fn get(&self, members: &Members, key: &ChainKey) -> Option<Bytes> {
         self.chains
-            .get(place)
+            .get(key)
             .map(|(chain, _)| chain.clone())
-            .or_else(|| members.chain(place.1))
+            .or_else(|| members.chain(key.1))
     }
 
     /// Returns a chain if it is known and a trusted root has issued it, and remembers that verdict.
@@ -52,15 +52,15 @@ impl WriterChains {
         crypto: &dyn CoreCrypto,
         store: &Store,
         members: &Members,
-        place: &ChainKey,
+        key: &ChainKey,
     ) -> Option<Bytes> {
-        if let Some((chain, true)) = self.chains.get(place) {
+        if let Some((chain, true)) = self.chains.get(key) {
             return Some(chain.clone());
         }
         let chain = self
-            .get(members, place)
-            .filter(|chain| crypto.has_issued(&place.0, chain))?;
-        self.keep(store, members, place, chain.clone());
+            .get(members, key)
+            .filter(|chain| crypto.has_issued(&key.0, chain))?;
+        self.keep(store, members, key, chain.clone());
         Some(chain)
     }
 
@@ -69,14 +69,14 @@ impl WriterChains {
         &mut self,
         store: &Store,
         members: &Members,
-        place: &ChainKey,
+        key: &ChainKey,
         chain: Bytes,
     ) {
-        self.chains.insert(place.clone(), (chain, true));
+        self.chains.insert(key.clone(), (chain, true));
         if self.chains.len() > 2 * members.len() + 64 {
             self.chains.retain(|kept, _| {
                 let claimed = members.get(&kept.0).map(|member| member.signed.chain_hash);
-                kept == place || claimed == Some(kept.1) || store.has_signer(&kept.0, kept.1)
+                kept == key || claimed == Some(kept.1) || store.has_signer(&kept.0, kept.1)
             });
         }
     }
@@ -91,27 +91,27 @@ impl WriterChains {
 
 /// Requests for missing chains.
 impl WriterChains {
-    pub(super) fn request(&mut self, cx: &mut Context, peer: &NodeId, place: ChainKey) {
+    pub(super) fn request(&mut self, cx: &mut Context, peer: &NodeId, key: ChainKey) {
         let waits = self
             .requested
-            .get(&place)
+            .get(&key)
             .is_some_and(|asked| cx.now.time.since(*asked) < REQUEST_EVERY);
         if !waits && self.requested.len() < REQUESTS_MAX {
-            self.requested.insert(place.clone(), cx.now.time);
+            self.requested.insert(key.clone(), cx.now.time);
             cx.send_part(
                 peer,
                 kind::NEED_CHAIN,
                 &NeedChain {
-                    node_id: place.0,
-                    chain_hash: place.1,
+                    node_id: key.0,
+                    chain_hash: key.1,
                 },
             );
         }
     }
 
     /// Ends the request for a chain, and returns whether there was one.
-    pub(super) fn end_request(&mut self, place: &ChainKey) -> bool {
-        self.requested.remove(place).is_some()
+    pub(super) fn end_request(&mut self, key: &ChainKey) -> bool {
+        self.requested.remove(key).is_some()
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
@@ -121,20 +121,20 @@ impl WriterChains {
 
     pub(super) fn sweep(&mut self, now: Time) {
         self.requested
-            .retain(|_, asked| now.since(*asked) < REQUEST_KEPT);
+            .retain(|_, requested_at| now.since(*requested_at) < REQUEST_KEPT);
     }
 }
 
 /// Chains for peers and for the state file.
 impl WriterChains {
     pub(in crate::proto) fn on_need_chain(&self, cx: &mut Context, peer: &NodeId, need: NeedChain) {
-        let place = (need.node_id, need.chain_hash);
-        if let Some(chain) = self.get(&cx.members, &place) {
+        let key = (need.node_id, need.chain_hash);
+        if let Some(chain) = self.get(&cx.members, &key) {
             cx.send_part(
                 peer,
                 kind::CHAIN,
                 &Chain {
-                    node_id: place.0,
+                    node_id: key.0,
                     chain,
                 },
             );
@@ -158,7 +158,7 @@ impl WriterChains {
     /// knows.
     pub(in crate::proto) fn add_except(
         &self,
-        known: Option<u64>,
+        known_chain: Option<u64>,
         members: &Members,
         batch: &RecordBatch,
         sent: &mut BTreeSet<ChainKey>,
@@ -168,10 +168,10 @@ impl WriterChains {
             .records
             .iter()
             .filter_map(|record| signer_of(&record.proof));
-        for signer in signers.filter(|signer| known != Some(*signer)) {
-            let place = (batch.source.clone(), signer);
-            if !sent.contains(&place)
-                && let Some(chain) = self.get(members, &place)
+        for signer in signers.filter(|signer| known_chain != Some(*signer)) {
+            let key = (batch.source.clone(), signer);
+            if !sent.contains(&key)
+                && let Some(chain) = self.get(members, &key)
             {
                 packet.push(
                     kind::CHAIN,
@@ -180,7 +180,7 @@ impl WriterChains {
                         chain,
                     },
                 );
-                sent.insert(place);
+                sent.insert(key);
             }
         }
     }

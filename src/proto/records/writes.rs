@@ -23,7 +23,7 @@ impl Protocol {
     pub(crate) fn replace(
         &mut self,
         state_type: &StateType,
-        old: &[String],
+        old_keys: &[String],
         (key, value): (&str, Value),
         options: Options,
         now: Now,
@@ -45,7 +45,7 @@ impl Protocol {
             now,
             &mut effects,
         );
-        for old in old {
+        for old in old_keys {
             self.store.remove(state_type, old, now, &mut effects);
         }
         self.note_own_write(state_type);
@@ -127,14 +127,14 @@ impl Protocol {
             self.restored
                 .writes
                 .screen(&mut self.cx, &self.store, &self.sync_state, &mut states);
-        let mut noted = None;
+        let mut last_type = None;
         for record in states {
             let state_type = record.state_type.clone();
             if self.store.put_as(record, now, &mut effects) {
                 accepted += 1;
-                if noted.as_ref() != Some(&state_type) {
+                if last_type.as_ref() != Some(&state_type) {
                     self.note_own_write(&state_type);
-                    noted = Some(state_type);
+                    last_type = Some(state_type);
                 }
             }
         }
@@ -186,27 +186,32 @@ impl Protocol {
     }
 
     /// Like `remove`, but also beats another node's earlier write that has not arrived.
-    pub(crate) fn erase(&mut self, of: &StateType, key: &str, now: Now) -> Result<(), Error> {
+    pub(crate) fn erase(
+        &mut self,
+        state_type: &StateType,
+        key: &str,
+        now: Now,
+    ) -> Result<(), Error> {
         self.enter(now);
-        self.check_grant(of, now)?;
-        if of.is_per_node() {
-            self.remove(of, key, now); // no other node writes this register
+        self.check_grant(state_type, now)?;
+        if state_type.is_per_node() {
+            self.remove(state_type, key, now); // no other node writes this register
             return Ok(());
         }
 
         // The stored keys bound the backlog of their removals, so no flood needs to refuse one.
-        let is_stored = self.store.last_dot(of, key).is_some();
+        let is_stored = self.store.last_dot(state_type, key).is_some();
         if !is_stored {
             self.store.check_backlog(SendLane::State)?;
             self.signatures
                 .queue
-                .check_backlog(&self.cx.config, of, false)?;
-            self.store.check_types([of])?;
+                .check_backlog(&self.cx.config, state_type, false)?;
+            self.store.check_types([state_type])?;
         }
 
         let mut effects = Vec::new();
-        self.store.erase(of, key, now, &mut effects);
-        self.note_own_write(of);
+        self.store.erase(state_type, key, now, &mut effects);
+        self.note_own_write(state_type);
         self.perform_effects(effects);
         self.flush_soon();
         Ok(())

@@ -56,18 +56,18 @@ impl RefusedOrders {
         refused: &[u64],
         now: Now,
     ) {
-        let of = StateType::from(&batch.state_type);
+        let state_type = StateType::from(&batch.state_type);
         let refused = refused.iter().copied().collect::<BTreeSet<_>>();
         let records = batch
             .records
             .iter()
-            .filter(|record| !of.is_per_node() && refused.contains(&record.seq));
-        for record in
-            records.filter(|record| store.precedence(&of, batch, record, now) == Precedence::Wins)
+            .filter(|record| !state_type.is_per_node() && refused.contains(&record.seq));
+        for record in records
+            .filter(|record| store.precedence(&state_type, batch, record, now) == Precedence::Wins)
         {
-            let is_read = !record.deleted || store.is_live(&of, &record.key, &batch.source);
+            let is_read = !record.deleted || store.is_live(&state_type, &record.key, &batch.source);
             // Only the log reads that.
-            self.is_visible |= is_read && of.as_str() != BuiltIn::OrderAuthor.name();
+            self.is_visible |= is_read && state_type.as_str() != BuiltIn::OrderAuthor.name();
             if self.len < OFFER_LEN_MAX {
                 self.len += size_of_order(record);
                 // Copied, or each would pin its frame.
@@ -75,7 +75,7 @@ impl RefusedOrders {
                     [&record.value, &record.proof].map(|part| Bytes::copy_from_slice(part));
                 let record = record.with_parts(record.key.to_string().into(), value, proof);
                 self.orders.push(RecordBatch::new(
-                    &of,
+                    &state_type,
                     &batch.source,
                     batch.epoch,
                     vec![record],
@@ -187,12 +187,20 @@ impl Disputes {
     /// Ends the disputes whose order nobody holds any more, or has been replaced here.
     pub(super) fn close_settled(&mut self, cx: &Context, store: &Store) {
         self.ballots.retain(|id, _| cx.members.is_live(id));
-        self.open.retain(|hash, Dispute { of, batch, .. }| {
-            self.ballots
-                .values()
-                .any(|ballot| ballot.held.contains(hash))
-                && store.precedence(of, batch, &batch.records[0], cx.now) == Precedence::Wins
-        });
+        self.open.retain(
+            |hash,
+             Dispute {
+                 of: state_type,
+                 batch,
+                 ..
+             }| {
+                self.ballots
+                    .values()
+                    .any(|ballot| ballot.held.contains(hash))
+                    && store.precedence(state_type, batch, &batch.records[0], cx.now)
+                        == Precedence::Wins
+            },
+        );
     }
 
     /// Takes disputes with that verdict, each with its holders.
@@ -281,7 +289,7 @@ impl Protocol {
         &mut self,
         peer: &NodeId,
         refused: RefusedOrders,
-        asked: Time,
+        requested_at: Time,
         is_synced: bool,
     ) {
         let now = self.cx.now;
@@ -289,21 +297,22 @@ impl Protocol {
             return;
         };
         let mut skipped: BTreeSet<_> = self.store.types().into_iter().collect();
-        skipped.retain(|of| {
-            self.cx.config.roles.guards(of.as_str())
-                && (member.notes().disabled.contains(of) || !self.cx.signs_alike(of, peer))
+        skipped.retain(|state_type| {
+            self.cx.config.roles.guards(state_type.as_str())
+                && (member.notes().disabled.contains(state_type)
+                    || !self.cx.signs_alike(state_type, peer))
         });
-        let is_whole = refused.len < OFFER_LEN_MAX;
+        let is_complete = refused.len < OFFER_LEN_MAX;
         let mut ballot = Ballot {
-            asked,
+            asked: requested_at,
             held: BTreeSet::new(),
-            is_whole,
+            is_whole: is_complete,
             is_synced,
             skipped,
         };
         for mut batch in refused.orders {
-            let of = StateType::from(&batch.state_type);
-            if !self.guard.may_adopt(&of, false, now) {
+            let state_type = StateType::from(&batch.state_type);
+            if !self.guard.may_adopt(&state_type, false, now) {
                 continue;
             }
             let Some(mut record) = batch.records.pop() else {
@@ -328,7 +337,7 @@ impl Protocol {
                     &self.cx.members,
                     &signer,
                 );
-                let is_revoked = rights::judge(rights, of.as_str(), record.timestamp_ms)
+                let is_revoked = rights::judge(rights, state_type.as_str(), record.timestamp_ms)
                     == Err(RecordFault::Revoked);
                 is_genuine = is_revoked
                     && self
@@ -342,7 +351,7 @@ impl Protocol {
                 self.guard.disputes.open.insert(
                     hash,
                     Dispute {
-                        of,
+                        of: state_type,
                         batch,
                         read: now.time,
                         since,
@@ -403,17 +412,17 @@ pub(super) fn voters(
 
 /// The message that replaces a disputed order by this node's record under its key, if there is one.
 pub(super) fn overruling(store: &Store, disputed: &RecordBatch, now: Now) -> Packet {
-    let of = StateType::from(&disputed.state_type);
+    let state_type = StateType::from(&disputed.state_type);
     let record = &disputed.records[0];
     let dots = Dots::new(
-        &of,
+        &state_type,
         &disputed.source,
         disputed.epoch,
         vec![(record.seq, record.seq)],
     );
     let mut packet = Packet::of(kind::OVERRULE, &dots);
     // A record that is still unsigned is about to be spread.
-    let own = store.batch_under(&of, &record.key, &disputed.source, now);
+    let own = store.batch_under(&state_type, &record.key, &disputed.source, now);
     if let Some(own) = own.filter(|own| !own.records[0].proof.is_empty()) {
         packet.push(kind::RECORDS, &own);
     }
@@ -450,11 +459,11 @@ mod tests {
             ([1, 2, 0, 2], [None, Some(Overrule)]),
             ([2, 0, 0, 2], [None; 2]),
         ];
-        for ([hold, lack, abstain, silent], expected) in cases {
+        for ([holders, non_holders, abstainers, silent], expected) in cases {
             let count = VoteCount {
-                hold,
-                lack,
-                abstain,
+                hold: holders,
+                lack: non_holders,
+                abstain: abstainers,
                 silent,
             };
             assert_eq!(

@@ -54,11 +54,11 @@ impl OrderGuard {
         crypto: &dyn CoreCrypto,
         chains: &WriterChains,
         signer: &(NodeId, u64),
-        of: &StateType,
+        state_type: &StateType,
         order: &WireRecord,
     ) -> bool {
         let rights = self.rights.of_signer(crypto, chains, &cx.members, signer);
-        rights.is_some() && rights::judge(rights, of.as_str(), order.timestamp_ms).is_err()
+        rights.is_some() && rights::judge(rights, state_type.as_str(), order.timestamp_ms).is_err()
     }
 
     /// Whether peers would accept an order of this type from this node.
@@ -70,9 +70,9 @@ impl OrderGuard {
 impl Protocol {
     /// Refuses a local write that peers would refuse for want of a grant.
     #[inline]
-    pub(crate) fn check_grant(&self, of: &StateType, now: Now) -> Result<(), Error> {
+    pub(crate) fn check_grant(&self, state_type: &StateType, now: Now) -> Result<(), Error> {
         let roles = &self.cx.config.roles;
-        if !roles.enforces(of.as_str()) || self.guard.has_grant(of.as_str(), now) {
+        if !roles.enforces(state_type.as_str()) || self.guard.has_grant(state_type.as_str(), now) {
             return Ok(());
         }
         let operators = self.cx.members.others().filter(|(_, member)| {
@@ -81,16 +81,17 @@ impl Protocol {
                     .rights
                     .of_member(&*self.crypto, &self.cx.members, member)
             };
-            member.is_live() && rights::judge(rights().as_ref(), of.as_str(), now.wall_ms).is_ok()
+            member.is_live()
+                && rights::judge(rights().as_ref(), state_type.as_str(), now.wall_ms).is_ok()
         });
         Err(Error::Forbidden {
             node_id: self.me.clone(),
-            state_type: of.to_string(),
+            state_type: state_type.to_string(),
             is_expired: self
                 .guard
                 .own
                 .as_ref()
-                .is_some_and(|own| permits(&own.grants, of.as_str())),
+                .is_some_and(|own| permits(&own.grants, state_type.as_str())),
             operators: operators.map(|(id, _)| id.clone()).collect(),
         })
     }
@@ -98,8 +99,8 @@ impl Protocol {
     /// Forgets a member at all nodes. The message `Forget` has no signature, so enforcing nodes
     /// obey a record instead.
     pub(crate) fn order_forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
-        let of = BuiltIn::Forget.state_type();
-        self.check_grant(&of, now)?;
+        let state_type = BuiltIn::Forget.state_type();
+        self.check_grant(&state_type, now)?;
         self.enter(now);
         if forgotten::has_remains(self, node) {
             return forgotten::order_drop(self, node);
@@ -115,7 +116,13 @@ impl Protocol {
                 ttl: Some(self.cx.config.dead_node_reclaim),
                 urgent: true,
             };
-            self.broadcast(&of, node.as_str(), Value::encode(&life)?, options, now)?;
+            self.broadcast(
+                &state_type,
+                node.as_str(),
+                Value::encode(&life)?,
+                options,
+                now,
+            )?;
         }
         forgotten::order_drop(self, node)
     }
@@ -159,9 +166,9 @@ impl Protocol {
                 self.forget_member(&forget);
             }
         }
-        if let Some((of, key, value, options)) = self.guard.setting_to_publish(&self.cx)
+        if let Some((state_type, key, value, options)) = self.guard.setting_to_publish(&self.cx)
             && self
-                .broadcast(&of, key, value, options, self.cx.now)
+                .broadcast(&state_type, key, value, options, self.cx.now)
                 .is_err()
         {
             self.guard.setting = PublishedSetting::default(); // the next review tries again

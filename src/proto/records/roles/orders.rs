@@ -14,23 +14,25 @@ impl Protocol {
     pub(in crate::proto::records) fn check_order(
         &mut self,
         from: &NodeId,
-        of: &StateType,
+        state_type: &StateType,
         batch: &RecordBatch,
         record: &mut WireRecord,
-        way: RecordPath,
+        path: RecordPath,
     ) -> Result<(), RecordFault> {
         let dot = (&batch.source, batch.epoch, record.seq);
         let is_enforcing = self.cx.config.roles.is_enforcing();
-        let precedence = self.store.precedence(of, batch, record, self.cx.now);
+        let precedence = self
+            .store
+            .precedence(state_type, batch, record, self.cx.now);
         // A node with roles off passes records on without their proofs.
-        let mends_proof =
-            precedence == Precedence::OtherProof && self.guard.orphans.contains(of, dot);
-        let is_new = if is_enforcing || way == RecordPath::Resent {
+        let restores_proof =
+            precedence == Precedence::OtherProof && self.guard.orphans.contains(state_type, dot);
+        let is_new = if is_enforcing || path == RecordPath::Resent {
             precedence == Precedence::Wins
         } else {
-            !self.store.holds(of, dot.0, dot.1, dot.2)
+            !self.store.holds(state_type, dot.0, dot.1, dot.2)
         };
-        if !is_new && !mends_proof && way != RecordPath::Spread {
+        if !is_new && !restores_proof && path != RecordPath::Spread {
             return Err(RecordFault::Needless);
         }
         let proof = read_proof(record)?;
@@ -41,17 +43,18 @@ impl Protocol {
             &self.cx.members,
             &signer,
         );
-        let verdict = rights::judge(rights, of.as_str(), record.timestamp_ms);
+        let rights_check = rights::judge(rights, state_type.as_str(), record.timestamp_ms);
         if is_enforcing && rights.is_some() {
-            verdict?; // before the signature, since a peer offers its orphans in every exchange
+            rights_check?; // before the signature, since a peer offers its orphans in every exchange
         }
-        self.verify_proof(from, batch, record, &proof, !is_new && !mends_proof)?;
-        verdict?;
+        self.verify_proof(from, batch, record, &proof, !is_new && !restores_proof)?;
+        rights_check?;
         if is_enforcing {
             hold_to_signed_end(record, &proof, self.cx.now)?;
         }
-        if mends_proof {
-            self.store.set_proof(of, &record.key, dot, &record.proof);
+        if restores_proof {
+            self.store
+                .set_proof(state_type, &record.key, dot, &record.proof);
             self.guard.orphans.invalidate();
         }
         Ok(())

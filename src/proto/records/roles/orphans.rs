@@ -38,16 +38,16 @@ pub(in crate::proto) struct Orphans {
 }
 
 impl Orphans {
-    pub(in crate::proto) fn of_type(&self, of: &StateType) -> Option<&Vector> {
-        self.dots.get(of)
+    pub(in crate::proto) fn of_type(&self, state_type: &StateType) -> Option<&Vector> {
+        self.dots.get(state_type)
     }
 
     pub(super) fn contains(
         &self,
-        of: &StateType,
+        state_type: &StateType,
         (source, epoch, seq): (&NodeId, u64, u64),
     ) -> bool {
-        self.of_type(of)
+        self.of_type(state_type)
             .and_then(|dots| dots.get(&(source.clone(), epoch)))
             .is_some_and(|dots| dots.contains(seq))
     }
@@ -74,9 +74,11 @@ impl Orphans {
     }
 
     fn entries(&self) -> impl Iterator<Item = (&StateType, &(NodeId, u64), &Ranges)> {
-        self.dots
-            .iter()
-            .flat_map(|(of, vector)| vector.iter().map(move |(entry, dots)| (of, entry, dots)))
+        self.dots.iter().flat_map(|(state_type, vector)| {
+            vector
+                .iter()
+                .map(move |(entry, dots)| (state_type, entry, dots))
+        })
     }
 
     fn note_adopted(&mut self, io: &mut Io, order: ReviewedOrder) {
@@ -92,8 +94,8 @@ impl Orphans {
 impl OrderGuard {
     /// Whether this node may write another node's order again. A per-node record exists only in its
     /// owner's name.
-    pub(super) fn may_adopt(&self, of: &StateType, is_own: bool, now: Now) -> bool {
-        self.has_grant(of.as_str(), now) && (is_own || !of.is_per_node())
+    pub(super) fn may_adopt(&self, state_type: &StateType, is_own: bool, now: Now) -> bool {
+        self.has_grant(state_type.as_str(), now) && (is_own || !state_type.is_per_node())
     }
 
     /// The next orphans that this node may adopt.
@@ -103,14 +105,14 @@ impl OrderGuard {
         let entries = self
             .orphans
             .entries()
-            .filter(|(of, entry, _)| self.may_adopt(of, entry.0 == *me, now));
-        for (of, (source, epoch), dots) in entries {
-            for seq in dots.iter().flat_map(|(lo, hi)| lo..=hi) {
+            .filter(|(state_type, entry, _)| self.may_adopt(state_type, entry.0 == *me, now));
+        for (state_type, (source, epoch), dots) in entries {
+            for seq in dots.iter().flat_map(|(first, last)| first..=last) {
                 if bytes >= ADOPTED_AT_ONCE {
                     return batches;
                 }
                 let (batch, _) = store.records_at(
-                    of,
+                    state_type,
                     source,
                     *epoch,
                     &Ranges::from_iter([seq]),
@@ -149,14 +151,19 @@ impl Protocol {
             ..
         } = guard;
         let types = store.types();
-        orphans.dots.retain(|of, _| types.contains(of));
-        for of in types.into_iter().filter(|of| roles.guards(of.as_str())) {
-            let digest = store.digest(&of);
-            let searched = orphans.searched.insert(of.clone(), digest);
+        orphans
+            .dots
+            .retain(|state_type, _| types.contains(state_type));
+        for state_type in types
+            .into_iter()
+            .filter(|state_type| roles.guards(state_type.as_str()))
+        {
+            let digest = store.digest(&state_type);
+            let searched = orphans.searched.insert(state_type.clone(), digest);
             if searched == Some(digest) {
                 continue;
             }
-            let dots = store.dots_where(&of, |(source, epoch), chain, timestamp_ms| {
+            let dots = store.dots_where(&state_type, |(source, epoch), chain, timestamp_ms| {
                 let rights = match chain {
                     Some(chain) => rights.of_signer(
                         &**crypto,
@@ -168,18 +175,18 @@ impl Protocol {
                     None if source == me && epoch == members.me().body.epoch => own.as_ref(),
                     None => None,
                 };
-                rights::judge(rights, of.as_str(), timestamp_ms).is_err()
+                rights::judge(rights, state_type.as_str(), timestamp_ms).is_err()
             });
             if dots.is_empty() {
-                orphans.dots.remove(&of);
+                orphans.dots.remove(&state_type);
             } else {
-                orphans.dots.insert(of, dots);
+                orphans.dots.insert(state_type, dots);
             }
         }
         let has_work = guard
             .orphans
             .entries()
-            .any(|(of, entry, _)| guard.may_adopt(of, entry.0 == *me, self.cx.now));
+            .any(|(state_type, entry, _)| guard.may_adopt(state_type, entry.0 == *me, self.cx.now));
         guard.orphans.since = has_work.then(|| guard.orphans.since.unwrap_or(self.cx.now.time));
     }
 
@@ -189,15 +196,15 @@ impl Protocol {
         let is_enforcing = self.cx.config.roles.is_enforcing();
         // Nobody else can write a per-node order again, so all nodes drop it.
         let mut dropped = Vec::new();
-        for (of, entry, dots) in self.guard.orphans.entries() {
+        for (state_type, entry, dots) in self.guard.orphans.entries() {
             if is_enforcing
-                && of.is_per_node()
-                && !self.guard.may_adopt(of, entry.0 == self.me, now)
+                && state_type.is_per_node()
+                && !self.guard.may_adopt(state_type, entry.0 == self.me, now)
             {
                 dropped.extend(drop_orphans(
                     &mut self.cx.io,
                     &mut self.store,
-                    of,
+                    state_type,
                     entry,
                     dots,
                 ));
@@ -272,29 +279,30 @@ impl Protocol {
         holders: &BTreeSet<NodeId>,
     ) -> usize {
         let now = self.cx.now;
-        let of = StateType::from(&batch.state_type);
+        let state_type = StateType::from(&batch.state_type);
         let mut effects = Vec::new();
         let mut adopted = 0;
         for record in &batch.records {
             if !holders.is_empty()
-                && self.store.precedence(&of, batch, record, now) != Precedence::Wins
+                && self.store.precedence(&state_type, batch, record, now) != Precedence::Wins
             {
                 continue;
             }
-            self.store.write_again(&of, record, now, &mut effects);
+            self.store
+                .write_again(&state_type, record, now, &mut effects);
             adopted += 1;
             self.cx.io.counters.orders_adopted += 1;
             // Thousands of old deletions and notes of authors would push the orders in force off
             // the list.
             let is_old =
                 record.deleted && record.timestamp_ms < self.store.tombstones_reach_ms(now);
-            if !is_old && of.as_str() != BuiltIn::OrderAuthor.name() {
+            if !is_old && state_type.as_str() != BuiltIn::OrderAuthor.name() {
                 self.guard
                     .orphans
                     .note_adopted(&mut self.cx.io, reviewed(batch, record, holders.clone()));
             }
         }
-        self.note_own_write(&of);
+        self.note_own_write(&state_type);
         self.perform_effects(effects);
         self.flush_soon();
         review_soon(&mut self.cx);
@@ -304,10 +312,10 @@ impl Protocol {
     /// Drops orphans that most members lack, at the request of a peer with the grant. An order that
     /// counts is never dropped.
     pub(in crate::proto) fn on_overrule(&mut self, from: &NodeId, overruled: &Dots) {
-        let Some((of, dots)) = self.store.kept_dots(overruled) else {
+        let Some((state_type, dots)) = self.store.kept_dots(overruled) else {
             return;
         };
-        if !self.cx.config.roles.enforces(of.as_str()) {
+        if !self.cx.config.roles.enforces(state_type.as_str()) {
             return;
         }
         let Some(peer) = self.cx.members.get(from) else {
@@ -317,7 +325,7 @@ impl Protocol {
             .guard
             .rights
             .of_member(&*self.crypto, &self.cx.members, peer);
-        if rights::judge(rights.as_ref(), of.as_str(), self.cx.now.wall_ms).is_err() {
+        if rights::judge(rights.as_ref(), state_type.as_str(), self.cx.now.wall_ms).is_err() {
             self.cx.io.counters.bygone_refused += 1;
             return;
         }
@@ -325,7 +333,7 @@ impl Protocol {
         let Some(orphans) = self
             .guard
             .orphans
-            .of_type(&of)
+            .of_type(&state_type)
             .and_then(|orphans| orphans.get(&entry))
         else {
             return;
@@ -333,7 +341,7 @@ impl Protocol {
         let dropped = drop_orphans(
             &mut self.cx.io,
             &mut self.store,
-            &of,
+            &state_type,
             &entry,
             &dots.intersection(orphans),
         );
@@ -347,13 +355,13 @@ impl Protocol {
 fn drop_orphans(
     io: &mut Io,
     store: &mut Store,
-    of: &StateType,
+    state_type: &StateType,
     (source, epoch): &(NodeId, u64),
     dots: &Ranges,
 ) -> Vec<(SyncableState, u64)> {
     let mut dropped = Vec::new();
     for range in dots.iter().take(PAGE as usize) {
-        let (page, _) = store.drop_bygone(of, (source, *epoch), range, true);
+        let (page, _) = store.drop_bygone(state_type, (source, *epoch), range, true);
         dropped.extend(page);
     }
     io.counters.records_bygone += dropped.len() as u64;

@@ -45,11 +45,11 @@ impl OrderGuard {
         cx: &Context,
     ) -> Option<(StateType, &'static str, Value, Options)> {
         let orphans = self.orphans.count();
-        let lasts = cx.config.dead_node_reclaim.clamp(LASTS_MIN, LASTS_MAX);
+        let ttl = cx.config.dead_node_reclaim.clamp(LASTS_MIN, LASTS_MAX);
         if self
             .setting
             .0
-            .is_some_and(|(before, at)| before == orphans && cx.now.time.since(at) < lasts / 3)
+            .is_some_and(|(before, at)| before == orphans && cx.now.time.since(at) < ttl / 3)
         {
             return None;
         }
@@ -60,7 +60,7 @@ impl OrderGuard {
             KEY,
             value,
             Options {
-                ttl: Some(lasts),
+                ttl: Some(ttl),
                 urgent: false,
             },
         ))
@@ -130,7 +130,7 @@ impl Protocol {
     )]
     pub(crate) fn certificate_of(
         &self,
-        of: &StateType,
+        state_type: &StateType,
         key: &str,
         now: Now,
     ) -> Option<(NodeId, String)> {
@@ -139,10 +139,10 @@ impl Protocol {
             epoch,
             records,
             ..
-        } = self.store.batch_under(of, key, &self.me, now)?;
+        } = self.store.batch_under(state_type, key, &self.me, now)?;
         let is_unsent = source == self.me
             && epoch == self.cx.members.me().body.epoch
-            && self.cx.config.signs(of.as_str());
+            && self.cx.config.signs(state_type.as_str());
         let chain = match signer_of(&records[0].proof) {
             Some(hash) => self
                 .signatures
