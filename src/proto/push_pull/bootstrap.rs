@@ -15,7 +15,7 @@ use crate::proto::{
 use crate::wire::{SyncStatus, kind};
 use crate::{EventData, EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
 
-/// Full exchanges with synced peers needed, if there are that many.
+/// The number of full exchanges with synced peers that is needed, if there are enough such peers.
 const PEERS: usize = 2;
 /// Former peers dial within a second of the start (`rejoin`), so after three none will.
 const FOUNDING_WAIT: Duration = rejoin::EVERY.saturating_mul(3);
@@ -26,16 +26,17 @@ const NEWCOMERS_MAX: Duration = Duration::from_secs(10);
 /// How long a group waits for absent nodes. A lone node may be cut off itself, so it waits
 /// indefinitely.
 const ABSENT: Duration = Duration::from_secs(5);
-/// Exchanges with this many unsynced peers suffice; in a larger cluster state has spread through
-/// them.
+/// The number of unsynced peers with which a founder must exchange. In a larger cluster, state has
+/// spread through them.
 const FOUNDERS: usize = 8;
-/// With up to this many peers, a node exchanges with each before it is synced.
+/// Up to this number of peers, a node exchanges with each before it is synced.
 const ASKS_ALL: usize = 8;
 /// Caps the wait for those further exchanges: a member may have crashed unnoticed.
 const REST_MAX: Duration = Duration::from_millis(500);
 /// The interval between checks while unsynced, which bounds how late the end of a wait is noticed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause before a peer whose orders were refused is asked again. It sends them all each time.
+/// The delay before the next request to a peer whose orders were refused. It sends them all each
+/// time.
 const REFUSED_RETRY: Duration = Duration::from_secs(2);
 
 /// Progress of the initial sync.
@@ -57,7 +58,7 @@ pub(crate) struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// Notes a completed exchange, and returns whether it was more than a repetition.
+    /// Records a completed exchange, and returns whether it was more than a repetition.
     pub(super) fn note_exchange(&mut self, peer: NodeId, was_synced: bool) -> bool {
         self.refused.remove(&peer);
         let previous = self.exchanged.insert(peer, was_synced);
@@ -65,30 +66,40 @@ impl Bootstrap {
         previous != Some(was_synced)
     }
 
-    /// Notes an exchange in which orders were refused, and returns whether it was more than a
+    /// Records an exchange in which orders were refused, and returns whether it was more than a
     /// repetition.
     pub(super) fn note_refused_orders(&mut self, cx: &mut Context, peer: NodeId) -> bool {
         self.exchanged.remove(&peer);
+
         if self.refused.is_empty() {
-            cx.io
-                .outputs
-                .push_back(Output::Orders(Box::new(OrderNews::Withheld(peer.clone()))));
+            let event = Box::new(OrderNews::Withheld(peer.clone()));
+            cx.io.outputs.push_back(Output::Orders(event));
         }
-        self.refused.insert(peer, cx.now.time).is_none()
+
+        let previous = self.refused.insert(peer, cx.now.time);
+        previous.is_none()
     }
 
     /// The peers with which another exchange would bring nothing now.
     pub(super) fn needless(&self, now: Now) -> BTreeSet<NodeId> {
-        let covered = self.exchanged.iter().filter(|(_, was_synced)| **was_synced);
-        let refused = self
+        let recently_refused = self
             .refused
             .iter()
-            .filter(|(_, at)| now.time.since(**at) < REFUSED_RETRY);
-        covered
-            .map(|(peer, _)| peer)
-            .chain(refused.map(|(peer, _)| peer))
+            .filter(|(_, refused_at)| now.time.since(**refused_at) < REFUSED_RETRY)
+            .map(|(peer, _)| peer);
+
+        self.synced_peers()
+            .chain(recently_refused)
             .cloned()
             .collect()
+    }
+
+    /// The peers that were synced when they completed an exchange.
+    fn synced_peers(&self) -> impl Iterator<Item = &NodeId> {
+        self.exchanged
+            .iter()
+            .filter(|(_, was_synced)| **was_synced)
+            .map(|(peer, _)| peer)
     }
 
     pub(super) fn has_exchanged(&self, peer: &NodeId) -> bool {
@@ -96,14 +107,17 @@ impl Bootstrap {
     }
 
     /// The members of a small cluster that have yet to complete an exchange. Two synced peers may
-    /// both lack the records that a third member wrote before it rejoined, since no relay carried
-    /// those.
+    /// both be missing the records that a third member wrote before it rejoined, since no relay
+    /// carried those.
     fn remaining_peers(&self, members: &Members) -> Vec<NodeId> {
-        if members.live() > ASKS_ALL + 1 || !self.exchanged.values().any(|was_synced| *was_synced) {
+        let is_small_cluster = members.live() <= ASKS_ALL + 1;
+        if !is_small_cluster || self.synced_peers().next().is_none() {
             return Vec::new();
         }
-        let mut remaining = members
-            .ids_where(|m| m.status == NodeStatus::Alive && m.failed_dials == 0 && !m.indirect);
+
+        let mut remaining = members.ids_where(|member| {
+            member.status == NodeStatus::Alive && member.failed_dials == 0 && !member.indirect
+        });
         remaining.retain(|id| !self.has_exchanged(id) && !self.refused.contains_key(id));
         remaining
     }
@@ -115,28 +129,28 @@ impl Bootstrap {
         members: &Members,
         will_meet: impl Fn(&NodeId) -> bool,
     ) -> Option<usize> {
-        let peers = self
-            .exchanged
-            .values()
-            .filter(|was_synced| **was_synced)
-            .count();
-        let may_cover = |m: &Member| m.status == NodeStatus::Alive && !m.unsynced && !m.indirect;
-        let others = members
+        let completed = self.synced_peers().count();
+        let candidates = members
             .others()
-            .filter(|(id, _)| !self.refused.contains_key(*id));
-        let others = others
-            .filter(|(id, member)| may_cover(member) && will_meet(id))
+            .filter(|(id, _)| !self.refused.contains_key(*id))
+            .filter(|(id, member)| can_provide_state(member) && will_meet(id))
             .count();
-        // After a mass start there is one founder, and asking everybody for a second would take
-        // long.
+
+        // After a mass start there is one founder, and querying every peer to find a second would
+        // take long.
         let needed = if self.exchanged.len() > FOUNDERS + 1 {
             1
         } else {
-            PEERS.min(others).max(1)
+            PEERS.min(candidates).max(1)
         };
+
         // One malicious peer must neither keep this node from being synced, nor outvote those that
-        // hold orders.
-        (peers >= needed.max(self.refused_among(members))).then_some(peers.min(PEERS))
+        // store orders.
+        if completed < needed.max(self.refused_among(members)) {
+            return None;
+        }
+
+        Some(completed.min(PEERS))
     }
 
     fn refused_among(&self, members: &Members) -> usize {
@@ -146,20 +160,14 @@ impl Bootstrap {
     /// Whether this node founds the cluster, alone or with others: no synced peer has appeared or
     /// is expected.
     fn is_founder(&self, cx: &Context, will_meet: impl Fn(&NodeId) -> bool, seeds: &Seeds) -> bool {
-        let Some(begun) = self.begun else {
-            return false;
-        };
-        if cx.now.time.since(begun) < FOUNDING_WAIT
-            || self.is_founding_held
-            || seeds.is_any_searching()
-            || self.refused_among(&cx.members) > 0
-        {
+        if !self.may_found_cluster(cx, seeds) {
             return false;
         }
-        let mut others = 0;
+
+        let mut expected_peers = 0;
         let mut founders = 0;
-        let mut oldest = Duration::ZERO;
-        let mut newest = Duration::MAX;
+        let mut oldest_age = Duration::ZERO;
+        let mut newest_age = Duration::MAX;
         for (id, member) in cx.members.others().filter(|(_, member)| member.is_live()) {
             if self.has_exchanged(id) {
                 if !member.unsynced {
@@ -167,23 +175,43 @@ impl Bootstrap {
                 }
                 founders += 1;
             } else if may_have_founded(member, &cx.members) {
-                return false; // the nodes of a new site hear one another long before a far member
+                return false; // the nodes of a new site reach one another long before a remote member
             }
-            others += usize::from(will_meet(id));
+
+            expected_peers += usize::from(will_meet(id));
             let age = cx.now.time.since(member.since);
-            oldest = oldest.max(age);
-            newest = newest.min(age);
+            oldest_age = oldest_age.max(age);
+            newest_age = newest_age.min(age);
         }
-        let is_calm = newest >= NEWCOMER || oldest >= NEWCOMERS_MAX;
-        let is_any_absent = seeds.is_any_unanswered()
-            || cx
-                .members
-                .others()
-                .any(|(id, member)| self.is_missed(id, member, cx.now));
-        founders >= FOUNDERS.min(others) && is_calm && (!is_any_absent || oldest >= ABSENT)
+
+        let has_enough_founders = founders >= FOUNDERS.min(expected_peers);
+        let has_waited_for_newcomers = newest_age >= NEWCOMER || oldest_age >= NEWCOMERS_MAX;
+        let has_waited_for_absent = !self.is_any_node_absent(cx, seeds) || oldest_age >= ABSENT;
+        has_enough_founders && has_waited_for_newcomers && has_waited_for_absent
     }
 
-    /// Whether a missing member may return with state that this node lacks.
+    /// Whether the search for peers has ended, and nothing forbids founding.
+    fn may_found_cluster(&self, cx: &Context, seeds: &Seeds) -> bool {
+        let Some(started_at) = self.begun else {
+            return false;
+        };
+        if cx.now.time.since(started_at) < FOUNDING_WAIT || self.is_founding_held {
+            return false;
+        }
+
+        !seeds.is_any_searching() && self.refused_among(&cx.members) == 0
+    }
+
+    fn is_any_node_absent(&self, cx: &Context, seeds: &Seeds) -> bool {
+        if seeds.is_any_unanswered() {
+            return true;
+        }
+
+        let mut others = cx.members.others();
+        others.any(|(id, member)| self.is_missed(id, member, cx.now))
+    }
+
+    /// Whether an absent member may return with state that this node is missing.
     fn is_missed(&self, id: &NodeId, member: &Member, now: Now) -> bool {
         let may_return = member.is_gone_unsigned() || now.time.since(member.since) < REDIALLED_FOR;
         let has_exchanged = member.unsynced && self.has_exchanged(id);
@@ -191,15 +219,20 @@ impl Bootstrap {
     }
 }
 
+/// Whether a member is alive, directly reachable, and not known to be unsynced.
+fn can_provide_state(member: &Member) -> bool {
+    member.status == NodeStatus::Alive && !member.unsynced && !member.indirect
+}
+
 /// Whether a connected member started so long before this node that it may be synced.
 fn may_have_founded(member: &Member, members: &Members) -> bool {
-    let lead = Duration::from_millis(members.me().body.epoch.saturating_sub(member.body.epoch));
-    member.can_relay() && !member.unsynced && lead >= FOUNDING_WAIT
+    let lead_ms = members.me().body.epoch.saturating_sub(member.body.epoch);
+    member.can_relay() && !member.unsynced && Duration::from_millis(lead_ms) >= FOUNDING_WAIT
 }
 
 impl Protocol {
-    /// Notes that the host started looking for peers. From now on this node may conclude that it is
-    /// the first.
+    /// Records that the host started looking for peers. From now on this node may conclude that it
+    /// is the first.
     pub(crate) fn look_for_others(&mut self, now: Now) {
         self.enter(now);
         self.bootstrap.begun.get_or_insert(now.time);
@@ -214,10 +247,8 @@ impl Protocol {
     pub(in crate::proto) fn poll_synced(&mut self) {
         self.check_synced();
         if !self.sync_state.is_synced() {
-            self.cx
-                .io
-                .timers
-                .set(Timer::Bootstrap, self.cx.now.time + CHECK_INTERVAL);
+            let next_check = self.cx.now.time + CHECK_INTERVAL;
+            self.cx.io.timers.set(Timer::Bootstrap, next_check);
         }
     }
 
@@ -226,6 +257,7 @@ impl Protocol {
         if self.sync_state.is_synced() || self.swim.leave.has_begun() {
             return;
         }
+
         let remaining = self.bootstrap.remaining_peers(&self.cx.members);
         for id in &remaining {
             if self.cx.members.is_linked(id) {
@@ -234,61 +266,62 @@ impl Protocol {
                 self.cx.dial(id);
             }
         }
+
         let will_meet = |id: &NodeId| self.swim.overlay.may_keep(&self.cx, id);
-        let peers =
-            if let Some(peers) = self.bootstrap.peers_that_cover(&self.cx.members, will_meet) {
-                let covered_at = *self.bootstrap.covered_at.get_or_insert(now.time);
-                if !remaining.is_empty() && now.time.since(covered_at) < REST_MAX {
-                    return;
-                }
-                peers
-            } else if self
-                .bootstrap
-                .is_founder(&self.cx, will_meet, &self.swim.seeds)
-            {
-                self.bootstrap.has_joined = false; // any synced peer has gone
-                self.bootstrap.exchanged.len()
-            } else {
-                return;
-            };
-        if let Some(age) = self
-            .restored
-            .file
-            .unchecked_age(&self.store, &self.sync_state, now)
-        {
+        let bootstrap = &mut self.bootstrap;
+        if let Some(peers) = bootstrap.peers_that_cover(&self.cx.members, will_meet) {
+            let enough_since = *bootstrap.covered_at.get_or_insert(now.time);
+            if remaining.is_empty() || now.time.since(enough_since) >= REST_MAX {
+                self.complete_initial_sync(peers, now);
+            }
+        } else if bootstrap.is_founder(&self.cx, will_meet, &self.swim.seeds) {
+            bootstrap.has_joined = false; // any synced peer has gone
+            let peers = bootstrap.exchanged.len();
+            self.complete_initial_sync(peers, now);
+        }
+    }
+
+    fn complete_initial_sync(&mut self, peers: usize, now: Now) {
+        let state_file = &self.restored.file;
+        if let Some(age) = state_file.unchecked_age(&self.store, &self.sync_state, now) {
             self.cx.io.outputs.push_back(Output::OldState(age));
         }
+
         self.sync_state.set_synced();
         self.cx.io.timers.clear(&Timer::Bootstrap);
-        let refused = std::mem::take(&mut self.bootstrap.refused).into_keys();
-        let exchanged: BTreeSet<_> = self
-            .sync
-            .partners()
-            .chain(self.bootstrap.exchanged.keys())
-            .cloned()
-            .chain(refused)
-            .collect();
-        self.bootstrap.exchanged.clear();
-        for peer in exchanged {
-            self.cx
-                .send_part(&peer, kind::SYNCED, &SyncStatus { synced: true });
-        }
+        self.announce_synced_to_partners();
+
         self.write_deferred();
         forgotten::drop_ordered(self);
+
         if !self.bootstrap.has_joined {
             self.cx.io.outputs.push_back(Output::Founded);
         }
         self.cx.io.outputs.push_back(Output::Synced { peers });
-        self.cx
-            .event_data(EventKind::Synced, None, EventData::Synced { peers });
+        let event = EventData::Synced { peers };
+        self.cx.event_data(EventKind::Synced, None, event);
+
         let jitter = self.cx.io.jitter(self.cx.config.push_pull_interval);
         self.cx.io.timers.set(Timer::PushPull, now.time + jitter);
     }
 
+    /// Notifies the peers that have seen this node unsynced in an exchange, and forgets them.
+    fn announce_synced_to_partners(&mut self) {
+        let refused = std::mem::take(&mut self.bootstrap.refused).into_keys();
+        let completed = self.bootstrap.exchanged.keys();
+        let running = self.sync.partners();
+        let partners: BTreeSet<_> = running.chain(completed).cloned().chain(refused).collect();
+        self.bootstrap.exchanged.clear();
+
+        let status = SyncStatus { synced: true };
+        for peer in partners {
+            self.cx.send_part(&peer, kind::SYNCED, &status);
+        }
+    }
+
     pub(in crate::proto) fn on_synced(&mut self, from: &NodeId, SyncStatus { synced }: SyncStatus) {
-        self.cx
-            .members
-            .note(from, |member| member.unsynced = !synced);
+        let members = &mut self.cx.members;
+        members.note(from, |member| member.unsynced = !synced);
         self.end_leave_if_spread();
     }
 }

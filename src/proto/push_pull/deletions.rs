@@ -1,8 +1,9 @@
 //! Applies deletions whose tombstones have been collected. The peer sends *bygone* dots, which it
 //! knows but has no record for, and records still stored under them here are purged.
 //!
-//! The peer judges by this node's vector of when it asked. A record that another node delivers
-//! after that is checked here: if the peer covers its dot and has not sent it, it is bygone too.
+//! The peer decides by the vector that this node sent with its wants. A record that another node
+//! delivers after that is checked here: if the peer covers its dot and has not sent it, it is
+//! bygone too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,12 +14,15 @@ use crate::proto::{Context, EntryKey, Members, Protocol, Ranges, Store, SyncStat
 use crate::wire::{Covers, Dots, Malformed, RecordBatch, SpentDates, StreamId, WireRecord};
 use crate::{NodeId, StateType};
 
-/// Above this many ranges, only the dots of live local records are kept.
+/// Above this number of ranges, only the dots of live local records are retained.
 const RANGES_MAX: usize = 1 << 18;
-/// The most coverage ranges withheld; enough for millions of records in any write pattern.
+/// The maximum number of coverage ranges withheld; enough for millions of records in any write
+/// pattern.
 const WITHHELD_MAX: usize = 1 << 22;
-/// The pause between pages, so that other work waits for one page at most.
+/// The interval between pages, so that other work waits for one page at most.
 pub(super) const PURGE_PAUSE: Duration = Duration::from_millis(1);
+/// The work per page of a purge, counted in records and in ranges that contained none.
+const PURGE_WORK_MAX: usize = PAGE as usize;
 
 /// The bygone dots received in one exchange.
 #[derive(Clone, Debug, Default)]
@@ -50,14 +54,17 @@ struct Unapplied {
 
 impl Deletions {
     pub(super) fn concerns(&self, covers: &Covers) -> bool {
-        let mut types = covers
-            .vectors
-            .iter()
-            .map(|dots| StateType::from(&dots.state_type));
-        !self.types.is_empty() && types.any(|state_type| self.types.contains(&state_type))
+        if self.types.is_empty() {
+            return false;
+        }
+
+        covers.vectors.iter().any(|dots| {
+            let state_type = StateType::from(&dots.state_type);
+            self.types.contains(&state_type)
+        })
     }
 
-    /// Notes records of the peer's delta.
+    /// Handles records of the peer's delta. The peer evidently has not deleted them.
     pub(super) fn note_sent<K, B>(&mut self, entry_key: &EntryKey, records: &[WireRecord<K, B>]) {
         if let Some(bypassing) = self.bypassing.get_mut(entry_key) {
             *bypassing = bypassing.minus(&dots_of(records.iter()));
@@ -66,13 +73,11 @@ impl Deletions {
 
     /// Withholds coverage until the peer is done.
     pub(super) fn withhold(&mut self, covers: Covers, spent: SpentDates) {
+        let range_count: usize = covers.vectors.iter().map(|dots| dots.ranges.len()).sum();
         self.entries += covers.vectors.len();
-        self.covered += covers
-            .vectors
-            .iter()
-            .map(|dots| dots.ranges.len())
-            .sum::<usize>();
+        self.covered += range_count;
         self.is_too_much |= self.entries > ENTRIES_MAX || self.covered > WITHHELD_MAX;
+
         if self.is_too_much {
             self.withheld.clear();
         } else {
@@ -90,6 +95,7 @@ impl Deletions {
         let Some((first, last)) = ranges.min().zip(ranges.max()) else {
             return Ok(());
         };
+
         let previous = self.last.insert(entry_key.clone(), last);
         if previous.is_some_and(|previous| previous >= first) {
             return Err(Malformed("bygone dots that do not ascend"));
@@ -99,15 +105,18 @@ impl Deletions {
                 "bygone dots of more sources than a cluster may have",
             ));
         }
+
         self.ranges += ranges.len();
         self.types.insert(entry_key.0.clone());
         self.dots.entry(entry_key).or_default().append(ranges);
+
         if self.ranges > RANGES_MAX {
             self.ranges = 0;
             for ((state_type, source, epoch), ranges) in &mut self.dots {
                 *ranges = store.living(state_type, source, *epoch, ranges);
             }
         }
+
         Ok(())
     }
 
@@ -119,36 +128,39 @@ impl Deletions {
             let Some(bypassing) = self.bypassing.get(&entry_key) else {
                 continue;
             };
+
+            let (state_type, source, epoch) = &entry_key;
             let covered = Ranges::from_wire(&dots.ranges).unwrap_or_default();
-            let gone = store.living(
-                &entry_key.0,
-                &entry_key.1,
-                entry_key.2,
-                &bypassing.intersection(&covered),
-            );
-            if !gone.is_empty() {
-                self.types.insert(entry_key.0.clone());
-                self.dots.entry(entry_key).or_default().union(&gone);
+            let unsent = bypassing.intersection(&covered);
+            let deleted = store.living(state_type, source, *epoch, &unsent);
+            if !deleted.is_empty() {
+                self.types.insert(state_type.clone());
+                self.dots.entry(entry_key).or_default().union(&deleted);
             }
         }
     }
 }
 
 impl Unapplied {
-    /// The part of the peer's coverage that holds without these deletions.
+    /// The part of the peer's coverage that is valid without these deletions.
     fn remove_from(&self, vectors: &[Dots], floors: Vec<u64>) -> Covers {
-        let holds = |(dots, _): &(Dots, u64)| {
-            let state_type = StateType::from(&dots.state_type);
-            !self.types.contains(&state_type)
-                && !self.owners.contains(&(state_type, dots.source.clone()))
-        };
-        let (vectors, floors) = vectors.iter().cloned().zip(floors).filter(holds).unzip();
+        let (vectors, floors) = vectors
+            .iter()
+            .cloned()
+            .zip(floors)
+            .filter(|(dots, _)| !self.includes(dots))
+            .unzip();
         Covers { vectors, floors }
+    }
+
+    fn includes(&self, dots: &Dots) -> bool {
+        let state_type = StateType::from(&dots.state_type);
+        self.types.contains(&state_type) || self.owners.contains(&(state_type, dots.source.clone()))
     }
 }
 
 impl PushPull {
-    /// Notes the new records of a batch in the exchanges that await another peer's delta. Call
+    /// Tracks the new records of a batch in the exchanges that await another peer's delta. Call
     /// before merging it.
     pub(in crate::proto) fn note_bypassing<K, B>(
         &mut self,
@@ -157,38 +169,35 @@ impl PushPull {
         batch: &RecordBatch<WireRecord<K, B>>,
     ) {
         for exchange in self.exchanges.values_mut() {
-            let awaits = exchange.awaits_delta() && exchange.peer != *from;
+            let awaits_other_peer = exchange.awaits_delta() && exchange.peer != *from;
+            let deletions = &mut exchange.bygone;
             // Beyond the limit, a divergence repair finds the deleted records.
-            if !awaits || exchange.bygone.bypassed > RANGES_MAX {
+            if !awaits_other_peer || deletions.bypassed > RANGES_MAX {
                 continue;
             }
+
             let state_type = StateType::from(&batch.state_type);
-            let known = store.ranges(&state_type, &batch.source, batch.epoch);
-            let new = dots_of(
-                batch
-                    .records
-                    .iter()
-                    .filter(|record| !record.deleted && !known.contains(record.seq)),
-            );
-            if !new.is_empty() {
-                let Deletions {
-                    bypassing,
-                    bypassed,
-                    ..
-                } = &mut exchange.bygone;
-                *bypassed += new.len();
-                bypassing
-                    .entry((state_type, batch.source.clone(), batch.epoch))
-                    .or_default()
-                    .union(&new);
+            let known_dots = store.ranges(&state_type, &batch.source, batch.epoch);
+            let new_records = batch
+                .records
+                .iter()
+                .filter(|record| !record.deleted && !known_dots.contains(record.seq));
+            let new_dots = dots_of(new_records);
+            if new_dots.is_empty() {
+                continue;
             }
+
+            deletions.bypassed += new_dots.len();
+            let entry_key = (state_type, batch.source.clone(), batch.epoch);
+            let unconfirmed = deletions.bypassing.entry(entry_key).or_default();
+            unconfirmed.union(&new_dots);
         }
     }
 }
 
 impl Exchange {
     /// Removes dots from a vector for a synced peer, so that it sends their records again. It will
-    /// not report them as bygone then, and neither those that the vector lacks anyway.
+    /// not report them as bygone then, and neither those that are missing from the vector anyway.
     pub(super) fn ask_again_for(
         &mut self,
         dots: Vector,
@@ -201,12 +210,17 @@ impl Exchange {
                 Some(known) => *known = known.minus(&requested),
                 None => {}
             }
-            self.bygone
-                .bypassing
-                .entry((state_type.clone(), entry.0, entry.1))
-                .or_default()
-                .union(&requested);
+
+            let (source, epoch) = entry;
+            let entry_key = (state_type.clone(), source, epoch);
+            let unconfirmed = self.bygone.bypassing.entry(entry_key).or_default();
+            unconfirmed.union(&requested);
         }
+    }
+
+    fn sends_bygone_of(&self, types: &BTreeSet<StateType>) -> bool {
+        let plan = self.plan.as_ref();
+        plan.is_some_and(|plan| plan.sends_bygone_of(types))
     }
 
     /// Queues the purges of the bygone dots that this peer may report.
@@ -219,17 +233,12 @@ impl Exchange {
     ) -> Unapplied {
         // A refused record may be the one that superseded a dot, so its type waits for a later
         // exchange.
-        let mut types: BTreeSet<StateType> = self
-            .refused
-            .keys()
-            .map(|(state_type, _, _)| state_type.clone())
-            .collect();
+        let refused_types = self.refused.keys().map(|(state_type, ..)| state_type);
+        let mut types: BTreeSet<StateType> = refused_types.cloned().collect();
         let mut owners: BTreeSet<(StateType, NodeId)> = BTreeSet::new();
-        let mut queued_ranges: usize = sync_state
-            .purges
-            .iter()
-            .map(|(_, ranges)| ranges.len())
-            .sum();
+
+        let queued = sync_state.purges.iter();
+        let mut queued_ranges: usize = queued.map(|(_, ranges)| ranges.len()).sum();
 
         for ((state_type, source, epoch), ranges) in dots {
             if queued_ranges > 2 * RANGES_MAX {
@@ -237,24 +246,28 @@ impl Exchange {
             }
             if types.contains(&state_type) {
                 cx.io.counters.bygone_refused += 1;
-            } else if may_report_bygone(&cx.members, &self.peer, &state_type, &source, epoch) {
-                // A purge blocks exchanges of its type, so skip empty ones.
-                let by_owner = has_live_owner(&cx.members, &state_type, &source, epoch);
-                if store.holds_any(&state_type, (&source, epoch), &ranges, by_owner) {
-                    queued_ranges += ranges.len();
-                    sync_state
-                        .purges
-                        .push_back(((state_type, source, epoch), ranges));
-                }
-            } else {
+                continue;
+            }
+
+            if !may_report_bygone(&cx.members, &self.peer, &state_type, &source, epoch) {
                 cx.io.counters.bygone_refused += 1;
                 // Keep the coverage of this node's own dots: only it can report invented dots of
                 // its earlier epochs as bygone, so it must learn of them.
                 if source != cx.members.me().body.node_id {
                     owners.insert((state_type, source));
                 }
+                continue;
+            }
+
+            // A purge blocks exchanges of its type, so skip empty ones.
+            let by_owner = has_live_owner(&cx.members, &state_type, &source, epoch);
+            if store.holds_any(&state_type, (&source, epoch), &ranges, by_owner) {
+                queued_ranges += ranges.len();
+                let entry_key = (state_type, source, epoch);
+                sync_state.purges.push_back((entry_key, ranges));
             }
         }
+
         Unapplied { types, owners }
     }
 }
@@ -272,22 +285,18 @@ impl SyncState {
         let Some(member) = cx.members.get(peer) else {
             return;
         };
-        for state_type in member
-            .notes()
-            .disabled
-            .iter()
-            .filter(|state_type| state_type.stops_counting_at_death())
-        {
+
+        for state_type in &member.notes().disabled {
+            if !state_type.stops_counting_at_death() {
+                continue;
+            }
+
             let epoch = member.body.epoch;
-            let living = store.living(
-                state_type,
-                peer,
-                epoch,
-                store.ranges(state_type, peer, epoch),
-            );
-            if !living.is_empty() && !self.is_purging(state_type) {
-                self.purges
-                    .push_back(((state_type.clone(), peer.clone(), epoch), living));
+            let known_dots = store.ranges(state_type, peer, epoch);
+            let live_dots = store.living(state_type, peer, epoch, known_dots);
+            if !live_dots.is_empty() && !self.is_purging(state_type) {
+                let entry_key = (state_type.clone(), peer.clone(), epoch);
+                self.purges.push_back((entry_key, live_dots));
                 cx.io.timers.set_by(Timer::Purge, cx.now.time);
             }
         }
@@ -300,10 +309,12 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return;
         };
+
         let withheld = std::mem::take(&mut exchange.bygone.withheld);
         for (covers, _) in &withheld {
             exchange.bygone.infer(&self.store, covers); // more records may have arrived since
         }
+
         let Deletions {
             dots,
             types,
@@ -317,84 +328,91 @@ impl Protocol {
             self.cx.io.counters.bygone_refused += 1;
             return;
         }
-        let queued = self.sync_state.purges.len();
+
+        let purges_before = self.sync_state.purges.len();
         let unapplied =
             exchange.queue_purges(&mut self.cx, &self.store, &mut self.sync_state, dots);
-        let begins = self.sync_state.purges.len() > queued;
+        let has_new_purges = self.sync_state.purges.len() > purges_before;
+
         for (covers, spent) in withheld {
-            self.take_covers(
-                peer,
-                stream,
-                &unapplied.remove_from(&covers.vectors, covers.floors),
-            );
+            let valid_covers = unapplied.remove_from(&covers.vectors, covers.floors);
+            self.take_covers(peer, stream, &valid_covers);
             self.store.take_spent(&covers.vectors, &spent, self.cx.now);
         }
+
         for (_, owner) in unapplied.owners {
             self.begin_early_exchange(&owner);
         }
+
         // Other exchanges may be sending the purged records, or bygone dots that are now
         // incomplete.
-        let sends = |other: &Exchange| {
-            other
-                .plan
-                .as_ref()
-                .is_some_and(|plan| plan.sends_bygone_of(&types))
-        };
-        for other in self
-            .sync
-            .streams_where(|other| other.stream != stream && (begins || sends(other)))
-        {
-            self.sync.reset(&mut self.cx.io, other);
+        let outdated_streams = self.sync.streams_where(|other| {
+            other.stream != stream && (has_new_purges || other.sends_bygone_of(&types))
+        });
+        for outdated in outdated_streams {
+            self.sync.reset(&mut self.cx.io, outdated);
         }
+
         self.purge();
     }
 
     /// Drops the next page of deleted records.
     pub(in crate::proto) fn purge(&mut self) {
-        const MOST: usize = PAGE as usize;
-        let mut looked_at = 0; // records, and ranges that held none
-        while looked_at < MOST
-            && let Some(((state_type, source, epoch), ranges)) = self.sync_state.purges.pop_front()
+        let mut work = 0;
+        while work < PURGE_WORK_MAX
+            && let Some((entry_key, ranges)) = self.sync_state.purges.pop_front()
         {
-            // If the owner reported the dots, a tombstone under them is forged and hides the real
-            // record.
-            let by_owner = has_live_owner(&self.cx.members, &state_type, &source, epoch);
-            let mut rest = None;
-            for (lo, hi) in ranges.iter() {
-                if looked_at >= MOST {
-                    rest = Some(lo);
-                    break;
-                }
-                let (dropped, next) =
-                    self.store
-                        .drop_bygone(&state_type, (&source, epoch), (lo, hi), by_owner);
-                looked_at += if next.is_some() {
-                    MOST
-                } else {
-                    1 + dropped.len()
-                };
-                if !dropped.is_empty() {
-                    self.sync_state.note_change(self.cx.now.time);
-                }
-                self.cx.io.counters.records_bygone += dropped.len() as u64;
-                self.emit_deleted(dropped.into_iter().map(|old| (old, epoch)));
-                if next.is_some() {
-                    rest = next;
-                    break;
-                }
-            }
-            if let Some(first) = rest {
-                self.sync_state
-                    .purges
-                    .push_front(((state_type, source, epoch), ranges.within(first, u64::MAX)));
+            if let Some(next_dot) = self.purge_entry(&entry_key, &ranges, &mut work) {
+                let remaining = ranges.within(next_dot, u64::MAX);
+                self.sync_state.purges.push_front((entry_key, remaining));
             }
         }
+
         if !self.sync_state.purges.is_empty() {
-            self.cx
-                .io
-                .timers
-                .set(Timer::Purge, self.cx.now.time + PURGE_PAUSE);
+            let next_page_at = self.cx.now.time + PURGE_PAUSE;
+            self.cx.io.timers.set(Timer::Purge, next_page_at);
         }
+    }
+
+    /// Drops the records under an entry's deleted dots, and adds the cost to `work`. Returns the
+    /// dot at which to resume if the page has ended first.
+    fn purge_entry(
+        &mut self,
+        entry_key: &EntryKey,
+        ranges: &Ranges,
+        work: &mut usize,
+    ) -> Option<u64> {
+        let (state_type, source, epoch) = entry_key;
+        let entry = (source, *epoch);
+
+        // If the owner reported the dots, a tombstone under them is forged and hides the real
+        // record.
+        let by_owner = has_live_owner(&self.cx.members, state_type, source, *epoch);
+
+        for (first, last) in ranges.iter() {
+            if *work >= PURGE_WORK_MAX {
+                return Some(first);
+            }
+
+            let range = (first, last);
+            let (dropped, next_dot) = self.store.drop_bygone(state_type, entry, range, by_owner);
+            *work += match next_dot {
+                Some(_) => PURGE_WORK_MAX,
+                None => 1 + dropped.len(),
+            };
+
+            if !dropped.is_empty() {
+                self.sync_state.note_change(self.cx.now.time);
+            }
+            self.cx.io.counters.records_bygone += dropped.len() as u64;
+            self.emit_deleted(dropped.into_iter().map(|record| (record, *epoch)));
+
+            if next_dot.is_some() {
+                return next_dot;
+            }
+        }
+
+        None
     }
 }
 
@@ -414,6 +432,7 @@ fn may_report_bygone(
     } else {
         !members.is_live(source)
     };
+
     !state_type.is_per_node() || peer == source || is_owner_gone
 }
 
@@ -425,10 +444,12 @@ pub(super) fn has_live_owner(
     source: &NodeId,
     epoch: u64,
 ) -> bool {
-    let owner = members
-        .get(source)
-        .filter(|owner| owner.is_live() && *source != members.me().body.node_id);
-    state_type.is_per_node() && owner.is_some_and(|owner| epoch >= owner.body.epoch)
+    let Some(owner) = members.get(source) else {
+        return false;
+    };
+
+    let is_live_peer = owner.is_live() && *source != members.me().body.node_id;
+    is_live_peer && state_type.is_per_node() && epoch >= owner.body.epoch
 }
 
 fn dots_of<'a, K: 'a, B: 'a>(records: impl Iterator<Item = &'a WireRecord<K, B>>) -> Ranges {

@@ -17,12 +17,12 @@ use crate::{NodeId, StateType, util::small_map::SmallMap};
 /// among honest nodes.
 const PAUSE: Duration = Duration::from_secs(30);
 
-/// For a type that never settles, a mismatch that lasts this long is not caused by records in
+/// For a type that never settles, a mismatch that outlasts this timeout is not caused by records in
 /// flight.
 const STILL: Duration = Duration::from_secs(5);
-/// A mismatch that lasts is seen again within this time, since differing digests start exchanges.
+/// A lasting mismatch is seen again within this time, since differing digests start exchanges.
 const SIGHTING_KEPT: Duration = Duration::from_secs(60);
-/// Above this many sightings, all are forgotten.
+/// Above this number of mismatches, all are forgotten.
 const SIGHTINGS_MAX: usize = 4_096;
 /// The bytes of an exchange up to which resent records wait for the peer's wants. The next
 /// comparison finds the rest.
@@ -32,24 +32,26 @@ const WAITING_MAX: usize = 4 << 20;
 type Sighting = (StateType, NodeId, u64, [u64; 2]);
 
 /// A divergent type and the peer to compare with: a register's live owner, else the peer that
-/// differed. If any peer would do, a liar that syncs often could take that place.
+/// differed. If any peer would do, a malicious peer that syncs often could get every comparison.
 type Noticed = (StateType, NodeId);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Divergence {
+    /// The comparisons that have yet to start.
     noticed: BTreeSet<Noticed>,
     compared: BTreeMap<Noticed, Time>,
     /// When a follow-up exchange with each peer last started.
     asked: SmallMap<NodeId, Time>,
+    /// When each mismatch was first seen.
     sightings: SmallMap<Sighting, Time>,
 }
 
 /// The state of a full comparison in one exchange.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Comparison {
-    /// Types for which this node asked for a full comparison.
+    /// Types for which this node requested a full comparison.
     compares: BTreeSet<StateType>,
-    /// Types with equal digests that are asked for all the same.
+    /// Types that are requested although their digests are equal.
     differing_leases: BTreeSet<StateType>,
     /// Types in which the peer has yet to apply deletions; `None` until its wants are complete.
     behind: Option<BTreeSet<StateType>>,
@@ -62,7 +64,7 @@ impl Comparison {
         self.differing_leases.contains(state_type)
     }
 
-    /// Takes the resent records that arrived before the peer's wants.
+    /// Removes and returns the resent records that arrived before the peer's wants.
     pub(super) fn take_resent(&mut self) -> Vec<RecordBatch> {
         std::mem::take(&mut self.resent)
     }
@@ -75,39 +77,40 @@ impl Divergence {
             .retain(|_, first_seen| now.time.since(*first_seen) < SIGHTING_KEPT);
     }
 
-    /// Notes a mismatch, and returns whether it has persisted. Under constant writes, whole vectors
-    /// may never be equal.
+    /// Records a mismatch, and returns whether it has persisted. Under constant writes, complete
+    /// vectors may never be equal.
     fn note_sighting(&mut self, mismatch: Sighting, now: Time) -> bool {
         let first_seen = *self.sightings.entry(mismatch).or_insert(now);
         if self.sightings.len() > SIGHTINGS_MAX {
             self.sightings.clear();
         }
+
         now.since(first_seen) >= STILL
     }
 
-    /// Returns whether to follow up an exchange that has revealed a divergence, and notes the
+    /// Returns whether to follow up an exchange that has revealed a divergence, and records the
     /// follow-up.
     pub(super) fn take_follow_up(&mut self, peer: &NodeId, now: Now) -> bool {
-        let Self {
-            noticed,
-            compared,
-            asked,
-            ..
-        } = self;
-        let mut to_ask = noticed.iter().filter(|(_, whom)| whom == peer);
-        let due = to_ask.any(|key| {
-            compared
-                .get(key)
-                .is_none_or(|last| now.time.since(*last) >= PAUSE)
-        });
-        // Rate-limited, since an exchange can end without a comparison while another peer is being
-        // asked.
-        asked.retain(|_, last| now.time.since(*last) < STILL);
-        let follows = due && !asked.contains_key(peer);
-        if follows {
-            asked.insert(peer.clone(), now.time);
+        let is_due = self.is_comparison_due(peer, now.time);
+
+        // Follow-ups are rate-limited, since an exchange can end without a comparison while a
+        // request to another peer is in progress.
+        self.asked.retain(|_, last| now.time.since(*last) < STILL);
+        if !is_due || self.asked.contains_key(peer) {
+            return false;
         }
-        follows
+
+        self.asked.insert(peer.clone(), now.time);
+        true
+    }
+
+    /// Whether a type is to be compared with this peer, and its last comparison is old enough.
+    fn is_comparison_due(&self, peer: &NodeId, now: Time) -> bool {
+        let mut pending = self.noticed.iter().filter(|(_, partner)| partner == peer);
+        pending.any(|key| {
+            let compared_at = self.compared.get(key);
+            compared_at.is_none_or(|last| now.since(*last) >= PAUSE)
+        })
     }
 
     /// Selects the types to compare in full in this exchange.
@@ -118,32 +121,35 @@ impl Divergence {
         types: &[StateType],
         now: Time,
     ) -> Vec<StateType> {
-        let Self {
-            noticed,
-            compared,
-            sightings,
-            ..
-        } = self;
-        let mut due = BTreeSet::new();
-        compared.retain(|_, last| now.since(*last) < PAUSE);
+        self.compared.retain(|_, last| now.since(*last) < PAUSE);
+
+        let mut selected = BTreeSet::new();
         for state_type in types {
             let key = (state_type.clone(), exchange.peer.clone());
-            if !compared.contains_key(&key) && noticed.remove(&key) {
-                compared.insert(key, now);
-                due.insert(state_type.clone());
+            if self.compared.contains_key(&key) {
+                continue;
+            }
+
+            let was_pending = self.noticed.remove(&key);
+            if was_pending {
+                self.compared.insert(key, now);
+                selected.insert(state_type.clone());
             }
         }
+
         // Drop types that agree by now, and peers that are gone.
-        noticed.retain(|(state_type, whom)| {
-            if *whom == exchange.peer {
+        self.noticed.retain(|(state_type, partner)| {
+            if *partner == exchange.peer {
                 types.contains(state_type)
             } else {
-                members.is_live(whom)
+                members.is_live(partner)
             }
         });
-        sightings.retain(|(state_type, ..), _| !due.contains(state_type));
-        exchange.comparison.compares.clone_from(&due);
-        due.into_iter().collect()
+        self.sightings
+            .retain(|(state_type, ..), _| !selected.contains(state_type));
+
+        exchange.comparison.compares.clone_from(&selected);
+        selected.into_iter().collect()
     }
 }
 
@@ -160,21 +166,26 @@ impl PushPull {
             return;
         };
         let Some(open) = &exchange.opened else { return };
-        for (name, theirs) in leases.types.iter().take(limits::ALL_TYPES_MAX) {
+
+        for (name, remote_hash) in leases.types.iter().take(limits::ALL_TYPES_MAX) {
             let state_type = StateType::from(name);
-            if !state_type.is_per_node()
-                && store
-                    .lease_hash(&state_type, cx.now.time + STILL)
-                    .is_some_and(|mine| mine != *theirs)
-                && open
-                    .types
-                    .iter()
-                    .any(|(listed, digest)| listed == name && *digest == store.digest(&state_type))
-            {
+            if state_type.is_per_node() {
+                continue;
+            }
+
+            let local_hash = store.lease_hash(&state_type, cx.now.time + STILL);
+            if local_hash.is_none_or(|hash| hash == *remote_hash) {
+                continue;
+            }
+
+            let has_equal_digest = open
+                .types
+                .iter()
+                .any(|(listed, digest)| listed == name && *digest == store.digest(&state_type));
+            if has_equal_digest {
                 cx.io.counters.digests_unexplained += 1;
-                self.divergence
-                    .noticed
-                    .insert((state_type.clone(), exchange.peer.clone()));
+                let divergent = (state_type.clone(), exchange.peer.clone());
+                self.divergence.noticed.insert(divergent);
                 exchange.comparison.differing_leases.insert(state_type);
             }
         }
@@ -191,26 +202,26 @@ impl TypeDelta {
         packet: &mut Packet,
     ) {
         let me = &members.me().body;
-        let place = (me.node_id.clone(), me.epoch);
+        let entry = (me.node_id.clone(), me.epoch);
         if !self.of.is_per_node() || !self.is_above_floors() {
             return;
         }
-        let Some(there) = peer_dots.dots.get(&place) else {
+        let Some(stored_by_peer) = peer_dots.dots.get(&entry) else {
             return;
         };
-        let here = store
-            .holdings(&self.of)
-            .dots
-            .remove(&place)
-            .unwrap_or_default();
-        let mut gone = there
-            .minus(&here)
-            .intersection(store.ranges(&self.of, &place.0, place.1));
-        gone.truncate(RANGES_PER_ENTRY);
-        if !gone.is_empty() {
-            let dots = vec![Dots::new(&self.of, &me.node_id, me.epoch, gone.to_wire())];
-            packet.push(kind::BYGONE, &Bygone { dots });
+
+        let mut local_dots = store.holdings(&self.of).dots;
+        let stored_here = local_dots.remove(&entry).unwrap_or_default();
+        let known_here = store.ranges(&self.of, &me.node_id, me.epoch);
+        let mut withdrawn = stored_by_peer.minus(&stored_here).intersection(known_here);
+        withdrawn.truncate(RANGES_PER_ENTRY);
+        if withdrawn.is_empty() {
+            return;
         }
+
+        let ranges = withdrawn.to_wire();
+        let dots = vec![Dots::new(&self.of, &me.node_id, me.epoch, ranges)];
+        packet.push(kind::BYGONE, &Bygone { dots });
     }
 }
 
@@ -223,74 +234,72 @@ impl Protocol {
         wants: &Wants,
         peer_vectors: &BTreeMap<StateType, Vector>,
     ) {
-        let same = |state_type: &StateType| {
-            peer_vectors
-                .get(state_type)
-                .is_some_and(|theirs| *theirs == self.store.vector(state_type))
-        };
-        let types = wants
-            .types
-            .iter()
-            .filter_map(|name| self.store.kept_type(name));
-        let same: BTreeSet<_> = types.filter(same).collect();
+        let converged_types = types_with_equal_vectors(&self.store, wants, peer_vectors);
+
         // A side that has yet to apply deletions differs for a known reason, and a repair would
         // undo them.
-        let behind = peer_vectors
-            .iter()
-            .filter(|(state_type, theirs)| self.store.is_below_floor(state_type, theirs))
-            .map(|(state_type, _)| state_type);
-        let behind: BTreeSet<_> = behind.cloned().collect();
-        let purging: BTreeSet<_> = self
-            .sync_state
-            .purges
-            .iter()
-            .map(|((state_type, ..), _)| state_type)
-            .chain(&behind)
-            .cloned()
-            .collect();
+        let lagging_types = types_below_floor(&self.store, peer_vectors);
+        let purges = self.sync_state.purges.iter();
+        let purging_types = purges.map(|((state_type, ..), _)| state_type);
+        let skipped_types: BTreeSet<_> = purging_types.chain(&lagging_types).cloned().collect();
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            exchange.comparison.behind = Some(behind);
+            exchange.comparison.behind = Some(lagging_types);
         }
-        for (dots, stays) in wants.vectors.iter().zip(&wants.stays) {
+
+        for (dots, &remote_hash) in wants.vectors.iter().zip(&wants.stays) {
             let Some(state_type) = self.store.kept_type(&dots.state_type) else {
                 continue;
             };
             let source = &dots.source;
             let epoch = dots.epoch;
-            let mine = self.store.stays(&state_type, source, epoch);
-            if mine == *stays || purging.contains(&state_type) {
+            let local_hash = self.store.stays(&state_type, source, epoch);
+            if local_hash == remote_hash || skipped_types.contains(&state_type) {
                 continue;
             }
-            let known = peer_vectors.get(&state_type);
-            // Registers depend only on their source's dots; any source may supersede a shared
-            // record.
-            let settled = same.contains(&state_type)
-                || state_type.is_per_node()
-                    && known.is_some_and(|known| {
-                        self.store.knows_alike(&state_type, source, epoch, known)
-                    });
-            let known = known.and_then(|theirs| theirs.get(&(source.clone(), epoch)));
-            let sighting = (state_type.clone(), source.clone(), epoch, [mine, *stays]);
-            if settled
-                || known == Some(self.store.ranges(&state_type, source, epoch))
-                    && self
-                        .sync
-                        .divergence
-                        .note_sighting(sighting, self.cx.io.entered)
-            {
-                self.cx.io.counters.digests_unexplained += 1;
-                let whom = if has_live_owner(&self.cx.members, &state_type, source, epoch) {
-                    source
-                } else {
-                    peer
-                };
-                self.sync
-                    .divergence
-                    .noticed
-                    .insert((state_type, whom.clone()));
-                self.begin_early_exchange(whom);
+
+            let hashes = [local_hash, remote_hash];
+            let mismatch = (state_type.clone(), source.clone(), epoch, hashes);
+            let is_divergent = if converged_types.contains(&state_type) {
+                true
+            } else {
+                self.confirm_mismatch(mismatch, peer_vectors.get(&state_type))
+            };
+            if !is_divergent {
+                continue;
             }
+
+            self.cx.io.counters.digests_unexplained += 1;
+            let partner = if has_live_owner(&self.cx.members, &state_type, source, epoch) {
+                source
+            } else {
+                peer
+            };
+            let divergent = (state_type, partner.clone());
+            self.sync.divergence.noticed.insert(divergent);
+            self.begin_early_exchange(partner);
         }
+    }
+
+    /// Returns whether a mismatch is a divergence, although the vectors of its type differ. If only
+    /// time can show that, the mismatch is recorded.
+    fn confirm_mismatch(&mut self, mismatch: Sighting, peer_vector: Option<&Vector>) -> bool {
+        let Some(vector) = peer_vector else {
+            return false;
+        };
+        let (state_type, source, epoch, _) = &mismatch;
+
+        // Registers depend only on their source's dots; any source may supersede a shared record.
+        if state_type.is_per_node() && self.store.knows_alike(state_type, source, *epoch, vector) {
+            return true;
+        }
+
+        let peer_dots = vector.get(&(source.clone(), *epoch));
+        if peer_dots != Some(self.store.ranges(state_type, source, *epoch)) {
+            return false;
+        }
+
+        let now = self.cx.io.entered;
+        self.sync.divergence.note_sighting(mismatch, now)
     }
 
     /// Adds the next records whose dots the peer knows but does not store, and returns whether
@@ -302,56 +311,72 @@ impl Protocol {
         delta: &mut TypeDelta,
         packet: &mut Packet,
     ) -> bool {
-        let epoch = self
-            .cx
-            .members
-            .get(peer)
-            .map_or(0, |member| member.body.epoch);
-        while let Some((held, first)) = delta.held.take() {
-            if first == 0 {
-                delta.add_withdrawn(&self.cx.members, &self.store, &held, packet);
+        let member = self.cx.members.get(peer);
+        let peer_epoch = member.map_or(0, |member| member.body.epoch);
+
+        while let Some((peer_dots, first_slot)) = delta.held.take() {
+            if first_slot == 0 {
+                delta.add_withdrawn(&self.cx.members, &self.store, &peer_dots, packet);
             }
-            let theirs = (&delta.first, &held, (peer, epoch));
-            let limit_ms = if delta.lists_all_held {
+
+            let peer_state = (&delta.first, &peer_dots, (peer, peer_epoch));
+            let cutoff_ms = if delta.lists_all_held {
                 deleted_if_before(&self.cx, &self.store, &delta.of)
             } else {
                 None
             };
-            let mut unheld =
-                self.store
-                    .unheld(&delta.of, theirs, limit_ms, first, FRAME_LEN, self.cx.now);
-            delta.held = unheld.next.map(|next| (held, next));
-            if !unheld.gone.is_empty()
-                && !delta.of.is_per_node()
-                && !self.store.knows_all(&delta.of, &delta.first)
-            {
-                unheld.gone.clear(); // a record on its way here may have replaced them
-            }
-            for ((source, epoch), dots) in unheld.gone {
-                self.sync_state
-                    .purges
-                    .push_back(((delta.of.clone(), source, epoch), dots));
-                self.cx
-                    .io
-                    .timers
-                    .set_by(Timer::Purge, self.cx.now.time + PURGE_PAUSE);
-            }
-            for batch in &mut unheld.batches {
+            let mut page = self.store.unheld(
+                &delta.of,
+                peer_state,
+                cutoff_ms,
+                first_slot,
+                FRAME_LEN,
+                self.cx.now,
+            );
+            delta.held = page.next.map(|next_slot| (peer_dots, next_slot));
+
+            self.queue_divergent_purges(delta, page.gone);
+
+            for batch in &mut page.batches {
                 self.restored.guesses.remove_from(&delta.of, batch);
             }
-            unheld.batches.retain(|batch| !batch.records.is_empty());
-            let sent = !unheld.batches.is_empty();
-            for mut batch in unheld.batches {
+            page.batches.retain(|batch| !batch.records.is_empty());
+            if page.batches.is_empty() {
+                continue;
+            }
+
+            for mut batch in page.batches {
                 // A batch that cannot be signed is skipped; the next comparison finds it again.
-                if self.sign_batch(&mut batch) {
+                let is_signed = self.sign_batch(&mut batch);
+                if is_signed {
                     packet.push(kind::ANEW, &batch);
                 }
             }
-            if sent {
-                return true;
-            }
+            return true;
         }
+
         false
+    }
+
+    /// Queues the purges of records that a comparison shows to be superseded or deleted at the
+    /// peer.
+    fn queue_divergent_purges(&mut self, delta: &TypeDelta, superseded: Vector) {
+        if superseded.is_empty() {
+            return;
+        }
+
+        // A record that is still in flight to this node may have replaced them.
+        if !delta.of.is_per_node() && !self.store.knows_all(&delta.of, &delta.first) {
+            return;
+        }
+
+        for ((source, epoch), dots) in superseded {
+            let entry_key = (delta.of.clone(), source, epoch);
+            self.sync_state.purges.push_back((entry_key, dots));
+
+            let purge_at = self.cx.now.time + PURGE_PAUSE;
+            self.cx.io.timers.set_by(Timer::Purge, purge_at);
+        }
     }
 
     /// Merges resent records.
@@ -359,50 +384,43 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return;
         };
-        let Comparison {
-            compares,
-            behind,
-            resent,
-            ..
-        } = &mut exchange.comparison;
+        let comparison = &mut exchange.comparison;
         let state_type = StateType::from(&batch.state_type);
-        if !compares.contains(&state_type) {
+        if !comparison.compares.contains(&state_type) {
             return;
         }
+
         // The comparison was decided in an earlier exchange, and the peer may have restored an old
         // file since.
-        match behind {
-            _ if state_type.is_per_node() => {}
-            None if exchange.brought <= WAITING_MAX => {
-                resent.push(batch);
+        if !state_type.is_per_node() {
+            let Some(lagging_types) = &comparison.behind else {
+                if exchange.brought <= WAITING_MAX {
+                    comparison.resent.push(batch);
+                }
+                return;
+            };
+            if lagging_types.contains(&state_type) {
                 return;
             }
-            Some(behind) if !behind.contains(&state_type) => {}
-            _ => return,
         }
-        if batch.source != *peer
-            && has_live_owner(&self.cx.members, &state_type, &batch.source, batch.epoch)
-        {
+
+        // Only a live owner may repair its registers.
+        let is_relayed = batch.source != *peer;
+        if is_relayed && has_live_owner(&self.cx.members, &state_type, &batch.source, batch.epoch) {
             return;
         }
+
         self.verify_batch(peer, &mut batch, RecordPath::Resent);
-        if batch
+
+        // Two records under one dot prove misbehaviour. Both are stored, so that replicas converge.
+        let has_doubled_dot = batch
             .records
             .iter()
-            .any(|record| self.store.is_doubled_by(&state_type, &batch, record))
-        {
-            // Two records under one dot prove a lie. Both are kept, so that replicas converge.
-            self.cx.io.counters.dots_doubled += 1;
-            if batch.source == self.me && batch.epoch >= self.cx.members.me().body.epoch {
-                self.raise_epoch_for_records(peer, batch.epoch);
-            } else if batch.source != self.me
-                && self.cx.config.requires_signatures(&batch.state_type.name)
-            {
-                // Without signatures a relay could be the culprit.
-                let what = "two different records under one sequence number";
-                self.cx.report_equivocation(&batch.source, what);
-            }
+            .any(|record| self.store.is_doubled_by(&state_type, &batch, record));
+        if has_doubled_dot {
+            self.on_doubled_dot(peer, &batch);
         }
+
         let mut effects = Vec::new();
         let healed = self.store.heal(&batch, self.cx.now, &mut effects);
         self.cx.io.counters.records_healed += healed;
@@ -410,7 +428,25 @@ impl Protocol {
         self.perform_effects(effects);
     }
 
-    /// Accepts resent records of a type, as if this side had asked for a comparison.
+    /// Handles a resent batch with a record that differs from the one stored under the same dot.
+    fn on_doubled_dot(&mut self, peer: &NodeId, batch: &RecordBatch) {
+        self.cx.io.counters.dots_doubled += 1;
+
+        if batch.source == self.me {
+            if batch.epoch >= self.cx.members.me().body.epoch {
+                self.raise_epoch_for_records(peer, batch.epoch);
+            }
+            return;
+        }
+
+        // Without signatures a relay could be the culprit.
+        if self.cx.config.requires_signatures(&batch.state_type.name) {
+            let evidence = "two different records under one sequence number";
+            self.cx.report_equivocation(&batch.source, evidence);
+        }
+    }
+
+    /// Accepts resent records of a type, as if this side had requested a comparison.
     #[cfg(test)]
     pub(in crate::proto) fn expect_resent(&mut self, stream: StreamId, state_type: &StateType) {
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
@@ -420,21 +456,49 @@ impl Protocol {
     }
 }
 
+/// The requested types for which the peer's vector equals the local one.
+fn types_with_equal_vectors(
+    store: &Store,
+    wants: &Wants,
+    peer_vectors: &BTreeMap<StateType, Vector>,
+) -> BTreeSet<StateType> {
+    let requested_types = wants.types.iter().filter_map(|name| store.kept_type(name));
+    requested_types
+        .filter(|state_type| {
+            let peer_vector = peer_vectors.get(state_type);
+            peer_vector.is_some_and(|vector| *vector == store.vector(state_type))
+        })
+        .collect()
+}
+
+/// The types in which the peer may have missed a collected tombstone.
+fn types_below_floor(
+    store: &Store,
+    peer_vectors: &BTreeMap<StateType, Vector>,
+) -> BTreeSet<StateType> {
+    peer_vectors
+        .iter()
+        .filter(|(state_type, vector)| store.is_below_floor(state_type, vector))
+        .map(|(state_type, _)| state_type.clone())
+        .collect()
+}
+
 /// Adds the hashes of the shared records that expire. One that outlasts the tombstone of its
 /// deletion can return like any other record, and would otherwise differ unnoticed until its end.
 pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
-    let shared = store
-        .types()
-        .into_iter()
-        .take(limits::ALL_TYPES_MAX)
-        .filter(|state_type| !state_type.is_per_node());
-    let hashes = shared.filter_map(|state_type| {
-        Some((
-            (&state_type).into(),
-            store.lease_hash(&state_type, now.time + STILL)?,
-        ))
-    });
-    let types: Vec<_> = hashes.filter(|(_, hash)| *hash != 0).collect();
+    let mut types = Vec::new();
+    for state_type in store.types().into_iter().take(limits::ALL_TYPES_MAX) {
+        if state_type.is_per_node() {
+            continue;
+        }
+
+        if let Some(hash) = store.lease_hash(&state_type, now.time + STILL)
+            && hash != 0
+        {
+            types.push(((&state_type).into(), hash));
+        }
+    }
+
     if !types.is_empty() {
         packet.push(kind::LEASES, &LeaseHashes { types });
     }
@@ -449,9 +513,12 @@ pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
 fn deleted_if_before(cx: &Context, store: &Store, state_type: &StateType) -> Option<u64> {
     let is_forgeable =
         !state_type.is_per_node() && !cx.config.requires_signatures(state_type.as_str());
-    let kept_ms = millis(store.kept_after_its_end(state_type));
-    (is_forgeable && store.oldest_collected(state_type).is_some())
-        .then(|| cx.now.wall_ms.saturating_sub(kept_ms))
+    if !is_forgeable || store.oldest_collected(state_type).is_none() {
+        return None;
+    }
+
+    let retention_ms = millis(store.kept_after_its_end(state_type));
+    Some(cx.now.wall_ms.saturating_sub(retention_ms))
 }
 
 #[cfg(test)]
@@ -463,7 +530,8 @@ mod tests {
     fn a_lease_that_one_node_has_kept_after_its_tombstone_is_deleted() {
         let state_type = StateType::shared("routes");
         let mut cluster = Lockstep::new(2, |config| config.tombstone_ttl = Duration::from_secs(30));
-        let (now, value) = (cluster.now(), crate::Value::encode(&1).unwrap());
+        let now = cluster.now();
+        let value = crate::Value::encode(&1).unwrap();
         let lease = crate::Options {
             ttl: Some(Duration::from_secs(3_600)),
             ..crate::Options::default()
@@ -472,34 +540,32 @@ mod tests {
             .broadcast(&state_type, "key", value, lease, now)
             .unwrap();
         cluster.agree(&[0, 1]);
-        let (batches, _) =
-            cluster.cores[0]
-                .store
-                .delta(&state_type, &Vector::new(), FRAME_LEN, now);
+        let store = &cluster.cores[0].store;
+        let (batches, _) = store.delta(&state_type, &Vector::new(), FRAME_LEN, now);
+
+        // Both nodes delete the lease, and collect its tombstone.
         cluster.write(0, &state_type, "key", None);
         cluster.agree(&[0, 1]);
         cluster.pass(Duration::from_secs(40));
-        (0..2).for_each(|node| cluster.sweep(node));
+        cluster.sweep(0);
+        cluster.sweep(1);
+
+        // The lease returns on one node, which the digests do not show.
         let now = cluster.now();
-        assert_eq!(
-            cluster.cores[1]
-                .store
-                .heal(&batches[0], now, &mut Vec::new()),
-            1
-        );
+        let store = &mut cluster.cores[1].store;
+        assert_eq!(store.heal(&batches[0], now, &mut Vec::new()), 1);
         assert_eq!(
             cluster.cores[0].store.digest(&state_type),
             cluster.cores[1].store.digest(&state_type)
         );
+
         cluster.exchange(0, 1);
         cluster.pass(Duration::from_secs(1));
         cluster.cores[1].as_of(now).purge();
-        assert!(
-            cluster
-                .cores
-                .iter()
-                .all(|core| core.get(&state_type, "key").is_none())
-        );
+
+        for core in &cluster.cores {
+            assert!(core.get(&state_type, "key").is_none());
+        }
     }
 
     #[test]
@@ -508,21 +574,18 @@ mod tests {
         let mut cluster = Lockstep::new(2, |config| config.tombstone_ttl = Duration::from_secs(30));
         cluster.write(0, &state_type, "key", Some(1));
         cluster.agree(&[0, 1]);
+
         cluster.write(0, &state_type, "key", None);
         cluster.pass(Duration::from_secs(40));
         cluster.sweep(0);
+
         let peer = cluster.cores[1].me.clone();
-        cluster.cores[0]
-            .sync
-            .divergence
-            .noticed
-            .insert((state_type.clone(), peer));
+        let divergence = &mut cluster.cores[0].sync.divergence;
+        divergence.noticed.insert((state_type.clone(), peer));
         cluster.exchange(0, 1);
-        assert!(
-            cluster
-                .cores
-                .iter()
-                .all(|core| core.get(&state_type, "key").is_none())
-        );
+
+        for core in &cluster.cores {
+            assert!(core.get(&state_type, "key").is_none());
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Compares member tables in a push-pull. If their hashes differ, each side sends one row per
 //! member.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 
 use super::Exchange;
@@ -11,79 +12,88 @@ use crate::{NodeId, NodeStatus};
 
 /// Member rows per frame, each up to about 160 bytes.
 const ROWS_PER_FRAME: usize = 4_096;
-/// The most members pinged per exchange because the peer does not consider them alive.
+/// The maximum number of members pinged per exchange because the peer does not consider them alive.
 const PINGS_MAX: usize = 64;
 
 impl Exchange {
     pub(super) fn send_rows(&mut self, cx: &mut Context) {
         self.sent_rows = true;
         for rows in rows_of(&cx.members, cx.io.entered).chunks(ROWS_PER_FRAME) {
-            self.frame_wants(
-                cx,
-                &Wants {
-                    members: Some(rows.to_vec()),
-                    ..Wants::default()
-                },
-            );
+            let wants = Wants {
+                members: Some(rows.to_vec()),
+                ..Wants::default()
+            };
+            self.frame_wants(cx, &wants);
         }
     }
 }
 
 fn rows_of(members: &Members, now: Time) -> Vec<MemberRow> {
-    let row = |(id, member): (&NodeId, &Member)| MemberRow {
-        node_id: id.clone(),
-        epoch: member.body.epoch,
-        incarnation: member.body.incarnation,
-        claim: members.hash_of(member.signed.body()),
-        standing: member.standing(),
-        since_ms: millis(now.since(member.since)),
-    };
-    members.iter().map(row).collect()
+    members
+        .iter()
+        .map(|(id, member)| MemberRow {
+            node_id: id.clone(),
+            epoch: member.body.epoch,
+            incarnation: member.body.incarnation,
+            claim: members.hash_of(member.signed.body()),
+            standing: member.standing(),
+            since_ms: millis(now.since(member.since)),
+        })
+        .collect()
 }
 
 /// The members whose claims a peer with these rows needs.
 pub(super) fn claims_for(cx: &Context, rows: &BTreeMap<NodeId, MemberRow>) -> VecDeque<NodeId> {
-    let is_needed = |(id, member): &(&NodeId, &Member)| {
-        let Some(row) = rows.get(*id) else {
-            return true;
-        };
-        let ours = rank(&member.body);
-        let theirs = (row.epoch, row.incarnation, row.standing == RowStatus::Left);
-        // Differing claims under one incarnation are sent both ways.
-        ours > theirs
-            || ours == theirs && row.claim != cx.members.hash_of(member.signed.body())
-            || ours < theirs && is_future(row.epoch, cx.now.wall_ms)
-    };
     cx.members
         .iter()
-        .filter(is_needed)
+        .filter(|(id, member)| needs_claim(cx, member, rows.get(*id)))
         .map(|(id, _)| id.clone())
         .collect()
 }
 
+/// Whether a peer with this row for a member needs the member's claim.
+fn needs_claim(cx: &Context, member: &Member, row: Option<&MemberRow>) -> bool {
+    let Some(row) = row else {
+        return true;
+    };
+
+    let local_rank = rank(&member.body);
+    let remote_rank = (row.epoch, row.incarnation, row.standing == RowStatus::Left);
+    match local_rank.cmp(&remote_rank) {
+        Ordering::Greater => true,
+        // Differing claims under one incarnation are sent both ways.
+        Ordering::Equal => row.claim != cx.members.hash_of(member.signed.body()),
+        Ordering::Less => is_future(row.epoch, cx.now.wall_ms),
+    }
+}
+
 /// The departed members that a peer with these rows still lists, and that this node has forgotten.
 pub(super) fn forgets_for(members: &Members, rows: &BTreeMap<NodeId, MemberRow>) -> Vec<Forget> {
-    let departed = rows
-        .values()
-        .filter(|row| row.standing.is_gone_unsigned() || row.standing == RowStatus::Left);
-    let forget = |row: &MemberRow| {
-        let (epoch, incarnation) = members
-            .forgotten(&row.node_id)
-            .map(|last| (last.epoch, last.incarnation))?;
-        let is_covered = (epoch, incarnation) >= (row.epoch, row.incarnation);
-        is_covered.then(|| Forget {
-            node_id: row.node_id.clone(),
-            epoch,
-            incarnation,
-        })
-    };
-    departed.filter_map(forget).collect()
+    rows.values()
+        .filter(|row| row.standing.is_gone_unsigned() || row.standing == RowStatus::Left)
+        .filter_map(|row| forget_for_row(members, row))
+        .collect()
+}
+
+/// The message that removes a row, if this node has forgotten that incarnation or a later one.
+fn forget_for_row(members: &Members, row: &MemberRow) -> Option<Forget> {
+    let forgotten = members.forgotten(&row.node_id)?;
+    if (forgotten.epoch, forgotten.incarnation) < (row.epoch, row.incarnation) {
+        return None;
+    }
+
+    Some(Forget {
+        node_id: row.node_id.clone(),
+        epoch: forgotten.epoch,
+        incarnation: forgotten.incarnation,
+    })
 }
 
 impl Protocol {
     /// Acts on members whose incarnation is equal on both sides but whose status differs.
     pub(super) fn consider_rows(&mut self, peer: &NodeId, rows: &BTreeMap<NodeId, MemberRow>) {
         self.cx.members.adopt_ages(rows.values(), self.cx.now);
+
         let start = self.cx.io.rng.usize(..=rows.len());
         let mut pings = 0;
         for (id, row) in rows.iter().cycle().skip(start).take(rows.len()) {
@@ -93,10 +103,12 @@ impl Protocol {
             if (member.body.epoch, member.body.incarnation) != (row.epoch, row.incarnation) {
                 continue;
             }
+
             let status = member.status;
             let is_linked = member.linked;
             let is_gone = member.is_gone_unsigned();
             let is_accused = row.standing != RowStatus::Alive;
+
             if *id == self.me {
                 if is_accused && !member.body.left {
                     self.refute(row.incarnation, peer);
@@ -109,6 +121,7 @@ impl Protocol {
                     dead: false,
                     accuser: peer.clone(),
                 };
+
                 // If the peer considers a whole zone dead, a sample suffices.
                 pings += 1;
                 if pings <= PINGS_MAX {

@@ -3,10 +3,10 @@
 //! (`Covers`).
 //!
 //! - This file: the running exchanges, and when they start.
-//! - `scheduling`: which peer is asked for its delta, and which exchange yields.
+//! - `scheduling`: which peer gets the request for a delta, and which exchange yields.
 //! - `receive`: the receiving half.
 //! - `send`: the sending half, and the end of an exchange.
-//! - `wants`: asking for a delta.
+//! - `wants`: requesting a delta.
 //! - `plan`: the delta that answers the peer's wants, in slices from `store/delta`.
 //! - `member_rows`: comparing member tables.
 //! - `deletions`: deletions whose tombstones are gone.
@@ -42,16 +42,16 @@ use crate::wire::{Digests, ExchangeOpen, MemberRow, StreamId, limits};
 
 /// The target size of a frame of records or claims. It bounds how long one frame blocks the core.
 const FRAME_LEN: usize = 64 * 1024;
-/// An exchange that has moved no bytes for this long is aborted; records already received stay.
+/// An exchange that moves no bytes within this timeout is aborted. Records already received stay.
 const STALLED: Duration = Duration::from_secs(10);
 /// The first back-off between early exchanges; it doubles up to the push-pull interval.
 const EARLY_MIN: Duration = Duration::from_secs(1);
 /// How soon a node that is not synced tries another peer. It trades the time to join against load
 /// on the seeds.
 const JOIN_RETRY: Duration = Duration::from_millis(250);
-/// The most vector entries accepted per exchange; no honest peer needs more.
+/// The maximum number of vector entries accepted per exchange; no honest peer needs more.
 const ENTRIES_MAX: usize = 1 << 18;
-/// The most ranges of refused dots per exchange, which bounds their memory.
+/// The maximum number of ranges of refused dots per exchange, which bounds their memory.
 const REFUSED_MAX: usize = 1 << 16;
 
 #[derive(Clone, Debug, Default)]
@@ -79,7 +79,7 @@ struct Exchange {
     sent_rows: bool,
     /// This side's opening announced a backlog of hand-offs.
     announced_backlog: bool,
-    /// Bytes received in whole frames.
+    /// Bytes received in complete frames.
     brought: usize,
     progress: Transfer,
     theirs: PeerWants,
@@ -97,12 +97,12 @@ struct Exchange {
     /// synced.
     memory: Option<PeerMemory>,
     future: FutureEpochs,
-    /// This side's opening announced a past.
+    /// This side's opening announced that the node has a history, and listed its retired entries.
     announced_past: bool,
     comparison: Comparison,
     /// The peer has sent vector entries.
     is_covered: bool,
-
+    /// The peer's delta is complete.
     heard_all: bool,
 }
 
@@ -110,11 +110,12 @@ impl PushPull {
     /// Opens a stream for an exchange with a peer, unless there is one already or this node is
     /// busy.
     fn open(&mut self, cx: &mut Context, peer: &NodeId) -> Option<StreamId> {
-        let outbound = || self.exchanges.values().filter(|exchange| !exchange.inbound);
-        let is_running = outbound().any(|exchange| exchange.peer == *peer);
-        if is_running || outbound().count() >= limits::EXCHANGES_MAX {
+        let outbound = self.exchanges.values().filter(|exchange| !exchange.inbound);
+        let is_running = outbound.clone().any(|exchange| exchange.peer == *peer);
+        if is_running || outbound.count() >= limits::EXCHANGES_MAX {
             return None;
         }
+
         self.last_stream += 2;
         let stream = StreamId(self.last_stream - 1);
         cx.io.counters.exchanges_begun += 1;
@@ -122,10 +123,9 @@ impl PushPull {
             to: peer.clone(),
             stream,
         });
-        self.exchanges.insert(
-            stream,
-            Exchange::new(stream, peer.clone(), false, cx.now.time),
-        );
+
+        let exchange = Exchange::new(stream, peer.clone(), false, cx.now.time);
+        self.exchanges.insert(stream, exchange);
         Some(stream)
     }
 
@@ -144,10 +144,12 @@ impl PushPull {
     fn remove(&mut self, io: &mut Io, stream: StreamId) -> Option<Exchange> {
         io.timers.clear(&Timer::Stalled(stream));
         let exchange = self.exchanges.remove(&stream);
+
         if self.exchanges.is_empty() {
-            // An emptied map keeps room for a few entries, which are large.
+            // An emptied map keeps capacity for a few entries, which are large.
             self.exchanges = SmallMap::new();
         }
+
         exchange
     }
 
@@ -198,7 +200,6 @@ impl Exchange {
             announced_past: false,
             comparison: Comparison::default(),
             is_covered: false,
-
             heard_all: false,
         }
     }
@@ -227,24 +228,43 @@ impl Protocol {
     pub(super) fn push_pull(&mut self) {
         let interval = self.cx.config.push_pull_interval;
         let is_alone = self.cx.members.live() <= 1;
-        self.check_synced(); // an awaited peer may have died
+        self.check_synced(); // a peer that the initial sync waits for may have died
         let is_synced = self.sync_state.is_synced();
+
         let delay = if is_synced || is_alone {
             interval
         } else {
             JOIN_RETRY.min(interval)
         };
         let jitter = self.cx.io.jitter(delay / 8);
-        self.cx.io.timers.set(
-            Timer::PushPull,
-            self.cx.now.time + delay - delay / 16 + jitter,
-        );
+        let next_at = self.cx.now.time + delay - delay / 16 + jitter;
+        self.cx.io.timers.set(Timer::PushPull, next_at);
+
         if self.swim.leave.has_begun() {
             return;
         }
+
         if is_synced || is_alone {
             self.cx.io.outputs.push_back(Output::AskProviders);
         }
+
+        let Some(peer) = self.choose_exchange_peer(is_synced) else {
+            return;
+        };
+
+        if is_synced && self.spreader.in_transit.separates(&self.cx, &peer) {
+            return;
+        }
+
+        if self.cx.members.is_linked(&peer) {
+            self.begin_exchange(&peer);
+        } else if !is_synced {
+            self.cx.dial(&peer); // connecting starts an exchange
+        }
+    }
+
+    /// Picks a random alive peer for the periodic exchange.
+    fn choose_exchange_peer(&mut self, is_synced: bool) -> Option<NodeId> {
         // The initial sync needs distinct peers.
         let excluded = if is_synced {
             BTreeSet::new()
@@ -256,20 +276,11 @@ impl Protocol {
         } else {
             0..self.cx.members.ring().len()
         };
-        let peer = self
-            .cx
-            .members
-            .some_alive_within(&mut self.cx.io.rng, ring_range, 1, &excluded)
-            .pop();
-        let Some(peer) = peer else { return };
-        if is_synced && self.spreader.in_transit.separates(&self.cx, &peer) {
-            return;
-        }
-        if self.cx.members.is_linked(&peer) {
-            self.begin_exchange(&peer);
-        } else if !is_synced {
-            self.cx.dial(&peer); // connecting starts an exchange
-        }
+
+        let Context { members, io, .. } = &mut self.cx;
+        members
+            .some_alive_within(&mut io.rng, ring_range, 1, &excluded)
+            .pop()
     }
 
     /// Starts a push-pull if the digests differ although both sides have settled.
@@ -277,8 +288,10 @@ impl Protocol {
         if !remote.settled || self.spreader.in_transit.separates(&self.cx, peer) {
             return;
         }
+
         self.retire_if_due();
         let local = self.digests(peer);
+
         // A member digest of 0 means unsettled. Membership churns in a partition, and state repair
         // must not wait.
         let members_differ =
@@ -292,60 +305,63 @@ impl Protocol {
     /// contact the smaller id does. Two synced clusters that meet would otherwise wait for digests,
     /// which constant writes keep unsettled.
     pub(super) fn sync_on_connection(&mut self, peer: &NodeId, is_new: bool) {
-        let is_wanted = !self.cx.is_meshed()
-            && self
-                .cx
-                .members
-                .get(peer)
-                .is_some_and(|m| self.cx.now.time < m.notes().early_sync.0);
-        if !self.sync_state.is_synced() || is_wanted || (is_new && self.me < *peer) {
+        let is_requested = !self.cx.is_meshed() && self.has_early_backoff(peer);
+        if !self.sync_state.is_synced() || is_requested || (is_new && self.me < *peer) {
             self.begin_exchange(peer);
         }
+    }
+
+    /// Whether the back-off that the last early exchange with a peer has started is still running.
+    fn has_early_backoff(&self, peer: &NodeId) -> bool {
+        let Some(member) = self.cx.members.get(peer) else {
+            return false;
+        };
+
+        let (not_before, _) = member.notes().early_sync;
+        self.cx.now.time < not_before
     }
 
     /// Starts an exchange ahead of schedule, with a back-off per peer.
     pub(super) fn begin_early_exchange(&mut self, peer: &NodeId) {
         let now = self.cx.now;
-        let Some((earliest, wait)) = self
-            .cx
-            .members
-            .get(peer)
-            .map(|member| member.notes().early_sync)
-        else {
+        let Some(member) = self.cx.members.get(peer) else {
             return;
         };
-        if now.time < earliest || self.sync.partners().any(|partner| partner == peer) {
+        let (not_before, stored_delay) = member.notes().early_sync;
+        if now.time < not_before || self.sync.partners().any(|partner| partner == peer) {
             return;
         }
-        let wait = if now.time.since(earliest) > self.cx.config.push_pull_interval {
+
+        // The back-off starts over after a push-pull interval without an early exchange.
+        let interval = self.cx.config.push_pull_interval;
+        let delay = if now.time.since(not_before) > interval {
             EARLY_MIN
         } else {
-            wait
+            stored_delay.clamp(EARLY_MIN, interval.max(EARLY_MIN))
         };
-        let wait = wait.clamp(EARLY_MIN, self.cx.config.push_pull_interval.max(EARLY_MIN));
-        // Limited when it is used, by the interval of that time.
-        let next_wait = backoff::doubled(wait, Duration::MAX);
+
+        // The next delay is limited when it is used, by the interval of that time.
+        let next_delay = backoff::doubled(delay, Duration::MAX);
         self.cx.members.note(peer, |member| {
-            member.notes_mut().early_sync = (now.time + wait, next_wait);
+            member.notes_mut().early_sync = (now.time + delay, next_delay);
         });
         self.cx.io.counters.early_syncs += 1;
-        if !self.cx.is_meshed() && self.cx.members.is_live(peer) && !self.cx.members.is_linked(peer)
-        {
+
+        let members = &self.cx.members;
+        if !self.cx.is_meshed() && members.is_live(peer) && !members.is_linked(peer) {
             self.cx.dial(peer); // the exchange starts once connected
         }
         self.begin_exchange(peer);
     }
 
     pub(super) fn begin_exchange(&mut self, peer: &NodeId) {
-        let linked = self
-            .cx
-            .members
-            .get(peer)
-            .is_some_and(|member| member.linked && member.is_live());
-        if linked
-            && !self.swim.leave.has_begun()
-            && let Some(stream) = self.sync.open(&mut self.cx, peer)
-        {
+        let member = self.cx.members.get(peer);
+        let is_connected = member.is_some_and(|member| member.linked && member.is_live());
+        if !is_connected || self.swim.leave.has_begun() {
+            return;
+        }
+
+        if let Some(stream) = self.sync.open(&mut self.cx, peer) {
             self.send_open(stream);
         }
     }
@@ -375,7 +391,6 @@ impl Protocol {
 }
 
 fn restart_stall_timer(cx: &mut Context, stream: StreamId) {
-    cx.io
-        .timers
-        .set(Timer::Stalled(stream), cx.now.time + STALLED);
+    let deadline = cx.now.time + STALLED;
+    cx.io.timers.set(Timer::Stalled(stream), deadline);
 }

@@ -8,7 +8,7 @@ use super::member_rows::{claims_for, forgets_for};
 use super::wants::{cut_into_frames, entries, lists_all_held, to_dots};
 use crate::proto::records::signing::SIGNED_MAX;
 use crate::proto::store::{BlockSums, Cursor, Holdings, Postponed, undate_tombstones};
-use crate::proto::{Protocol, Store, Vector};
+use crate::proto::{Members, Protocol, Store, Vector};
 use crate::wire::{
     Bygone, Covers, Dots, Forget, Packet, RecordBatch, StreamId, Wants, WireRecord, kind, packed,
 };
@@ -37,6 +37,21 @@ impl Plan {
             .iter()
             .any(|delta| types.contains(&delta.of) && !delta.is_above_floors())
     }
+
+    fn has_claim_of_departed(&self, members: &Members) -> bool {
+        self.claims
+            .iter()
+            .filter_map(|id| members.get(id))
+            .any(|member| !member.is_live())
+    }
+
+    /// Removes the type that sends next. The types take turns, those with the smallest records
+    /// first.
+    fn pop_next_type(&mut self) -> Option<TypeDelta> {
+        let indices = 0..self.types.len();
+        let index = indices.min_by_key(|&index| self.types[index].postponed.next_class())?;
+        self.types.remove(index)
+    }
 }
 
 /// Progress of one type's delta.
@@ -51,11 +66,11 @@ pub(super) struct TypeDelta {
     /// The large records, which `theirs` includes although they are still to be sent.
     postponed: Postponed,
     bygone: Slices,
-    /// No record was left out for want of a signature.
+    /// No record was left out because its signature was missing.
     is_whole: bool,
     /// For a full comparison: the peer's stored dots and the next slot to compare.
     pub(super) held: Option<(Holdings, u32)>,
-    /// The peer has not cut its list of stored dots short.
+    /// The peer has not truncated its list of stored dots.
     pub(super) lists_all_held: bool,
 }
 
@@ -73,7 +88,7 @@ impl TypeDelta {
         state_type: StateType,
         peer_vector: Vector,
         peer_dots: Option<Holdings>,
-        lists_all_held: bool,
+        lists_all_stored: bool,
     ) -> Self {
         Self {
             of: state_type,
@@ -83,8 +98,8 @@ impl TypeDelta {
             postponed: Postponed::default(),
             bygone: Slices::None,
             is_whole: true,
-            held: peer_dots.map(|held| (held, 0)),
-            lists_all_held,
+            held: peer_dots.map(|dots| (dots, 0)),
+            lists_all_held: lists_all_stored,
         }
     }
 
@@ -92,14 +107,11 @@ impl TypeDelta {
     fn note_sent<K, B>(&mut self, store: &Store, batches: &[RecordBatch<WireRecord<K, B>>]) {
         for batch in batches {
             if let Some((first, last)) = batch.records.first().zip(batch.records.last()) {
-                self.note_passed(
-                    store,
-                    (batch.source.clone(), batch.epoch),
-                    first.seq,
-                    last.seq,
-                );
+                let entry = (batch.source.clone(), batch.epoch);
+                self.note_passed(store, entry, first.seq, last.seq);
             }
         }
+
         for (entry, seq) in self.postponed.take_new() {
             self.note_passed(store, entry, seq, seq);
         }
@@ -109,11 +121,12 @@ impl TypeDelta {
     /// arrive here.
     fn note_passed(&mut self, store: &Store, entry: (NodeId, u64), first: u64, last: u64) {
         let last_sent = self.sent.entry(entry.clone()).or_default();
-        let known = store
-            .ranges(&self.of, &entry.0, entry.1)
-            .within(first.min(*last_sent + 1), last);
+        let (source, epoch) = &entry;
+        let known_dots = store.ranges(&self.of, source, *epoch);
+        let sent_dots = known_dots.within(first.min(*last_sent + 1), last);
+
         *last_sent = last.max(*last_sent);
-        self.theirs.entry(entry).or_default().union(&known);
+        self.theirs.entry(entry).or_default().union(&sent_dots);
     }
 
     /// Whether the peer needs no bygone dots so far.
@@ -132,6 +145,7 @@ impl TypeDelta {
                 Slices::UpTo(cursor) => Some(cursor),
             };
             let (dots, next_cursor) = store.bygone(&self.of, &self.first, cursor);
+
             self.bygone = next_cursor.map_or(Slices::All, Slices::UpTo);
             if !dots.is_empty() {
                 packet.push(kind::BYGONE, &Bygone { dots });
@@ -144,12 +158,12 @@ impl TypeDelta {
     /// entries.
     fn add_covers(&self, store: &Store, last_slice: Packet) -> Vec<Packet> {
         let mut vector = store.vector(&self.of);
-        vector.retain(|key, ranges| {
-            self.first
-                .get(key)
-                .is_none_or(|had| !ranges.minus(had).is_empty())
+        vector.retain(|entry, ranges| {
+            let peer_dots = self.first.get(entry);
+            peer_dots.is_none_or(|peer_dots| !ranges.minus(peer_dots).is_empty())
         });
         let lists = entries((self.of.clone(), vector)).map(|(key, dots)| (key, dots.to_wire()));
+
         let mut packets = Vec::new();
         let mut packet = last_slice;
         for vectors in cut_into_frames(lists, usize::MAX, to_dots) {
@@ -159,9 +173,11 @@ impl TypeDelta {
                 .map(|dots| store.floor(&self.of, &dots.source, dots.epoch))
                 .collect();
             packet.push(kind::COVERS, &Covers { vectors, floors });
+
             packets.push(packet);
             packet = Packet::new();
         }
+
         packets
     }
 }
@@ -175,29 +191,28 @@ impl Protocol {
         let wants = exchange.theirs.take();
         let peer = exchange.peer.clone();
         let memory = exchange.memory.clone();
-        let is_new = exchange.unsynced && memory.is_none();
+        let is_peer_new = exchange.unsynced && memory.is_none();
+
         let mut plan = Plan::default();
         if wants.members.is_some() {
             let rows = exchange.rows.clone();
             plan.claims = claims_for(&self.cx, &rows);
             plan.forgets = forgets_for(&self.cx.members, &rows);
-            let is_gone = |id| {
-                self.cx
-                    .members
-                    .get(id)
-                    .is_some_and(|member| !member.is_live())
-            };
-            if exchange.asked.is_none() && plan.claims.iter().any(is_gone) {
-                // Rows must precede claims, or the peer would take dead members for alive and old
-                // leaves for new.
+
+            // Rows must precede claims, or the peer would take dead members for alive and old
+            // leaves for new.
+            if exchange.asked.is_none() && plan.has_claim_of_departed(&self.cx.members) {
                 exchange.send_rows(&mut self.cx);
             }
+
             self.consider_rows(&peer, &rows);
             self.probe_unwatched(&peer, |id| rows.contains_key(id));
         }
+
         let mut vectors = by_type(&self.store, &wants.vectors);
-        let mut held = holdings_by_type(&self.store, &wants);
+        let mut stored_dots = holdings_by_type(&self.store, &wants);
         let compared: BTreeSet<StateType> = wants.compared.iter().map(Into::into).collect();
+
         self.detect_divergence(&peer, stream, &wants, &vectors);
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             let resent = exchange.comparison.take_resent();
@@ -205,43 +220,45 @@ impl Protocol {
                 self.on_resent(&peer, stream, batch);
             }
         }
-        let is_served = !is_new
-            || !self
-                .restored
-                .file
-                .withholds_records(&self.store, &self.sync_state, self.cx.now);
-        let types: BTreeSet<_> = if is_served {
-            wants.types.iter().collect()
-        } else {
+
+        let state_file = &self.restored.file;
+        let withholds_records =
+            is_peer_new && state_file.withholds_records(&self.store, &self.sync_state, self.cx.now);
+        let type_names: BTreeSet<_> = if withholds_records {
             BTreeSet::new()
+        } else {
+            wants.types.iter().collect()
         };
-        let lists_all_held = lists_all_held(&wants);
-        for name in types {
-            if let Some(state_type) = self
-                .store
-                .kept_type(name)
-                .filter(|state_type| !self.sync_state.is_purging(state_type))
-            {
-                let theirs = vectors.remove(&state_type).unwrap_or_default();
-                if let Some(memory) = &memory
-                    && !self.cx.config.roles.enforces(state_type.as_str())
-                {
-                    self.drop_retired(&state_type, memory, &theirs);
-                }
-                if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-                    exchange
-                        .future
-                        .note_lacking(&self.store, &state_type, &theirs, self.cx.now);
-                }
-                let held = if compared.contains(&state_type) {
-                    Some(held.remove(&state_type).unwrap_or_default())
-                } else {
-                    None
-                };
-                plan.types
-                    .push_back(TypeDelta::new(state_type, theirs, held, lists_all_held));
+
+        let lists_all_stored = lists_all_held(&wants);
+        for name in type_names {
+            let Some(state_type) = self.store.kept_type(name) else {
+                continue;
+            };
+            if self.sync_state.is_purging(&state_type) {
+                continue;
             }
+
+            let peer_vector = vectors.remove(&state_type).unwrap_or_default();
+            if let Some(memory) = &memory
+                && !self.cx.config.roles.enforces(state_type.as_str())
+            {
+                self.drop_retired(&state_type, memory, &peer_vector);
+            }
+            if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
+                let future_epochs = &mut exchange.future;
+                future_epochs.note_lacking(&self.store, &state_type, &peer_vector, self.cx.now);
+            }
+
+            let peer_dots = if compared.contains(&state_type) {
+                Some(stored_dots.remove(&state_type).unwrap_or_default())
+            } else {
+                None
+            };
+            let delta = TypeDelta::new(state_type, peer_vector, peer_dots, lists_all_stored);
+            plan.types.push_back(delta);
         }
+
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.plan = Some(plan);
         }
@@ -263,34 +280,38 @@ impl Protocol {
         if !packet.is_empty() {
             return vec![packet];
         }
-        // The types take turns, those with the smallest records first.
-        let mut part = loop {
-            let next =
-                (0..plan.types.len()).min_by_key(|at| plan.types[*at].postponed.next_class());
-            let Some(mut part) = next.and_then(|at| plan.types.remove(at)) else {
+
+        let mut delta = loop {
+            let Some(mut delta) = plan.pop_next_type() else {
                 return Vec::new();
             };
-            if !self.add_delta(peer, &mut part, &mut plan.chains, &mut packet) {
-                break part;
+            let has_more = self.add_delta(peer, &mut delta, &mut plan.chains, &mut packet);
+            if !has_more {
+                break delta;
             }
+
             // The next slice starts from the peer's updated vector, so it includes writes made
             // meanwhile.
-            plan.types.push_back(part);
+            plan.types.push_back(delta);
             if !packet.is_empty() {
                 return vec![packet];
             }
         };
-        if !part.is_whole {
+        if !delta.is_whole {
             return vec![packet]; // the coverage would include the records that were left out
         }
-        if part.add_bygone(&self.store, &mut packet)
-            || self.add_divergent(peer, &mut part, &mut packet)
-        {
-            plan.types.push_front(part);
+
+        let mut has_added = delta.add_bygone(&self.store, &mut packet);
+        if !has_added {
+            has_added = self.add_divergent(peer, &mut delta, &mut packet);
+        }
+        if has_added {
+            plan.types.push_front(delta);
             return vec![packet];
         }
+
         // The coverage goes with the last slice, so that nothing changes in between.
-        part.add_covers(&self.store, packet)
+        delta.add_covers(&self.store, packet)
     }
 
     /// Adds the next slice of the delta and returns whether more remains.
@@ -301,64 +322,83 @@ impl Protocol {
         sent_chains: &mut BTreeSet<(NodeId, u64)>,
         packet: &mut Packet,
     ) -> bool {
-        if !self.cx.config.signs(delta.of.as_str()) {
-            let (batches, more) = self.store.slice_in_place(
-                &delta.of,
-                (&delta.theirs, &mut delta.postponed),
-                FRAME_LEN,
-                self.cx.now,
-            );
-            delta.note_sent(&self.store, &batches);
-            for batch in &batches {
-                let was_packed = self.cx.version_with(peer) >= 2 && packed::push(packet, batch);
-                if !was_packed {
-                    packet.push_long(kind::RECORDS, batch, if more { FRAME_LEN } else { 0 });
-                }
-            }
-            return more;
+        if self.cx.config.signs(delta.of.as_str()) {
+            self.add_signed_slice(peer, delta, sent_chains, packet)
+        } else {
+            self.add_unsigned_slice(peer, delta, packet)
         }
-        let unsigned = self
+    }
+
+    fn add_unsigned_slice(
+        &self,
+        peer: &NodeId,
+        delta: &mut TypeDelta,
+        packet: &mut Packet,
+    ) -> bool {
+        let now = self.cx.now;
+        let position = (&delta.theirs, &mut delta.postponed);
+        let (batches, has_more) = self
             .store
-            .own_not_signed_by(&delta.of, self.cx.members.me().signed.chain_hash);
-        let len = if unsigned > SIGNED_MAX {
+            .slice_in_place(&delta.of, position, FRAME_LEN, now);
+        delta.note_sent(&self.store, &batches);
+
+        let expected_len = if has_more { FRAME_LEN } else { 0 };
+        for batch in &batches {
+            let was_packed = self.cx.version_with(peer) >= 2 && packed::push(packet, batch);
+            if !was_packed {
+                packet.push_long(kind::RECORDS, batch, expected_len);
+            }
+        }
+
+        has_more
+    }
+
+    fn add_signed_slice(
+        &mut self,
+        peer: &NodeId,
+        delta: &mut TypeDelta,
+        sent_chains: &mut BTreeSet<(NodeId, u64)>,
+        packet: &mut Packet,
+    ) -> bool {
+        let own_chain = self.cx.members.me().signed.chain_hash;
+        let unsigned_count = self.store.own_not_signed_by(&delta.of, own_chain);
+        let max_len = if unsigned_count > SIGNED_MAX {
             SIGNING_FRAME_LEN
         } else {
             SIGNED_FRAME_LEN
         };
-        let (mut batches, more) = self.store.slice(
-            &delta.of,
-            (&delta.theirs, &mut delta.postponed),
-            len,
-            self.cx.now,
-        );
+
+        let position = (&delta.theirs, &mut delta.postponed);
+        let (mut batches, has_more) = self.store.slice(&delta.of, position, max_len, self.cx.now);
         delta.note_sent(&self.store, &batches);
+
         if self.cx.version_with(peer) < 2 {
             for batch in &mut batches {
                 undate_tombstones(batch);
             }
         }
+
         for batch in &mut batches {
-            if !self.sign_batch(batch) {
+            let is_signed = self.sign_batch(batch);
+            if !is_signed {
                 delta.is_whole = false;
             }
+
             // The writer's current chain went with its claim. That of a revoked operator is
             // refused.
-            let claimed = match self.cx.members.get(&batch.source) {
+            let members = &self.cx.members;
+            let claimed_chain = match members.get(&batch.source) {
                 Some(writer) if !self.cx.config.roles.guards(delta.of.as_str()) => {
                     Some(writer.signed.chain_hash)
                 }
                 _ => None,
             };
-            self.signatures.chains.add_except(
-                claimed,
-                &self.cx.members,
-                batch,
-                sent_chains,
-                packet,
-            );
+            let chains = &self.signatures.chains;
+            chains.add_except(claimed_chain, members, batch, sent_chains, packet);
             packet.push(kind::RECORDS, batch);
         }
-        more
+
+        has_more
     }
 }
 
@@ -366,40 +406,45 @@ impl Protocol {
 fn by_type(store: &Store, list: &[Dots]) -> BTreeMap<StateType, Vector> {
     let mut vectors: BTreeMap<StateType, Vector> = BTreeMap::new();
     for dots in list {
-        if let Some((state_type, ranges)) = store.kept_dots(dots) {
-            // Parts of an entry that do not ascend are ignored, so their records are resent.
-            let vector = vectors.entry(state_type).or_default();
-            vector
-                .entry((dots.source.clone(), dots.epoch))
-                .or_default()
-                .append(&ranges);
-        }
+        let Some((state_type, ranges)) = store.kept_dots(dots) else {
+            continue;
+        };
+
+        // Parts of an entry that do not ascend are ignored, so their records are resent.
+        let vector = vectors.entry(state_type).or_default();
+        let entry = (dots.source.clone(), dots.epoch);
+        vector.entry(entry).or_default().append(&ranges);
     }
+
     vectors
 }
 
 /// Joins a peer's stored dots with their block hashes, by replicated type.
 fn holdings_by_type(store: &Store, wants: &Wants) -> BTreeMap<StateType, Holdings> {
-    let held = by_type(store, &wants.held);
-    let mut held: BTreeMap<_, _> = held
+    let mut stored_dots: BTreeMap<_, _> = by_type(store, &wants.held)
         .into_iter()
         .map(|(state_type, dots)| {
+            let block_hashes = BlockSums::new();
             (
                 state_type,
                 Holdings {
                     dots,
-                    sums: BlockSums::new(),
+                    sums: block_hashes,
                 },
             )
         })
         .collect_map();
-    for dot_sums in &wants.sums {
-        if let Some(state_type) = store.kept_type(&dot_sums.state_type) {
-            let sums = &mut held.entry(state_type).or_default().sums;
-            sums.entry((dot_sums.source.clone(), dot_sums.epoch))
-                .or_default()
-                .extend(dot_sums.blocks.iter().copied());
-        }
+
+    for received in &wants.sums {
+        let Some(state_type) = store.kept_type(&received.state_type) else {
+            continue;
+        };
+
+        let block_hashes = &mut stored_dots.entry(state_type).or_default().sums;
+        let entry = (received.source.clone(), received.epoch);
+        let blocks = received.blocks.iter().copied();
+        block_hashes.entry(entry).or_default().extend(blocks);
     }
-    held
+
+    stored_dots
 }

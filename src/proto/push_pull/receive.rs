@@ -9,7 +9,7 @@ use crate::proto::membership::table::claims::{ClaimOrigin, ClaimOutcome};
 use crate::proto::records::forgotten;
 use crate::proto::records::path::RecordPath;
 use crate::proto::records::{intake, stale_state_file::PeerMemory};
-use crate::proto::{Members, Now, Output, Protocol, Time, Timer, Vector, inbox};
+use crate::proto::{Context, Members, Now, Output, Protocol, Time, Timer, Vector, inbox};
 use crate::wire::{
     Bygone, CloseCode, Covers, ExchangeOpen, Malformed, MoreTypes, ReadRecord, RecordBatch,
     SignedClaim, SpentDates, StreamEvent, StreamId, SyncStatus, WallClock, Wants, WireRecord,
@@ -32,16 +32,10 @@ impl Protocol {
         now: Now,
     ) {
         self.enter(now);
+
         match event {
             StreamEvent::Opened => self.accept_exchange(peer, stream),
-            StreamEvent::Lost => {
-                let lost = self.sync.remove(&mut self.cx.io, stream);
-                if lost.is_some() && !self.sync_state.is_synced() {
-                    // The peer may be at its limit because many nodes started together.
-                    let wait = self.cx.io.jitter(JOIN_RETRY);
-                    self.cx.io.timers.set_by(Timer::PushPull, now.time + wait);
-                }
-            }
+            StreamEvent::Lost => self.on_exchange_lost(stream, now),
             StreamEvent::Sent => {
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
                     restart_stall_timer(&mut self.cx, stream);
@@ -56,11 +50,8 @@ impl Protocol {
                 }
             }
             StreamEvent::Receiving(len) => {
-                if let Some(exchange) = self
-                    .sync
-                    .exchanges
-                    .get_mut(&stream)
-                    .filter(|it| it.peer == *peer)
+                if let Some(exchange) = self.sync.exchanges.get_mut(&stream)
+                    && exchange.peer == *peer
                 {
                     exchange.progress.note_part(len, now.time);
                     restart_stall_timer(&mut self.cx, stream);
@@ -69,62 +60,77 @@ impl Protocol {
             }
             StreamEvent::Finished => {
                 // An end before `DONE` is an abort.
-                if self
-                    .sync
-                    .exchanges
-                    .get(&stream)
-                    .is_some_and(|exchange| !exchange.heard_all)
-                {
+                let exchange = self.sync.exchanges.get(&stream);
+                if exchange.is_some_and(|exchange| !exchange.heard_all) {
                     self.sync.reset(&mut self.cx.io, stream);
                 }
             }
             StreamEvent::Frame(frame) => {
-                if self
-                    .sync
-                    .exchanges
-                    .get(&stream)
-                    .is_none_or(|exchange| exchange.peer != *peer)
-                {
+                let exchange = self.sync.exchanges.get(&stream);
+                if exchange.is_none_or(|exchange| exchange.peer != *peer) {
                     return;
                 }
+
                 self.hear(peer);
-                if let Err(Malformed(fault)) = self.on_frame(peer, stream, &frame) {
-                    self.cx.io.counters.malformed += 1;
-                    self.sync.reset(&mut self.cx.io, stream);
-                    let code = CloseCode::PROTOCOL_VIOLATION;
-                    self.cx.io.outputs.push_back(Output::Close {
-                        peer: peer.clone(),
-                        code,
-                        reason: fault,
-                    });
+                if let Err(Malformed(reason)) = self.on_frame(peer, stream, &frame) {
+                    self.on_malformed_frame(peer, stream, reason);
                 }
             }
         }
+
         self.ask_next();
     }
 
     fn accept_exchange(&mut self, peer: &NodeId, stream: StreamId) {
         self.hear(peer);
-        let inbound = self
-            .sync
-            .exchanges
-            .values()
-            .filter(|exchange| exchange.inbound);
-        let of_peer = inbound.clone().any(|exchange| exchange.peer == *peer);
-        let is_welcome = !of_peer
-            && (!self.swim.leave.has_begun() || self.cx.members.is_last_source(&self.sync_state))
-            && self.cx.members.is_live(peer);
-        let is_full = inbound.count() >= limits::EXCHANGES_MAX;
-        if !is_welcome || is_full && !self.sync.end_longest(&mut self.cx) {
+
+        let is_accepted = if self.may_accept_exchange(peer) {
+            self.sync.free_inbound_slot(&mut self.cx)
+        } else {
+            false
+        };
+        if !is_accepted {
             self.cx.io.counters.exchanges_refused += 1;
             self.cx.io.outputs.push_back(Output::Reset { stream });
             return;
         }
-        self.sync.exchanges.insert(
-            stream,
-            Exchange::new(stream, peer.clone(), true, self.cx.now.time),
-        );
+
+        let exchange = Exchange::new(stream, peer.clone(), true, self.cx.now.time);
+        self.sync.exchanges.insert(stream, exchange);
         restart_stall_timer(&mut self.cx, stream);
+    }
+
+    fn may_accept_exchange(&self, peer: &NodeId) -> bool {
+        let has_inbound = self.sync.inbound().any(|exchange| exchange.peer == *peer);
+        if has_inbound {
+            return false;
+        }
+
+        // A leaving node serves only peers that have no other synced node to fetch from.
+        if self.swim.leave.has_begun() && !self.cx.members.is_last_source(&self.sync_state) {
+            return false;
+        }
+
+        self.cx.members.is_live(peer)
+    }
+
+    fn on_exchange_lost(&mut self, stream: StreamId, now: Now) {
+        let exchange = self.sync.remove(&mut self.cx.io, stream);
+        if exchange.is_some() && !self.sync_state.is_synced() {
+            // The peer may be at its limit because many nodes started together.
+            let delay = self.cx.io.jitter(JOIN_RETRY);
+            self.cx.io.timers.set_by(Timer::PushPull, now.time + delay);
+        }
+    }
+
+    fn on_malformed_frame(&mut self, peer: &NodeId, stream: StreamId, reason: &'static str) {
+        self.cx.io.counters.malformed += 1;
+        self.sync.reset(&mut self.cx.io, stream);
+        self.cx.io.outputs.push_back(Output::Close {
+            peer: peer.clone(),
+            code: CloseCode::PROTOCOL_VIOLATION,
+            reason,
+        });
     }
 
     fn on_frame(
@@ -136,12 +142,7 @@ impl Protocol {
         let now = self.cx.now;
         let parts = inbox::parts(&self.cx.config, frame)?;
         restart_stall_timer(&mut self.cx, stream);
-        let carries_state = |kind| {
-            matches!(
-                kind,
-                kind::RECORDS | kind::PACKED | kind::COVERS | kind::DONE
-            )
-        };
+
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.brought += frame.len();
             exchange.progress.note_frame(frame.len(), now.time);
@@ -149,6 +150,7 @@ impl Protocol {
                 self.sync_state.note_members_known(); // claims precede state
             }
         }
+
         let mut spent = SpentDates::default();
         for (kind, body) in parts {
             match kind {
@@ -175,16 +177,12 @@ impl Protocol {
                 kind::BYGONE => self.on_bygone(stream, &codec::decode(&body)?)?,
                 kind::SPENT => spent = codec::decode(&body)?,
                 kind::COVERS => {
-                    self.on_covers(
-                        peer,
-                        stream,
-                        codec::decode(&body)?,
-                        std::mem::take(&mut spent),
-                    )?;
+                    let covers = codec::decode(&body)?;
+                    self.on_covers(peer, stream, covers, std::mem::take(&mut spent))?;
                 }
                 kind::ABSENCE => {
-                    self.retirement
-                        .on_absence(&mut self.store, codec::decode(&body)?, now);
+                    let absence = codec::decode(&body)?;
+                    self.retirement.on_absence(&mut self.store, absence, now);
                 }
                 kind::LISTS => {
                     let heads = codec::decode(&body)?;
@@ -194,53 +192,60 @@ impl Protocol {
                 kind::COLLECTED => self.restored.writes.on_collected(&codec::decode(&body)?),
                 kind::RETIRED => {
                     let retired = codec::decode(&body)?;
-                    self.restored
-                        .file
-                        .share_date(&self.store, &self.sync_state, &retired, now);
-                    self.sync
-                        .note_memory(stream, PeerMemory::read(&self.store, &retired));
+                    let state_file = &mut self.restored.file;
+                    state_file.share_date(&self.store, &self.sync_state, &retired, now);
+
+                    let memory = PeerMemory::read(&self.store, &retired);
+                    self.sync.note_memory(stream, memory);
                 }
                 kind::LEASES => {
+                    let leases = codec::decode(&body)?;
                     self.sync
-                        .on_leases(&mut self.cx, &self.store, stream, &codec::decode(&body)?);
+                        .on_leases(&mut self.cx, &self.store, stream, &leases);
                 }
                 kind::WALL_CLOCK => {
-                    self.on_wall_clock(peer, stream, codec::decode::<WallClock>(&body)?.wall_ms);
+                    let clock: WallClock = codec::decode(&body)?;
+                    self.on_wall_clock(peer, stream, clock.wall_ms);
                 }
                 kind::SYNCED => {
+                    let status = codec::decode(&body)?;
                     self.sync
-                        .on_opener_synced(&mut self.cx.members, stream, codec::decode(&body)?);
+                        .on_opener_synced(&mut self.cx.members, stream, status);
                 }
                 kind::BACKLOG => {
-                    self.sync.await_backlog(
-                        stream,
-                        self.sync_state.is_synced(),
-                        self.cx.io.entered,
-                    );
+                    let is_synced = self.sync_state.is_synced();
+                    self.sync
+                        .await_backlog(stream, is_synced, self.cx.io.entered);
                 }
                 kind::DONE => {
                     self.settle_bygone(peer, stream);
-                    self.sync
-                        .on_delta_complete(&mut self.cx, stream, self.sync_state.is_synced());
+                    let is_synced = self.sync_state.is_synced();
+                    self.sync.on_delta_complete(&mut self.cx, stream, is_synced);
                     self.end_if_complete(stream);
                 }
                 kind if kind >= codec::OPTIONAL_FROM => self.cx.io.counters.parts_skipped += 1,
                 _ => return Err(Malformed("a part that does not belong on a sync stream")),
             }
         }
+
         Ok(())
     }
 
     fn on_bygone(&mut self, stream: StreamId, bygone: &Bygone) -> Result<(), Malformed> {
         for dots in &bygone.dots {
-            if let Some((state_type, ranges)) = self.store.kept_dots(dots)
-                && !self.cx.config.roles.enforces(state_type.as_str())
-                && let Some(exchange) = self.sync.exchanges.get_mut(&stream)
-            {
-                let entry = (state_type, dots.source.clone(), dots.epoch);
-                exchange.bygone.add(&self.store, entry, &ranges)?;
+            let Some((state_type, ranges)) = self.store.kept_dots(dots) else {
+                continue;
+            };
+            if self.cx.config.roles.enforces(state_type.as_str()) {
+                continue;
+            }
+
+            if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
+                let entry_key = (state_type, dots.source.clone(), dots.epoch);
+                exchange.bygone.add(&self.store, entry_key, &ranges)?;
             }
         }
+
         Ok(())
     }
 
@@ -249,12 +254,14 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return Ok(());
         };
+
         let type_count = open.types.len().max(open.disabled.len());
         if exchange.opened.is_some() || type_count > limits::TYPES_MAX {
             return Err(Malformed(
                 "a second opening of one exchange, or one with too many types",
             ));
         }
+
         let inbound = exchange.inbound;
         let peer = exchange.peer.clone();
         let disabled = open.disabled.iter().map(Into::into).collect();
@@ -263,8 +270,10 @@ impl Protocol {
             member.unsynced = false;
         });
         exchange.opened = Some(open);
+
         self.sync_state
             .purge_withdrawn(&mut self.cx, &self.store, &peer);
+
         if inbound {
             self.send_open(stream);
         }
@@ -275,23 +284,24 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return Ok(());
         };
+
         let is_last = wants.last;
         exchange.add_wants(&mut self.unknown, wants)?;
+
         // If this side's opening was caught in an outage, the delta would repeat the hand-offs
         // queued since. The next opening announces them.
-        let backlog_age = self
-            .spreader
-            .backlog_since(&exchange.peer)
-            .map(|since| self.cx.now.time.since(since));
-        let was_caught =
+        let backlog_since = self.spreader.backlog_since(&exchange.peer);
+        let backlog_age = backlog_since.map(|since| self.cx.now.time.since(since));
+        let has_unannounced_backlog =
             !exchange.announced_backlog && backlog_age > Some(self.cx.config.ping_timeout);
-        let is_overtaken = exchange.inbound
+
+        // The delta would likewise repeat records that are in transit between the two nodes.
+        let in_transit = &self.spreader.in_transit;
+        let has_records_in_transit = exchange.inbound
             && self.sync_state.is_synced()
-            && self
-                .spreader
-                .in_transit
-                .has_just_separated(&self.cx, &exchange.peer);
-        if !exchange.unsynced && (was_caught || is_overtaken) {
+            && in_transit.has_just_separated(&self.cx, &exchange.peer);
+
+        if !exchange.unsynced && (has_unannounced_backlog || has_records_in_transit) {
             self.sync.refuse(&mut self.cx.io, stream);
         } else if is_last {
             self.make_plan(stream);
@@ -305,28 +315,27 @@ impl Protocol {
             self.cx.io.counters.claims_refused += 1;
             return;
         };
-        let row = self
-            .sync
-            .exchanges
-            .get(&stream)
-            .and_then(|exchange| exchange.rows.get(&body.node_id));
-        let row = row.filter(|row| (row.epoch, row.incarnation) == (body.epoch, body.incarnation));
+
+        let exchange = self.sync.exchanges.get(&stream);
+        let row = exchange
+            .and_then(|exchange| exchange.rows.get(&body.node_id))
+            .filter(|row| (row.epoch, row.incarnation) == (body.epoch, body.incarnation));
         let is_gone = row.is_some_and(|row| row.standing.is_gone_unsigned());
         let origin = match row {
             Some(row) => ClaimOrigin::Row(row.standing, Duration::from_millis(row.since_ms)),
             None => ClaimOrigin::Relayed,
         };
         let outcome = self.on_claim(peer, signed, origin);
+
         // When a partition heals, this half must learn the claim too; a joiner learns only what all
         // know. Dead members are skipped, since a claim alone would revive them.
         if outcome == ClaimOutcome::News && !is_gone && self.sync_state.is_synced() {
-            self.swim
-                .announcements
-                .schedule(&mut self.cx, &body.node_id);
+            let announcements = &mut self.swim.announcements;
+            announcements.schedule(&mut self.cx, &body.node_id);
         }
     }
 
-    /// Merges a slice of the delta. `to_verify` decodes it in the form that signed types need.
+    /// Merges a slice of the delta. `decode_owned` decodes it in the form that signed types need.
     fn on_slice<K: AsRef<str>, B: AsRef<[u8]>>(
         &mut self,
         peer: &NodeId,
@@ -335,27 +344,28 @@ impl Protocol {
         decode_owned: impl Fn() -> Result<RecordBatch, Malformed>,
     ) -> Result<(), Malformed> {
         self.cx.io.counters.records_synced += batch.records.len() as u64;
+
         let entry_key = batch.entry_key();
-        let refused = if self.cx.config.signs(entry_key.0.as_str()) {
+        let (state_type, ..) = &entry_key;
+        let refused = if self.cx.config.signs(state_type.as_str()) {
             self.take_records(peer, decode_owned()?)
         } else {
             self.merge_records(peer, batch, RecordPath::Direct)
         };
+
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.bygone.note_sent(&entry_key, &batch.records);
-            if self.cx.config.roles.enforces(entry_key.0.as_str()) {
+            if self.cx.config.roles.enforces(state_type.as_str()) {
                 if !refused.is_empty() {
-                    exchange.refused_orders.add(
-                        &self.store,
-                        &decode_owned()?,
-                        &refused,
-                        self.cx.now,
-                    );
+                    let orders = decode_owned()?;
+                    let refused_orders = &mut exchange.refused_orders;
+                    refused_orders.add(&self.store, &orders, &refused, self.cx.now);
                 }
             } else if !exchange.unsynced {
                 self.correct_guesses(&entry_key, &batch.records);
             }
         }
+
         if !refused.is_empty()
             && let Some(exchange) = self.sync.exchanges.get_mut(&stream)
         {
@@ -365,6 +375,7 @@ impl Protocol {
                 self.sync.refuse(&mut self.cx.io, stream);
             }
         }
+
         Ok(())
     }
 
@@ -376,8 +387,8 @@ impl Protocol {
         covers: Covers,
         spent: SpentDates,
     ) -> Result<(), Malformed> {
-        if covers.vectors.len() != covers.floors.len() || covers.vectors.len() < spent.wall_ms.len()
-        {
+        let entry_count = covers.vectors.len();
+        if entry_count != covers.floors.len() || entry_count < spent.wall_ms.len() {
             return Err(Malformed(
                 "claims of coverage without their floors, or with too many dates",
             ));
@@ -388,12 +399,14 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return Ok(());
         };
+
         exchange.bygone.infer(&self.store, &covers);
         exchange.is_covered |= !covers.vectors.is_empty();
         if exchange.bygone.concerns(&covers) {
             exchange.bygone.withhold(covers, spent);
             return Ok(());
         }
+
         self.take_covers(peer, stream, &covers);
         self.store.take_spent(&covers.vectors, &spent, self.cx.now);
         Ok(())
@@ -404,58 +417,55 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get(&stream) else {
             return;
         };
-        let is_synced = !exchange.unsynced;
+        let is_peer_synced = !exchange.unsynced;
+
         let mut vectors = BTreeMap::<StateType, Vector>::new();
         for dots in &covers.vectors {
-            let Some((state_type, ranges)) = self.store.kept_dots(dots) else {
+            let Some((state_type, mut ranges)) = self.store.kept_dots(dots) else {
                 continue;
             };
-            if self.cx.members.is_beyond_claim(&dots.source, dots.epoch)
-                || forgotten::is_dropped(self, &dots.state_type, &dots.source, dots.epoch)
+            let source = &dots.source;
+            let epoch = dots.epoch;
+            if self.cx.members.is_beyond_claim(source, epoch)
+                || forgotten::is_dropped(self, &dots.state_type, source, epoch)
             {
                 continue;
             }
+
             if self.store.is_crowded() {
-                intake::reserve_entry(
-                    &mut self.store,
-                    &self.cx.members,
-                    &state_type,
-                    &dots.source,
-                    dots.epoch,
-                );
+                let members = &self.cx.members;
+                intake::reserve_entry(&mut self.store, members, &state_type, source, epoch);
             }
-            let entry_key = (state_type, dots.source.clone(), dots.epoch);
-            let ranges = exchange
-                .refused
-                .get(&entry_key)
-                .map_or(ranges.clone(), |refused| ranges.minus(refused));
-            let (state_type, source, epoch) = entry_key;
+
+            let entry_key = (state_type, source.clone(), epoch);
+            if let Some(refused) = exchange.refused.get(&entry_key) {
+                ranges = ranges.minus(refused);
+            }
+
             // Parts of an entry that do not ascend are ignored, and come again in a later exchange.
-            vectors
-                .entry(state_type)
-                .or_default()
-                .entry((source, epoch))
-                .or_default()
-                .append(&ranges);
+            let (state_type, source, epoch) = entry_key;
+            let vector = vectors.entry(state_type).or_default();
+            vector.entry((source, epoch)).or_default().append(&ranges);
         }
+
         let mut latest_forged_epoch = None;
         for (state_type, vector) in &vectors {
             let forged_epoch = self.store.cover(state_type, vector, self.cx.now);
             latest_forged_epoch = latest_forged_epoch.max(forged_epoch);
         }
-        if is_synced {
+
+        if is_peer_synced {
             for (state_type, vector) in &vectors {
                 self.restored.guesses.settle(state_type, vector);
             }
         }
-        for (dots, floor) in covers.vectors.iter().zip(&covers.floors) {
-            self.store.raise_floor(
-                &StateType::from(&dots.state_type),
-                &dots.source,
-                dots.epoch,
-                *floor,
-            );
+
+        for (dots, &floor) in covers.vectors.iter().zip(&covers.floors) {
+            let state_type = StateType::from(&dots.state_type);
+            self.store
+                .raise_floor(&state_type, &dots.source, dots.epoch, floor);
         }
+
         if !vectors.is_empty() {
             self.sync_state.note_change(self.cx.now.time);
         }
@@ -465,7 +475,28 @@ impl Protocol {
     }
 }
 
+fn carries_state(part_kind: u8) -> bool {
+    matches!(
+        part_kind,
+        kind::RECORDS | kind::PACKED | kind::COVERS | kind::DONE
+    )
+}
+
 impl PushPull {
+    fn inbound(&self) -> impl Iterator<Item = &Exchange> {
+        self.exchanges.values().filter(|exchange| exchange.inbound)
+    }
+
+    /// Returns whether another inbound exchange fits. At the limit, an old one may be aborted for
+    /// it.
+    fn free_inbound_slot(&mut self, cx: &mut Context) -> bool {
+        if self.inbound().count() < limits::EXCHANGES_MAX {
+            return true;
+        }
+
+        self.end_longest(cx)
+    }
+
     /// Delays the wants, or the delta would repeat the batches that are about to arrive.
     fn await_backlog(&mut self, stream: StreamId, is_synced: bool, now: Time) {
         let delay = if is_synced {
@@ -473,11 +504,11 @@ impl PushPull {
         } else {
             BACKLOG_WAIT_UNSYNCED
         };
-        // Only the first counts, so that a peer cannot postpone the wants for ever.
-        if let Some(exchange) = self
-            .exchanges
-            .get_mut(&stream)
-            .filter(|it| it.asks_from == it.begun)
+
+        // Only the first announcement counts, so that a peer cannot postpone the wants
+        // indefinitely.
+        if let Some(exchange) = self.exchanges.get_mut(&stream)
+            && exchange.asks_from == exchange.begun
         {
             exchange.asks_from = now + delay;
         }
@@ -487,6 +518,7 @@ impl PushPull {
         let Some(exchange) = self.exchanges.get_mut(&stream) else {
             return Ok(());
         };
+
         match &mut exchange.opened {
             Some(open) if open.types.len() + additional.types.len() <= limits::ALL_TYPES_MAX => {
                 open.types.extend(additional.types);

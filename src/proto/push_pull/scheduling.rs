@@ -1,51 +1,52 @@
-//! Decides which peer is asked for its delta, and which exchange yields its place.
+//! Decides from which peer to request a delta, and which exchange must yield to another.
 //!
-//! A node asks one peer at a time, so that missing records arrive only once. If they arrive slowly,
-//! either the peer or this node's own link is slow, and only a *trial* tells which: a second peer
-//! is asked too. If that is much faster, it takes over. Otherwise it only divides the link, so it
-//! is stopped, and the next trial waits longer.
+//! A node requests from one peer at a time, so that missing records arrive only once. If they
+//! arrive slowly, either the peer or this node's own link is slow, and only a *trial* shows which:
+//! a second peer gets a request too. If that *rival* is much faster, it takes over. Otherwise it
+//! only divides the link, so it is stopped, and the next trial waits longer.
 
 use std::time::Duration;
 
 use super::{Exchange, PushPull};
+use crate::NodeId;
 use crate::proto::{Context, Io, Protocol, Time, Timer};
 use crate::wire::StreamId;
 
 /// Bytes per second that a peer must deliver, from `WAIT_FOR_FIRST` to `WAIT_MAX`, or another peer
-/// is asked too.
+/// gets a request too.
 const WAIT_FOR_RATE: u64 = 256 * 1024;
 /// The time that a peer gets for its first bytes.
 const WAIT_FOR_FIRST: Duration = Duration::from_secs(1);
-/// Bounds how long one peer is waited for. Also the longest pause between trials.
+/// Bounds how long one peer is waited for. Also the longest delay between trials.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The interval for checking that rate.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
 /// The length of a trial: ten round trips of 300 ms, so that slow start has ended.
 const TRIAL: Duration = Duration::from_secs(3);
-/// The pause after a lost trial, as a multiple of the transfer's age. Trials thus take a falling
+/// The back-off after a lost trial, as a multiple of the transfer's age. Trials thus take a falling
 /// share of the link.
 const PAUSE_FACTOR: u32 = 4;
-/// A transfer without a byte for this long counts as stopped.
+/// A transfer that moves no byte within this timeout counts as stopped.
 const QUIET: Duration = Duration::from_secs(5);
 /// Fewer bytes may be a mere opening with its wants, and are not a transfer.
 const TRANSFER_MIN: usize = 4 * 1024;
 /// An inbound exchange this old yields to a new one, so that two peers cannot monopolise a node.
 const YIELDS: Duration = Duration::from_secs(30);
-/// A slow transfer this old has no more precedence, or a peer could hold a node by sending useless
-/// bytes.
+/// A slow transfer this old has no more precedence, or a peer could occupy a node by sending
+/// useless bytes.
 const TURN: Duration = Duration::from_secs(120);
 
 /// The movement of an exchange's bytes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Transfer {
-    /// Bytes received in whole frames since this node sent its wants.
+    /// Bytes received in complete frames since this node sent its wants.
     whole: usize,
     /// Bytes received of an incomplete frame, which an abort would waste.
     partial: usize,
     received_at: Option<Time>,
-    /// When the transport last reported that the peer takes a long delta.
+    /// When the transport last reported that the peer is reading a long delta.
     sending_at: Option<Time>,
-    /// The end of the pause after a trial that another peer has lost.
+    /// The end of the back-off after a trial that another peer has lost.
     next_trial: Option<Time>,
 }
 
@@ -74,7 +75,7 @@ impl Transfer {
 }
 
 impl Protocol {
-    /// Sends the wants of the exchanges whose turn has come.
+    /// Sends the wants of the exchanges that no longer have to wait.
     pub(in crate::proto) fn ask_next(&mut self) {
         self.sync.end_trial(&mut self.cx.io);
         while let Some(stream) = self.sync.take_turn(&mut self.cx.io) {
@@ -89,57 +90,57 @@ impl PushPull {
     fn take_turn(&self, io: &mut Io) -> Option<StreamId> {
         let now = io.entered;
         let source = self.slow_source(now);
+
         // A second stream from the same peer would be no faster, and a slow seed would win every
         // trial against itself.
-        let is_repeated =
-            |exchange: &Exchange| source.is_some_and(|source| source.peer == exchange.peer);
+        let is_source_peer = |peer: &NodeId| source.is_some_and(|source| source.peer == *peer);
         let waiting = self.exchanges.values().filter(|exchange| exchange.waits());
-        let first = waiting
+        let (is_same_peer, not_before, stream) = waiting
             .map(|exchange| {
-                (
-                    is_repeated(exchange),
-                    exchange.asks_from.max(now),
-                    exchange.stream,
-                )
+                let not_before = exchange.asks_from.max(now);
+                (is_source_peer(&exchange.peer), not_before, exchange.stream)
             })
-            .min();
-        let (is_repeated, not_before, stream) = first?;
+            .min()?;
         if not_before > now {
             io.timers.set_by(Timer::AskNext, not_before);
             return None;
         }
-        if is_repeated
-            || source.is_some_and(|source| self.rival_of(source).is_some())
-            || self
-                .exchanges
-                .values()
-                .any(|exchange| exchange.is_worth_waiting_for(now))
-        {
+
+        if is_same_peer || self.is_fetch_in_progress(source, now) {
             // A silent peer causes no event that would run this again.
             io.timers.set_by(Timer::AskNext, now + ASK_AGAIN);
             return None;
         }
+
         Some(stream)
     }
 
-    /// The exchange that was asked first among those that deliver, if it is slow.
+    /// Whether a trial is running, or a peer delivers well enough that no other should be tried.
+    fn is_fetch_in_progress(&self, slow_source: Option<&Exchange>, now: Time) -> bool {
+        let has_trial = slow_source.is_some_and(|source| self.rival_of(source).is_some());
+        if has_trial {
+            return true;
+        }
+
+        let mut exchanges = self.exchanges.values();
+        exchanges.any(|exchange| exchange.is_worth_waiting_for(now))
+    }
+
+    /// The exchange with the earliest request among those that deliver, if it is slow.
     fn slow_source(&self, now: Time) -> Option<&Exchange> {
-        let delivering = self
-            .exchanges
+        self.exchanges
             .values()
-            .filter(|exchange| exchange.delivers(now));
-        delivering
+            .filter(|exchange| exchange.delivers(now))
             .min_by_key(|exchange| exchange.asked)
-            .filter(|first| first.rate(now) < WAIT_FOR_RATE)
+            .filter(|earliest| earliest.rate(now) < WAIT_FOR_RATE)
     }
 
     /// An exchange that is on trial against a slow one.
     fn rival_of(&self, source: &Exchange) -> Option<&Exchange> {
-        let mut others = self
-            .exchanges
+        self.exchanges
             .values()
-            .filter(|exchange| exchange.stream != source.stream);
-        others.find(|exchange| exchange.asked >= source.asked && !exchange.heard_all)
+            .filter(|other| other.stream != source.stream)
+            .find(|other| other.asked >= source.asked && !other.heard_all)
     }
 
     /// Aborts one of two exchanges that fetch the same records, once the trial is over.
@@ -148,6 +149,7 @@ impl PushPull {
         if self.exchanges.len() < 2 {
             return;
         }
+
         let Some(source) = self.slow_source(now) else {
             return;
         };
@@ -157,10 +159,12 @@ impl PushPull {
         if rival.fetched_for(now) < TRIAL {
             return;
         }
+
         let is_faster = rival.rate(now) > WAIT_FOR_RATE.min(2 * source.rate(now));
         let source_stream = source.stream;
         let rival_stream = rival.stream;
         let age = source.fetched_for(now);
+
         if rival.delivers(now) && (is_faster || age >= TURN) {
             // An abort must not waste more of a frame than the rival has made up for.
             if rival.progress.received() > source.progress.partial {
@@ -168,15 +172,17 @@ impl PushPull {
             }
             return;
         }
-        // Also if the rival has delivered nothing: a full queue may have dropped its first packets.
+
+        // The rival has lost, even if it has delivered nothing: a full queue may have dropped its
+        // first packets.
         if let Some(source) = self.exchanges.get_mut(&source_stream) {
             source.progress.next_trial = Some(now + WAIT_MAX.min(age * PAUSE_FACTOR));
         }
         self.refuse(io, rival_stream);
     }
 
-    /// Notes that a peer's delta is complete. Aborts the slow exchanges that would hold up the
-    /// initial sync with the records that it has brought.
+    /// Marks a peer's delta as complete. Aborts the slow exchanges that would delay the initial
+    /// sync with the records that this delta has already delivered.
     pub(super) fn on_delta_complete(
         &mut self,
         cx: &mut Context,
@@ -187,39 +193,44 @@ impl PushPull {
             return;
         };
         complete.heard_all = true;
+
         let delta_len = complete.progress.received();
         if delta_len < TRANSFER_MIN || is_synced {
             return;
         }
-        let is_slow = |exchange: &Exchange| {
-            exchange.awaits_delta() && exchange.rate(cx.now.time) < WAIT_FOR_RATE
-        };
-        for slow_stream in self
-            .streams_where(|exchange| is_slow(exchange) && exchange.progress.partial < delta_len)
-        {
+
+        let slow_streams = self.streams_where(|other| {
+            let is_slow = other.awaits_delta() && other.rate(cx.now.time) < WAIT_FOR_RATE;
+            is_slow && other.progress.partial < delta_len
+        });
+        for slow_stream in slow_streams {
             self.refuse(&mut cx.io, slow_stream);
         }
     }
 
-    /// Aborts the oldest inbound exchange that must yield. One transfer is spared, since a frame
-    /// may take minutes on a slow link; the other place still changes hands.
+    /// Aborts the oldest inbound exchange that must yield, and returns whether there was one. One
+    /// transfer is exempt, since a frame may take minutes on a slow link; the other slot still goes
+    /// to a new peer.
     pub(super) fn end_longest(&mut self, cx: &mut Context) -> bool {
+        let now = cx.now.time;
         let inbound = self
             .exchanges
             .iter()
             .filter(|(_, exchange)| exchange.inbound);
-        let transfers = inbound
+
+        let exempt_stream = inbound
             .clone()
-            .filter(|(_, exchange)| exchange.transfers(cx.now.time));
-        let spared = transfers
+            .filter(|(_, exchange)| exchange.transfers(now))
             .min_by_key(|(_, exchange)| exchange.begun)
             .map(|(stream, _)| stream);
-        let long = inbound.filter(|(stream, exchange)| {
-            Some(*stream) != spared && cx.now.time.since(exchange.begun) >= YIELDS
-        });
-        let Some((&stream, _)) = long.min_by_key(|(_, exchange)| exchange.begun) else {
+        let oldest = inbound
+            .filter(|(stream, _)| Some(*stream) != exempt_stream)
+            .filter(|(_, exchange)| now.since(exchange.begun) >= YIELDS)
+            .min_by_key(|(_, exchange)| exchange.begun);
+        let Some((&stream, _)) = oldest else {
             return false;
         };
+
         self.refuse(&mut cx.io, stream);
         true
     }
@@ -235,10 +246,13 @@ impl Exchange {
         if !self.awaits_delta() {
             return false;
         }
+
         let elapsed = self.fetched_for(now);
-        let due =
-            u128::from(WAIT_FOR_RATE) * elapsed.saturating_sub(WAIT_FOR_FIRST).as_millis() / 1_000;
-        elapsed < WAIT_MAX && self.progress.received() as u128 >= due || self.has_won_trial(now)
+        let expected_ms = elapsed.saturating_sub(WAIT_FOR_FIRST).as_millis();
+        let expected_bytes = u128::from(WAIT_FOR_RATE) * expected_ms / 1_000;
+        let is_on_schedule =
+            elapsed < WAIT_MAX && self.progress.received() as u128 >= expected_bytes;
+        is_on_schedule || self.has_won_trial(now)
     }
 
     fn has_won_trial(&self, now: Time) -> bool {
@@ -248,31 +262,32 @@ impl Exchange {
     /// Whether a long delta is arriving. No rate is required, since a divided link is to be
     /// recognised too.
     fn delivers(&self, now: Time) -> bool {
-        (self.progress.partial > 0 || self.progress.whole >= TRANSFER_MIN)
-            && self.awaits_delta()
-            && self
-                .progress
-                .received_at
-                .is_some_and(|at| now.since(at) < QUIET)
+        let is_long = self.progress.partial > 0 || self.progress.whole >= TRANSFER_MIN;
+        is_long && self.awaits_delta() && is_recent(self.progress.received_at, now)
     }
 
     /// Whether a long delta is moving in either direction.
     fn transfers(&self, now: Time) -> bool {
-        self.delivers(now)
-            || self
-                .progress
-                .sending_at
-                .is_some_and(|at| now.since(at) < QUIET)
+        self.delivers(now) || is_recent(self.progress.sending_at, now)
     }
 
     fn fetched_for(&self, now: Time) -> Duration {
-        self.asked.map_or(Duration::ZERO, |asked| now.since(asked))
+        match self.asked {
+            Some(requested_at) => now.since(requested_at),
+            None => Duration::ZERO,
+        }
     }
 
     /// The bytes per second received since the wants were sent; 0 before.
     fn rate(&self, now: Time) -> u64 {
-        let rate = (self.progress.received() as u128 * 1_000)
-            .checked_div(self.fetched_for(now).as_millis());
-        rate.map_or(0, |rate| u64::try_from(rate).unwrap_or(u64::MAX))
+        let received = self.progress.received() as u128;
+        let elapsed_ms = self.fetched_for(now).as_millis();
+        let rate = (received * 1_000).checked_div(elapsed_ms).unwrap_or(0);
+        u64::try_from(rate).unwrap_or(u64::MAX)
     }
+}
+
+/// Whether bytes last moved so recently that the transfer does not count as stopped.
+fn is_recent(moved_at: Option<Time>, now: Time) -> bool {
+    moved_at.is_some_and(|moved_at| now.since(moved_at) < QUIET)
 }

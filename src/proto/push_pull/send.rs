@@ -6,13 +6,13 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 
 use super::{Exchange, JOIN_RETRY, PushPull, divergence::add_leases, restart_stall_timer};
-use crate::proto::{Context, Io, Member, Output, Protocol, Store, Timer};
+use crate::StateType;
+use crate::proto::{Context, Io, Output, Protocol, Store, Timer};
 use crate::util::cold::ColdSort as _;
 use crate::wire::{ExchangeOpen, MoreTypes, Packet, StreamId, SyncStatus, WallClock, kind, limits};
-use crate::{NodeId, StateType};
 
-/// The most frames in flight per exchange. It bounds what the transport buffers; the rest of a
-/// delta is not built yet.
+/// The maximum number of frames in flight per exchange. It bounds what the transport buffers; the
+/// rest of a delta is not built yet.
 const FRAMES_AHEAD: usize = 4;
 
 /// This side's frames of an exchange.
@@ -26,7 +26,7 @@ pub(super) struct SendWindow {
     sent: usize,
 }
 
-/// This side's half of an exchange.
+/// The state of this side's half of an exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum Half {
     #[default]
@@ -37,15 +37,14 @@ enum Half {
 }
 
 impl Exchange {
-    /// Queues a frame until the transport has room.
+    /// Queues a frame until the transport has capacity.
     pub(super) fn frame(&mut self, cx: &mut Context, packet: Packet) {
-        self.window
-            .queue
-            .push_back(cx.with_version(&self.peer, packet).into_bytes());
+        let bytes = cx.with_version(&self.peer, packet).into_bytes();
+        self.window.queue.push_back(bytes);
         self.send_queued(&mut cx.io);
     }
 
-    /// Fills the room that a sent frame has left in the window.
+    /// Refills the window after a frame has been sent.
     pub(super) fn on_frame_sent(&mut self, io: &mut Io) {
         self.window.ahead = self.window.ahead.saturating_sub(1);
         self.send_queued(io);
@@ -63,6 +62,7 @@ impl Exchange {
             {
                 window.sent += bytes.len();
             }
+
             io.outputs.push_back(Output::Frame {
                 stream: self.stream,
                 bytes,
@@ -89,6 +89,7 @@ impl Exchange {
             self.frame(cx, packet);
             self.window.half = Half::Sent;
         }
+
         for packet in frames {
             self.frame(cx, packet);
         }
@@ -104,6 +105,12 @@ impl Exchange {
     fn is_complete(&self) -> bool {
         self.window.half != Half::Sending && self.heard_all && self.window.queue.is_empty()
     }
+
+    /// Whether this node has refused any of the peer's records of a type.
+    fn has_refused(&self, state_type: &StateType) -> bool {
+        let mut entry_keys = self.refused.keys();
+        entry_keys.any(|(refused_type, ..)| refused_type == state_type)
+    }
 }
 
 impl PushPull {
@@ -112,11 +119,13 @@ impl PushPull {
         if !self.exchanges.get(&stream)?.is_complete() {
             return None;
         }
+
         let exchange = self.remove(io, stream)?;
         if exchange.window.half != Half::Ended {
             // The peer finished before this side sent its wants.
             io.outputs.push_back(Output::Finish { stream });
         }
+
         io.counters.exchanges_completed += 1;
         Some(exchange)
     }
@@ -129,6 +138,7 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return;
         };
+
         let mut packet = opening(&self.store, self.cx.members.hash());
         if !self.sync_state.is_synced() {
             packet.push(kind::SYNCED, &SyncStatus { synced: false });
@@ -137,24 +147,22 @@ impl Protocol {
             exchange.announced_backlog = true;
             packet.push_raw(kind::BACKLOG, &[]);
         }
+
         self.retirement.add_absence(&self.store, &mut packet, now);
         self.lists.add_heads(&mut packet);
         self.restored.writes.add_collected(&mut packet);
+
         exchange.announced_past = self.restored.file.has_past(&self.sync_state);
         if exchange.announced_past {
-            let retired =
-                self.restored
-                    .file
-                    .retired(&self.cx.io, &self.store, &self.sync_state, now);
+            let state_file = &mut self.restored.file;
+            let retired = state_file.retired(&self.cx.io, &self.store, &self.sync_state, now);
             packet.push(kind::RETIRED, &retired);
         }
+
         add_leases(&self.store, &mut packet, now);
-        packet.push(
-            kind::WALL_CLOCK,
-            &WallClock {
-                wall_ms: now.wall_ms,
-            },
-        );
+        let wall_ms = now.wall_ms;
+        packet.push(kind::WALL_CLOCK, &WallClock { wall_ms });
+
         exchange.frame(&mut self.cx, packet);
         restart_stall_timer(&mut self.cx, stream);
     }
@@ -163,11 +171,15 @@ impl Protocol {
     /// frame resumes this.
     pub(super) fn send_delta(&mut self, stream: StreamId) {
         let signed_before = self.cx.io.counters.records_signed;
-        while let Some(exchange) = self.sync.exchanges.get_mut(&stream)
-            && exchange.has_room_for_slice()
-            && self.cx.io.counters.records_signed == signed_before
-            && let Some(mut plan) = exchange.plan.take()
-        {
+        while let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
+            let has_signed = self.cx.io.counters.records_signed != signed_before;
+            if !exchange.has_room_for_slice() || has_signed {
+                break;
+            }
+            let Some(mut plan) = exchange.plan.take() else {
+                break;
+            };
+
             let peer = exchange.peer.clone();
             let frames = self.next_frames(&peer, &mut plan);
             if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
@@ -175,6 +187,7 @@ impl Protocol {
                 exchange.send_slice(&mut self.cx, frames);
             }
         }
+
         self.end_if_complete(stream);
     }
 
@@ -183,6 +196,7 @@ impl Protocol {
         let Some(mut exchange) = self.sync.take_complete(&mut self.cx.io, stream) else {
             return;
         };
+
         #[cfg(feature = "metrics")]
         crate::proto::Sample::Exchange {
             took: now.time.since(exchange.begun),
@@ -190,64 +204,65 @@ impl Protocol {
             received: exchange.brought,
         }
         .keep_in(&mut self.samples);
+
         self.drop_future_entries(&exchange);
-        if self.sync.divergence.take_follow_up(&exchange.peer, now) {
+        let needs_follow_up = self.sync.divergence.take_follow_up(&exchange.peer, now);
+        if needs_follow_up {
             self.begin_exchange(&exchange.peer);
         }
+
         let has_state = !exchange.is_withheld();
         if has_state && let Some(memory) = &exchange.memory {
-            let is_refused = |state_type: &StateType| {
-                exchange
-                    .refused
-                    .keys()
-                    .any(|(refused, ..)| refused == state_type)
-            };
             self.adopt_memory(memory, |core, state_type| {
-                core.cx.signs_alike(state_type, &exchange.peer) && !is_refused(state_type)
+                core.cx.signs_alike(state_type, &exchange.peer) && !exchange.has_refused(state_type)
             });
         }
-        let refused = std::mem::take(&mut exchange.refused_orders);
-        let lacks_orders = refused.is_visible() && !exchange.unsynced;
+
+        let is_peer_synced = !exchange.unsynced;
+        let refused_orders = std::mem::take(&mut exchange.refused_orders);
+        let is_missing_orders = refused_orders.is_visible() && is_peer_synced;
         if self.cx.config.roles.is_enforcing()
-            && let Some(asked) = exchange.asked
+            && let Some(requested_at) = exchange.asked
         {
-            self.take_ballot(&exchange.peer, refused, asked, !exchange.unsynced);
+            self.take_ballot(&exchange.peer, refused_orders, requested_at, is_peer_synced);
         }
+
+        let bootstrap = &mut self.bootstrap;
         let is_progress = if !has_state || self.sync_state.is_synced() {
             false
-        } else if lacks_orders {
-            self.bootstrap
-                .note_refused_orders(&mut self.cx, exchange.peer)
+        } else if is_missing_orders {
+            bootstrap.note_refused_orders(&mut self.cx, exchange.peer)
         } else {
-            self.bootstrap
-                .note_exchange(exchange.peer, !exchange.unsynced)
+            bootstrap.note_exchange(exchange.peer, is_peer_synced)
         };
         self.check_synced();
+
         if exchange.is_covered {
-            // Or slower peers and this node would return entries to each other for ever.
+            // Otherwise slower peers and this node would return entries to each other indefinitely.
             self.retire_epochs();
         }
-        if !exchange.unsynced {
-            self.restored.file.note_up_to_date(
-                &mut self.retirement,
-                &self.store,
-                &self.sync_state,
-                now,
-            );
+
+        if is_peer_synced {
+            let state_file = &mut self.restored.file;
+            state_file.note_up_to_date(&mut self.retirement, &self.store, &self.sync_state, now);
             self.adopt_records();
         }
+
         if !self.sync_state.is_synced() {
-            // Try new peers at once, and the others later, when they may be synced.
-            let is_new = |(id, member): (&NodeId, &Member)| {
-                member.is_live() && !self.bootstrap.has_exchanged(id)
-            };
-            let wait = if is_progress && self.cx.members.others().any(is_new) {
+            // Try new peers immediately, and the others later, when they may be synced.
+            let delay = if is_progress && self.has_untried_peer() {
                 Duration::ZERO
             } else {
                 JOIN_RETRY
             };
-            self.cx.io.timers.set_by(Timer::PushPull, now.time + wait);
+            self.cx.io.timers.set_by(Timer::PushPull, now.time + delay);
         }
+    }
+
+    /// Whether a live member has yet to complete an exchange for the initial sync.
+    fn has_untried_peer(&self) -> bool {
+        let mut others = self.cx.members.others();
+        others.any(|(id, member)| member.is_live() && !self.bootstrap.has_exchanged(id))
     }
 }
 
@@ -258,17 +273,20 @@ fn opening(store: &Store, members_hash: u64) -> Packet {
         // A release up to 0.1.3 reads only the first list.
         stored_types.cold_sort_by_key(|state_type| !state_type.is_built_in());
     }
+
     let mut types: Vec<_> = stored_types
         .iter()
         .map(|state_type| (state_type.into(), store.digest(state_type)))
         .collect();
     let more_types = types.split_off(types.len().min(limits::TYPES_MAX));
+
     let open = ExchangeOpen {
         clock: store.clock(),
         members: members_hash,
         types,
         disabled: store.disabled_types(),
     };
+
     let mut packet = Packet::of(kind::OPEN, &open);
     if !more_types.is_empty() {
         packet.push(kind::MORE_TYPES, &MoreTypes { types: more_types });

@@ -1,5 +1,5 @@
-//! Asks a peer for its delta: the version vectors of the types whose digests differ, and for a full
-//! comparison the stored dots. Also collects the peer's wants, within limits.
+//! Requests a peer's delta by sending the version vectors of the types whose digests differ, and
+//! for a full comparison the stored dots. Also collects the peer's wants, within limits.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +11,13 @@ use crate::proto::{Context, EntryKey, Protocol, Ranges, Store, Vector, store::Bl
 use crate::wire::{DotSums, Dots, Malformed, Packet, StreamId, Wants, kind, limits};
 use crate::{NodeId, StateType, util::cold::ColdSort as _};
 
-/// The most vector entries per frame, each up to about 250 bytes plus its ranges.
+/// The maximum number of vector entries per frame, each up to about 250 bytes plus its ranges.
 const ENTRIES_PER_FRAME: usize = 512;
 /// The number of ranges, each up to 19 bytes, at which a frame is full.
 const RANGES_PER_FRAME: usize = 16_384;
 /// Longer entries are split, so that one more always fits in a nearly full frame.
 pub(super) const RANGES_PER_ENTRY: usize = 16_384;
-/// The most ranges and hashes accepted per exchange, in all its entries.
+/// The maximum number of ranges and hashes accepted per exchange, in all its entries.
 const RANGES_MAX: usize = 3 << 19;
 /// A quarter of the limit, less a margin for split entries: vectors use two, stored dots and their
 /// hashes one each.
@@ -39,6 +39,38 @@ impl PeerWants {
     pub(super) fn take(&mut self) -> Wants {
         std::mem::take(&mut self.wants)
     }
+
+    fn extend(&mut self, frame: Wants) {
+        let entries = frame.vectors.iter().chain(&frame.held);
+        let range_count: usize = entries.map(|dots| dots.ranges.len()).sum();
+        let hash_count: usize = frame.sums.iter().map(|entry| entry.blocks.len()).sum();
+        self.ranges += range_count + hash_count;
+        self.digests += frame.digests.len();
+
+        let wants = &mut self.wants;
+        wants.types.extend(frame.types);
+        wants.compared.extend(frame.compared);
+        wants.vectors.extend(frame.vectors);
+        wants.stays.extend(frame.stays);
+        wants.held.extend(frame.held);
+        wants.sums.extend(frame.sums);
+        if let Some(rows) = frame.members {
+            wants.members.get_or_insert_default().extend(rows);
+        }
+    }
+
+    fn exceeds_limits(&self) -> bool {
+        let wants = &self.wants;
+        let listed_types = wants.types.len().max(wants.compared.len());
+        let type_count = listed_types.max(self.digests);
+        let entry_count = wants.vectors.len() + wants.held.len() + wants.sums.len();
+        let row_count = wants.members.as_ref().map_or(0, Vec::len);
+
+        type_count > limits::ALL_TYPES_MAX
+            || entry_count > ENTRIES_MAX
+            || self.ranges > RANGES_MAX
+            || row_count > MEMBERS_MAX
+    }
 }
 
 impl Protocol {
@@ -47,73 +79,51 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get(&stream) else {
             return;
         };
-        let disabled = self
-            .cx
-            .members
-            .get(&exchange.peer)
-            .map(|member| &member.notes().disabled);
-        let orphans = &self.guard.orphans;
-        // The peer may have a valid signature for an orphan. A joiner's first peer can choose which
-        // orders to withhold, and so can make its digest match.
-        let is_doubted = |state_type: &StateType| {
-            orphans.of_type(state_type).is_some()
-                || self.cx.config.roles.enforces(state_type.as_str())
-                    && !self.sync_state.is_synced()
-        };
-        let mut types = exchange.differing_types(&self.store, &self.restored.guesses, is_doubted);
-        types.retain(|state_type| {
-            disabled.is_none_or(|disabled| !disabled.contains(state_type))
-                && self.cx.signs_alike(state_type, &exchange.peer)
-                && !self.sync_state.is_purging(state_type)
-        });
+        let types = self.types_to_request(exchange);
+
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return;
         };
         let store = &self.store;
-        exchange.asked = Some(self.cx.io.entered);
+        let now = self.cx.io.entered;
+        exchange.asked = Some(now);
         exchange.progress.note_asked();
-        let members_differ = exchange
-            .opened
-            .as_ref()
-            .is_some_and(|open| open.members != self.cx.members.hash());
+
+        let opening = exchange.opened.as_ref();
+        let members_differ = opening.is_some_and(|open| open.members != self.cx.members.hash());
         if members_differ && !exchange.sent_rows {
             exchange.send_rows(&mut self.cx);
         }
-        let vector = |state_type: &StateType| {
-            if self.cx.config.roles.enforces(state_type.as_str()) {
+
+        let mut vectors = Vec::with_capacity(types.len());
+        for state_type in &types {
+            let is_enforced = self.cx.config.roles.enforces(state_type.as_str());
+            let mut vector = if is_enforced {
                 store.held_dots(state_type)
             } else {
                 store.vector(state_type)
+            };
+
+            if !is_enforced {
+                let guessed_dots = self.restored.guesses.dots(state_type);
+                exchange.ask_again_for(guessed_dots, state_type, &mut vector);
             }
-        };
-        let mut vectors: Vec<_> = types
-            .iter()
-            .map(|state_type| (state_type.clone(), vector(state_type)))
-            .collect();
-        for (state_type, vector) in &mut vectors {
-            if !self.cx.config.roles.enforces(state_type.as_str()) {
-                exchange.ask_again_for(self.restored.guesses.dots(state_type), state_type, vector);
-            }
-            exchange.ask_again_for(
-                orphans.of_type(state_type).cloned().unwrap_or_default(),
-                state_type,
-                vector,
-            );
+            let orphans = self.guard.orphans.of_type(state_type);
+            let orphan_dots = orphans.cloned().unwrap_or_default();
+            exchange.ask_again_for(orphan_dots, state_type, &mut vector);
+
+            vectors.push((state_type.clone(), vector));
         }
         exchange.send_vectors(&mut self.cx, store, &self.unknown, vectors);
-        let mut compared = self.sync.divergence.begin_to_compare(
-            exchange,
-            &self.cx.members,
-            &types,
-            self.cx.io.entered,
-        );
+
+        let divergence = &mut self.sync.divergence;
+        let mut compared = divergence.begin_to_compare(exchange, &self.cx.members, &types, now);
         exchange.send_holdings(&mut self.cx, store, &mut compared);
+
+        let digests = types.iter().map(|state_type| store.digest(state_type));
         let wants = Wants {
             types: types.iter().map(Into::into).collect(),
-            digests: types
-                .iter()
-                .map(|state_type| store.digest(state_type))
-                .collect(),
+            digests: digests.collect(),
             compared: compared.iter().map(Into::into).collect(),
             last: true,
             ..Wants::default()
@@ -121,39 +131,84 @@ impl Protocol {
         exchange.frame_wants(&mut self.cx, &wants);
         exchange.finish_if_sent(&mut self.cx.io);
     }
+
+    /// The types that differ, and that both sides can exchange now.
+    fn types_to_request(&self, exchange: &Exchange) -> Vec<StateType> {
+        let is_unverified = |state_type: &StateType| self.is_digest_insufficient(state_type);
+        let mut types =
+            exchange.differing_types(&self.store, &self.restored.guesses, is_unverified);
+
+        let member = self.cx.members.get(&exchange.peer);
+        let disabled = member.map(|member| &member.notes().disabled);
+        types.retain(|state_type| {
+            let is_enabled_at_peer = disabled.is_none_or(|disabled| !disabled.contains(state_type));
+            is_enabled_at_peer
+                && self.cx.signs_alike(state_type, &exchange.peer)
+                && !self.sync_state.is_purging(state_type)
+        });
+
+        types
+    }
+
+    /// Whether a type must be requested even if the digests are equal.
+    fn is_digest_insufficient(&self, state_type: &StateType) -> bool {
+        // The peer may have a valid signature for an orphan.
+        if self.guard.orphans.of_type(state_type).is_some() {
+            return true;
+        }
+
+        // A joiner's first peer can choose which orders to withhold, and so can make its digest
+        // match.
+        self.cx.config.roles.enforces(state_type.as_str()) && !self.sync_state.is_synced()
+    }
 }
 
 impl Exchange {
-    /// The types, local or the peer's, in which the peer may have something that this node lacks.
+    /// The types, local or the peer's, for which the peer may have data that this node is missing.
     fn differing_types(
         &self,
         store: &Store,
         guesses: &ExpiryGuesses,
         is_unverified: impl Fn(&StateType) -> bool,
     ) -> Vec<StateType> {
-        let digests = self.opened.iter().flat_map(|open| &open.types);
-        let theirs: BTreeMap<_, _> = digests
-            .map(|(name, digest)| (StateType::from(name), *digest))
-            .collect();
+        let peer_digests = self.peer_digests();
+
         let mut types = store.types();
-        let new = theirs
-            .keys()
-            .filter(|state_type| !store.has_type(state_type) && store.is_kept(state_type));
-        let (built_in, others): (Vec<_>, Vec<_>) = new.cloned().partition(StateType::is_built_in);
-        types.extend(built_in);
-        // Stay within the type limit, since the peer may have invented types.
-        types.extend(others.into_iter().take(store.room_for_types()));
+        add_acceptable_new_types(&mut types, store, &peer_digests);
+
         types.retain(|state_type| {
-            store.digest(state_type) != theirs.get(state_type).copied().unwrap_or(0)
-                || is_unverified(state_type)
-                || self.comparison.has_differing_leases(state_type)
-                || !self.unsynced && theirs.contains_key(state_type) && guesses.has_type(state_type)
+            let peer_digest = peer_digests.get(state_type).copied();
+            if store.digest(state_type) != peer_digest.unwrap_or(0) {
+                return true;
+            }
+
+            // Equal digests can hide a missing signature, a withheld order or another lease.
+            if is_unverified(state_type) || self.comparison.has_differing_leases(state_type) {
+                return true;
+            }
+
+            // Only a synced peer can correct the expiry times that a restart has guessed.
+            !self.unsynced && peer_digest.is_some() && guesses.has_type(state_type)
         });
-        // Only a peer that has listed more types is known to accept more.
-        if types.len() > limits::TYPES_MAX && theirs.len() <= limits::TYPES_MAX {
-            types.retain(|state_type| theirs.contains_key(state_type));
+
+        // Old releases refuse a longer list. A peer that has sent one is known to accept one.
+        let peer_accepts_long_list = peer_digests.len() > limits::TYPES_MAX;
+        if types.len() > limits::TYPES_MAX && !peer_accepts_long_list {
+            types.retain(|state_type| peer_digests.contains_key(state_type));
         }
+
         types
+    }
+
+    fn peer_digests(&self) -> BTreeMap<StateType, u64> {
+        let Some(open) = &self.opened else {
+            return BTreeMap::new();
+        };
+
+        open.types
+            .iter()
+            .map(|(name, digest)| (StateType::from(name), *digest))
+            .collect()
     }
 
     /// Sends version vectors, each entry with the hash of its stored records.
@@ -164,29 +219,24 @@ impl Exchange {
         unknown_roots: &UnknownRoots,
         mut vectors: Vec<(StateType, Vector)>,
     ) {
-        let refused = self.spare_refused(unknown_roots, &mut vectors);
-        let stays = |dots: &Dots| {
-            let entry_key = dots.entry_key();
-            refused
-                .get(&entry_key)
-                .copied()
-                .unwrap_or_else(|| store.stays(&entry_key.0, &entry_key.1, entry_key.2))
-        };
+        let peer_hashes = self.spare_refused(unknown_roots, &mut vectors);
+
         for vectors in frames_of_dots(vectors, 2 * ENTRIES_SENT) {
-            let stays = vectors.iter().map(stays).collect();
-            self.frame_wants(
-                cx,
-                &Wants {
-                    vectors,
-                    stays,
-                    ..Wants::default()
-                },
-            );
+            let permanent_hashes = vectors
+                .iter()
+                .map(|dots| hash_to_send(store, &peer_hashes, dots))
+                .collect();
+            let wants = Wants {
+                vectors,
+                stays: permanent_hashes,
+                ..Wants::default()
+            };
+            self.frame_wants(cx, &wants);
         }
     }
 
     /// Presents unverifiable records from this peer as known, under the peer's own hash, so that it
-    /// does not resend them in every exchange. Locally they stay unknown.
+    /// does not resend them in every exchange. Locally they stay unknown. Returns those hashes.
     fn spare_refused(
         &mut self,
         unknown_roots: &UnknownRoots,
@@ -199,62 +249,64 @@ impl Exchange {
             if self.refusals + dots.len() > REFUSED_MAX / 2 {
                 continue;
             }
-            let Some((_, vector)) = vectors
-                .iter_mut()
-                .find(|(state_type, _)| *state_type == entry_key.0)
-            else {
+
+            let (state_type, source, epoch) = entry_key;
+            let requested = vectors.iter_mut().find(|(listed, _)| listed == state_type);
+            let Some((_, vector)) = requested else {
                 continue;
             };
-            vector
-                .entry((entry_key.1.clone(), entry_key.2))
-                .or_default()
-                .union(dots);
+
+            let known_dots = vector.entry((source.clone(), *epoch)).or_default();
+            known_dots.union(dots);
             self.note_refused(entry_key.clone(), dots);
             peer_hashes.insert(entry_key.clone(), peer_hash);
         }
+
         peer_hashes
     }
 
     /// Sends the stored dots and block hashes of the types to compare. Drops the types of registers
     /// that do not fit.
     fn send_holdings(&mut self, cx: &mut Context, store: &Store, compared: &mut Vec<StateType>) {
-        let mut held = Vec::new();
-        let mut sums = Vec::new();
-        let mut entries = 0;
-        let mut ranges = 0;
+        let mut vectors = Vec::new();
+        let mut block_hashes = Vec::new();
+        let mut total_entries = 0;
+        let mut total_ranges = 0;
+
         compared.cold_sort_by_key(|state_type| !state_type.is_per_node());
         for state_type in std::mem::take(compared) {
-            let holdings = store.holdings(&state_type);
-            let more: usize = holdings.dots.values().map(Ranges::len).sum();
+            let stored = store.holdings(&state_type);
+            let entry_count = stored.dots.len();
+            let range_count: usize = stored.dots.values().map(Ranges::len).sum();
+
             // If a list of registers were truncated, the peer would take the rest as withdrawn.
-            let fits =
-                entries + holdings.dots.len() <= ENTRIES_SENT && ranges + more <= RANGES_SENT;
-            if state_type.is_per_node() && !fits {
+            let entries_fit = total_entries + entry_count <= ENTRIES_SENT;
+            let ranges_fit = total_ranges + range_count <= RANGES_SENT;
+            if state_type.is_per_node() && !(entries_fit && ranges_fit) {
                 continue;
             }
-            entries += holdings.dots.len();
-            ranges += more;
-            held.push((state_type.clone(), holdings.dots));
-            sums.push((state_type.clone(), holdings.sums));
+
+            total_entries += entry_count;
+            total_ranges += range_count;
+            vectors.push((state_type.clone(), stored.dots));
+            block_hashes.push((state_type.clone(), stored.sums));
             compared.push(state_type);
         }
-        for held in frames_of_dots(held, ENTRIES_SENT) {
-            self.frame_wants(
-                cx,
-                &Wants {
-                    held,
-                    ..Wants::default()
-                },
-            );
+
+        for frame in frames_of_dots(vectors, ENTRIES_SENT) {
+            let wants = Wants {
+                held: frame,
+                ..Wants::default()
+            };
+            self.frame_wants(cx, &wants);
         }
-        for sums in frames_of_sums(sums) {
-            self.frame_wants(
-                cx,
-                &Wants {
-                    sums,
-                    ..Wants::default()
-                },
-            );
+
+        for frame in frames_of_sums(block_hashes) {
+            let wants = Wants {
+                sums: frame,
+                ..Wants::default()
+            };
+            self.frame_wants(cx, &wants);
         }
     }
 
@@ -274,47 +326,52 @@ impl Exchange {
         if wants.vectors.len() != wants.stays.len() {
             return Err(Malformed("vectors without the hashes of what is held"));
         }
-        unknown_roots.note_stays(&self.peer, &wants);
 
-        let ranges: usize = wants
-            .vectors
-            .iter()
-            .chain(&wants.held)
-            .map(|dots| dots.ranges.len())
-            .sum();
-        let sums: usize = wants.sums.iter().map(|sums| sums.blocks.len()).sum();
-        let theirs = &mut self.theirs.wants;
-        theirs.types.extend(wants.types);
-        self.theirs.digests += wants.digests.len();
-        theirs.compared.extend(wants.compared);
-        theirs.vectors.extend(wants.vectors);
-        theirs.stays.extend(wants.stays);
-        theirs.held.extend(wants.held);
-        theirs.sums.extend(wants.sums);
-        if let Some(rows) = wants.members {
-            self.rows
-                .extend(rows.iter().map(|row| (row.node_id.clone(), row.clone())));
-            theirs.members.get_or_insert_default().extend(rows);
+        unknown_roots.note_stays(&self.peer, &wants);
+        for row in wants.members.iter().flatten() {
+            self.rows.insert(row.node_id.clone(), row.clone());
         }
-        let rows = theirs.members.as_ref().map_or(0, Vec::len);
-        self.theirs.ranges += ranges + sums;
-        let entries = theirs.vectors.len() + theirs.held.len() + theirs.sums.len();
-        let types = theirs
-            .types
-            .len()
-            .max(self.theirs.digests)
-            .max(theirs.compared.len());
-        let vectors = entries > ENTRIES_MAX || self.theirs.ranges > RANGES_MAX;
-        if types > limits::ALL_TYPES_MAX || vectors || rows > MEMBERS_MAX {
+
+        self.theirs.extend(wants);
+        if self.theirs.exceeds_limits() {
             return Err(Malformed(
                 "wants of more types, sources or members than a cluster may have",
             ));
         }
+
         Ok(())
     }
 }
 
-/// Whether the stored dots in a peer's wants stay below the limits at which it cuts them short.
+/// Appends the peer's types that this node does not store yet, and would accept.
+fn add_acceptable_new_types(
+    types: &mut Vec<StateType>,
+    store: &Store,
+    peer_digests: &BTreeMap<StateType, u64>,
+) {
+    let (built_in, user_defined): (Vec<_>, Vec<_>) = peer_digests
+        .keys()
+        .filter(|state_type| !store.has_type(state_type) && store.is_kept(state_type))
+        .cloned()
+        .partition(StateType::is_built_in);
+
+    // A peer can invent types, so only the built-in ones are exempt from the limit.
+    types.extend(built_in);
+    types.extend(user_defined.into_iter().take(store.room_for_types()));
+}
+
+/// The hash of an entry's permanent records, or the peer's own hash if this node has refused some.
+fn hash_to_send(store: &Store, peer_hashes: &BTreeMap<EntryKey, u64>, dots: &Dots) -> u64 {
+    let entry_key = dots.entry_key();
+    if let Some(&peer_hash) = peer_hashes.get(&entry_key) {
+        return peer_hash;
+    }
+
+    let (state_type, source, epoch) = &entry_key;
+    store.stays(state_type, source, *epoch)
+}
+
+/// Whether the stored dots in a peer's wants stay below the limits at which it truncates them.
 pub(super) fn lists_all_held(wants: &Wants) -> bool {
     let ranges: usize = wants.held.iter().map(|dots| dots.ranges.len()).sum();
     wants.held.len() < ENTRIES_SENT && ranges < RANGES_SENT
@@ -331,6 +388,7 @@ fn frames_of_dots(
         .flat_map(entries)
         .take(max_entries)
         .map(|(key, dots)| (key, dots.to_wire()));
+
     cut_into_frames(lists, RANGES_SENT, to_dots)
         .into_iter()
         .filter(|dots| !dots.is_empty())
@@ -340,22 +398,15 @@ fn frames_of_sums(block_hashes: Vec<(StateType, BlockSums)>) -> impl Iterator<It
     let lists = block_hashes
         .into_iter()
         .flat_map(entries)
-        .map(|(key, block_hashes)| (key, block_hashes.into_iter().collect()));
-    let frames = cut_into_frames(lists, RANGES_SENT, |(state_type, source, epoch), blocks| {
-        DotSums {
-            state_type: state_type.into(),
-            source: source.clone(),
-            epoch: *epoch,
-            blocks,
-        }
-    });
-    frames
+        .map(|(key, blocks)| (key, blocks.into_iter().collect()));
+
+    cut_into_frames(lists, RANGES_SENT, to_block_hashes)
         .into_iter()
-        .filter(|block_hashes| !block_hashes.is_empty())
+        .filter(|frame| !frame.is_empty())
 }
 
-/// Cuts per-source lists into entries and groups those into frames that stay below 1 MiB. Takes at
-/// most `room` list items in all. The last frame is never full and may be empty.
+/// Cuts per-source lists into entries and groups those into frames that stay below 1 MiB. At most
+/// `capacity` list items are included in all. The last frame is never full and may be empty.
 pub(super) fn cut_into_frames<E>(
     lists: impl Iterator<Item = (EntryKey, Vec<(u64, u64)>)>,
     mut capacity: usize,
@@ -367,6 +418,7 @@ pub(super) fn cut_into_frames<E>(
     for (key, mut list) in lists {
         list.truncate(capacity);
         capacity -= list.len();
+
         for chunk in list.chunks(RANGES_PER_ENTRY) {
             item_count += chunk.len();
             frame.push(make_entry(&key, chunk.to_vec()));
@@ -376,6 +428,7 @@ pub(super) fn cut_into_frames<E>(
             }
         }
     }
+
     frames.push(frame);
     frames
 }
@@ -390,4 +443,13 @@ pub(super) fn entries<V>(
 
 pub(super) fn to_dots((state_type, source, epoch): &EntryKey, ranges: Vec<(u64, u64)>) -> Dots {
     Dots::new(state_type, source, *epoch, ranges)
+}
+
+fn to_block_hashes((state_type, source, epoch): &EntryKey, blocks: Vec<(u64, u64)>) -> DotSums {
+    DotSums {
+        state_type: state_type.into(),
+        source: source.clone(),
+        epoch: *epoch,
+        blocks,
+    }
 }

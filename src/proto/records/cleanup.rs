@@ -6,21 +6,23 @@ use std::time::Duration;
 use super::deferred_writes::OldWrites;
 use crate::proto::{Context, Store, Timer, store::PAGE};
 
-/// The pause between two pages. Any pause ends the input, and a longer one would let writes outrun
-/// the cleanup.
+/// The interval between two pages. Any delay ends the input, and a longer one would let writes
+/// outrun the cleanup.
 pub(in crate::proto) const PAUSE: Duration = Duration::from_micros(1);
 
 /// Leaves the records that are still due after a page to the next input.
 pub(in crate::proto) fn pace_expiry(cx: &mut Context, store: &Store) {
-    if store.next_expiry().is_some_and(|at| at <= cx.now.time) {
+    let next_expiry = store.next_expiry();
+    if next_expiry.is_some_and(|expires_at| expires_at <= cx.now.time) {
         cx.io.timers.set(Timer::Expire, cx.now.time + PAUSE);
     }
 }
 
-/// Collects a page of tombstones, and plans the next if more may be due.
+/// Collects a page of tombstones, and schedules the next if more may be due.
 pub(in crate::proto) fn collect_page(cx: &mut Context, store: &mut Store, writes: &mut OldWrites) {
     let collected = store.collect(cx.now);
     writes.note_collected(store, &cx.members);
+
     if collected >= PAGE as usize {
         cx.io.timers.set_by(Timer::Purge, cx.now.time + PAUSE);
     }

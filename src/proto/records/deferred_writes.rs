@@ -1,11 +1,12 @@
-//! Decides on local writes that only the cluster's state can judge, and defers them until the
+//! Decides on local writes whose outcome depends on the cluster's state, and defers them until the
 //! initial sync.
 //!
-//! A record that the program stored for longer than tombstones last may have been deleted
-//! meanwhile. If the cluster lacks its key and has forgotten deletions of its type, it counts as
-//! deleted. A cluster that restarted as a whole has forgotten none, and takes everything back.
+//! A record that the application stored for longer than tombstones last may have been deleted
+//! meanwhile. If the cluster is missing its key and has forgotten deletions of its type, it counts
+//! as deleted. A cluster that restarted as a whole has forgotten none, and accepts everything
+//! again.
 //!
-//! A removal before the initial sync may mean a record that has not arrived yet.
+//! A removal before the initial sync may refer to a record that has not arrived yet.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,16 +17,18 @@ use crate::proto::{
 use crate::wire::{Collected, Packet, kind};
 use crate::{StateType, SyncableState, Value, util::small_map::SmallMap};
 
-/// Types are hashed into this many buckets, which bounds what is remembered of types that are gone.
+/// The number of buckets into which types are hashed. It bounds what is remembered of types that
+/// are gone.
 const BUCKETS: u16 = 4_096;
 /// Deferred writes performed at a time, which bounds how long the core is blocked.
 const PAGE_LEN: usize = 4_096;
-/// The pause between two pages, in which other work runs.
+/// The interval between two pages, in which other work runs.
 const PAUSE: Duration = Duration::from_millis(1);
-/// The most deferred writes at which a removal is still added. A node without peers may never be
-/// synced.
+/// The number of deferred writes from which no further removal is deferred. A node without peers
+/// may never be synced.
 const REMOVALS_MAX: usize = 65_536;
-/// 2025-01-01. A version below that time is the program's own count, not one of the version clock.
+/// 2025-01-01. A version below that time is the application's own count, not one of the version
+/// clock.
 const CLOCK_VERSIONS_FROM_MS: u64 = 1_735_689_600_000;
 
 #[derive(Clone, Debug, Default)]
@@ -38,7 +41,7 @@ pub(crate) struct OldWrites {
 
 /// Local writes.
 impl OldWrites {
-    /// Takes the records out of a batch that are deleted, or may be. Returns how many were
+    /// Removes the records from a batch that are deleted, or may be. Returns how many were
     /// deferred.
     pub(super) fn screen(
         &mut self,
@@ -48,34 +51,35 @@ impl OldWrites {
         states: &mut Vec<SyncableState>,
     ) -> usize {
         let cutoff_ms = store.tombstones_reach_ms(cx.now);
-        // Only its owner deletes a per-node record.
-        let is_old = |record: &mut SyncableState| {
-            is_before(record, cutoff_ms, cx.now)
-                && !record.deleted
-                && !record.state_type.is_per_node()
-        };
-        let old_records: Vec<_> = states.extract_if(.., is_old).collect();
+        let old_records: Vec<_> = states
+            .extract_if(.., |record| {
+                may_have_been_deleted(record, cutoff_ms, cx.now)
+            })
+            .collect();
         if old_records.is_empty() {
             return 0;
         }
+
         self.note_collected(store, &cx.members);
+
         let mut deferred_count = 0;
         for record in old_records {
-            if !sync.is_synced() || sync.is_purging(&record.state_type) {
-                if self.defer(record) {
-                    deferred_count += 1;
-                }
-            } else if store
-                .place_of(&record.state_type, &record.key, &record.source_node)
-                .is_none()
-                && self.has_forgotten(&cx.members, &record.state_type, cutoff_ms)
-            {
+            let state_type = &record.state_type;
+            if !sync.is_synced() || sync.is_purging(state_type) {
+                let is_deferred = self.defer(record);
+                deferred_count += usize::from(is_deferred);
+                continue;
+            }
+
+            let slot = store.place_of(state_type, &record.key, &record.source_node);
+            if slot.is_none() && self.has_forgotten(&cx.members, state_type, cutoff_ms) {
                 cx.io.counters.records_bygone += 1;
                 cx.io.outputs.push_back(Output::Apply(record.gone().into()));
             } else {
                 states.push(record);
             }
         }
+
         self.plan_deferred(cx, sync);
         deferred_count
     }
@@ -83,14 +87,14 @@ impl OldWrites {
     /// Returns `false` if an equal or later version is deferred already.
     fn defer(&mut self, record: SyncableState) -> bool {
         let key = (record.state_type.clone(), record.key.clone());
-        let wins = self
-            .deferred
-            .get(&key)
-            .is_none_or(|other| other.version < record.version);
-        if wins {
-            self.deferred.insert(key, record);
+        if let Some(deferred) = self.deferred.get(&key)
+            && deferred.version >= record.version
+        {
+            return false;
         }
-        wins
+
+        self.deferred.insert(key, record);
+        true
     }
 
     fn plan_deferred(&self, cx: &mut Context, sync: &SyncState) {
@@ -103,7 +107,7 @@ impl OldWrites {
 /// The types with forgotten deletions. This knowledge outlasts the version vector entries and the
 /// types themselves.
 impl OldWrites {
-    /// An epoch after `limit_ms` can only have lost the short-lived tombstones of expired records.
+    /// An epoch after `cutoff_ms` can only have lost the short-lived tombstones of expired records.
     fn has_forgotten(&self, members: &Members, state_type: &StateType, cutoff_ms: u64) -> bool {
         self.collected
             .get(&bucket(members, state_type))
@@ -111,30 +115,26 @@ impl OldWrites {
     }
 
     pub(in crate::proto) fn note_collected(&mut self, store: &Store, members: &Members) {
-        for state_type in store
-            .types()
-            .iter()
-            .filter(|state_type| !state_type.is_per_node())
-        {
-            if let Some(epoch) = store.oldest_collected(state_type) {
+        for state_type in &store.types() {
+            if !state_type.is_per_node()
+                && let Some(epoch) = store.oldest_collected(state_type)
+            {
                 self.note(bucket(members, state_type), epoch);
             }
         }
     }
 
     pub(in crate::proto) fn add_collected(&self, packet: &mut Packet) {
-        if !self.collected.is_empty() {
-            let buckets = self
-                .collected
-                .iter()
-                .map(|(bucket, epoch)| (*bucket, *epoch));
-            packet.push(
-                kind::COLLECTED,
-                &Collected {
-                    buckets: buckets.collect(),
-                },
-            );
+        if self.collected.is_empty() {
+            return;
         }
+
+        let buckets = self
+            .collected
+            .iter()
+            .map(|(bucket, epoch)| (*bucket, *epoch))
+            .collect();
+        packet.push(kind::COLLECTED, &Collected { buckets });
     }
 
     pub(in crate::proto) fn on_collected(&mut self, collected: &Collected) {
@@ -150,18 +150,23 @@ impl OldWrites {
 }
 
 fn bucket(members: &Members, state_type: &StateType) -> u16 {
-    let [low, high, ..] = members
-        .hash_of(state_type.as_str().as_bytes())
-        .to_le_bytes();
+    let hash = members.hash_of(state_type.as_str().as_bytes());
+    let [low, high, ..] = hash.to_le_bytes();
     u16::from_le_bytes([low, high]) % BUCKETS
 }
 
-/// Whether a record was written before `limit_ms`. The version decides if it tells a time, because
-/// programs often store only that, and stamp the record again when they load it.
+/// Whether a peer may have deleted a record so long ago that the tombstone is gone.
+fn may_have_been_deleted(record: &SyncableState, cutoff_ms: u64, now: Now) -> bool {
+    // Only its owner deletes a per-node record.
+    is_before(record, cutoff_ms, now) && !record.deleted && !record.state_type.is_per_node()
+}
+
+/// Whether a record was written before `cutoff_ms`. The version decides if it encodes a time,
+/// because applications often store only that, and stamp the record again when they load it.
 fn is_before(record: &SyncableState, cutoff_ms: u64, now: Now) -> bool {
-    let timed =
-        lamport::least(CLOCK_VERSIONS_FROM_MS)..lamport::least(now.wall_ms.saturating_add(1));
-    if timed.contains(&record.version) {
+    let first_clock_version = lamport::least(CLOCK_VERSIONS_FROM_MS);
+    let first_future_version = lamport::least(now.wall_ms.saturating_add(1));
+    if (first_clock_version..first_future_version).contains(&record.version) {
         record.version < lamport::least(cutoff_ms)
     } else {
         (1..cutoff_ms).contains(&wall_ms(record.timestamp)) // 0 is a placeholder
@@ -176,12 +181,10 @@ impl Protocol {
         key: &str,
         now: Now,
     ) -> Option<SyncableState> {
-        let deferred = self
-            .restored
-            .writes
-            .deferred
-            .remove(&(state_type.clone(), key.into()));
+        let deferred_key = (state_type.clone(), key.into());
+        let deferred = self.restored.writes.deferred.remove(&deferred_key);
         let removed = self.remove(state_type, key, now);
+
         let has_capacity = deferred.is_some() || self.restored.writes.deferred.len() < REMOVALS_MAX;
         if removed.is_none() && !self.sync_state.is_synced() && has_capacity {
             self.restored.writes.defer(SyncableState {
@@ -194,44 +197,45 @@ impl Protocol {
                 deleted: true,
             });
         }
+
         removed.or(deferred.filter(|record| !record.deleted))
     }
 
     /// Performs a page of the deferred writes, once the node is synced.
     pub(in crate::proto) fn write_deferred(&mut self) {
-        let page = std::iter::from_fn(|| self.restored.writes.deferred.pop_first()).take(PAGE_LEN);
-        let mut page: Vec<_> = page.map(|(_, record)| record).collect();
+        let writes = &mut self.restored.writes;
+        let mut page: Vec<_> = std::iter::from_fn(|| writes.deferred.pop_first())
+            .take(PAGE_LEN)
+            .map(|(_, record)| record)
+            .collect();
         page.retain(|record| {
-            let SyncableState {
-                state_type,
-                key,
-                source_node,
-                ..
-            } = record;
-            self.store.is_kept(state_type)
-                && (!record.deleted || self.store.is_live(state_type, key, source_node))
+            self.store.is_kept(&record.state_type)
+                && (!record.deleted || is_key_live(&self.store, record))
         });
+
         for same_type in page.chunk_by(|a, b| a.state_type == b.state_type) {
             if self.check_many(same_type, self.cx.now).is_err() {
                 // The sync has used up the types.
                 self.cx.io.counters.records_refused += same_type.len() as u64;
                 continue;
             }
+
             self.take_many(same_type.to_vec(), self.cx.now);
         }
+
         // The provider has received the removed records from peers meanwhile.
-        page.retain(|record| {
-            record.deleted
-                && !self
-                    .store
-                    .is_live(&record.state_type, &record.key, &record.source_node)
-        });
-        self.cx
-            .io
-            .outputs
-            .extend(page.into_iter().map(|record| Output::Apply(record.into())));
-        self.restored
-            .writes
-            .plan_deferred(&mut self.cx, &self.sync_state);
+        for record in page {
+            if record.deleted && !is_key_live(&self.store, &record) {
+                self.cx.io.outputs.push_back(Output::Apply(record.into()));
+            }
+        }
+
+        let writes = &self.restored.writes;
+        writes.plan_deferred(&mut self.cx, &self.sync_state);
     }
+}
+
+/// Whether the store has a live record under a record's key.
+fn is_key_live(store: &Store, record: &SyncableState) -> bool {
+    store.is_live(&record.state_type, &record.key, &record.source_node)
 }

@@ -1,21 +1,21 @@
 //! Corrects the times to live that a restart has guessed.
 //!
-//! Only the wall clock tells how long a node was down, and it is often wrong just after a boot. So
+//! Only the wall clock shows how long a node was down, and it is often wrong just after a boot. So
 //! the restored records that expire are requested again from the first synced peer, whose remaining
 //! time counts. Until then they follow the wall clock when it is set. A record that seems to have
 //! expired is left out and its dot stays unknown, since a tombstone would spread as a fact.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::proto::{Effect, EntryKey, Now, Protocol, Store, SyncState, Time, Vector, time::millis};
+use crate::proto::{Effect, EntryKey, Now, Protocol, Store, Time, Vector, time::millis};
 use crate::wire::{Proof, RecordBatch, WireRecord, codec};
 use crate::{NodeId, StateType, util::cold::CollectMap as _};
 
-/// The most guesses per type; further records expire by the wall clock. Each may leave a gap in a
-/// vector entry, which has room for 32,768.
+/// The maximum number of guesses per type; further records expire by the wall clock. Each may leave
+/// a gap in a vector entry, which can have 32,768.
 const PER_TYPE_MAX: usize = 32_000;
-/// After this long a synced node keeps the guesses that no peer has answered. NTP has set the clock
-/// by then.
+/// After this timeout a synced node keeps the guesses that no peer has corrected. NTP has set the
+/// clock by then.
 const FINAL_AFTER: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug, Default)]
@@ -38,6 +38,7 @@ impl ExpiryGuesses {
     ) -> Vec<u64> {
         self.restored = now.time;
         let downtime_ms = now.wall_ms.saturating_sub(written_ms);
+
         let mut expired = Vec::new();
         let entry_key = (state_type.clone(), batch.source.clone(), batch.epoch);
         let count = self.amounts.entry(state_type.clone()).or_default();
@@ -45,24 +46,26 @@ impl ExpiryGuesses {
             let Some(ttl_ms) = record.ttl_ms else {
                 return true;
             };
+
             if !record.deleted && *count < PER_TYPE_MAX {
                 *count += 1;
                 let saved = WireRecord {
                     ttl_ms: Some(written_ms.saturating_add(ttl_ms)),
                     ..record.clone()
                 };
-                self.saved
-                    .entry(entry_key.clone())
-                    .or_default()
-                    .insert(record.seq, saved);
+                let entry = self.saved.entry(entry_key.clone()).or_default();
+                entry.insert(record.seq, saved);
+
                 if ttl_ms <= downtime_ms {
                     expired.push(record.seq);
                     return false;
                 }
             }
+
             record.ttl_ms = Some(ttl_ms.saturating_sub(downtime_ms));
             true
         });
+
         expired
     }
 
@@ -84,27 +87,26 @@ impl ExpiryGuesses {
 
     /// The guessed dots of a type, by source and epoch.
     pub(in crate::proto) fn dots(&self, state_type: &StateType) -> Vector {
-        let dots = |records: &BTreeMap<u64, WireRecord>| records.keys().copied().collect();
-        let of_type = self
-            .saved
+        self.saved
             .iter()
-            .filter(|((saved_type, ..), _)| saved_type == state_type);
-        of_type
-            .map(|((_, source, epoch), records)| ((source.clone(), *epoch), dots(records)))
+            .filter(|((saved_type, ..), _)| saved_type == state_type)
+            .map(|((_, source, epoch), records)| {
+                let dots = records.keys().copied().collect();
+                ((source.clone(), *epoch), dots)
+            })
             .collect_map()
     }
 
     /// Removes the records whose times to live are guessed. A peer that no longer stores one may
     /// have seen it expire.
     pub(in crate::proto) fn remove_from(&self, state_type: &StateType, batch: &mut RecordBatch) {
-        if let Some(saved) =
-            self.saved
-                .get(&(state_type.clone(), batch.source.clone(), batch.epoch))
-        {
-            batch
-                .records
-                .retain(|record| record.deleted || !saved.contains_key(&record.seq));
-        }
+        let entry_key = (state_type.clone(), batch.source.clone(), batch.epoch);
+        let Some(saved) = self.saved.get(&entry_key) else {
+            return;
+        };
+
+        let records = &mut batch.records;
+        records.retain(|record| record.deleted || !saved.contains_key(&record.seq));
     }
 
     /// Forgets the guesses that a synced peer covers. It has sent their records, or they are
@@ -123,13 +125,16 @@ impl ExpiryGuesses {
     /// The records that were left out. A state file keeps them: the node may restart again before
     /// its clock is set.
     pub(in crate::proto) fn lapsed(&self, store: &Store) -> impl Iterator<Item = RecordBatch> {
-        let batches = self.saved.iter().map(|(entry_key, saved)| {
-            let lapsed = saved
-                .values()
-                .filter(|own| !store.holds(&entry_key.0, &entry_key.1, entry_key.2, own.seq));
-            batch_of(entry_key, lapsed.cloned().collect())
-        });
-        batches.filter(|batch| !batch.records.is_empty())
+        self.saved
+            .iter()
+            .map(|(entry_key, saved)| {
+                let (state_type, source, epoch) = entry_key;
+                let omitted = saved
+                    .values()
+                    .filter(|record| !store.holds(state_type, source, *epoch, record.seq));
+                batch_of(entry_key, omitted.cloned().collect())
+            })
+            .filter(|batch| !batch.records.is_empty())
     }
 
     /// Gives stored records their corrected times to live, and forgets an entry that has no guess
@@ -144,6 +149,7 @@ impl ExpiryGuesses {
         if self.saved.get(entry_key).is_some_and(BTreeMap::is_empty) {
             self.saved.remove(entry_key);
         }
+
         let mut effects = Vec::new();
         store.retime(&batch_of(entry_key, records), now, &mut effects);
         effects
@@ -151,7 +157,7 @@ impl ExpiryGuesses {
 }
 
 impl Protocol {
-    /// Takes the remaining times from a slice of a synced peer's delta.
+    /// Adopts the remaining times from a slice of a synced peer's delta.
     pub(in crate::proto) fn correct_guesses<K, B>(
         &mut self,
         entry_key: &EntryKey,
@@ -160,6 +166,7 @@ impl Protocol {
         let Some(saved) = self.restored.guesses.saved.get_mut(entry_key) else {
             return;
         };
+
         let mut corrected = Vec::new();
         for remote in received {
             let ttl_ms = if remote.deleted {
@@ -173,100 +180,96 @@ impl Protocol {
                 corrected.push(with_ttl(local, ttl_ms, self.cx.now));
             }
         }
-        let effects =
-            self.restored
-                .guesses
-                .retime(&mut self.store, entry_key, corrected, self.cx.now);
+
+        let guesses = &mut self.restored.guesses;
+        let effects = guesses.retime(&mut self.store, entry_key, corrected, self.cx.now);
         self.perform_effects(effects);
     }
 
     /// Guesses again, because the wall clock has been set.
     pub(crate) fn handle_clock_step(&mut self, now: Now) {
         self.enter(now);
+
         for (entry_key, saved) in self.restored.guesses.saved.clone() {
-            let living = saved.into_values().filter_map(|own| {
-                let ttl_ms = own.ttl_ms?.checked_sub(now.wall_ms)?;
-                Some(WireRecord {
-                    ttl_ms: Some(ttl_ms),
-                    ..own
-                })
-            });
-            let living: Vec<_> = living.collect();
-            let effects = merge_saved(
-                &mut self.store,
-                &mut self.sync_state,
-                &entry_key,
-                living.clone(),
-                now,
-            );
+            let unexpired: Vec<_> = saved
+                .into_values()
+                .filter_map(|record| with_remaining_ttl(record, now))
+                .collect();
+
+            // Store the records that were left out, then correct those that were stored.
+            let effects = self.merge_saved_records(&entry_key, unexpired.clone(), now);
             self.perform_effects(effects);
-            let effects = self
-                .restored
-                .guesses
-                .retime(&mut self.store, &entry_key, living, now);
+
+            let guesses = &mut self.restored.guesses;
+            let effects = guesses.retime(&mut self.store, &entry_key, unexpired, now);
             self.perform_effects(effects);
         }
     }
 
     /// Makes old guesses final: the records that were left out become tombstones.
     pub(in crate::proto) fn sweep_guesses(&mut self) {
-        if !self.sync_state.is_synced()
-            || self.cx.now.time.since(self.restored.guesses.restored) < FINAL_AFTER
-        {
+        let age = self.cx.now.time.since(self.restored.guesses.restored);
+        if !self.sync_state.is_synced() || age < FINAL_AFTER {
             return;
         }
-        for (entry_key, saved) in std::mem::take(&mut self.restored.guesses).saved {
-            // As tombstones, so that no reader sees them for a moment.
-            let ended = |own| WireRecord {
-                deleted: true,
-                ttl_ms: Some(millis(FINAL_AFTER)),
-                ..own
-            };
-            let ended = saved.into_values().map(ended).collect();
-            let effects = merge_saved(
-                &mut self.store,
-                &mut self.sync_state,
-                &entry_key,
-                ended,
-                self.cx.now,
-            );
+
+        let guesses = std::mem::take(&mut self.restored.guesses);
+        for (entry_key, saved) in guesses.saved {
+            // The records become tombstones, so that no reader sees them even briefly.
+            let tombstones = saved.into_values().map(into_tombstone).collect();
+            let effects = self.merge_saved_records(&entry_key, tombstones, self.cx.now);
             self.perform_effects(effects);
         }
     }
+
+    /// Stores the saved records whose dots are unknown.
+    fn merge_saved_records(
+        &mut self,
+        entry_key: &EntryKey,
+        records: Vec<WireRecord>,
+        now: Now,
+    ) -> Vec<Effect> {
+        let batch = batch_of(entry_key, records);
+        let mut effects = Vec::new();
+        let outcome = self.store.merge(&batch, now, &mut effects);
+        if outcome.new_dots {
+            self.sync_state.note_change(now.time);
+        }
+
+        effects
+    }
 }
 
-/// Stores the saved records whose dots are unknown.
-fn merge_saved(
-    store: &mut Store,
-    sync: &mut SyncState,
-    entry_key: &EntryKey,
-    records: Vec<WireRecord>,
-    now: Now,
-) -> Vec<Effect> {
-    let mut effects = Vec::new();
-    if store
-        .merge(&batch_of(entry_key, records), now, &mut effects)
-        .new_dots
-    {
-        sync.note_change(now.time);
+/// Turns a saved record's time of expiry into a time to live; `None` if it has expired.
+fn with_remaining_ttl(saved: WireRecord, now: Now) -> Option<WireRecord> {
+    let ttl_ms = saved.ttl_ms?.checked_sub(now.wall_ms)?;
+    Some(WireRecord {
+        ttl_ms: Some(ttl_ms),
+        ..saved
+    })
+}
+
+fn into_tombstone(saved: WireRecord) -> WireRecord {
+    WireRecord {
+        deleted: true,
+        ttl_ms: Some(millis(FINAL_AFTER)),
+        ..saved
     }
-    effects
 }
 
 fn batch_of((state_type, source, epoch): &EntryKey, records: Vec<WireRecord>) -> RecordBatch {
     RecordBatch::new(state_type, source, *epoch, records)
 }
 
-/// Sets a time to live that a peer has named. A signed record keeps the limits of its lease.
-fn with_ttl(record: WireRecord, ttl_ms: u64, now: Now) -> WireRecord {
-    let lease = codec::decode::<Proof>(&record.proof)
-        .ok()
-        .and_then(|proof| proof.lease);
-    let ttl_ms = lease.map_or(ttl_ms, |lease| {
-        ttl_ms
-            .min(lease.ends_ms.saturating_sub(record.timestamp_ms))
-            .max(lease.ends_ms.saturating_sub(now.wall_ms))
-    });
+/// Sets a time to live that a peer has sent. A signed record keeps the limits of its lease.
+fn with_ttl(record: WireRecord, mut ttl_ms: u64, now: Now) -> WireRecord {
+    let proof = codec::decode::<Proof>(&record.proof).ok();
+    if let Some(lease) = proof.and_then(|proof| proof.lease) {
+        let full_ttl_ms = lease.ends_ms.saturating_sub(record.timestamp_ms);
+        let remaining_ms = lease.ends_ms.saturating_sub(now.wall_ms);
+        ttl_ms = ttl_ms.min(full_ttl_ms).max(remaining_ms);
+    }
+
     WireRecord {
         ttl_ms: Some(ttl_ms),
         ..record

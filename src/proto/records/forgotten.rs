@@ -23,50 +23,48 @@ pub(super) fn has_remains(core: &Protocol, node: &NodeId) -> bool {
         && !core.store.lasting_registers(node, core.cx.now).is_empty()
 }
 
-/// Orders all nodes to drop the lasting records of a node, if it has any.
+/// Orders all nodes to drop the permanent records of a node, if it has any.
 pub(super) fn order_drop(core: &mut Protocol, node: &NodeId) -> Result<(), Error> {
     let now = core.cx.now;
     let types: LastEpochs = core.store.lasting_registers(node, now);
     if types.is_empty() {
         return Ok(());
     }
+
     let options = Options {
         ttl: Some(core.cx.config.dead_node_reclaim),
         urgent: true,
     };
-    core.broadcast(
-        &ORDERS,
-        &format!("{PREFIX}{node}"),
-        Value::encode(&types)?,
-        options,
-        now,
-    )?;
+    let key = format!("{PREFIX}{node}");
+    let value = Value::encode(&types)?;
+    core.broadcast(&ORDERS, &key, value, options, now)?;
+
     drop_ordered(core);
     Ok(())
 }
 
-/// Obeys the orders. A node that is not synced cannot tell who is a member.
+/// Applies the orders. A node that is not synced does not know who is a member.
 pub(in crate::proto) fn drop_ordered(core: &mut Protocol) {
     if !core.sync_state.is_synced() {
         return;
     }
+
     let keys = core.store.live(&ORDERS).map(|(order, _)| order.key);
     let nodes: Vec<_> = keys
         .filter_map(|key| NodeId::new(key.strip_prefix(PREFIX)?).ok())
         .collect();
+
     for node in nodes {
-        for (name, last_epoch) in
-            order_for(&core.cx.members, &core.store, &node).unwrap_or_default()
-        {
-            let dropped =
-                core.store
-                    .remove_registers(&StateType::per_node(name), &node, last_epoch);
+        let order = order_for(&core.cx.members, &core.store, &node).unwrap_or_default();
+        for (name, last_epoch) in order {
+            let state_type = StateType::per_node(name);
+            let dropped = core.store.remove_registers(&state_type, &node, last_epoch);
             core.emit_deleted(dropped);
         }
     }
 }
 
-/// Whether an order covers a vector entry, which a peer that has not obeyed it yet must not bring
+/// Whether an order covers a vector entry, which a peer that has not applied it yet must not bring
 /// back.
 pub(in crate::proto) fn is_dropped(
     core: &Protocol,
@@ -77,6 +75,7 @@ pub(in crate::proto) fn is_dropped(
     if !type_name.per_node {
         return false;
     }
+
     let order = order_for(&core.cx.members, &core.store, source).unwrap_or_default();
     order
         .iter()
@@ -87,6 +86,7 @@ fn order_for(members: &Members, store: &Store, node: &NodeId) -> Option<LastEpoc
     if members.get(node).is_some() {
         return None;
     }
+
     let (.., order) = store.held(&ORDERS, &format!("{PREFIX}{node}"))?;
     order.value.decode_compact().ok()
 }

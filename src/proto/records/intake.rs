@@ -11,8 +11,10 @@ use crate::{NodeId, StateType};
 /// accepts versions that others still refuse, and then writes above them in good faith.
 const CLOCKS_DIFFER_MS: u64 = 3_600 * 1_000;
 
-fn is_far_ahead(version: u64, now: Now) -> bool {
-    version > lamport::bound(now.wall_ms.saturating_add(CLOCKS_DIFFER_MS))
+fn has_version_far_ahead<K, B>(batch: &RecordBatch<WireRecord<K, B>>, now: Now) -> bool {
+    let version_max = lamport::bound(now.wall_ms.saturating_add(CLOCKS_DIFFER_MS));
+    let mut records = batch.records.iter();
+    records.any(|record| record.version > version_max)
 }
 
 impl Protocol {
@@ -23,7 +25,8 @@ impl Protocol {
         mut batch: RecordBatch,
     ) -> Vec<u64> {
         let mut refused = self.verify_batch(from, &mut batch, RecordPath::Direct);
-        refused.extend(self.merge_records(from, &batch, RecordPath::Direct));
+        let refused_by_store = self.merge_records(from, &batch, RecordPath::Direct);
+        refused.extend(refused_by_store);
         refused
     }
 
@@ -35,17 +38,11 @@ impl Protocol {
         path: RecordPath,
     ) -> Vec<u64> {
         let now = self.cx.now;
-        if batch.source == *from
-            && batch
-                .records
-                .iter()
-                .any(|record| is_far_ahead(record.version, now))
-        {
-            self.cx.io.on_violation(
-                from,
-                "a version that no clock of the cluster can have come to",
-            );
+        if batch.source == *from && has_version_far_ahead(batch, now) {
+            let violation = "a version that no clock of the cluster can have come to";
+            self.cx.io.on_violation(from, violation);
         }
+
         if self.cx.members.is_beyond_claim(&batch.source, batch.epoch) {
             self.cx.io.counters.records_refused += batch.records.len() as u64;
             self.sync_early(from); // the records may have overtaken the claim
@@ -54,17 +51,15 @@ impl Protocol {
         if forgotten::is_dropped(self, &batch.state_type, &batch.source, batch.epoch) {
             return batch.records.iter().map(|record| record.seq).collect();
         }
+
         if self.store.is_crowded() {
             let state_type = StateType::from(&batch.state_type);
-            reserve_entry(
-                &mut self.store,
-                &self.cx.members,
-                &state_type,
-                &batch.source,
-                batch.epoch,
-            );
+            let members = &self.cx.members;
+            let source = &batch.source;
+            reserve_entry(&mut self.store, members, &state_type, source, batch.epoch);
         }
         self.before_merge(from, batch);
+
         let mut effects = Vec::new();
         let outcome = self.store.merge(batch, now, &mut effects);
         if outcome.known > 0 && self.cx.config.roles.enforces(&batch.state_type.name) {
@@ -72,46 +67,40 @@ impl Protocol {
             let healed = self.store.heal(batch, now, &mut effects);
             self.cx.io.counters.records_healed += healed;
         }
-        if let Some(written_ms) = outcome
-            .written_ms
-            .filter(|written_ms| *written_ms > now.wall_ms)
+
+        if let Some(written_ms) = outcome.written_ms
+            && written_ms > now.wall_ms
         {
-            self.wrong_clocks
-                .compare(&mut self.cx, &batch.source, written_ms);
+            let wrong_clocks = &mut self.wrong_clocks;
+            wrong_clocks.compare(&mut self.cx, &batch.source, written_ms);
         }
-        self.cx.io.counters.records_accepted += outcome.accepted;
-        self.cx.io.counters.records_superseded += outcome.superseded;
-        self.cx.io.counters.records_known += outcome.known;
-        self.cx.io.counters.records_refused += outcome.refused.len() as u64;
+
+        let counters = &mut self.cx.io.counters;
+        counters.records_accepted += outcome.accepted;
+        counters.records_superseded += outcome.superseded;
+        counters.records_known += outcome.known;
+        counters.records_refused += outcome.refused.len() as u64;
+
         if outcome.new_dots
             && let Some(state_type) = self.store.kept_type(&batch.state_type)
         {
             self.on_new_dots(&state_type, &batch.source, batch.epoch, path);
         }
-        #[cfg(feature = "metrics")]
-        // The records of the initial sync are old, and would distort the histogram.
-        if outcome.accepted > 0
-            && self.sync_state.is_synced()
-            && let Some(sample) = crate::proto::Sample::spread_of(batch, now)
-        {
-            sample.keep_in(&mut self.samples);
+
+        // The records of the initial sync are old, and would distort the measured delays.
+        if outcome.accepted > 0 && self.sync_state.is_synced() {
+            #[cfg(feature = "metrics")]
+            if let Some(sample) = crate::proto::Sample::spread_of(batch, now) {
+                sample.keep_in(&mut self.samples);
+            }
+            self.report_record_arrival(batch, outcome.accepted);
         }
-        if outcome.accepted > 0
-            && self.sync_state.is_synced()
-            && batch.source != self.me
-            && let Some(last) = batch.records.iter().rfind(|record| !record.deleted)
-        {
-            let records = usize::try_from(outcome.accepted).unwrap_or(usize::MAX);
-            self.cx.io.outputs.push_back(Output::Arrived {
-                source: batch.source.clone(),
-                written_ms: last.timestamp_ms,
-                records,
-            });
-        }
+
         self.perform_effects(effects);
         if outcome.accepted > 0 && batch.state_type.name == BuiltIn::Forget.name() {
             forgotten::drop_ordered(self);
         }
+
         if outcome.rewritten {
             self.note_own_write(&StateType::from(&batch.state_type));
             self.flush_soon();
@@ -119,7 +108,28 @@ impl Protocol {
         if outcome.forged {
             self.raise_epoch_for_records(from, batch.epoch);
         }
+
         outcome.refused
+    }
+
+    /// Reports the arrival of accepted records, so that their delay can be measured.
+    fn report_record_arrival<K, B>(
+        &mut self,
+        batch: &RecordBatch<WireRecord<K, B>>,
+        accepted: u64,
+    ) {
+        if batch.source == self.me {
+            return;
+        }
+        let Some(last_live) = batch.records.iter().rfind(|record| !record.deleted) else {
+            return;
+        };
+
+        self.cx.io.outputs.push_back(Output::Arrived {
+            source: batch.source.clone(),
+            written_ms: last_live.timestamp_ms,
+            records: usize::try_from(accepted).unwrap_or(usize::MAX),
+        });
     }
 }
 
@@ -127,9 +137,8 @@ impl Members {
     /// Whether `epoch` is later than a live peer's signed claim. A record forged under it would
     /// hide the peer's writes.
     pub(in crate::proto) fn is_beyond_claim(&self, source: &NodeId, epoch: u64) -> bool {
-        let is_beyond = self
-            .get(source)
-            .is_some_and(|member| member.is_live() && epoch > member.body.epoch);
+        let member = self.get(source);
+        let is_beyond = member.is_some_and(|member| member.is_live() && epoch > member.body.epoch);
         is_beyond && *source != self.me().body.node_id
     }
 }
@@ -143,10 +152,8 @@ pub(in crate::proto) fn reserve_entry(
     source: &NodeId,
     epoch: u64,
 ) {
-    if members
-        .get(source)
-        .is_some_and(|member| member.body.epoch == epoch)
-    {
+    let member = members.get(source);
+    if member.is_some_and(|member| member.body.epoch == epoch) {
         store.reserve_entry(state_type, source, epoch);
     }
 }

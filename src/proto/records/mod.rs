@@ -2,13 +2,13 @@
 //!
 //! - `writes`: local writes. `registers`: reads, reports of changes, and which records of dead
 //!   members stay visible.
-//! - `intake`: records from peers. `path`: the ways in which they arrive.
+//! - `intake`: records from peers. `path`: the paths by which they arrive.
 //! - `retirement`: when ended epochs are forgotten. `cleanup`: the pace of expiry and of tombstone
 //!   collection.
 //! - `forgotten`: the per-node records of a node that an operator has forgotten.
 //! - `signing`: signing local records. `slow_key`: records that wait for their signatures.
 //! - `signatures`: verifying the records of peers. `writer_chains`: the certificates that this
-//!   takes.
+//!   needs.
 //! - `precheck`: the signatures that the host verifies in advance.
 //! - `renewal`: new signatures after a writer's certificate has changed.
 //! - `roles`: which signers may give orders.
@@ -35,7 +35,8 @@ pub(super) mod stale_state_file;
 mod writer_chains;
 mod writes;
 
-/// The state that an earlier run or the program has stored, as far as peers have yet to judge it.
+/// The state that an earlier run or the application has stored, and that has yet to be checked
+/// against peers.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Restored {
     pub(super) writes: deferred_writes::OldWrites,

@@ -1,4 +1,4 @@
-//! The ways in which records reach a node.
+//! The paths by which records reach a node.
 
 /// How records arrived, which decides whether known ones are verified, and how widely new ones are
 /// gossiped.

@@ -2,8 +2,8 @@
 //! outside its lock.
 //!
 //! The host learns only that a key has signed a message, which no change of trust or state can make
-//! untrue. The core still judges each chain, grant and rate limit when it merges, and verifies any
-//! signature that the host has not.
+//! untrue. The core still evaluates each chain, grant and rate limit when it merges, and verifies
+//! any signature that the host has not.
 
 use std::collections::BTreeMap;
 
@@ -43,12 +43,17 @@ impl SignedRecords {
                 records.add(kind, &body).ok()?;
                 continue;
             }
+
             let (_, payload) = codec::head_and_rest(&body).ok()?;
             for (kind, body) in codec::bare_parts(&payload).ok()? {
                 records.add(kind, &body).ok()?;
             }
         }
-        (!records.batches.is_empty()).then_some(records)
+
+        if records.batches.is_empty() {
+            return None;
+        }
+        Some(records)
     }
 
     /// Selects the signatures of new and renewed records. Does no cryptography for a record.
@@ -57,17 +62,22 @@ impl SignedRecords {
         if !core.swim.report_limit.has_token(from, now.time) {
             return checks;
         }
+
         for batch in &self.batches {
-            if let Some(state_type) = core.store.kept_type(&batch.state_type)
-                && core.cx.config.signs(state_type.as_str())
-            {
-                let records = batch.records.iter();
-                checks.extend(
-                    records
-                        .filter_map(|record| self.check_of(core, &state_type, batch, record, now)),
-                );
+            let Some(state_type) = core.store.kept_type(&batch.state_type) else {
+                continue;
+            };
+            if !core.cx.config.signs(state_type.as_str()) {
+                continue;
+            }
+
+            for record in &batch.records {
+                if let Some(check) = self.check_of(core, &state_type, batch, record, now) {
+                    checks.push(check);
+                }
             }
         }
+
         checks
     }
 
@@ -87,6 +97,7 @@ impl SignedRecords {
             }
             _ => {}
         }
+
         Ok(())
     }
 
@@ -107,35 +118,33 @@ impl SignedRecords {
             unknown: unknown_roots,
             ..
         } = core;
+
         // A known record is left to the core, which charges its verification to the sender's rate
         // limit.
-        let (proof, _) = proof_to_verify(
-            store,
-            &cx.members,
-            state_type,
-            batch,
-            record,
-            RecordPath::Direct,
-        )
-        .ok()??;
+        let path = RecordPath::Direct;
+        let Ok(Some((proof, _))) =
+            proof_to_verify(store, &cx.members, state_type, batch, record, path)
+        else {
+            return None;
+        };
+
         let signer = (batch.source.clone(), proof.chain_hash);
-        if unknown_roots.has_met(&signer.0, signer.1, now.time) {
+        if unknown_roots.has_met(&batch.source, proof.chain_hash, now.time) {
             return None;
         }
+
         // A peer offers such orders in every exchange, and the core drops them unverified.
-        if cx.config.roles.enforces(state_type.as_str())
-            && (store.precedence(state_type, batch, record, now) != Precedence::Wins
-                || guard.refuses_signer(
-                    cx,
-                    &**crypto,
-                    &signatures.chains,
-                    &signer,
-                    state_type,
-                    record,
-                ))
-        {
-            return None;
+        if cx.config.roles.enforces(state_type.as_str()) {
+            if store.precedence(state_type, batch, record, now) != Precedence::Wins {
+                return None;
+            }
+
+            let chains = &signatures.chains;
+            if guard.refuses_signer(cx, &**crypto, chains, &signer, state_type, record) {
+                return None;
+            }
         }
+
         let cached_chain = signatures.chains.get(&cx.members, &signer);
         let chain = cached_chain.or_else(|| self.chains.get(&proof.chain_hash).cloned())?;
         Some(Precheck {
@@ -163,10 +172,12 @@ impl VerifiedSignatures {
             proof,
             chain,
         } = check;
+
         let Some(value_digest) = signed_digest(crypto, record, &proof) else {
             return false;
         };
         let message = signed_message(cluster, batch, record, &proof, &value_digest);
+
         let is_valid = crypto.is_by(&chain, &message, &proof.signature);
         if is_valid {
             self.insert(chain, message, proof.signature);

@@ -36,38 +36,32 @@ impl Protocol {
         for effect in effects {
             match effect {
                 Effect::Apply(records) => self.cx.io.outputs.push_back(Output::Apply(records)),
-                Effect::Change(change) => {
-                    let mut is_shown = change
-                        .record()
-                        .is_none_or(|record| self.store.is_kept(&record.state_type));
-                    let register = change
-                        .record()
-                        .filter(|record| record.state_type.stops_counting_at_death());
-                    if let Some(SyncableState {
-                        state_type,
-                        key,
-                        source_node,
-                        ..
-                    }) = register
-                    {
-                        let epoch = self
-                            .store
-                            .register_epoch(state_type, key, source_node)
-                            .unwrap_or(0);
-                        self.cx
-                            .io
-                            .outputs
-                            .push_back(Output::Stored(change.clone(), epoch));
-                        is_shown &= self.is_visible(state_type, source_node, epoch);
-                    }
-                    if is_shown {
-                        self.cx.io.outputs.push_back(Output::Change(change));
-                    }
-                }
+                Effect::Change(change) => self.emit_record_change(change),
             }
         }
-        if let Some(at) = self.store.next_expiry() {
-            self.cx.io.timers.set_by(Timer::Expire, at);
+
+        if let Some(expires_at) = self.store.next_expiry() {
+            self.cx.io.timers.set_by(Timer::Expire, expires_at);
+        }
+    }
+
+    #[inline]
+    fn emit_record_change(&mut self, change: StateChange) {
+        let mut is_visible = true;
+        if let Some(record) = change.record() {
+            let state_type = &record.state_type;
+            is_visible = self.store.is_kept(state_type);
+
+            if state_type.stops_counting_at_death() {
+                let epoch = stored_epoch(&self.store, record);
+                let output = Output::Stored(change.clone(), epoch);
+                self.cx.io.outputs.push_back(output);
+                is_visible &= self.is_visible(state_type, &record.source_node, epoch);
+            }
+        }
+
+        if is_visible {
+            self.cx.io.outputs.push_back(Output::Change(change));
         }
     }
 
@@ -85,14 +79,13 @@ impl Protocol {
             self.store.set_kept(state_type, true);
             for (new, epoch) in self.store.of_source(state_type, &self.me) {
                 if self.is_visible(state_type, &self.me, epoch) {
-                    self.cx
-                        .io
-                        .outputs
-                        .push_back(Output::Change(StateChange::Put { new, old: None }));
+                    let change = StateChange::Put { new, old: None };
+                    self.cx.io.outputs.push_back(Output::Change(change));
                 }
             }
             return;
         }
+
         if state_type.stops_counting_at_death() {
             // Otherwise this node's observations would go stale but stay in effect on peers.
             for (record, _) in self.store.of_source(state_type, &self.me) {
@@ -111,43 +104,41 @@ impl Protocol {
         now: Now,
     ) -> Option<u32> {
         self.enter(now);
+
         let (page, _) = self.store.page(state_type, first_slot);
         for (old, epoch) in page {
             self.emit_dropped(old, epoch);
         }
+
         self.store.drop_page(state_type, first_slot)
     }
 
-    /// Reports records that went without a tombstone, each with its epoch, to their provider and as
-    /// dropped.
+    /// Reports records that were removed without a tombstone, each with its epoch, to their
+    /// provider and as dropped.
     pub(in crate::proto) fn emit_deleted(
         &mut self,
         dropped: impl IntoIterator<Item = (SyncableState, u64)>,
     ) {
         for (old, epoch) in dropped {
-            self.cx
-                .io
-                .outputs
-                .push_back(Output::Apply(old.gone().into()));
+            let removal = Output::Apply(old.gone().into());
+            self.cx.io.outputs.push_back(removal);
             self.emit_dropped(old, epoch);
         }
     }
 
     /// Reports a dropped record to the maps and tables, and to readers if it was visible.
     fn emit_dropped(&mut self, old: SyncableState, epoch: u64) {
-        self.store
-            .note_dropped(&old.state_type, (&old.source_node, epoch), &old.key);
+        let entry = (&old.source_node, epoch);
+        self.store.note_dropped(&old.state_type, entry, &old.key);
+
         if old.state_type.stops_counting_at_death() {
-            self.cx.io.outputs.push_back(Output::Stored(
-                StateChange::Removed { old: old.clone() },
-                epoch,
-            ));
+            let change = StateChange::Removed { old: old.clone() };
+            self.cx.io.outputs.push_back(Output::Stored(change, epoch));
         }
+
         if self.is_visible(&old.state_type, &old.source_node, epoch) {
-            self.cx
-                .io
-                .outputs
-                .push_back(Output::Change(StateChange::Removed { old }));
+            let change = StateChange::Removed { old };
+            self.cx.io.outputs.push_back(Output::Change(change));
         }
     }
 }
@@ -156,8 +147,11 @@ impl Protocol {
 impl Protocol {
     pub(crate) fn get(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
         let (source, epoch, _, record) = self.store.held(state_type, key)?;
-        (self.store.is_kept(state_type) && self.is_visible(state_type, &source, epoch))
-            .then_some(record)
+        if !self.store.is_kept(state_type) || !self.is_visible(state_type, &source, epoch) {
+            return None;
+        }
+
+        Some(record)
     }
 
     /// The records, whether or not they are visible.
@@ -171,7 +165,13 @@ impl Protocol {
         if self.store.has_type(state_type) {
             return None;
         }
-        Some(state_type.of_other_kind()).filter(|other| self.store.has_live_records(other))
+
+        let other_type = state_type.of_other_kind();
+        if !self.store.has_live_records(&other_type) {
+            return None;
+        }
+
+        Some(other_type)
     }
 
     pub(crate) fn state_types(&self) -> BTreeMap<StateType, usize> {
@@ -183,6 +183,7 @@ impl Protocol {
         if !self.store.is_kept(state_type) {
             return Vec::new();
         }
+
         self.store
             .live(state_type)
             .filter(|(record, epoch)| self.is_visible(state_type, &record.source_node, *epoch))
@@ -200,10 +201,13 @@ impl Protocol {
         if !self.store.is_kept(state_type) {
             return (Vec::new(), next_slot);
         }
+
         let visible = page
             .into_iter()
-            .filter(|(record, epoch)| self.is_visible(state_type, &record.source_node, *epoch));
-        (visible.map(|(record, _)| record).collect(), next_slot)
+            .filter(|(record, epoch)| self.is_visible(state_type, &record.source_node, *epoch))
+            .map(|(record, _)| record)
+            .collect();
+        (visible, next_slot)
     }
 
     /// Returns a page of records with their epochs, including hidden ones.
@@ -227,12 +231,11 @@ impl Protocol {
 
     /// The local writes and removals that are newer than these records of the same keys.
     pub(crate) fn own_since(&self, records: &ProviderBatch) -> Vec<SyncableState> {
-        if records
-            .versions()
-            .all(|version| version >= self.store.highest_own())
-        {
+        let mut versions = records.versions();
+        if versions.all(|version| version >= self.store.highest_own()) {
             return Vec::new(); // saves a look-up for each record that a provider gets
         }
+
         records
             .to_vec()
             .iter()
@@ -248,10 +251,8 @@ impl Protocol {
             source_node,
             ..
         } = record;
-        let epoch = self
-            .store
-            .register_epoch(state_type, key, source_node)
-            .unwrap_or(0);
+        let epoch = stored_epoch(&self.store, record);
+
         self.store.is_live(state_type, key, source_node)
             && self.store.is_kept(state_type)
             && self.is_visible(state_type, source_node, epoch)
@@ -265,20 +266,22 @@ impl Protocol {
             .collect()
     }
 
-    /// Whether readers see a record of a kept type. They see an observation only while its owner
-    /// may be alive, and in the epoch that wrote it.
+    /// Whether readers see a record of a replicated type. They see an observation only while its
+    /// owner may be alive, and in the epoch that wrote it.
     fn is_visible(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> bool {
-        let may_be_alive = |owner: &Member| match owner.status {
+        if !state_type.stops_counting_at_death() {
+            return true;
+        }
+        let Some(owner) = self.cx.members.get(source) else {
+            return false;
+        };
+
+        let may_be_alive = match owner.status {
             NodeStatus::Alive | NodeStatus::Suspect => true,
             NodeStatus::Dead => self.swim.isolation.is_doubted(owner),
             NodeStatus::Left => owner.body.node_id == self.me,
         };
-        !state_type.stops_counting_at_death()
-            || self
-                .cx
-                .members
-                .get(source)
-                .is_some_and(|owner| may_be_alive(owner) && epoch >= owner.body.epoch)
+        may_be_alive && epoch >= owner.body.epoch
     }
 
     /// The members with matching tags. Changes with [`Protocol::presence_revision`].
@@ -286,26 +289,27 @@ impl Protocol {
         &self,
         matches_tags: impl Fn(&BTreeMap<String, String>) -> bool,
     ) -> BTreeMap<NodeId, Presence> {
-        let presence = |(id, member): (&NodeId, &Member)| {
-            let body = &member.body;
-            let is_lost =
-                member.status == NodeStatus::Suspect && self.swim.lost.contains(&body.zone);
-            let presence = Presence {
-                status: member.status,
-                is_doubtful: is_lost || self.swim.isolation.is_doubted(member),
-                since: member.since,
-                epoch: body.epoch,
-                returns: member.returns,
-                zone: body.zone.clone(),
-            };
-            (id.clone(), presence)
-        };
         self.cx
             .members
             .iter()
             .filter(|(_, member)| matches_tags(&member.body.tags))
-            .map(presence)
+            .map(|(id, member)| (id.clone(), self.presence_of_member(member)))
             .collect()
+    }
+
+    fn presence_of_member(&self, member: &Member) -> Presence {
+        let body = &member.body;
+        let is_in_lost_zone =
+            member.status == NodeStatus::Suspect && self.swim.lost.contains(&body.zone);
+
+        Presence {
+            status: member.status,
+            is_doubtful: is_in_lost_zone || self.swim.isolation.is_doubted(member),
+            since: member.since,
+            epoch: body.epoch,
+            returns: member.returns,
+            zone: body.zone.clone(),
+        }
     }
 
     /// A number that grows with every change of membership or status.
@@ -321,35 +325,41 @@ impl Protocol {
     ) {
         let before: Vec<_> = ids.iter().map(|id| visible_registers(self, id)).collect();
         change(self);
+
         for (id, before) in ids.iter().zip(before) {
             let after = visible_registers(self, id);
+
             for (register, old) in &before {
                 if !after.contains_key(register) {
-                    self.cx
-                        .io
-                        .outputs
-                        .push_back(Output::Change(StateChange::Removed { old: old.clone() }));
+                    let removal = StateChange::Removed { old: old.clone() };
+                    self.cx.io.outputs.push_back(Output::Change(removal));
                 }
             }
+
             for (register, new) in after {
                 if !before.contains_key(&register) {
-                    self.cx
-                        .io
-                        .outputs
-                        .push_back(Output::Change(StateChange::Put { new, old: None }));
+                    let addition = StateChange::Put { new, old: None };
+                    self.cx.io.outputs.push_back(Output::Change(addition));
                 }
             }
         }
     }
 }
 
+/// The epoch of the register that is stored under a record's key, or 0 if there is none.
+fn stored_epoch(store: &Store, record: &SyncableState) -> u64 {
+    store
+        .register_epoch(&record.state_type, &record.key, &record.source_node)
+        .unwrap_or(0)
+}
+
 /// The registers of a member that readers see, by type and key.
 fn visible_registers(core: &Protocol, id: &NodeId) -> BTreeMap<(StateType, String), SyncableState> {
     let built_in = StateType::BUILT_IN;
-    let types = built_in.iter().filter(|state_type| {
-        state_type.stops_counting_at_death() && core.store.is_kept(state_type)
-    });
-    types
+    built_in
+        .iter()
+        .filter(|state_type| state_type.stops_counting_at_death())
+        .filter(|state_type| core.store.is_kept(state_type))
         .flat_map(|state_type| core.store.of_source(state_type, id))
         .filter(|(record, epoch)| core.is_visible(&record.state_type, id, *epoch))
         .map(|(record, _)| ((record.state_type.clone(), record.key.clone()), record))

@@ -15,7 +15,7 @@ use crate::util::backoff;
 use crate::wire::{DotList, Dots, kind, limits::PULL_MAX};
 use crate::{NodeId, StateType, util::small_map::SmallMap};
 
-/// The pause between two pages of the store, in which other work runs.
+/// The interval between two pages of the store, in which other work runs.
 const PAGE_PAUSE: Duration = Duration::from_millis(10);
 /// Re-signing proceeds while fewer bytes than this wait to be sent, so that it delays new writes
 /// little.
@@ -61,18 +61,21 @@ impl Protocol {
         if self.cx.config.signs_nothing() {
             return;
         }
+
         if self.crypto.is_slow() {
             self.signatures.queue.take_back();
-            // Records are sent with their old signatures until it is their turn.
-            let former = (self.me.clone(), self.cx.members.me().signed.chain_hash);
-            if let Some(chain) = self.signatures.chains.get(&self.cx.members, &former) {
-                self.signatures
-                    .chains
-                    .keep(&self.store, &self.cx.members, &former, chain);
+
+            // Records are sent with their old signatures until they have been signed again.
+            let members = &self.cx.members;
+            let chains = &mut self.signatures.chains;
+            let old_signer = (self.me.clone(), members.me().signed.chain_hash);
+            if let Some(chain) = chains.get(members, &old_signer) {
+                chains.keep(&self.store, members, &old_signer, chain);
             }
         } else {
             self.signatures.queue = SigningQueue::default();
         }
+
         self.signatures.change_identity();
         let now = self.cx.now.time;
         self.renewal.restart(&mut self.cx, &self.store, now);
@@ -80,34 +83,32 @@ impl Protocol {
 
     /// Queues the next page of local records to be signed and sent again.
     pub(in crate::proto) fn resend_page(&mut self) {
-        if self.store.unspread_bytes() + self.signatures.queue.bytes() < RESEND_ROOM
-            && let Some((state_type, first)) = self.renewal.unsent.pop_front()
+        let backlog = self.store.unspread_bytes() + self.signatures.queue.bytes();
+        if backlog < RESEND_ROOM
+            && let Some((state_type, first_slot)) = self.renewal.unsent.pop_front()
         {
-            let key = RecordKey::new(&self.cx, &*self.crypto);
-            if let Some(next) = self.store.resend_page(&state_type, first, key.chain_hash()) {
-                self.renewal.unsent.push_front((state_type, next));
+            let chain_hash = RecordKey::new(&self.cx, &*self.crypto).chain_hash();
+            let next_slot = self.store.resend_page(&state_type, first_slot, chain_hash);
+            if let Some(next_slot) = next_slot {
+                self.renewal.unsent.push_front((state_type, next_slot));
             }
             self.flush_soon();
         }
+
         if !self.renewal.unsent.is_empty() {
-            self.cx
-                .io
-                .timers
-                .set(Timer::Resend, self.cx.now.time + PAGE_PAUSE);
+            let next_page_at = self.cx.now.time + PAGE_PAUSE;
+            self.cx.io.timers.set(Timer::Resend, next_page_at);
         }
     }
 
     /// Pulls a page of records of each writer that is due.
     pub(in crate::proto) fn pull_renewals(&mut self) {
-        for Pull { peer, dots } in self.renewal.take_pulls(&mut self.cx, &self.store) {
-            let peer = match peer {
-                Some(likely) => Some(likely),
-                None => self
-                    .cx
-                    .members
-                    .some_alive(&mut self.cx.io.rng, 1, &BTreeSet::new())
-                    .pop(),
-            };
+        for Pull { mut peer, dots } in self.renewal.take_pulls(&mut self.cx, &self.store) {
+            if peer.is_none() {
+                let Context { members, io, .. } = &mut self.cx;
+                peer = members.some_alive(&mut io.rng, 1, &BTreeSet::new()).pop();
+            }
+
             if let Some(peer) = peer {
                 self.cx.send_part(&peer, kind::PULL, &dots);
             }
@@ -118,11 +119,12 @@ impl Protocol {
 impl Renewal {
     /// Restarts the re-signing of all local records at the given time.
     pub(super) fn restart(&mut self, cx: &mut Context, store: &Store, start_at: Time) {
-        let types = store
+        self.unsent = store
             .types()
             .into_iter()
-            .filter(|state_type| cx.config.signs(state_type.as_str()));
-        self.unsent = types.map(|state_type| (state_type, 0)).collect();
+            .filter(|state_type| cx.config.signs(state_type.as_str()))
+            .map(|state_type| (state_type, 0))
+            .collect();
         cx.io.timers.set(Timer::Resend, start_at);
     }
 
@@ -131,33 +133,35 @@ impl Renewal {
         if cx.config.signs_nothing() {
             return;
         }
-        let due = cx.now.time + QUIET;
-        for (writer, chain_hash) in store
-            .signers()
-            .filter(|(writer, _)| **writer != cx.config.node_id)
-        {
-            if cx
-                .members
-                .get(writer)
-                .is_some_and(|member| member.signed.chain_hash != chain_hash)
-            {
-                let fresh = Awaited {
-                    due,
-                    quiet: QUIET,
-                    next: None,
-                    helper: None,
-                };
-                let pending = self.awaited.entry(writer.clone()).or_insert(fresh);
-                if cx.members.is_live(writer) {
-                    pending.due = pending.due.min(cx.now.time + QUIET_MAX); // it may have been gone
-                }
-                cx.io.timers.set_by(Timer::PullRenewals, pending.due);
+
+        for (writer, chain_hash) in store.signers() {
+            if *writer == cx.config.node_id {
+                continue;
             }
+            let member = cx.members.get(writer);
+            if member.is_none_or(|member| member.signed.chain_hash == chain_hash) {
+                continue;
+            }
+
+            let initial = Awaited {
+                due: cx.now.time + QUIET,
+                quiet: QUIET,
+                next: None,
+                helper: None,
+            };
+            let pending = self.awaited.entry(writer.clone()).or_insert(initial);
+
+            // The writer may have returned, and its pull may still have the delay for departed
+            // writers.
+            if cx.members.is_live(writer) {
+                pending.due = pending.due.min(cx.now.time + QUIET_MAX);
+            }
+            cx.io.timers.set_by(Timer::PullRenewals, pending.due);
         }
     }
 
-    /// Counts a replaced signature. After an answer the next pull follows at once; while the writer
-    /// spreads, it waits.
+    /// Counts a replaced signature. After an answer the next pull follows immediately; while the
+    /// writer spreads, it waits.
     pub(super) fn note_renewed(
         &mut self,
         cx: &mut Context,
@@ -169,6 +173,7 @@ impl Renewal {
         let Some(pending) = self.awaited.get_mut(writer) else {
             return;
         };
+
         pending.quiet = QUIET;
         match path {
             RecordPath::Direct => {
@@ -180,6 +185,7 @@ impl Renewal {
                 pending.helper = None;
             }
         }
+
         cx.io.timers.set_by(Timer::PullRenewals, pending.due);
     }
 
@@ -187,11 +193,16 @@ impl Renewal {
     fn take_pulls(&mut self, cx: &mut Context, store: &Store) -> Vec<Pull> {
         let mut pulls = Vec::new();
         self.awaited.retain(|writer, pending| {
-            cx.now.time < pending.due || pending.scan_page(cx, store, writer, &mut pulls)
+            if cx.now.time < pending.due {
+                return true;
+            }
+            pending.scan_page(cx, store, writer, &mut pulls)
         });
+
         if let Some(next_pull_at) = self.awaited.values().map(|pending| pending.due).min() {
             cx.io.timers.set(Timer::PullRenewals, next_pull_at);
         }
+
         pulls
     }
 }
@@ -209,17 +220,17 @@ impl Awaited {
         let Some(member) = cx.members.get(writer) else {
             return false;
         };
+
         let cursor = self.next.take();
-        let page = store.outdated(
-            (writer, member.signed.chain_hash),
-            cursor.as_ref(),
-            PULL_MAX,
-        );
+        let signer = (writer, member.signed.chain_hash);
+        let page = store.outdated(signer, cursor.as_ref(), PULL_MAX);
         self.next = page.next;
         if page.dots.is_empty() {
             self.due = cx.now.time + PAGE_PAUSE;
-            return cursor.is_some() || self.next.is_some(); // after the last page, the first again
+            // After the last page, the scan starts over.
+            return cursor.is_some() || self.next.is_some();
         }
+
         self.due = cx.now.time + self.quiet;
         let delay_max = if member.is_live() {
             QUIET_MAX
@@ -227,17 +238,21 @@ impl Awaited {
             QUIET_MAX_GONE
         };
         self.quiet = backoff::doubled(self.quiet, delay_max);
-        // The writer is not dialled: all replicas might do so at once.
-        let mut likely = self.helper.take().into_iter().chain([writer.clone()]);
-        let peer = likely.find(|peer| cx.members.is_live(peer) && cx.members.is_linked(peer));
-        let dots = page.dots.iter().map(|((state_type, epoch), dots)| {
-            Dots::new(state_type, writer, *epoch, dots.to_wire())
-        });
+
+        // The writer is not dialled: all replicas might do so concurrently.
+        let mut candidates = self.helper.take().into_iter().chain([writer.clone()]);
+        let peer = candidates.find(|peer| cx.members.is_live(peer) && cx.members.is_linked(peer));
+
+        let dots = page
+            .dots
+            .iter()
+            .map(|((state_type, epoch), dots)| {
+                Dots::new(state_type, writer, *epoch, dots.to_wire())
+            })
+            .collect();
         pulls.push(Pull {
             peer,
-            dots: DotList {
-                dots: dots.collect(),
-            },
+            dots: DotList { dots },
         });
         true
     }

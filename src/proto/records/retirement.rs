@@ -1,19 +1,20 @@
 //! Tracks which epochs an absent node may know, and has the store retire and adopt the others.
 //!
 //! Absent nodes are not listed, since pods never return and the list would grow. One wall time
-//! stands for all of them: when the last one went away. It travels with every exchange, and the
+//! represents all of them: when the last one went away. It travels with every exchange, and the
 //! later one wins.
 
 use std::time::Duration;
 
 use crate::proto::{
-    AHEAD_MAX_MS, Context, Now, Protocol, Store, Time, store::Attendance, time::millis,
+    AHEAD_MAX_MS, Context, Members, Now, Protocol, Store, Time, store::Attendance, time::millis,
 };
 use crate::wire::{Absence, Packet, kind};
 use crate::{NodeId, NodeStatus};
 
-/// After a start of the whole cluster, nodes that are not members yet keep their observations for
-/// this long. A longer wait serves slower starts, and delays the first retirement of observations.
+/// After a start of the whole cluster, nodes that are not members yet keep their observations until
+/// this timeout. A longer one serves slower starts, and delays the first retirement of
+/// observations.
 const STRAGGLERS: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug)]
@@ -21,11 +22,11 @@ pub(in crate::proto) struct Retirement {
     /// When the last node went away that stayed away for long; `None` until a peer has sent it or
     /// this node is synced.
     absence_ms: Option<u64>,
-    /// When this node found that no peer knows the cluster's past.
+    /// When this node found that no peer knows the cluster's history.
     founded: Option<Time>,
     /// The store's round at the last retirement.
     round: u64,
-    /// The last reading of the clocks that was believed.
+    /// The last reading of the clocks that was trusted.
     believed: Now,
 }
 
@@ -39,53 +40,53 @@ impl Retirement {
         }
     }
 
-    /// Returns `false` for one wait after the wall clock has jumped ahead by over a day, which
-    /// would make all entries due.
+    /// Accepts a reading of the clocks. Returns `false` for one retirement wait after the wall
+    /// clock has jumped ahead by over a day, which would make all entries due.
     pub(super) fn believe_clock(&mut self, store: &Store, now: Now) -> bool {
-        let before = self.believed;
-        let elapsed = now.time.since(before.time);
-        let by_wall = now.wall_ms.saturating_sub(before.wall_ms);
-        let has_jumped = Duration::from_millis(by_wall.saturating_sub(AHEAD_MAX_MS)) > elapsed
-            && elapsed < store.retirement_wait();
-        if !has_jumped {
-            self.believed = now;
+        let previous = self.believed;
+        let elapsed = now.time.since(previous.time);
+        let wall_elapsed_ms = now.wall_ms.saturating_sub(previous.wall_ms);
+        let has_jumped =
+            Duration::from_millis(wall_elapsed_ms.saturating_sub(AHEAD_MAX_MS)) > elapsed;
+        if has_jumped && elapsed < store.retirement_wait() {
+            return false;
         }
-        !has_jumped
+
+        self.believed = now;
+        true
     }
 
-    /// Counts the members that are forgotten, or have been away for a quarter of the wait.
+    /// Updates and returns the time of the last departure. It counts the members that are
+    /// forgotten, or have been away for a quarter of the retirement wait.
     fn update_absence(&mut self, cx: &Context, store: &Store) -> u64 {
-        let long = store.retirement_wait() / 4;
-        let away = cx
+        let long_absence = store.retirement_wait() / 4;
+        let last_departure = cx
             .members
             .others()
-            .filter(|(_, member)| member.status != NodeStatus::Alive);
-        let away = away
+            .filter(|(_, member)| member.status != NodeStatus::Alive)
             .map(|(_, member)| member.since)
-            .filter(|since| cx.now.time.since(*since) >= long);
-        let seen = away
+            .filter(|since| cx.now.time.since(*since) >= long_absence)
             .chain(cx.members.last_departure())
-            .max()
-            .map(|since| absence_of(store, since, cx.now));
+            .max();
+        let observed_ms = last_departure.map_or(0, |since| absence_of(store, since, cx.now));
+
+        // Without a peer's date, any node may have been a member until now.
         if self.absence_ms.is_none() {
             self.founded = Some(cx.now.time);
         }
-        // Without a peer's date, anybody may have been a member until now.
-        let known = self.absence_ms.unwrap_or_else(|| store.calendar_ms(cx.now));
+        let stored_ms = self.absence_ms.unwrap_or_else(|| store.calendar_ms(cx.now));
+
         // A later date came from a wrong clock.
-        let known = known.min(absence_of(store, cx.now.time, cx.now));
-        *self.absence_ms.insert(known.max(seen.unwrap_or(0)))
+        let latest_possible_ms = absence_of(store, cx.now.time, cx.now);
+        let absence_ms = stored_ms.min(latest_possible_ms).max(observed_ms);
+        self.absence_ms = Some(absence_ms);
+        absence_ms
     }
 
     pub(in crate::proto) fn add_absence(&self, store: &Store, packet: &mut Packet, now: Now) {
         if let Some(wall_ms) = self.absence_ms {
-            packet.push(
-                kind::ABSENCE,
-                &Absence {
-                    wall_ms,
-                    now_ms: store.calendar_ms(now),
-                },
-            );
+            let now_ms = store.calendar_ms(now);
+            packet.push(kind::ABSENCE, &Absence { wall_ms, now_ms });
         }
     }
 
@@ -110,45 +111,45 @@ fn absence_of(store: &Store, since: Time, now: Now) -> u64 {
         .saturating_sub(millis(now.time.since(since)))
 }
 
+/// A member's current epoch, and whether it is live. This node counts as live even while it leaves.
+fn epoch_and_liveness(members: &Members, me: &NodeId, id: &NodeId) -> Option<(u64, bool)> {
+    let member = members.get(id)?;
+    Some((member.body.epoch, member.is_live() || id == me))
+}
+
 impl Protocol {
     /// Retires the vector entries that are due.
     pub(in crate::proto) fn retire_epochs(&mut self) {
         let now = self.cx.now;
-        if !self.sync_state.is_synced() || !self.retirement.believe_clock(&self.store, now) {
+        if !self.sync_state.is_synced() {
             return;
         }
+        let is_clock_trusted = self.retirement.believe_clock(&self.store, now);
+        if !is_clock_trusted {
+            return;
+        }
+
         let absence_ms = self.retirement.update_absence(&self.cx, &self.store);
-        let wait = self.store.retirement_wait();
+        let straggler_timeout = STRAGGLERS.min(self.store.retirement_wait());
         self.retirement.round = self.store.retirement_round(now);
+
         // A member that speaks only wire version 1 would send back whatever is retired, in every
         // exchange.
-        if self
-            .cx
-            .members
+        let members = &self.cx.members;
+        let has_v1_member = members
             .others()
-            .any(|(_, member)| member.is_live() && !member.speaks_v2())
-        {
+            .any(|(_, member)| member.is_live() && !member.speaks_v2());
+        if has_v1_member {
             return;
         }
-        let members = &self.cx.members;
-        let me = &self.me;
-        let member = |id: &NodeId| {
-            members
-                .get(id)
-                .map(|member| (member.body.epoch, member.is_live() || id == me))
+
+        let founded_at = self.retirement.founded;
+        let presence = Attendance {
+            member: &|id| epoch_and_liveness(members, &self.me, id),
+            absence_ms,
+            is_complete: founded_at.is_none_or(|since| now.time.since(since) >= straggler_timeout),
         };
-        let is_complete = self
-            .retirement
-            .founded
-            .is_none_or(|at| now.time.since(at) >= STRAGGLERS.min(wait));
-        let dropped = self.store.retire(
-            &Attendance {
-                member: &member,
-                absence_ms,
-                is_complete,
-            },
-            now,
-        );
+        let dropped = self.store.retire(&presence, now);
         self.emit_deleted(dropped);
     }
 
@@ -163,35 +164,32 @@ impl Protocol {
     /// Adopts records of this node's earlier epochs. Call only after an exchange, when no deletion
     /// can be outstanding.
     pub(in crate::proto) fn adopt_records(&mut self) {
-        if !self.sync_state.is_synced()
-            || self.swim.leave.has_begun()
-            || !self.retirement.believe_clock(&self.store, self.cx.now)
-            || self.store.has_unspread()
-            || self.oldest_to_sign().is_some()
-        {
+        if !self.sync_state.is_synced() || self.swim.leave.has_begun() {
             return;
         }
-        let out_of_reach = |status| matches!(status, NodeStatus::Suspect | NodeStatus::Dead);
-        let unreachable = self
-            .cx
-            .members
-            .others()
-            .filter(|(_, member)| out_of_reach(member.status));
-        let unreachable = unreachable
+        let is_clock_trusted = self.retirement.believe_clock(&self.store, self.cx.now);
+        if !is_clock_trusted || self.store.has_unspread() || self.oldest_to_sign().is_some() {
+            return;
+        }
+
+        let others = self.cx.members.others();
+        let unreachable_ms = others
+            .filter(|(_, member)| matches!(member.status, NodeStatus::Suspect | NodeStatus::Dead))
             .map(|(_, member)| absence_of(&self.store, member.since, self.cx.now))
             .max();
-        let absence_ms = self
-            .retirement
-            .update_absence(&self.cx, &self.store)
-            .max(unreachable.unwrap_or(0));
+        let long_absence_ms = self.retirement.update_absence(&self.cx, &self.store);
+        let absence_ms = long_absence_ms.max(unreachable_ms.unwrap_or(0));
+
         for state_type in self.store.types() {
-            // The tombstones of a guarded type keep its entries anyway, and this run may lack the
-            // grant.
+            // The tombstones of a guarded type keep its entries anyway, and this run may be missing
+            // the grant.
             let is_guarded = self.cx.config.roles.guards(state_type.as_str());
-            if !is_guarded
-                && !self.sync_state.is_purging(&state_type)
-                && self.store.adopt(&state_type, absence_ms)
-            {
+            if is_guarded || self.sync_state.is_purging(&state_type) {
+                continue;
+            }
+
+            let has_adopted = self.store.adopt(&state_type, absence_ms);
+            if has_adopted {
                 self.note_own_write(&state_type);
                 self.flush_soon();
             }
@@ -206,21 +204,18 @@ mod tests {
 
     #[test]
     fn a_clock_that_jumps_ahead_before_the_first_sweep_is_not_believed() {
-        let (
-            Protocol {
-                mut retirement,
-                store,
-                ..
-            },
-            now,
-        ) = (core("a"), at(1_000));
-        assert!(!retirement.believe_clock(
-            &store,
-            Now {
-                wall_ms: now.wall_ms + 2 * AHEAD_MAX_MS,
-                ..now
-            }
-        ));
+        let Protocol {
+            mut retirement,
+            store,
+            ..
+        } = core("a");
+        let now = at(1_000);
+        let after_jump = Now {
+            wall_ms: now.wall_ms + 2 * AHEAD_MAX_MS,
+            ..now
+        };
+
+        assert!(!retirement.believe_clock(&store, after_jump));
         assert!(retirement.believe_clock(&store, now));
     }
 }

@@ -35,7 +35,7 @@ pub(super) enum RecordFault {
     Unknown,
     /// Sent as expired before its signed expiry time, or an order sent as live after it.
     Mistimed,
-    /// An order's signer lacks the grant.
+    /// An order's signer is missing the grant.
     Ungranted,
     /// An order is dated after the end of its signer's certificate.
     Postdated,
@@ -50,7 +50,7 @@ impl RecordFault {
         matches!(self, Self::Ungranted | Self::Postdated | Self::Revoked)
     }
 
-    /// Whether `roles = "report"` stores the record all the same. Removes a proof that is not
+    /// Whether `roles = "report"` stores the record nevertheless. Removes a proof that is not
     /// verified.
     fn tolerate(
         self,
@@ -61,6 +61,7 @@ impl RecordFault {
         if self.is_of_rights() {
             return !config.roles.is_enforcing();
         }
+
         record.proof = Bytes::new();
         self != Self::Mistimed && !config.requires_signatures(state_type.as_str())
     }
@@ -82,29 +83,33 @@ impl RecordFault {
         }
     }
 
-    /// Counts the fault. Returns its description if a sender that verifies records would have found
+    /// Counts the error. Returns its description if a sender that verifies records would have found
     /// it too.
     fn count(self, counters: &mut ProtoCounters) -> Option<&'static str> {
-        let (counter, blame) = match self {
-            // `report_refusal` counts the first two, which an honest sender may hold.
-            Self::Unknown | Self::Revoked | Self::Needless => return None,
-            Self::Ungranted => (
-                &mut counters.records_forged,
-                Some("whose signer lacks the grant"),
-            ),
-            Self::Postdated => (
-                &mut counters.records_forged,
-                Some("dated after the end of its certificate"),
-            ),
-            Self::Unproved | Self::Mistimed => (&mut counters.records_unproved, None),
-            Self::Unsigned => (&mut counters.records_unsigned, Some("without a signature")),
-            Self::Unreadable | Self::Forged => (
-                &mut counters.records_forged,
-                Some("with an invalid signature"),
-            ),
-        };
-        *counter += 1;
-        blame
+        // `report_refusal` counts `Unknown` and `Revoked`, which an honest sender may store.
+        match self {
+            Self::Unknown | Self::Revoked | Self::Needless => None,
+            Self::Ungranted => {
+                counters.records_forged += 1;
+                Some("whose signer lacks the grant")
+            }
+            Self::Postdated => {
+                counters.records_forged += 1;
+                Some("dated after the end of its certificate")
+            }
+            Self::Unproved | Self::Mistimed => {
+                counters.records_unproved += 1;
+                None
+            }
+            Self::Unsigned => {
+                counters.records_unsigned += 1;
+                Some("without a signature")
+            }
+            Self::Unreadable | Self::Forged => {
+                counters.records_forged += 1;
+                Some("with an invalid signature")
+            }
+        }
     }
 }
 
@@ -112,7 +117,7 @@ impl RecordFault {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Novelty {
     New,
-    /// It is stored, with a signature that its writer's current certificate replaces.
+    /// The record is stored, with a signature that its writer's current certificate replaces.
     Renewed,
     Known,
 }
@@ -153,7 +158,7 @@ impl Signatures {
         self.chains.requests()
     }
 
-    /// Forgets what depended on the previous identity: the verdicts on chains, and the key's
+    /// Forgets what depended on the previous identity: which chains are verified, and the key's
     /// failure.
     pub(super) fn change_identity(&mut self) {
         self.chains.forget_verdicts();
@@ -167,21 +172,21 @@ impl Signatures {
     }
 
     fn report_forger(&mut self, cx: &mut Context, sender: &NodeId, offence: &str) {
-        if self
-            .reported
-            .get(sender)
-            .is_none_or(|at| cx.now.time.since(*at) >= REPORT_EVERY)
+        if let Some(&reported_at) = self.reported.get(sender)
+            && cx.now.time.since(reported_at) < REPORT_EVERY
         {
-            self.reported.insert(sender.clone(), cx.now.time);
-            let data = EventData::Reason(format!("it sent {offence}"));
-            cx.event_data(EventKind::RecordForged, Some(sender.clone()), data);
+            return;
         }
+
+        self.reported.insert(sender.clone(), cx.now.time);
+        let data = EventData::Reason(format!("it sent {offence}"));
+        cx.event_data(EventKind::RecordForged, Some(sender.clone()), data);
     }
 }
 
 impl Protocol {
-    /// Removes records that lack a valid required signature and returns their sequence numbers.
-    /// Clamps the time to live of the rest to the signed expiry.
+    /// Removes records whose required signature is missing or invalid, and returns their sequence
+    /// numbers. Clamps the time to live of the rest to the signed expiry.
     pub(in crate::proto) fn verify_batch(
         &mut self,
         from: &NodeId,
@@ -194,37 +199,46 @@ impl Protocol {
         let Some(state_type) = self.store.kept_type(&batch.state_type) else {
             return Vec::new();
         };
-        let mut refused = Vec::new();
+
         let is_order = self.cx.config.roles.guards(state_type.as_str());
         let check = if is_order {
             Self::check_order
         } else {
             Self::check_record
         };
+
+        let mut refused = Vec::new();
         for mut record in std::mem::take(&mut batch.records) {
-            match check(self, from, &state_type, batch, &mut record, path) {
-                Ok(()) => batch.records.push(record),
-                Err(RecordFault::Needless) => {}
-                Err(error) if error.tolerate(&self.cx.config, &state_type, &mut record) => {
-                    if is_order {
-                        self.cx.io.counters.orders_tolerated += 1;
-                    }
+            let error = match check(self, from, &state_type, batch, &mut record, path) {
+                Ok(()) => {
                     batch.records.push(record);
+                    continue;
                 }
-                Err(error) => {
-                    refused.push(record.seq);
-                    self.report_refusal(from, batch, &record, error, path);
+                Err(RecordFault::Needless) => continue,
+                Err(error) => error,
+            };
+
+            let is_tolerated = error.tolerate(&self.cx.config, &state_type, &mut record);
+            if is_tolerated {
+                if is_order {
+                    self.cx.io.counters.orders_tolerated += 1;
                 }
+                batch.records.push(record);
+            } else {
+                refused.push(record.seq);
+                self.report_refusal(from, batch, &record, error, path);
             }
         }
+
         if !refused.is_empty() || self.cx.config.roles.enforces(state_type.as_str()) {
             // A refused record may have superseded these dots, and no signature covers them.
             batch.carried.clear();
         }
+
         refused
     }
 
-    /// Counts a refused record, and names its sender if that should have known better.
+    /// Counts a refused record, and reports its sender if that should have refused it too.
     fn report_refusal(
         &mut self,
         from: &NodeId,
@@ -237,6 +251,7 @@ impl Protocol {
         let name = &batch.state_type.name;
         let state_type = StateType::from(&batch.state_type);
         let is_order = self.cx.config.roles.enforces(name);
+
         if is_order {
             self.cx.io.explain(CoreDecision::OrderRefused {
                 peer: from.clone(),
@@ -246,11 +261,12 @@ impl Protocol {
                 why: error.why(),
             });
         }
+
         match error {
             RecordFault::Unknown if !is_order => {
-                let is_new =
-                    self.unknown
-                        .note_record(from, batch.entry_key(), record.seq, self.cx.now.time);
+                let entry_key = batch.entry_key();
+                let now = self.cx.now.time;
+                let is_new = self.unknown.note_record(from, entry_key, record.seq, now);
                 if is_new {
                     self.cx.io.counters.records_unknown += 1;
                     self.cx.io.outputs.push_back(Output::UnknownSigner {
@@ -270,20 +286,21 @@ impl Protocol {
             RecordFault::Unproved | RecordFault::Mistimed => {}
             _ => self.cx.io.counters.orders_refused += u64::from(is_order),
         }
+
+        let Some(description) = error.count(&mut self.cx.io.counters) else {
+            return;
+        };
+
         // A sender that does not require signatures or store the type has not verified the record.
-        if let Some(what) = error.count(&mut self.cx.io.counters)
-            && self
-                .cx
-                .members
-                .get(from)
-                .is_some_and(|sender| !sender.notes().disabled.contains(&state_type))
-            && (is_order || self.cx.signs_alike(&state_type, from))
-        {
-            let what = format!(
-                "a record of {source}, type {name:?}, key {:?}, {what}",
+        let sender = self.cx.members.get(from);
+        let stores_type =
+            sender.is_some_and(|sender| !sender.notes().disabled.contains(&state_type));
+        if stores_type && (is_order || self.cx.signs_alike(&state_type, from)) {
+            let offence = format!(
+                "a record of {source}, type {name:?}, key {:?}, {description}",
                 record.key
             );
-            self.signatures.report_forger(&mut self.cx, from, &what);
+            self.signatures.report_forger(&mut self.cx, from, &offence);
         }
     }
 
@@ -295,28 +312,23 @@ impl Protocol {
         record: &mut WireRecord,
         path: RecordPath,
     ) -> Result<(), RecordFault> {
-        let Some((proof, status)) = proof_to_verify(
-            &self.store,
-            &self.cx.members,
-            state_type,
-            batch,
-            record,
-            path,
-        )?
-        else {
+        let members = &self.cx.members;
+        let to_verify = proof_to_verify(&self.store, members, state_type, batch, record, path)?;
+        let Some((proof, status)) = to_verify else {
             return Ok(());
         };
-        self.verify_proof(from, batch, record, &proof, status == Novelty::Known)?;
+
+        let is_charged = status == Novelty::Known;
+        self.verify_proof(from, batch, record, &proof, is_charged)?;
+
         if status == Novelty::Renewed {
-            self.store.set_proof(
-                state_type,
-                &record.key,
-                (&batch.source, batch.epoch, record.seq),
-                &record.proof,
-            );
-            self.renewal
-                .note_renewed(&mut self.cx, &batch.source, from, path);
+            let writer = &batch.source;
+            let dot = (writer, batch.epoch, record.seq);
+            self.store
+                .set_proof(state_type, &record.key, dot, &record.proof);
+            self.renewal.note_renewed(&mut self.cx, writer, from, path);
         }
+
         Ok(())
     }
 
@@ -340,30 +352,32 @@ impl Protocol {
         if !has_token {
             return Err(RecordFault::Unproved);
         }
+
         // A forgery costs a token, which limits the verifications that a forger can waste.
         let Some(value_digest) = signed_digest(&*self.crypto, record, proof) else {
             rate_limit.take(from, now.time);
             return Err(RecordFault::Forged);
         };
+
         let chain_key = (batch.source.clone(), proof.chain_hash);
-        let Some(chain) =
-            self.signatures
-                .chains
-                .verify(&*self.crypto, &self.store, &self.cx.members, &chain_key)
-        else {
-            if self.unknown.has_met(&chain_key.0, chain_key.1, now.time) {
+        let chains = &mut self.signatures.chains;
+        let chain = chains.verify(&*self.crypto, &self.store, &self.cx.members, &chain_key);
+        let Some(chain) = chain else {
+            if self
+                .unknown
+                .has_met(&batch.source, proof.chain_hash, now.time)
+            {
                 return Err(RecordFault::Unknown);
             }
-            self.signatures
-                .chains
-                .request(&mut self.cx, from, chain_key);
+
+            chains.request(&mut self.cx, from, chain_key);
             return Err(RecordFault::Unproved);
         };
-        let message = signed_message(&self.cx.config.cluster, batch, record, proof, &value_digest);
-        let is_verified = self
-            .signatures
-            .verified
-            .contains(&chain, &message, &proof.signature);
+
+        let cluster = &self.cx.config.cluster;
+        let message = signed_message(cluster, batch, record, proof, &value_digest);
+        let verified_by_host = &self.signatures.verified;
+        let is_verified = verified_by_host.contains(&chain, &message, &proof.signature);
         #[cfg(test)]
         {
             self.signatures.verified_in_core += u64::from(!is_verified);
@@ -372,42 +386,42 @@ impl Protocol {
             rate_limit.take(from, now.time);
             return Err(RecordFault::Forged);
         }
+
         clamp_to_lease(record, proof, now)
     }
 
     /// Accepts a chain that was requested, or that precedes records in a push-pull.
     pub(in crate::proto) fn on_chain(&mut self, from: &NodeId, message: &Chain, in_exchange: bool) {
-        let chain_key = (message.node_id.clone(), chain_hash(&message.chain));
-        let was_requested = self.signatures.chains.end_request(&chain_key);
-        if self.cx.config.signs_nothing()
-            || self.signatures.chains.contains(&chain_key)
-            || !(was_requested || in_exchange)
-        {
+        let Chain { node_id, chain } = message;
+        let chain_key = (node_id.clone(), chain_hash(chain));
+        let chains = &mut self.signatures.chains;
+        let was_requested = chains.end_request(&chain_key);
+        let is_expected = was_requested || in_exchange;
+        if self.cx.config.signs_nothing() || chains.contains(&chain_key) || !is_expected {
             return;
         }
-        if message.chain.len() > limits::CHAIN_LEN_MAX
-            || !self.swim.report_limit.take(from, self.cx.now.time)
-        {
+
+        if chain.len() > limits::CHAIN_LEN_MAX {
             self.cx.io.counters.records_unproved += 1;
-        } else if self.crypto.has_issued(&chain_key.0, &message.chain) {
-            self.signatures.chains.keep(
-                &self.store,
-                &self.cx.members,
-                &chain_key,
-                message.chain.clone(),
-            );
+            return;
+        }
+        let has_token = self.swim.report_limit.take(from, self.cx.now.time);
+        if !has_token {
+            self.cx.io.counters.records_unproved += 1;
+            return;
+        }
+
+        if self.crypto.has_issued(node_id, chain) {
+            chains.keep(&self.store, &self.cx.members, &chain_key, chain.clone());
             if was_requested {
                 self.sync_early(from); // fetches the refused records
             }
-        } else if self.crypto.is_of_unknown_root(&chain_key.0, &message.chain) {
+        } else if self.crypto.is_of_unknown_root(node_id, chain) {
             self.unknown.note_chain(chain_key, self.cx.now.time);
         } else {
             self.cx.io.counters.records_forged += 1;
-            let what = format!(
-                "certificates that no trusted authority issued to {}",
-                chain_key.0
-            );
-            self.signatures.report_forger(&mut self.cx, from, &what);
+            let offence = format!("certificates that no trusted authority issued to {node_id}");
+            self.signatures.report_forger(&mut self.cx, from, &offence);
         }
     }
 }
@@ -427,6 +441,7 @@ pub(super) fn proof_to_verify(
     } else {
         Alike::No
     };
+
     // Verifying a signature costs as much as merging about twenty records.
     if record_match == Alike::Wholly {
         return Ok(None);
@@ -434,10 +449,12 @@ pub(super) fn proof_to_verify(
     if record.proof.is_empty() && is_known && path == RecordPath::Direct {
         return Ok(None);
     }
+
     let proof = read_proof(record)?;
     let is_claimed = members
         .get(&batch.source)
         .is_some_and(|member| member.signed.chain_hash == proof.chain_hash);
+
     let status = match record_match {
         Alike::ButProof(signer) if is_claimed && signer != proof.chain_hash => Novelty::Renewed,
         _ if !is_known => Novelty::New,
@@ -451,6 +468,7 @@ pub(super) fn read_proof(record: &WireRecord) -> Result<Proof, RecordFault> {
     if record.proof.is_empty() {
         return Err(RecordFault::Unsigned);
     }
+
     codec::decode(&record.proof).map_err(|_| RecordFault::Unreadable)
 }
 
@@ -470,22 +488,23 @@ pub(super) fn signed_digest(
     }
 }
 
-/// Holds a verified record to its signed expiry, which a relay must not change.
+/// Clamps a verified record to its signed expiry, which a relay must not change.
 fn clamp_to_lease(record: &mut WireRecord, proof: &Proof, now: Now) -> Result<(), RecordFault> {
     let Some(lease) = &proof.lease else {
         return Ok(());
     };
+
     let remaining_ms = lease.ends_ms.saturating_sub(now.wall_ms);
     if !record.deleted
-        && let Some(sent) = &mut record.ttl_ms
+        && let Some(ttl_ms) = record.ttl_ms
     {
         // If the writer's clock is behind, the record still lives for its full span. If it is
         // ahead, the record lives longer, because peers would refuse an earlier tombstone.
-        *sent = (*sent)
-            .min(lease.ends_ms.saturating_sub(record.timestamp_ms))
-            .max(remaining_ms);
+        let full_ttl_ms = lease.ends_ms.saturating_sub(record.timestamp_ms);
+        record.ttl_ms = Some(ttl_ms.min(full_ttl_ms).max(remaining_ms));
     } else if remaining_ms > 0 {
         return Err(RecordFault::Mistimed); // accepted once the expiry has passed
     }
+
     Ok(())
 }

@@ -14,7 +14,8 @@ use crate::wire::{Lease, Proof, RecordBatch, WireRecord, codec};
 /// The wait after the key failed to sign. A shorter one recovers sooner, and loads a failing key
 /// more.
 const RETRY: Duration = Duration::from_secs(1);
-/// Roughly the most records that one input signs, which bounds how long it blocks the core.
+/// Roughly the maximum number of records that one input signs, which bounds how long it blocks the
+/// core.
 pub(in crate::proto) const SIGNED_MAX: usize = 32;
 
 impl Protocol {
@@ -27,21 +28,21 @@ impl Protocol {
         if !is_to_sign(&self.cx, batch) {
             return true;
         }
+
         let key = RecordKey::new(&self.cx, &*self.crypto);
         if self.crypto.is_slow() {
             return self.signatures.queue.add(&self.cx, &key, batch, false);
         }
+
         key.resend_outdated(&mut self.cx, &mut self.store, batch);
-        let signed = key.sign_all(
-            &mut self.cx,
-            &mut self.store,
-            &mut self.signatures.backoff,
-            batch,
-        );
-        let Err(retry) = signed else { return true };
-        batch.records.retain(|record| !record.proof.is_empty());
-        self.renewal.restart(&mut self.cx, &self.store, retry);
-        false
+        let backoff = &mut self.signatures.backoff;
+        let result = key.sign_all(&mut self.cx, &mut self.store, backoff, batch);
+        if let Err(retry_at) = result {
+            self.postpone_unsigned_records(batch, retry_at);
+            return false;
+        }
+
+        true
     }
 
     /// Signs a batch from the outbox, and returns whether to spread it now.
@@ -53,26 +54,32 @@ impl Protocol {
         if !is_to_sign(&self.cx, batch) {
             return true;
         }
+
         let key = RecordKey::new(&self.cx, &*self.crypto);
         if self.crypto.is_slow() {
             self.signatures.queue.add(&self.cx, &key, batch, urgent);
             return !batch.records.is_empty();
         }
-        let signed = key.sign_all(
-            &mut self.cx,
-            &mut self.store,
-            &mut self.signatures.backoff,
-            batch,
-        );
-        let Err(retry) = signed else { return true };
+
+        let backoff = &mut self.signatures.backoff;
+        let result = key.sign_all(&mut self.cx, &mut self.store, backoff, batch);
+        if let Err(retry_at) = result {
+            self.postpone_unsigned_records(batch, retry_at);
+            return false;
+        }
+
+        true
+    }
+
+    /// Removes the records that the key has not signed from a batch, and schedules another attempt.
+    fn postpone_unsigned_records(&mut self, batch: &mut RecordBatch, retry_at: Time) {
         batch.records.retain(|record| !record.proof.is_empty());
-        self.renewal.restart(&mut self.cx, &self.store, retry);
-        false
+        self.renewal.restart(&mut self.cx, &self.store, retry_at);
     }
 }
 
-/// Signs `most` records in the first `bytes` of the outbox if more than that need it, and returns
-/// whether it did.
+/// Signs `max_records` records in the first `max_bytes` of the outbox if more than that need it,
+/// and returns whether it did.
 pub(in crate::proto) fn sign_ahead(
     core: &mut Protocol,
     max_bytes: usize,
@@ -88,41 +95,47 @@ pub(in crate::proto) fn sign_ahead(
     if cx.config.signs_nothing() || crypto.is_slow() {
         return false;
     }
+
     let key = RecordKey::new(cx, &**crypto);
     let mut batches = store.next_to_sign(key.claimed, max_bytes, max_records + 1, cx.now);
     if batches.len() <= max_records {
         return false;
     }
+
     for batch in &mut batches[..max_records] {
-        if key
-            .sign_all(cx, store, &mut signatures.backoff, batch)
-            .is_err()
-        {
-            return false; // `sign_unspread` plans the retry
+        let result = key.sign_all(cx, store, &mut signatures.backoff, batch);
+        if result.is_err() {
+            return false; // `sign_unspread` schedules the retry
         }
     }
+
     true
 }
 
 fn is_to_sign(cx: &Context, batch: &RecordBatch) -> bool {
     let name = &batch.state_type.name;
+    if !cx.config.signs(name) || batch.source != cx.config.node_id {
+        return false;
+    }
+
     // An order of an earlier run may be another member's invention. If it is adopted, that is
     // listed for review.
-    cx.config.signs(name)
-        && batch.source == cx.config.node_id
-        && (batch.epoch == cx.members.me().body.epoch || !cx.config.roles.guards(name))
+    batch.epoch == cx.members.me().body.epoch || !cx.config.roles.guards(name)
 }
 
 /// Whether a record needs no signature of that chain. An order keeps its first one: replicas with
-/// different signatures would judge it differently once one certificate is revoked.
+/// different signatures would evaluate it differently once one certificate is revoked.
 pub(super) fn keeps_proof(
     config: &ProtocolConfig,
     batch: &RecordBatch,
     record: &WireRecord,
     chain_hash: u64,
 ) -> bool {
-    signer_of(&record.proof)
-        .is_some_and(|signer| signer == chain_hash || config.roles.guards(&batch.state_type.name))
+    let Some(signer) = signer_of(&record.proof) else {
+        return false;
+    };
+
+    signer == chain_hash || config.roles.guards(&batch.state_type.name)
 }
 
 /// This node's key, with the certificate that its signatures name.
@@ -130,7 +143,7 @@ pub(super) struct RecordKey<'a> {
     crypto: &'a dyn CoreCrypto,
     /// The hash of the chain in this node's claim.
     claimed: u64,
-    /// The hash of the chain in force, which is ahead of the claim's while that waits for its
+    /// The hash of the current chain, which is ahead of the claim's while that waits for its
     /// signature.
     current: u64,
 }
@@ -143,6 +156,7 @@ impl<'a> RecordKey<'a> {
         } else {
             claimed
         };
+
         Self {
             crypto,
             claimed,
@@ -167,21 +181,19 @@ impl<'a> RecordKey<'a> {
             if keeps_proof(&cx.config, batch, &batch.records[index], self.claimed) {
                 continue;
             }
+
             if let Some(retry_at) = backoff.until(self, cx.now) {
                 return Err(retry_at);
             }
+
             let (proof, message) = self.draft_proof(cx, batch, &batch.records[index]);
             let Some(signature) = self.crypto.sign(&message) else {
                 return Err(backoff.on_failure(cx));
             };
-            attach_proof(
-                &mut cx.io,
-                store,
-                batch,
-                index,
-                &Proof { signature, ..proof },
-            );
+            let proof = Proof { signature, ..proof };
+            attach_proof(&mut cx.io, store, batch, index, &proof);
         }
+
         Ok(())
     }
 
@@ -205,9 +217,10 @@ impl<'a> RecordKey<'a> {
         record: &WireRecord,
     ) -> (Proof, Vec<u8>) {
         let value_digest = self.crypto.digest(&record.value);
-        let mut lease = codec::decode::<Proof>(&record.proof)
-            .ok()
-            .and_then(|proof| proof.lease);
+
+        // A record that is signed again keeps its lease.
+        let old_proof = codec::decode::<Proof>(&record.proof).ok();
+        let mut lease = old_proof.and_then(|proof| proof.lease);
         if lease.is_none()
             && !record.deleted
             && let Some(ttl_ms) = record.ttl_ms
@@ -217,9 +230,11 @@ impl<'a> RecordKey<'a> {
                 value: value_digest.clone(),
             });
         }
-        let value_digest = lease
-            .as_ref()
-            .map_or(value_digest, |lease| lease.value.clone());
+
+        let value_digest = match &lease {
+            Some(lease) => lease.value.clone(),
+            None => value_digest,
+        };
         let proof = Proof {
             chain_hash: self.claimed,
             lease,
@@ -238,7 +253,10 @@ impl KeyBackoff {
     /// Counts a failure of the key, and returns when to try again.
     pub(super) fn on_failure(&mut self, cx: &mut Context) -> Time {
         cx.io.counters.sign_failures += 1;
-        *self.0.insert(cx.now.time + RETRY)
+
+        let retry_at = cx.now.time + RETRY;
+        self.0 = Some(retry_at);
+        retry_at
     }
 
     /// The time before which no record is signed: the key has failed, or the claim that announces
@@ -247,6 +265,7 @@ impl KeyBackoff {
         if key.current != key.claimed {
             return Some(now.time + RETRY);
         }
+
         self.0.filter(|retry_at| now.time < *retry_at)
     }
 }
@@ -261,13 +280,10 @@ pub(super) fn attach_proof(
 ) {
     let record = &mut batch.records[index];
     record.proof = codec::encode(proof).into();
+
+    let state_type = StateType::from(&batch.state_type);
     let dot = (&batch.source, batch.epoch, record.seq);
-    store.set_proof(
-        &StateType::from(&batch.state_type),
-        &record.key,
-        dot,
-        &record.proof,
-    );
+    store.set_proof(&state_type, &record.key, dot, &record.proof);
     io.counters.records_signed += 1;
 }
 
@@ -283,22 +299,22 @@ pub(super) fn signed_message(
     let ends_ms = proof.lease.as_ref().map(|lease| lease.ends_ms);
     // An expired record was signed while it was live.
     let deleted = record.deleted && proof.lease.is_none();
-    let body = codec::encode(&(
-        (
-            &batch.state_type,
-            &batch.source,
-            batch.epoch,
-            record.seq,
-            &record.key,
-        ),
-        (
-            record.version,
-            record.timestamp_ms,
-            deleted,
-            ends_ms,
-            proof.chain_hash,
-        ),
-        serde_bytes::Bytes::new(value_digest),
-    ));
+
+    let identity = (
+        &batch.state_type,
+        &batch.source,
+        batch.epoch,
+        record.seq,
+        &record.key,
+    );
+    let metadata = (
+        record.version,
+        record.timestamp_ms,
+        deleted,
+        ends_ms,
+        proof.chain_hash,
+    );
+    let body = codec::encode(&(identity, metadata, serde_bytes::Bytes::new(value_digest)));
+
     [b"phalanx record v1\0", cluster.as_bytes(), b"\0", &body].concat()
 }

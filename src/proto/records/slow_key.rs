@@ -21,7 +21,7 @@ use crate::{Error, NodeId, StateType};
 const QUEUED_MAX: usize = 16 * 1024 * 1024;
 /// An entry's approximate size without key and value.
 const ENTRY_OVERHEAD: usize = 128;
-/// The most ranges of superseded dots sent with a record. A push-pull covers the rest.
+/// The maximum number of ranges of superseded dots sent with a record. A push-pull covers the rest.
 const CARRIED_MAX: usize = 32;
 
 /// Orders the queue: first signatures before renewed ones, then by lane, then by arrival.
@@ -59,13 +59,16 @@ impl Entry {
 
     /// A batch of this record alone, with its remaining time to live.
     fn to_batch(&self, source: &NodeId, now: Now) -> RecordBatch {
-        let left = |ttl| Duration::from_millis(ttl).saturating_sub(now.time.since(self.read));
-        // Nodes of wire version 1 take a signed tombstone with a time for forged.
-        let ttl_ms = if self.record.deleted {
-            None
-        } else {
-            self.record.ttl_ms.map(|ttl| millis(left(ttl)))
+        let ttl_ms = match self.record.ttl_ms {
+            // Nodes of wire version 1 take a signed tombstone with a time for forged.
+            Some(ttl_ms) if !self.record.deleted => {
+                let elapsed = now.time.since(self.read);
+                let remaining = Duration::from_millis(ttl_ms).saturating_sub(elapsed);
+                Some(millis(remaining))
+            }
+            _ => None,
         };
+
         let records = vec![WireRecord {
             ttl_ms,
             ..self.record.clone()
@@ -83,6 +86,7 @@ impl Entry {
         } else {
             (other, self)
         };
+
         later.urgent |= earlier.urgent;
         if later.epoch == earlier.epoch {
             later.carried.union(&earlier.carried);
@@ -91,6 +95,7 @@ impl Entry {
             }
             later.carried.truncate(CARRIED_MAX);
         }
+
         later
     }
 }
@@ -130,11 +135,12 @@ impl SigningQueue {
                 limit: QUEUED_MAX,
             });
         }
+
         Ok(())
     }
 
     /// Queues the records of a local batch that the current certificate has not signed, and removes
-    /// those without any signature. Returns whether the batch is still whole.
+    /// those without any signature. Returns whether the batch is still complete.
     pub(super) fn add(
         &mut self,
         cx: &Context,
@@ -145,27 +151,29 @@ impl SigningQueue {
         let state_type = StateType::from(&batch.state_type);
         let epoch = batch.epoch;
         let original_len = batch.records.len();
+
         for record in &batch.records {
             if keeps_proof(&cx.config, batch, record, key.chain_hash()) {
                 continue;
             }
-            let carried =
-                Ranges::from_wire(&std::mem::take(&mut batch.carried)).unwrap_or_default();
+
+            let superseded = std::mem::take(&mut batch.carried);
             self.push(Entry {
                 of: state_type.clone(),
                 epoch,
                 record: record.clone(),
                 read: cx.now.time,
-                carried,
+                carried: Ranges::from_wire(&superseded).unwrap_or_default(),
                 urgent,
             });
         }
+
         batch.records.retain(|record| !record.proof.is_empty());
         batch.records.len() == original_len
     }
 
-    /// Takes the next entry that is still this node's record under its key, and returns the message
-    /// to sign.
+    /// Selects the next entry that is still this node's record under its key, and returns the
+    /// message to sign.
     fn begin_signing(
         &mut self,
         cx: &Context,
@@ -175,17 +183,21 @@ impl SigningQueue {
     ) -> Option<Vec<u8>> {
         loop {
             let (rank, entry) = self.pop()?;
-            // Skipped if a peer's record has won meanwhile, or this node has raised its epoch.
-            if store.register_epoch(&entry.of, &entry.record.key, me) == Some(entry.epoch) {
-                let batch = entry.to_batch(me, cx.now);
-                let (proof, message) = key.draft_proof(cx, &batch, &batch.records[0]);
-                self.signing = Some((rank, entry, proof));
-                return Some(message);
+
+            // The entry is skipped if a peer's record has won meanwhile, or this node has raised
+            // its epoch.
+            if store.register_epoch(&entry.of, &entry.record.key, me) != Some(entry.epoch) {
+                continue;
             }
+
+            let batch = entry.to_batch(me, cx.now);
+            let (proof, message) = key.draft_proof(cx, &batch, &batch.records[0]);
+            self.signing = Some((rank, entry, proof));
+            return Some(message);
         }
     }
 
-    /// Puts the entry that is being signed back in its place.
+    /// Puts the entry that is being signed back into the queue, with its rank.
     pub(super) fn take_back(&mut self) {
         if let Some((rank, entry, _)) = self.signing.take() {
             self.insert(rank, entry);
@@ -193,25 +205,24 @@ impl SigningQueue {
     }
 
     fn push(&mut self, entry: Entry) {
-        let signing = self
-            .signing
-            .as_ref()
-            .map(|(_, signing, _)| (&signing.of, signing.dot()));
-        if signing != Some((&entry.of, entry.dot())) {
-            self.last_number += 1;
-            let is_renewal = !entry.record.proof.is_empty();
-            let lane = SendLane::of(&entry.of, entry.urgent);
-            self.insert(
-                Rank {
-                    is_renewal,
-                    lane,
-                    number: self.last_number,
-                },
-                entry,
-            );
+        if let Some((_, in_progress, _)) = &self.signing
+            && in_progress.of == entry.of
+            && in_progress.dot() == entry.dot()
+        {
+            return;
         }
+
+        self.last_number += 1;
+        let rank = Rank {
+            is_renewal: !entry.record.proof.is_empty(),
+            lane: SendLane::of(&entry.of, entry.urgent),
+            number: self.last_number,
+        };
+        self.insert(rank, entry);
     }
 
+    /// Inserts an entry. If its key is queued already, the two are merged, and get the earlier
+    /// rank.
     fn insert(&mut self, mut rank: Rank, mut entry: Entry) {
         let key = entry.place();
         if let Some(&queued_rank) = self.ranks.get(&key)
@@ -224,6 +235,7 @@ impl SigningQueue {
             };
             entry = queued.merge(entry);
         }
+
         self.bytes += entry.size();
         self.ranks.insert(key, rank);
         self.entries.insert(rank, entry);
@@ -238,37 +250,38 @@ impl SigningQueue {
 
     /// The number of the oldest entry that was never signed.
     fn oldest(&self) -> Option<u64> {
-        let first = |lane| {
-            self.entries
-                .range(
-                    Rank {
-                        is_renewal: false,
-                        lane,
-                        number: 0,
-                    }..,
-                )
-                .next()
-        };
-        let firsts = [SendLane::Urgent, SendLane::State, SendLane::Bulk]
+        let queued = [SendLane::Urgent, SendLane::State, SendLane::Bulk]
             .into_iter()
-            .filter_map(first);
-        let ranks = firsts
-            .map(|(rank, _)| rank)
-            .chain(self.signing.iter().map(|(rank, ..)| rank));
-        ranks
+            .filter_map(|lane| self.first_rank_from(lane));
+        let in_progress = self.signing.as_ref().map(|(rank, ..)| rank);
+
+        queued
+            .chain(in_progress)
             .filter(|rank| !rank.is_renewal)
             .map(|rank| rank.number)
             .min()
+    }
+
+    /// The first rank in the queue that is not before a lane's unsigned entries.
+    fn first_rank_from(&self, lane: SendLane) -> Option<&Rank> {
+        let start = Rank {
+            is_renewal: false,
+            lane,
+            number: 0,
+        };
+        let (rank, _) = self.entries.range(start..).next()?;
+        Some(rank)
     }
 }
 
 impl Protocol {
     /// The number of the latest record queued for the key, if records of this type go there.
     pub(crate) fn last_to_sign(&self, state_type: &StateType) -> Option<u64> {
-        self.cx
-            .config
-            .signs(state_type.as_str())
-            .then_some(self.signatures.queue.last_number)
+        if !self.cx.config.signs(state_type.as_str()) {
+            return None;
+        }
+
+        Some(self.signatures.queue.last_number)
     }
 
     /// The number of the oldest record that waits for its first signature.
@@ -276,7 +289,7 @@ impl Protocol {
         self.signatures.queue.oldest()
     }
 
-    /// Takes the next record for the host to sign, one at a time. The host answers with
+    /// Returns the next record for the host to sign, one at a time. The host answers with
     /// `record_signed`.
     pub(crate) fn record_to_sign(&mut self, now: Now) -> Option<Vec<u8>> {
         self.enter(now);
@@ -284,14 +297,16 @@ impl Protocol {
         if queue.entries.is_empty() || queue.signing.is_some() {
             return None;
         }
+
         let key = RecordKey::new(&self.cx, &*self.crypto);
         if self.signatures.backoff.until(&key, now).is_some() {
             return None;
         }
+
         queue.begin_signing(&self.cx, &key, &self.store, &self.me)
     }
 
-    /// Takes the signature for `record_to_sign`; `None` if the key failed.
+    /// Handles the signature for `record_to_sign`; `None` if the key failed.
     pub(crate) fn record_signed(&mut self, signature: Option<Bytes>, now: Now) {
         self.enter(now);
         let Some(signature) = signature else {
@@ -299,17 +314,15 @@ impl Protocol {
             self.signatures.queue.take_back();
             return;
         };
+
         let Some((_, entry, proof)) = self.signatures.queue.signing.take() else {
             return;
         };
+
         let mut batch = entry.to_batch(&self.me, now);
-        attach_proof(
-            &mut self.cx.io,
-            &mut self.store,
-            &mut batch,
-            0,
-            &Proof { signature, ..proof },
-        );
+        let proof = Proof { signature, ..proof };
+        attach_proof(&mut self.cx.io, &mut self.store, &mut batch, 0, &proof);
+
         self.cx.io.counters.records_spread += 1;
         self.on_new_dots(&entry.of, &batch.source, entry.epoch, RecordPath::Spread);
         self.spread(Packet::of(kind::RECORDS, &batch), entry.urgent);

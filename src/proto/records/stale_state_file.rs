@@ -1,17 +1,17 @@
 //! Keeps a state file that is older than the cluster's memory from bringing deleted records back.
 //!
-//! The cluster keeps vector entries for nodes that it misses. It cannot know of a backup, or of a
+//! The cluster keeps vector entries for nodes that are absent. It cannot know of a backup, or of a
 //! file that a full disk has kept from being written. So the node that restores an old file checks
 //! it against each peer before it sends any record: if the peer has retired entries that were in
-//! use at the file's time, then the entries that it lacks are those.
+//! use at the file's time, then the entries that it is missing are those.
 //!
-//! A peer that is new itself cannot tell. It gets no record until this node is synced, or it would
+//! A peer that is new itself cannot know. It gets no record until this node is synced, or it would
 //! pass them on.
 
 use std::time::Duration;
 
 use super::retirement::Retirement;
-use crate::proto::{AHEAD_MAX_MS, Io, Now, Protocol, Ranges, Store, SyncState, Vector};
+use crate::proto::{AHEAD_MAX_MS, Io, Members, Now, Protocol, Ranges, Store, SyncState, Vector};
 use crate::wire::{Retired, limits};
 use crate::{NodeId, StateType, util::small_map::SmallMap};
 
@@ -35,11 +35,15 @@ pub(in crate::proto) struct PeerMemory {
 
 impl PeerMemory {
     pub(in crate::proto) fn read(store: &Store, retired: &Retired) -> Self {
-        let types = retired.types.iter().take(limits::ALL_TYPES_MAX);
-        let types =
-            types.filter_map(|(name, times)| store.kept_type(name).zip(Ranges::from_wire(times)));
+        let types = retired
+            .types
+            .iter()
+            .take(limits::ALL_TYPES_MAX)
+            .filter_map(|(name, times)| store.kept_type(name).zip(Ranges::from_wire(times)))
+            .collect();
+
         Self {
-            types: types.collect(),
+            types,
             is_unchecked: retired.is_unchecked,
         }
     }
@@ -50,7 +54,7 @@ impl PeerMemory {
 }
 
 impl OldFile {
-    /// Notes that records are restored from a file of that date.
+    /// Records that records are restored from a file of that date.
     pub(in crate::proto) fn note_restored(&mut self, written_ms: u64) {
         self.written_ms = Some(written_ms);
         self.as_of_ms.get_or_insert((written_ms, written_ms));
@@ -60,6 +64,7 @@ impl OldFile {
     pub(in crate::proto) fn restore(&mut self, store: &mut Store, retired: &Retired, now: Now) {
         self.as_of_ms = Some(retired.as_of_ms);
         store.witness_calendar(retired.as_of_ms.1, now);
+
         for (state_type, times) in PeerMemory::read(store, retired).types {
             store.adopt_retired(&state_type, &times, now);
         }
@@ -75,16 +80,20 @@ impl OldFile {
     ) -> Retired {
         let now_ms = store.calendar_ms(now);
         let (first_ms, last_ms) = self.as_of_ms.unwrap_or((now_ms, now_ms));
+
         // Relays have brought records since the last exchange, and an exchange brings them before
         // the node is synced.
         let has_later_records = sync.is_synced() || io.counters.records_accepted > 0;
+        let last_ms = if has_later_records { now_ms } else { last_ms };
+
+        let types = store
+            .retired()
+            .iter()
+            .map(|(state_type, times)| (state_type.into(), times.to_wire()))
+            .collect();
         Retired {
-            types: store
-                .retired()
-                .iter()
-                .map(|(state_type, times)| (state_type.into(), times.to_wire()))
-                .collect(),
-            as_of_ms: (first_ms, if has_later_records { now_ms } else { last_ms }),
+            types,
+            as_of_ms: (first_ms, last_ms),
             is_unchecked: self.unchecked_since(store, sync, now).is_some(),
         }
     }
@@ -99,6 +108,7 @@ impl OldFile {
         now: Now,
     ) {
         self.has_met_recent |= age_if_forgotten(store, retired.as_of_ms.0, now).is_none();
+
         let is_shared = retired.is_unchecked && !sync.is_synced();
         if is_shared && let Some((_, last_ms)) = &mut self.as_of_ms {
             *last_ms = retired.as_of_ms.1.max(*last_ms);
@@ -107,9 +117,9 @@ impl OldFile {
 
     /// The age of the restored state, if it can bring deleted keys back once this node is synced.
     ///
-    /// Such a node could go on checking its records against each later peer. But it cannot tell a
-    /// zone that was restored by mistake from a cluster that was restored on purpose, in which one
-    /// straggler would then drop live records.
+    /// Such a node could go on checking its records against each later peer. But it cannot
+    /// distinguish a zone that was restored by mistake from a cluster that was restored on purpose,
+    /// in which one straggler would then drop live records.
     pub(in crate::proto) fn unchecked_age(
         &self,
         store: &Store,
@@ -129,7 +139,7 @@ impl OldFile {
         sync.is_synced() || self.written_ms.is_some()
     }
 
-    /// Whether a peer that announced no past must get no records.
+    /// Whether a peer that announced no history must get no records.
     pub(in crate::proto) fn withholds_records(
         &self,
         store: &Store,
@@ -145,22 +155,29 @@ impl OldFile {
         if sync.is_synced() {
             return None;
         }
-        let as_of_ms = self.as_of_ms?;
+
+        let (mut first_ms, last_ms) = self.as_of_ms?;
         let written_ms = self.written_ms?;
+
         // A date in the future came from a wrong clock, so the file may have any age.
-        let is_future = as_of_ms.0 > now.wall_ms.saturating_add(AHEAD_MAX_MS);
-        let as_of_ms = (if is_future { 0 } else { as_of_ms.0 }, as_of_ms.1);
-        // The calendar may have been ahead of the wall clock, and only a peer can tell by how much
-        // it is now.
-        let age_ms = store
-            .calendar_ms(now)
-            .saturating_sub(as_of_ms.0)
-            .max(now.wall_ms.saturating_sub(written_ms));
-        (Duration::from_millis(age_ms) > store.retirement_wait() / 2).then_some(as_of_ms)
+        if first_ms > now.wall_ms.saturating_add(AHEAD_MAX_MS) {
+            first_ms = 0;
+        }
+
+        // The cluster's clock may have been ahead of the wall clock, and only a peer knows by how
+        // much it is now.
+        let cluster_age_ms = store.calendar_ms(now).saturating_sub(first_ms);
+        let wall_age_ms = now.wall_ms.saturating_sub(written_ms);
+        let age = Duration::from_millis(cluster_age_ms.max(wall_age_ms));
+        if age <= store.retirement_wait() / 2 {
+            return None;
+        }
+
+        Some((first_ms, last_ms))
     }
 
-    /// Notes a complete exchange with a synced peer. Until this node is synced, further peers check
-    /// the same file.
+    /// Records a complete exchange with a synced peer. Until this node is synced, further peers
+    /// check the same file.
     pub(in crate::proto) fn note_up_to_date(
         &mut self,
         retirement: &mut Retirement,
@@ -168,14 +185,19 @@ impl OldFile {
         sync: &SyncState,
         now: Now,
     ) {
-        if sync.is_synced() && retirement.believe_clock(store, now) {
+        if !sync.is_synced() {
+            return;
+        }
+
+        let is_clock_trusted = retirement.believe_clock(store, now);
+        if is_clock_trusted {
             let now_ms = store.calendar_ms(now);
             self.as_of_ms = Some((now_ms, now_ms));
         }
     }
 }
 
-/// The age of a state, if others may have forgotten deletions that it lacks.
+/// The age of a state, if others may have forgotten deletions that it is missing.
 fn age_if_forgotten(store: &Store, as_of_ms: u64, now: Now) -> Option<Duration> {
     let age = Duration::from_millis(store.calendar_ms(now).saturating_sub(as_of_ms));
     (age > store.retirement_wait()).then_some(age)
@@ -189,30 +211,33 @@ impl Protocol {
         memory: &PeerMemory,
         peer_vector: &Vector,
     ) {
-        let unchecked =
-            self.restored
-                .file
-                .unchecked_since(&self.store, &self.sync_state, self.cx.now);
-        let Some(((from, to), times)) = unchecked.zip(memory.types.get(state_type)) else {
+        let state_file = &self.restored.file;
+        let file_date = state_file.unchecked_since(&self.store, &self.sync_state, self.cx.now);
+        let Some((from_ms, to_ms)) = file_date else {
             return;
         };
-        let Some((first, _)) = times.iter().find(|(lo, hi)| *lo <= to && from <= *hi) else {
+        let Some(retired_times) = memory.types.get(state_type) else {
             return;
         };
+
+        // The first range of retired times that overlaps the file's date.
+        let overlap = retired_times
+            .iter()
+            .find(|(start_ms, end_ms)| *start_ms <= to_ms && from_ms <= *end_ms);
+        let Some((first_retired_ms, _)) = overlap else {
+            return;
+        };
+
         let members = &self.cx.members;
-        let runs = |source: &NodeId, epoch| {
-            members
-                .get(source)
-                .is_some_and(|it| it.is_live() && it.body.epoch == epoch)
-        };
         let is_retired = |source: &NodeId, epoch| {
-            (first..=to).contains(&epoch) && times.contains(epoch) && !runs(source, epoch)
+            (first_retired_ms..=to_ms).contains(&epoch)
+                && retired_times.contains(epoch)
+                && !is_running(members, source, epoch)
+                && !peer_vector.contains_key(&(source.clone(), epoch))
         };
-        let is_gone = |source: &NodeId, epoch| {
-            is_retired(source, epoch) && !peer_vector.contains_key(&(source.clone(), epoch))
-        };
-        self.restored.guesses.forget(state_type, is_gone);
-        let dropped = self.store.drop_entries(state_type, is_gone);
+        self.restored.guesses.forget(state_type, is_retired);
+        let dropped = self.store.drop_entries(state_type, is_retired);
+
         self.cx.io.counters.records_bygone += dropped.len() as u64;
         self.emit_deleted(dropped);
     }
@@ -230,4 +255,10 @@ impl Protocol {
             }
         }
     }
+}
+
+/// Whether a member is live in this epoch.
+fn is_running(members: &Members, source: &NodeId, epoch: u64) -> bool {
+    let member = members.get(source);
+    member.is_some_and(|member| member.is_live() && member.body.epoch == epoch)
 }

@@ -16,12 +16,12 @@ use crate::wire::{Chain, NeedChain, Packet, RecordBatch, kind};
 
 /// The minimum interval between requests for one chain, or each of its records would cause one.
 const REQUEST_EVERY: Duration = Duration::from_millis(500);
-/// The most requests in flight, since a peer can name chains at will.
+/// The maximum number of requests in flight, since a peer can name chains at will.
 const REQUESTS_MAX: usize = 1_024;
-/// An unanswered request is forgotten after this long, and frees its place.
+/// An unanswered request is forgotten after this time, and no longer counts against the limit.
 const REQUEST_KEPT: Duration = Duration::from_secs(60);
 
-/// Names a chain: its node and its hash.
+/// Identifies a chain: its node and its hash.
 type ChainKey = (NodeId, u64);
 
 #[derive(Clone, Debug, Default)]
@@ -40,13 +40,15 @@ impl WriterChains {
 
     /// A chain from here or from the member table, verified or not.
     pub(super) fn get(&self, members: &Members, key: &ChainKey) -> Option<Bytes> {
-        self.chains
-            .get(key)
-            .map(|(chain, _)| chain.clone())
-            .or_else(|| members.chain(key.1))
+        if let Some((chain, _)) = self.chains.get(key) {
+            return Some(chain.clone());
+        }
+
+        let (_, chain_hash) = key;
+        members.chain(*chain_hash)
     }
 
-    /// Returns a chain if it is known and a trusted root has issued it, and remembers that verdict.
+    /// Returns a chain if it is known and a trusted root has issued it, and remembers that result.
     pub(super) fn verify(
         &mut self,
         crypto: &dyn CoreCrypto,
@@ -57,14 +59,18 @@ impl WriterChains {
         if let Some((chain, true)) = self.chains.get(key) {
             return Some(chain.clone());
         }
-        let chain = self
-            .get(members, key)
-            .filter(|chain| crypto.has_issued(&key.0, chain))?;
+
+        let (node_id, _) = key;
+        let chain = self.get(members, key)?;
+        if !crypto.has_issued(node_id, &chain) {
+            return None;
+        }
+
         self.keep(store, members, key, chain.clone());
         Some(chain)
     }
 
-    /// Keeps a verified chain. Once there are many, drops those that no claim and no record uses.
+    /// Stores a verified chain. Once there are many, drops those that no claim and no record uses.
     pub(in crate::proto) fn keep(
         &mut self,
         store: &Store,
@@ -73,12 +79,16 @@ impl WriterChains {
         chain: Bytes,
     ) {
         self.chains.insert(key.clone(), (chain, true));
-        if self.chains.len() > 2 * members.len() + 64 {
-            self.chains.retain(|kept, _| {
-                let claimed = members.get(&kept.0).map(|member| member.signed.chain_hash);
-                kept == key || claimed == Some(kept.1) || store.has_signer(&kept.0, kept.1)
-            });
+        if self.chains.len() <= 2 * members.len() + 64 {
+            return;
         }
+
+        self.chains.retain(|cached_key, _| {
+            let (node_id, chain_hash) = cached_key;
+            let member = members.get(node_id);
+            let is_claimed = member.is_some_and(|member| member.signed.chain_hash == *chain_hash);
+            cached_key == key || is_claimed || store.has_signer(node_id, *chain_hash)
+        });
     }
 
     /// Has each chain verified again before its next use, because the roots may have changed.
@@ -92,21 +102,21 @@ impl WriterChains {
 /// Requests for missing chains.
 impl WriterChains {
     pub(super) fn request(&mut self, cx: &mut Context, peer: &NodeId, key: ChainKey) {
-        let waits = self
-            .requested
-            .get(&key)
-            .is_some_and(|asked| cx.now.time.since(*asked) < REQUEST_EVERY);
-        if !waits && self.requested.len() < REQUESTS_MAX {
-            self.requested.insert(key.clone(), cx.now.time);
-            cx.send_part(
-                peer,
-                kind::NEED_CHAIN,
-                &NeedChain {
-                    node_id: key.0,
-                    chain_hash: key.1,
-                },
-            );
+        let last_request = self.requested.get(&key);
+        let is_recent =
+            last_request.is_some_and(|sent_at| cx.now.time.since(*sent_at) < REQUEST_EVERY);
+        if is_recent || self.requested.len() >= REQUESTS_MAX {
+            return;
         }
+
+        self.requested.insert(key.clone(), cx.now.time);
+
+        let (node_id, chain_hash) = key;
+        let request = NeedChain {
+            node_id,
+            chain_hash,
+        };
+        cx.send_part(peer, kind::NEED_CHAIN, &request);
     }
 
     /// Ends the request for a chain, and returns whether there was one.
@@ -130,14 +140,8 @@ impl WriterChains {
     pub(in crate::proto) fn on_need_chain(&self, cx: &mut Context, peer: &NodeId, need: NeedChain) {
         let key = (need.node_id, need.chain_hash);
         if let Some(chain) = self.get(&cx.members, &key) {
-            cx.send_part(
-                peer,
-                kind::CHAIN,
-                &Chain {
-                    node_id: key.0,
-                    chain,
-                },
-            );
+            let (node_id, _) = key;
+            cx.send_part(peer, kind::CHAIN, &Chain { node_id, chain });
         }
     }
 
@@ -173,13 +177,8 @@ impl WriterChains {
             if !sent.contains(&key)
                 && let Some(chain) = self.get(members, &key)
             {
-                packet.push(
-                    kind::CHAIN,
-                    &Chain {
-                        node_id: batch.source.clone(),
-                        chain,
-                    },
-                );
+                let node_id = batch.source.clone();
+                packet.push(kind::CHAIN, &Chain { node_id, chain });
                 sent.insert(key);
             }
         }

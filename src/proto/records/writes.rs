@@ -18,8 +18,8 @@ impl Protocol {
         self.replace(state_type, &[], (key, value), options, now)
     }
 
-    /// Writes a record and removes the keys in `old`, in one batch, so that peers see both changes
-    /// together.
+    /// Writes a record and removes the keys in `old_keys`, in one batch, so that peers see both
+    /// changes together.
     pub(crate) fn replace(
         &mut self,
         state_type: &StateType,
@@ -30,24 +30,19 @@ impl Protocol {
     ) -> Result<SyncableState, Error> {
         self.enter(now);
         self.check_grant(state_type, now)?;
-        self.store
-            .check_backlog(SendLane::of(state_type, options.urgent))?;
-        self.signatures
-            .queue
-            .check_backlog(&self.cx.config, state_type, options.urgent)?;
+        let lane = SendLane::of(state_type, options.urgent);
+        self.store.check_backlog(lane)?;
+        self.check_signing_backlog(state_type, options.urgent)?;
         self.store.check_types([state_type])?;
+
         let mut effects = Vec::new();
-        let record = self.store.put(
-            state_type,
-            key,
-            value.into_bytes(),
-            options,
-            now,
-            &mut effects,
-        );
-        for old in old_keys {
-            self.store.remove(state_type, old, now, &mut effects);
+        let bytes = value.into_bytes();
+        let store = &mut self.store;
+        let record = store.put(state_type, key, bytes, options, now, &mut effects);
+        for old_key in old_keys {
+            store.remove(state_type, old_key, now, &mut effects);
         }
+
         self.note_own_write(state_type);
         self.perform_effects(effects);
         self.flush_soon();
@@ -65,34 +60,28 @@ impl Protocol {
     ) -> Result<Option<SyncableState>, Error> {
         self.enter(now);
         self.check_grant(state_type, now)?;
-        self.signatures
-            .queue
-            .check_backlog(&self.cx.config, state_type, options.urgent)?;
+        self.check_signing_backlog(state_type, options.urgent)?;
         self.store.check_types([state_type])?;
-        if self
-            .store
-            .last_write(state_type, key)
-            .is_some_and(|last| last.version >= version)
-        {
+
+        let last_write = self.store.last_write(state_type, key);
+        if last_write.is_some_and(|last| last.version >= version) {
             return Ok(None);
         }
+
         self.store.witness_clock(version, now);
         let mut effects = Vec::new();
-        let written = self.store.put_at(
-            (state_type, key),
-            (version, value.into_bytes()),
-            options,
-            now,
-            &mut effects,
-        );
+        let versioned = (version, value.into_bytes());
+        let store = &mut self.store;
+        let written = store.put_at((state_type, key), versioned, options, now, &mut effects);
+
         self.note_own_write(state_type);
         self.perform_effects(effects);
         self.flush_soon();
         Ok(Some(written))
     }
 
-    /// A new version above one that `record` holds in its value, which may have come from a wrong
-    /// clock.
+    /// A new version above one that `record` contains in its value, which may have come from a
+    /// wrong clock.
     pub(crate) fn version_above(
         &self,
         version: u64,
@@ -100,11 +89,8 @@ impl Protocol {
         now: Now,
     ) -> u64 {
         let timestamp_ms = record.map_or(0, |record| wall_ms(record.timestamp));
-        lamport::above(
-            self.store.next_version(now),
-            (version, timestamp_ms),
-            now.wall_ms,
-        )
+        let next_version = self.store.next_version(now);
+        lamport::above(next_version, (version, timestamp_ms), now.wall_ms)
     }
 
     /// Writes records with their own versions. All are validated before the first is written.
@@ -121,23 +107,29 @@ impl Protocol {
     /// Writes validated records regardless of the backlog. Returns how many won.
     pub(crate) fn take_many(&mut self, mut states: Vec<SyncableState>, now: Now) -> usize {
         self.enter(now);
-        let mut effects = Vec::new();
         self.store.prefetch(&states);
+
+        // Deferred records count as accepted.
+        let old_writes = &mut self.restored.writes;
         let mut accepted =
-            self.restored
-                .writes
-                .screen(&mut self.cx, &self.store, &self.sync_state, &mut states);
+            old_writes.screen(&mut self.cx, &self.store, &self.sync_state, &mut states);
+
+        let mut effects = Vec::new();
         let mut last_type = None;
         for record in states {
             let state_type = record.state_type.clone();
-            if self.store.put_as(record, now, &mut effects) {
-                accepted += 1;
-                if last_type.as_ref() != Some(&state_type) {
-                    self.note_own_write(&state_type);
-                    last_type = Some(state_type);
-                }
+            let has_won = self.store.put_as(record, now, &mut effects);
+            if !has_won {
+                continue;
+            }
+
+            accepted += 1;
+            if last_type.as_ref() != Some(&state_type) {
+                self.note_own_write(&state_type);
+                last_type = Some(state_type);
             }
         }
+
         self.perform_effects(effects);
         self.flush_soon();
         accepted
@@ -146,15 +138,20 @@ impl Protocol {
     /// Refuses a batch if the backlog is too large.
     pub(crate) fn refuse_many(&self, states: &[SyncableState]) -> Result<(), Error> {
         for record in states {
-            self.signatures
-                .queue
-                .check_backlog(&self.cx.config, &record.state_type, false)?;
+            self.check_signing_backlog(&record.state_type, false)?;
         }
+
         let lanes = states
             .iter()
             .map(|record| SendLane::of(&record.state_type, false));
-        self.store
-            .check_backlog(lanes.max().unwrap_or(SendLane::Urgent))
+        let lane = lanes.max().unwrap_or(SendLane::Urgent);
+        self.store.check_backlog(lane)
+    }
+
+    /// Refuses a write if too many records wait for their signatures.
+    fn check_signing_backlog(&self, state_type: &StateType, is_urgent: bool) -> Result<(), Error> {
+        let queue = &self.signatures.queue;
+        queue.check_backlog(&self.cx.config, state_type, is_urgent)
     }
 
     /// Validates records for `take_many`.
@@ -164,6 +161,7 @@ impl Protocol {
                 self.check_grant(&record.state_type, now)?;
             }
         }
+
         self.store.check_writes(states, now)
     }
 
@@ -175,6 +173,7 @@ impl Protocol {
     ) -> Option<SyncableState> {
         self.enter(now);
         self.check_grant(state_type, now).ok()?;
+
         let mut effects = Vec::new();
         let removed = self.store.remove(state_type, key, now, &mut effects);
         if removed.is_some() {
@@ -182,6 +181,7 @@ impl Protocol {
             self.perform_effects(effects);
             self.flush_soon();
         }
+
         removed
     }
 
@@ -203,9 +203,7 @@ impl Protocol {
         let is_stored = self.store.last_dot(state_type, key).is_some();
         if !is_stored {
             self.store.check_backlog(SendLane::State)?;
-            self.signatures
-                .queue
-                .check_backlog(&self.cx.config, state_type, false)?;
+            self.check_signing_backlog(state_type, false)?;
             self.store.check_types([state_type])?;
         }
 

@@ -1,10 +1,10 @@
-//! Settles *disputes*: orphans that peers hold, and that an enforcing operator lacks and must
-//! refuse.
+//! Resolves *disputes*: orphans that peers store, and that an enforcing operator is missing and
+//! must refuse.
 //!
-//! The operator cannot tell an order that it missed from one that a thief signs with the revoked
-//! key today. But honest members hold only what they accepted before they knew of the revocation,
-//! so it counts the holders. Each push-pull is a vote, because a peer offers all that it holds and
-//! this node lacks. `tests/revocation_model.rs` shows that simpler rules fail.
+//! The operator cannot distinguish an order that it missed from one that a thief signs with the
+//! revoked key today. But honest members store only what they accepted before they knew of the
+//! revocation, so it counts the holders. Each push-pull is a vote, because a peer offers all that
+//! it stores and this node is missing. `tests/revocation_model.rs` shows that simpler rules fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,13 +24,13 @@ use crate::{
     util::{cold::ColdSort as _, small_map::SmallMap},
 };
 
-/// The bytes of refused orders kept of one peer, some 5,000 orders. The rest has its turn once
-/// those are settled.
+/// The maximum bytes of refused orders retained per peer, some 5,000 orders. The rest follows once
+/// those are resolved.
 const OFFER_LEN_MAX: usize = 1 << 20;
-/// After this long, the answers of more than half of the members decide, so that a silent one
+/// After this timeout, the answers of more than half of the members decide, so that a silent one
 /// cannot block a vote. It is three times the default back-off between early push-pulls.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The disputes settled in one review, which bounds its signatures and messages.
+/// The maximum number of disputes decided in one review, which bounds its signatures and messages.
 const SETTLED_AT_ONCE: usize = 256;
 
 /// The hash of an order without its proof and its dot, either of which would split the vote. A
@@ -57,29 +57,29 @@ impl RefusedOrders {
         now: Now,
     ) {
         let state_type = StateType::from(&batch.state_type);
-        let refused = refused.iter().copied().collect::<BTreeSet<_>>();
-        let records = batch
-            .records
-            .iter()
-            .filter(|record| !state_type.is_per_node() && refused.contains(&record.seq));
-        for record in records
-            .filter(|record| store.precedence(&state_type, batch, record, now) == Precedence::Wins)
-        {
-            let is_read = !record.deleted || store.is_live(&state_type, &record.key, &batch.source);
-            // Only the log reads that.
-            self.is_visible |= is_read && state_type.as_str() != BuiltIn::OrderAuthor.name();
+        if state_type.is_per_node() {
+            return;
+        }
+
+        let refused: BTreeSet<_> = refused.iter().copied().collect();
+        for record in &batch.records {
+            if !refused.contains(&record.seq) {
+                continue;
+            }
+            if store.precedence(&state_type, batch, record, now) != Precedence::Wins {
+                continue;
+            }
+
+            // Only the log reads the records of authors.
+            let changes_key =
+                !record.deleted || store.is_live(&state_type, &record.key, &batch.source);
+            self.is_visible |= changes_key && state_type.as_str() != BuiltIn::OrderAuthor.name();
+
             if self.len < OFFER_LEN_MAX {
                 self.len += size_of_order(record);
-                // Copied, or each would pin its frame.
-                let [value, proof] =
-                    [&record.value, &record.proof].map(|part| Bytes::copy_from_slice(part));
-                let record = record.with_parts(record.key.to_string().into(), value, proof);
-                self.orders.push(RecordBatch::new(
-                    &state_type,
-                    &batch.source,
-                    batch.epoch,
-                    vec![record],
-                ));
+                let records = vec![copy_out_of_frame(record)];
+                let order = RecordBatch::new(&state_type, &batch.source, batch.epoch, records);
+                self.orders.push(order);
             }
         }
     }
@@ -89,14 +89,21 @@ impl RefusedOrders {
     }
 }
 
+/// Copies a record, which would otherwise pin the buffer of its frame.
+fn copy_out_of_frame(record: &WireRecord) -> WireRecord {
+    let value = Bytes::copy_from_slice(&record.value);
+    let proof = Bytes::copy_from_slice(&record.proof);
+    record.with_parts(record.key.to_string().into(), value, proof)
+}
+
 #[derive(Clone, Debug)]
 struct Dispute {
     of: StateType,
-    /// Has one record, whose time to live counts from `read`.
+    /// A batch of one record, whose time to live counts from `read`.
     batch: RecordBatch,
     read: Time,
     since: Time,
-    /// The revocation is its only fault. No number of members can make any other order count.
+    /// The revocation is its only defect. No number of members can make any other order count.
     is_genuine: bool,
 }
 
@@ -105,7 +112,7 @@ struct Dispute {
 struct Ballot {
     asked: Time,
     held: BTreeSet<OrderHash>,
-    /// `held` is not cut short.
+    /// `held` is not truncated.
     is_whole: bool,
     is_synced: bool,
     /// The guarded types that the push-pull left out.
@@ -122,7 +129,7 @@ pub(super) enum DisputeVerdict {
 struct VoteCount {
     hold: usize,
     lack: usize,
-    /// Members whose lack proves nothing, such as those that have just restarted.
+    /// Members whose not having the order proves nothing, such as those that have just restarted.
     abstain: usize,
     silent: usize,
 }
@@ -132,13 +139,19 @@ impl VoteCount {
         if is_overdue && self.hold + self.lack > self.silent {
             self.silent = 0;
         }
-        // The operator lacks the order too, and so breaks a tie among members that all know the
-        // state.
-        let against = self.lack + usize::from(self.lack > 0 && self.abstain == 0);
-        if is_genuine && self.hold >= 2 && self.hold > self.lack + self.silent {
+
+        // The operator is missing the order too, and so breaks a tie among members that all know
+        // the state.
+        let operator_votes = self.lack > 0 && self.abstain == 0;
+        let against = self.lack + usize::from(operator_votes);
+
+        let has_majority = self.hold >= 2 && self.hold > self.lack + self.silent;
+        if is_genuine && has_majority {
             Some(DisputeVerdict::Adopt)
+        } else if against > self.hold + self.silent {
+            Some(DisputeVerdict::Overrule)
         } else {
-            (against > self.hold + self.silent).then_some(DisputeVerdict::Overrule)
+            None
         }
     }
 }
@@ -159,72 +172,64 @@ impl Disputes {
         self.ballots.values().any(|ballot| ballot.is_synced)
     }
 
-    /// The voters within reach that have not been asked since that time.
+    /// The reachable voters that have not answered a request made since that time.
     pub(super) fn unanswered(
         &self,
         members: &Members,
         voters: &[NodeId],
         since: Time,
     ) -> Vec<NodeId> {
-        let is_due = |id: &&NodeId| {
-            self.ballots
-                .get(*id)
-                .is_none_or(|ballot| ballot.asked < since)
-        };
-        let is_in_reach = |id: &&NodeId| {
-            members
-                .get(id)
-                .is_some_and(|member| member.is_live() && !member.indirect)
-        };
         voters
             .iter()
-            .filter(is_due)
-            .filter(is_in_reach)
+            .filter(|id| !self.has_answered(id, since) && is_reachable(members, id))
             .cloned()
             .collect()
     }
 
-    /// Ends the disputes whose order nobody holds any more, or has been replaced here.
-    pub(super) fn close_settled(&mut self, cx: &Context, store: &Store) {
-        self.ballots.retain(|id, _| cx.members.is_live(id));
-        self.open.retain(
-            |hash,
-             Dispute {
-                 of: state_type,
-                 batch,
-                 ..
-             }| {
-                self.ballots
-                    .values()
-                    .any(|ballot| ballot.held.contains(hash))
-                    && store.precedence(state_type, batch, &batch.records[0], cx.now)
-                        == Precedence::Wins
-            },
-        );
+    fn has_answered(&self, voter: &NodeId, since: Time) -> bool {
+        let ballot = self.ballots.get(voter);
+        ballot.is_some_and(|ballot| ballot.asked >= since)
     }
 
-    /// Takes disputes with that verdict, each with its holders.
+    /// Ends the disputes whose order no peer stores any more, or has been replaced here.
+    pub(super) fn close_settled(&mut self, cx: &Context, store: &Store) {
+        self.ballots.retain(|id, _| cx.members.is_live(id));
+
+        self.open.retain(|hash, dispute| {
+            let mut ballots = self.ballots.values();
+            if !ballots.any(|ballot| ballot.held.contains(hash)) {
+                return false;
+            }
+
+            let order = &dispute.batch.records[0];
+            store.precedence(&dispute.of, &dispute.batch, order, cx.now) == Precedence::Wins
+        });
+    }
+
+    /// Removes and returns the disputes with that verdict, each with its holders.
     pub(super) fn take_decided(
         &mut self,
         verdict: DisputeVerdict,
         voters: &[NodeId],
         now: Now,
     ) -> Vec<(RecordBatch, BTreeSet<NodeId>)> {
-        let decided = self.open.iter().filter(|(hash, dispute)| {
-            let is_overdue = now.time.since(dispute.since) >= PATIENCE;
-            self.count(hash, dispute, voters)
-                .verdict(dispute.is_genuine, is_overdue)
-                == Some(verdict)
-        });
-        let decided: Vec<_> = decided
+        let hashes: Vec<_> = self
+            .open
+            .iter()
+            .filter(|(hash, dispute)| {
+                let is_overdue = now.time.since(dispute.since) >= PATIENCE;
+                let tally = self.count(hash, dispute, voters);
+                tally.verdict(dispute.is_genuine, is_overdue) == Some(verdict)
+            })
             .take(SETTLED_AT_ONCE)
             .map(|(hash, _)| hash.clone())
             .collect();
-        let mut taken = Vec::new();
-        for hash in &decided {
-            taken.extend(self.take(hash, now));
+
+        let mut decided = Vec::new();
+        for hash in &hashes {
+            decided.extend(self.take(hash, now));
         }
-        taken
+        decided
     }
 
     fn count(&self, hash: &OrderHash, dispute: &Dispute, voters: &[NodeId]) -> VoteCount {
@@ -242,21 +247,24 @@ impl Disputes {
                 None => count.silent += 1,
             }
         }
+
         count
     }
 
     fn take(&mut self, hash: &OrderHash, now: Now) -> Option<(RecordBatch, BTreeSet<NodeId>)> {
-        let Dispute {
-            mut batch, read, ..
-        } = self.open.remove(hash)?;
+        let dispute = self.open.remove(hash)?;
+
         let holders = self.holders(hash);
         for ballot in self.ballots.values_mut() {
             ballot.held.remove(hash);
         }
-        let record = &mut batch.records[0];
-        record.ttl_ms = record
-            .ttl_ms
-            .map(|ttl_ms| ttl_ms.saturating_sub(millis(now.time.since(read))));
+
+        let mut batch = dispute.batch;
+        if let Some(ttl_ms) = &mut batch.records[0].ttl_ms {
+            let elapsed_ms = millis(now.time.since(dispute.read));
+            *ttl_ms = ttl_ms.saturating_sub(elapsed_ms);
+        }
+
         Some((batch, holders))
     }
 
@@ -272,19 +280,21 @@ impl Disputes {
         let mut open: Vec<_> = self
             .open
             .iter()
-            .map(|(hash, it)| (hash, &it.batch, &it.batch.records[0]))
+            .map(|(hash, dispute)| (hash, &dispute.batch, &dispute.batch.records[0]))
             .collect();
         open.cold_sort_by_key(|(_, batch, record)| {
             (record.deleted, &batch.state_type, &record.key)
         });
-        let open = open.into_iter().take(LISTED_MAX);
-        open.map(|(hash, batch, record)| reviewed(batch, record, self.holders(hash)))
+
+        open.into_iter()
+            .take(LISTED_MAX)
+            .map(|(hash, batch, record)| reviewed(batch, record, self.holders(hash)))
             .collect()
     }
 }
 
 impl Protocol {
-    /// Takes a complete push-pull as the peer's vote.
+    /// Records a complete push-pull as the peer's vote.
     pub(in crate::proto) fn take_ballot(
         &mut self,
         peer: &NodeId,
@@ -296,102 +306,133 @@ impl Protocol {
         let Some(member) = self.cx.members.get(peer) else {
             return;
         };
+
         let mut skipped: BTreeSet<_> = self.store.types().into_iter().collect();
         skipped.retain(|state_type| {
-            self.cx.config.roles.guards(state_type.as_str())
-                && (member.notes().disabled.contains(state_type)
-                    || !self.cx.signs_alike(state_type, peer))
+            if !self.cx.config.roles.guards(state_type.as_str()) {
+                return false;
+            }
+            member.notes().disabled.contains(state_type) || !self.cx.signs_alike(state_type, peer)
         });
-        let is_complete = refused.len < OFFER_LEN_MAX;
+
         let mut ballot = Ballot {
             asked: requested_at,
             held: BTreeSet::new(),
-            is_whole: is_complete,
+            is_whole: refused.len < OFFER_LEN_MAX,
             is_synced,
             skipped,
         };
-        for mut batch in refused.orders {
-            let state_type = StateType::from(&batch.state_type);
-            if !self.guard.may_adopt(&state_type, false, now) {
-                continue;
-            }
-            let Some(mut record) = batch.records.pop() else {
-                continue;
-            };
-            let hash = order_hash(&*self.crypto, &batch, &record);
-            ballot.held.insert(hash.clone());
-            let known = self
-                .guard
-                .disputes
-                .open
-                .get(&hash)
-                .map(|known| (known.since, known.is_genuine));
-            let mut is_genuine = false;
-            if known.is_none_or(|(_, was_genuine)| !was_genuine)
-                && let Ok(proof) = read_proof(&record)
-            {
-                let signer = (batch.source.clone(), proof.chain_hash);
-                let rights = self.guard.rights.of_signer(
-                    &*self.crypto,
-                    &self.signatures.chains,
-                    &self.cx.members,
-                    &signer,
-                );
-                let is_revoked = rights::judge(rights, state_type.as_str(), record.timestamp_ms)
-                    == Err(RecordFault::Revoked);
-                is_genuine = is_revoked
-                    && self
-                        .verify_proof(peer, &batch, &mut record, &proof, true)
-                        .is_ok()
-                    && hold_to_signed_end(&mut record, &proof, now).is_ok();
-            }
-            if is_genuine || known.is_none() {
-                batch.records.push(record);
-                let since = known.map_or(now.time, |(since, _)| since);
-                self.guard.disputes.open.insert(
-                    hash,
-                    Dispute {
-                        of: state_type,
-                        batch,
-                        read: now.time,
-                        since,
-                        is_genuine,
-                    },
-                );
+        for order in refused.orders {
+            if let Some(hash) = self.open_dispute(peer, order, now) {
+                ballot.held.insert(hash);
             }
         }
+
         self.guard.disputes.ballots.insert(peer.clone(), ballot);
         if !self.guard.disputes.open.is_empty() || self.guard.orphans.awaits_answers() {
             review_soon(&mut self.cx);
         }
     }
 
-    /// Adopts the disputed orders that a peer holds, whatever the vote. Returns their number.
+    /// Opens a dispute over a refused order, or gives an open one its first genuine copy. Returns
+    /// the order's hash, unless this node could not adopt it.
+    fn open_dispute(
+        &mut self,
+        peer: &NodeId,
+        mut batch: RecordBatch,
+        now: Now,
+    ) -> Option<OrderHash> {
+        let state_type = StateType::from(&batch.state_type);
+        if !self.guard.may_adopt(&state_type, false, now) {
+            return None;
+        }
+
+        let mut record = batch.records.pop()?;
+        let hash = order_hash(&*self.crypto, &batch, &record);
+        let existing = self.guard.disputes.open.get(&hash);
+        if existing.is_some_and(|dispute| dispute.is_genuine) {
+            return Some(hash);
+        }
+        let opened_at = existing.map(|dispute| dispute.since);
+
+        let is_genuine = self.verify_revoked_order(peer, &state_type, &batch, &mut record, now);
+        if is_genuine || opened_at.is_none() {
+            batch.records.push(record);
+            let dispute = Dispute {
+                of: state_type,
+                batch,
+                read: now.time,
+                since: opened_at.unwrap_or(now.time),
+                is_genuine,
+            };
+            self.guard.disputes.open.insert(hash.clone(), dispute);
+        }
+
+        Some(hash)
+    }
+
+    /// Returns whether the revocation of its signer is an order's only defect. Charges the peer's
+    /// rate limit, and clamps the order's time to live.
+    fn verify_revoked_order(
+        &mut self,
+        peer: &NodeId,
+        state_type: &StateType,
+        batch: &RecordBatch,
+        record: &mut WireRecord,
+        now: Now,
+    ) -> bool {
+        let Ok(proof) = read_proof(record) else {
+            return false;
+        };
+
+        let signer = (batch.source.clone(), proof.chain_hash);
+        let chains = &self.signatures.chains;
+        let cache = &mut self.guard.rights;
+        let rights = cache.of_signer(&*self.crypto, chains, &self.cx.members, &signer);
+        let rights_check = rights::judge(rights, state_type.as_str(), record.timestamp_ms);
+        if rights_check != Err(RecordFault::Revoked) {
+            return false;
+        }
+
+        let signature_check = self.verify_proof(peer, batch, record, &proof, true);
+        if signature_check.is_err() {
+            return false;
+        }
+
+        hold_to_signed_end(record, &proof, now).is_ok()
+    }
+
+    /// Adopts the disputed orders that a peer stores, whatever the vote. Returns their number.
     pub(crate) fn adopt_from(&mut self, peer: &NodeId, now: Now) -> Result<usize, Error> {
         self.enter(now);
-        if !self
-            .cx
-            .config
-            .roles
-            .guarded()
-            .any(|name| self.guard.has_grant(name, now))
-        {
+
+        let roles = &self.cx.config.roles;
+        let has_any_grant = roles.guarded().any(|name| self.guard.has_grant(name, now));
+        if !has_any_grant {
             self.check_grant(&BuiltIn::Backend.state_type(), now)?;
         }
+
         let Some(ballot) = self.guard.disputes.ballots.get(peer) else {
             self.sync_early(peer);
             return Err(Error::NotCompared {
                 node_id: peer.clone(),
             });
         };
+
         let mut adopted = 0;
         for hash in ballot.held.clone() {
             if let Some((batch, holders)) = self.guard.disputes.take(&hash, now) {
                 adopted += self.adopt_orders(&batch, &holders);
             }
         }
+
         Ok(adopted)
     }
+}
+
+fn is_reachable(members: &Members, id: &NodeId) -> bool {
+    let member = members.get(id);
+    member.is_some_and(|member| member.is_live() && !member.indirect)
 }
 
 /// The other members, unless they have left or are revoked. Dead ones count, or one side of a
@@ -401,42 +442,46 @@ pub(super) fn voters(
     crypto: &dyn CoreCrypto,
     members: &Members,
 ) -> Vec<NodeId> {
-    let voters = members.others().filter(|(_, member)| {
-        member.status != NodeStatus::Left
-            && !rights
-                .of_member(crypto, members, member)
-                .is_some_and(|it| it.is_revoked)
-    });
-    voters.map(|(id, _)| id.clone()).collect()
+    members
+        .others()
+        .filter(|(_, member)| member.status != NodeStatus::Left)
+        .filter(|(_, member)| {
+            let member_rights = rights.of_member(crypto, members, member);
+            member_rights.is_none_or(|rights| !rights.is_revoked)
+        })
+        .map(|(id, _)| id.clone())
+        .collect()
 }
 
 /// The message that replaces a disputed order by this node's record under its key, if there is one.
 pub(super) fn overruling(store: &Store, disputed: &RecordBatch, now: Now) -> Packet {
     let state_type = StateType::from(&disputed.state_type);
     let record = &disputed.records[0];
-    let dots = Dots::new(
-        &state_type,
-        &disputed.source,
-        disputed.epoch,
-        vec![(record.seq, record.seq)],
-    );
+    let ranges = vec![(record.seq, record.seq)];
+    let dots = Dots::new(&state_type, &disputed.source, disputed.epoch, ranges);
     let mut packet = Packet::of(kind::OVERRULE, &dots);
+
     // A record that is still unsigned is about to be spread.
-    let own = store.batch_under(&state_type, &record.key, &disputed.source, now);
-    if let Some(own) = own.filter(|own| !own.records[0].proof.is_empty()) {
-        packet.push(kind::RECORDS, &own);
+    if let Some(replacement) = store.batch_under(&state_type, &record.key, &disputed.source, now)
+        && !replacement.records[0].proof.is_empty()
+    {
+        packet.push(kind::RECORDS, &replacement);
     }
+
     packet
 }
 
 fn order_hash(crypto: &dyn CoreCrypto, batch: &RecordBatch, record: &WireRecord) -> OrderHash {
-    let ttl_ms = (record.ttl_ms.is_some() && !record.deleted).then_some(0);
+    // The remaining time differs between holders, so only its presence counts.
+    let expires = record.ttl_ms.is_some() && !record.deleted;
+    let ttl_ms = if expires { Some(0) } else { None };
     let record = WireRecord {
         seq: 0,
         ttl_ms,
         proof: Bytes::new(),
         ..record.clone()
     };
+
     crypto.digest(&codec::encode(&(&batch.state_type, &batch.source, record)))
 }
 
@@ -446,8 +491,8 @@ mod tests {
 
     #[test]
     fn a_majority_of_at_least_two_adopts_and_a_silent_minority_only_delays() {
-        // Holders, members that lack it, abstainers and silent ones; the verdict at once and when
-        // overdue.
+        // The holders, non-holders, abstainers and silent members; then the verdict before and
+        // after the timeout.
         let cases = [
             ([2, 1, 0, 0], [Some(Adopt); 2]),
             ([2, 0, 5, 0], [Some(Adopt); 2]),
@@ -459,6 +504,7 @@ mod tests {
             ([1, 2, 0, 2], [None, Some(Overrule)]),
             ([2, 0, 0, 2], [None; 2]),
         ];
+
         for ([holders, non_holders, abstainers, silent], expected) in cases {
             let count = VoteCount {
                 hold: holders,
@@ -466,11 +512,9 @@ mod tests {
                 abstain: abstainers,
                 silent,
             };
-            assert_eq!(
-                [false, true].map(|is_overdue| count.verdict(true, is_overdue)),
-                expected,
-                "{count:?}"
-            );
+
+            let verdicts = [false, true].map(|is_overdue| count.verdict(true, is_overdue));
+            assert_eq!(verdicts, expected, "{count:?}");
             assert_ne!(
                 count.verdict(false, true),
                 Some(Adopt),

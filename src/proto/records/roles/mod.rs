@@ -5,8 +5,8 @@
 //! - `rights`: the grants of each signer.
 //! - `orders`: which records of peers count.
 //! - `orphans`: stored orders that do not count, and their adoption.
-//! - `disputes`: the vote on orphans that only peers hold.
-//! - `status`: each member's setting, and the account for the operator.
+//! - `disputes`: the vote on orphans that only peers store.
+//! - `status`: each member's setting, and the report for the operator.
 
 pub(in crate::proto) mod disputes;
 mod orders;
@@ -29,7 +29,7 @@ use crate::{
     types::built_in::BuiltIn,
 };
 
-/// The orders listed for review. The log has those that no longer fit.
+/// The maximum number of orders listed for review. The log has those that no longer fit.
 const LISTED_MAX: usize = 1_024;
 /// The interval between reviews, each of which may read all orders.
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
@@ -68,133 +68,142 @@ impl OrderGuard {
 }
 
 impl Protocol {
-    /// Refuses a local write that peers would refuse for want of a grant.
+    /// Refuses a local write that peers would refuse because a grant is missing.
     #[inline]
     pub(crate) fn check_grant(&self, state_type: &StateType, now: Now) -> Result<(), Error> {
-        let roles = &self.cx.config.roles;
-        if !roles.enforces(state_type.as_str()) || self.guard.has_grant(state_type.as_str(), now) {
+        let name = state_type.as_str();
+        if !self.cx.config.roles.enforces(name) || self.guard.has_grant(name, now) {
             return Ok(());
         }
-        let operators = self.cx.members.others().filter(|(_, member)| {
-            let rights = || {
-                self.guard
-                    .rights
-                    .of_member(&*self.crypto, &self.cx.members, member)
-            };
-            member.is_live()
-                && rights::judge(rights().as_ref(), state_type.as_str(), now.wall_ms).is_ok()
-        });
-        Err(Error::Forbidden {
+
+        Err(self.missing_grant_error(state_type, now))
+    }
+
+    /// The error for a write without a grant. It names the live members that have the grant.
+    fn missing_grant_error(&self, state_type: &StateType, now: Now) -> Error {
+        let name = state_type.as_str();
+        let members = &self.cx.members;
+        let operators = members
+            .others()
+            .filter(|(_, member)| member.is_live())
+            .filter(|(_, member)| {
+                let rights = self.guard.rights.of_member(&*self.crypto, members, member);
+                rights::judge(rights.as_ref(), name, now.wall_ms).is_ok()
+            })
+            .map(|(id, _)| id.clone())
+            .collect();
+
+        let own_rights = self.guard.own.as_ref();
+        Error::Forbidden {
             node_id: self.me.clone(),
             state_type: state_type.to_string(),
-            is_expired: self
-                .guard
-                .own
-                .as_ref()
-                .is_some_and(|own| permits(&own.grants, state_type.as_str())),
-            operators: operators.map(|(id, _)| id.clone()).collect(),
-        })
+            is_expired: own_rights.is_some_and(|rights| permits(&rights.grants, name)),
+            operators,
+        }
     }
 
     /// Forgets a member at all nodes. The message `Forget` has no signature, so enforcing nodes
-    /// obey a record instead.
+    /// apply a record instead.
     pub(crate) fn order_forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
         let state_type = BuiltIn::Forget.state_type();
         self.check_grant(&state_type, now)?;
         self.enter(now);
+
         if forgotten::has_remains(self, node) {
             return forgotten::order_drop(self, node);
         }
-        let life = self
-            .cx
-            .members
-            .get(node)
-            .map(|member| (member.body.epoch, member.body.incarnation));
+
+        let member = self.cx.members.get(node);
+        let incarnation = member.map(|member| (member.body.epoch, member.body.incarnation));
         self.forget(node, now)?;
+
         if self.cx.config.roles.is_on() {
             let options = Options {
                 ttl: Some(self.cx.config.dead_node_reclaim),
                 urgent: true,
             };
-            self.broadcast(
-                &state_type,
-                node.as_str(),
-                Value::encode(&life)?,
-                options,
-                now,
-            )?;
+            let value = Value::encode(&incarnation)?;
+            self.broadcast(&state_type, node.as_str(), value, options, now)?;
         }
+
         forgotten::order_drop(self, node)
     }
 
-    /// Judges all signers again, because the certificate, the roots or a revocation list may have
-    /// changed.
+    /// Evaluates all signers again, because the certificate, the roots or a revocation list may
+    /// have changed.
     pub(in crate::proto) fn on_trust_changed(&mut self) {
         if !self.cx.config.roles.is_on() {
             return;
         }
+
         let chain = self.crypto.chain();
         self.guard.own = self.crypto.judge_signer(&self.me, &chain);
+
         // Orders keep their signatures after a renewal, so peers go on needing this chain.
-        self.signatures.chains.keep(
-            &self.store,
-            &self.cx.members,
-            &(self.me.clone(), chain_hash(&chain)),
-            chain,
-        );
+        let chain_key = (self.me.clone(), chain_hash(&chain));
+        let chains = &mut self.signatures.chains;
+        chains.keep(&self.store, &self.cx.members, &chain_key, chain);
+
         self.guard.rights = RightsCache::default();
         self.guard.orphans.invalidate();
         self.cx.io.timers.set_by(Timer::Review, self.cx.now.time);
     }
 
-    /// Finds the orphans, and settles those that this node may.
+    /// Finds the orphans, and resolves those that this node may.
     pub(in crate::proto) fn review_orders(&mut self) {
         if self.swim.leave.has_begun() {
             return;
         }
-        self.cx
-            .io
-            .timers
-            .set(Timer::Review, self.cx.now.time + REVIEW_EVERY);
-        self.guard
-            .rights
-            .learn_members(&*self.crypto, &self.cx.members);
+        let next_review = self.cx.now.time + REVIEW_EVERY;
+        self.cx.io.timers.set(Timer::Review, next_review);
+
+        let cache = &mut self.guard.rights;
+        cache.learn_members(&*self.crypto, &self.cx.members);
         self.find_orphans();
         self.settle_orphans();
+
         if self.cx.config.roles.is_enforcing() {
             for forget in orders_to_forget(&self.store) {
                 self.forget_member(&forget);
             }
         }
-        if let Some((state_type, key, value, options)) = self.guard.setting_to_publish(&self.cx)
-            && self
-                .broadcast(&state_type, key, value, options, self.cx.now)
-                .is_err()
-        {
+
+        self.publish_role_setting();
+    }
+
+    fn publish_role_setting(&mut self) {
+        let Some((state_type, key, value, options)) = self.guard.setting_to_publish(&self.cx)
+        else {
+            return;
+        };
+
+        let result = self.broadcast(&state_type, key, value, options, self.cx.now);
+        if result.is_err() {
             self.guard.setting = PublishedSetting::default(); // the next review tries again
         }
     }
 }
 
 pub(in crate::proto) fn review_soon(cx: &mut Context) {
-    cx.io
-        .timers
-        .set_by(Timer::Review, cx.now.time + REVIEW_SOON);
+    let review_at = cx.now.time + REVIEW_SOON;
+    cx.io.timers.set_by(Timer::Review, review_at);
 }
 
 fn orders_to_forget(store: &Store) -> Vec<Forget> {
-    let read = |(record, _): (SyncableState, u64)| {
-        let (epoch, incarnation) = record.value.decode_compact().ok()?;
-        Some(Forget {
-            node_id: NodeId::new(record.key).ok()?,
-            epoch,
-            incarnation,
-        })
-    };
     store
         .live(&BuiltIn::Forget.state_type())
-        .filter_map(read)
+        .filter_map(|(record, _)| decode_forget(record))
         .collect()
+}
+
+fn decode_forget(record: SyncableState) -> Option<Forget> {
+    let (epoch, incarnation) = record.value.decode_compact().ok()?;
+    let node_id = NodeId::new(record.key).ok()?;
+    Some(Forget {
+        node_id,
+        epoch,
+        incarnation,
+    })
 }
 
 /// The approximate size of an order with its signature and its batch.

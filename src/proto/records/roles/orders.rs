@@ -9,8 +9,8 @@ use crate::wire::{Proof, RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
 impl Protocol {
-    /// Checks an order. Unless roles are enforced, a fault of the signer's rights implies a valid
-    /// signature.
+    /// Checks an order. Unless roles are enforced, an error about the signer's rights implies a
+    /// valid signature.
     pub(in crate::proto::records) fn check_order(
         &mut self,
         from: &NodeId,
@@ -24,31 +24,37 @@ impl Protocol {
         let precedence = self
             .store
             .precedence(state_type, batch, record, self.cx.now);
+
         // A node with roles off passes records on without their proofs.
         let restores_proof =
             precedence == Precedence::OtherProof && self.guard.orphans.contains(state_type, dot);
         let is_new = if is_enforcing || path == RecordPath::Resent {
             precedence == Precedence::Wins
         } else {
-            !self.store.holds(state_type, dot.0, dot.1, dot.2)
+            !self
+                .store
+                .holds(state_type, &batch.source, batch.epoch, record.seq)
         };
         if !is_new && !restores_proof && path != RecordPath::Spread {
             return Err(RecordFault::Needless);
         }
+
         let proof = read_proof(record)?;
         let signer = (batch.source.clone(), proof.chain_hash);
-        let rights = self.guard.rights.of_signer(
-            &*self.crypto,
-            &self.signatures.chains,
-            &self.cx.members,
-            &signer,
-        );
+        let chains = &self.signatures.chains;
+        let cache = &mut self.guard.rights;
+        let rights = cache.of_signer(&*self.crypto, chains, &self.cx.members, &signer);
         let rights_check = rights::judge(rights, state_type.as_str(), record.timestamp_ms);
         if is_enforcing && rights.is_some() {
-            rights_check?; // before the signature, since a peer offers its orphans in every exchange
+            // The rights come before the signature, since a peer offers its orphans in every
+            // exchange.
+            rights_check?;
         }
-        self.verify_proof(from, batch, record, &proof, !is_new && !restores_proof)?;
+
+        let is_charged = !is_new && !restores_proof;
+        self.verify_proof(from, batch, record, &proof, is_charged)?;
         rights_check?;
+
         if is_enforcing {
             hold_to_signed_end(record, &proof, self.cx.now)?;
         }
@@ -57,6 +63,7 @@ impl Protocol {
                 .set_proof(state_type, &record.key, dot, &record.proof);
             self.guard.orphans.invalidate();
         }
+
         Ok(())
     }
 }
@@ -72,12 +79,9 @@ pub(super) fn hold_to_signed_end(
     if !record.deleted
         && let Some(lease) = &proof.lease
     {
-        record.ttl_ms = Some(
-            lease
-                .ends_ms
-                .checked_sub(now.wall_ms)
-                .ok_or(RecordFault::Mistimed)?,
-        );
+        let remaining_ms = lease.ends_ms.checked_sub(now.wall_ms);
+        record.ttl_ms = Some(remaining_ms.ok_or(RecordFault::Mistimed)?);
     }
+
     Ok(())
 }

@@ -1,7 +1,6 @@
-//! Tracks *orphans*: stored orders that lack the signature of a certificate in force with the
-//! grant.
+//! Tracks *orphans*: stored orders that are not signed by a valid certificate with the grant.
 //!
-//! They are from before `enforce`, or their signer was revoked. They stay in force where they are,
+//! They are from before `enforce`, or their signer was revoked. They stay in effect where they are,
 //! so that no balancer changes. A node with the grant *adopts* them: it writes them again in its
 //! own name.
 
@@ -22,13 +21,13 @@ use crate::{
 
 /// The bytes of orphans adopted in one review: about 300 orders, whose signatures take 10 ms.
 const ADOPTED_AT_ONCE: usize = 48 * 1024;
-/// An enforcing operator waits this long for all members to say whether they hold successors of its
-/// orphans.
+/// How long an enforcing operator waits for all members to answer whether they store successors of
+/// its orphans.
 const ASKS_FOR: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Orphans {
-    /// Has no empty vector.
+    /// The orphans' dots by type. No vector is empty.
     dots: SmallMap<StateType, Vector>,
     /// The digest of each type when it was last searched.
     searched: SmallMap<StateType, u64>,
@@ -75,15 +74,15 @@ impl Orphans {
 
     fn entries(&self) -> impl Iterator<Item = (&StateType, &(NodeId, u64), &Ranges)> {
         self.dots.iter().flat_map(|(state_type, vector)| {
-            vector
-                .iter()
-                .map(move |(entry, dots)| (state_type, entry, dots))
+            let entries = vector.iter();
+            entries.map(move |(entry, dots)| (state_type, entry, dots))
         })
     }
 
     fn note_adopted(&mut self, io: &mut Io, order: ReviewedOrder) {
-        io.outputs
-            .push_back(Output::Orders(Box::new(OrderNews::Adopted(order.clone()))));
+        let event = Box::new(OrderNews::Adopted(order.clone()));
+        io.outputs.push_back(Output::Orders(event));
+
         if self.adopted.len() == LISTED_MAX {
             self.adopted.pop_front();
         }
@@ -102,31 +101,27 @@ impl OrderGuard {
     fn next_orphans(&self, store: &Store, me: &NodeId, now: Now) -> Vec<RecordBatch> {
         let mut batches = Vec::new();
         let mut bytes = 0;
-        let entries = self
-            .orphans
-            .entries()
-            .filter(|(state_type, entry, _)| self.may_adopt(state_type, entry.0 == *me, now));
-        for (state_type, (source, epoch), dots) in entries {
+
+        for (state_type, (source, epoch), dots) in self.orphans.entries() {
+            if !self.may_adopt(state_type, source == me, now) {
+                continue;
+            }
+
             for seq in dots.iter().flat_map(|(first, last)| first..=last) {
                 if bytes >= ADOPTED_AT_ONCE {
                     return batches;
                 }
-                let (batch, _) = store.records_at(
-                    state_type,
-                    source,
-                    *epoch,
-                    &Ranges::from_iter([seq]),
-                    usize::MAX,
-                    now,
-                );
-                bytes += batch
-                    .iter()
-                    .flat_map(|batch| &batch.records)
-                    .map(size_of_order)
-                    .sum::<usize>();
-                batches.extend(batch);
+
+                let dot = Ranges::from_iter([seq]);
+                let (batch, _) =
+                    store.records_at(state_type, source, *epoch, &dot, usize::MAX, now);
+                if let Some(batch) = batch {
+                    bytes += batch.records.iter().map(size_of_order).sum::<usize>();
+                    batches.push(batch);
+                }
             }
         }
+
         batches
     }
 }
@@ -134,140 +129,155 @@ impl OrderGuard {
 impl Protocol {
     /// Searches the guarded types that have changed.
     pub(in crate::proto) fn find_orphans(&mut self) {
-        let Self {
-            guard,
-            store,
-            crypto,
-            signatures,
-            me,
-            ..
-        } = self;
-        let members = &self.cx.members;
-        let roles = &self.cx.config.roles;
-        let OrderGuard {
-            own,
-            rights,
-            orphans,
-            ..
-        } = guard;
-        let types = store.types();
-        orphans
-            .dots
-            .retain(|state_type, _| types.contains(state_type));
-        for state_type in types
-            .into_iter()
-            .filter(|state_type| roles.guards(state_type.as_str()))
-        {
-            let digest = store.digest(&state_type);
-            let searched = orphans.searched.insert(state_type.clone(), digest);
-            if searched == Some(digest) {
+        let types = self.store.types();
+        let orphan_dots = &mut self.guard.orphans.dots;
+        orphan_dots.retain(|state_type, _| types.contains(state_type));
+
+        for state_type in types {
+            if !self.cx.config.roles.guards(state_type.as_str()) {
                 continue;
             }
-            let dots = store.dots_where(&state_type, |(source, epoch), chain, timestamp_ms| {
-                let rights = match chain {
-                    Some(chain) => rights.of_signer(
-                        &**crypto,
-                        &signatures.chains,
-                        members,
-                        &(source.clone(), chain),
-                    ),
-                    // It is signed when it is sent.
-                    None if source == me && epoch == members.me().body.epoch => own.as_ref(),
-                    None => None,
-                };
-                rights::judge(rights, state_type.as_str(), timestamp_ms).is_err()
-            });
+
+            let digest = self.store.digest(&state_type);
+            let searched = &mut self.guard.orphans.searched;
+            let previous_digest = searched.insert(state_type.clone(), digest);
+            if previous_digest == Some(digest) {
+                continue;
+            }
+
+            let dots = self.search_orphan_dots(&state_type);
             if dots.is_empty() {
-                orphans.dots.remove(&state_type);
+                self.guard.orphans.dots.remove(&state_type);
             } else {
-                orphans.dots.insert(state_type, dots);
+                self.guard.orphans.dots.insert(state_type, dots);
             }
         }
-        let has_work = guard
-            .orphans
-            .entries()
-            .any(|(state_type, entry, _)| guard.may_adopt(state_type, entry.0 == *me, self.cx.now));
-        guard.orphans.since = has_work.then(|| guard.orphans.since.unwrap_or(self.cx.now.time));
+
+        let now = self.cx.now;
+        let guard = &mut self.guard;
+        let has_adoptable = guard.orphans.entries().any(|(state_type, (source, _), _)| {
+            guard.may_adopt(state_type, *source == self.me, now)
+        });
+        if has_adoptable {
+            guard.orphans.since.get_or_insert(now.time);
+        } else {
+            guard.orphans.since = None;
+        }
     }
 
-    /// Adopts and overrules as far as the votes allow, and asks for the missing ones.
+    /// The dots of a type's records whose signers have no right to write them.
+    fn search_orphan_dots(&mut self, state_type: &StateType) -> Vector {
+        let store = &self.store;
+        let members = &self.cx.members;
+        let chains = &self.signatures.chains;
+        let cache = &mut self.guard.rights;
+        let own_rights = self.guard.own.as_ref();
+        let own_entry = (&self.me, members.me().body.epoch);
+
+        store.dots_where(state_type, |(source, epoch), chain_hash, timestamp_ms| {
+            let rights = match chain_hash {
+                Some(chain_hash) => {
+                    let signer = (source.clone(), chain_hash);
+                    cache.of_signer(&*self.crypto, chains, members, &signer)
+                }
+                // A local record is signed when it is sent.
+                None if (source, epoch) == own_entry => own_rights,
+                None => None,
+            };
+            rights::judge(rights, state_type.as_str(), timestamp_ms).is_err()
+        })
+    }
+
+    /// Adopts and overrules as far as the votes allow, and requests the missing ones.
     pub(super) fn settle_orphans(&mut self) {
         let now = self.cx.now;
         let is_enforcing = self.cx.config.roles.is_enforcing();
-        // Nobody else can write a per-node order again, so all nodes drop it.
-        let mut dropped = Vec::new();
-        for (state_type, entry, dots) in self.guard.orphans.entries() {
-            if is_enforcing
-                && state_type.is_per_node()
-                && !self.guard.may_adopt(state_type, entry.0 == self.me, now)
-            {
-                dropped.extend(drop_orphans(
-                    &mut self.cx.io,
-                    &mut self.store,
-                    state_type,
-                    entry,
-                    dots,
-                ));
-            }
+        if is_enforcing {
+            self.drop_per_node_orphans(now);
         }
-        self.emit_deleted(dropped);
 
         self.guard.disputes.close_settled(&self.cx, &self.store);
-        let own_since = self.guard.orphans.since;
-        let Some(since) = own_since.max(self.guard.disputes.latest()) else {
+        let orphans_since = self.guard.orphans.since;
+        let Some(since) = orphans_since.max(self.guard.disputes.latest()) else {
             return;
         };
+
         let voters = voters(&self.guard.rights, &*self.crypto, &self.cx.members);
-        for (batch, holders) in
-            self.guard
-                .disputes
-                .take_decided(DisputeVerdict::Adopt, &voters, now)
-        {
+        let disputes = &mut self.guard.disputes;
+        for (batch, holders) in disputes.take_decided(DisputeVerdict::Adopt, &voters, now) {
             self.adopt_orders(&batch, &holders);
         }
-        let unanswered = |since| {
-            self.guard
-                .disputes
-                .unanswered(&self.cx.members, &voters, since)
-        };
-        let to_ask = if is_enforcing {
-            unanswered(since)
+
+        let pending_voters = if is_enforcing {
+            let disputes = &self.guard.disputes;
+            disputes.unanswered(&self.cx.members, &voters, since)
         } else {
             Vec::new()
         };
-        if let Some(since) = own_since {
-            // The adoption of an outdated orphan could beat its successor, whose version may be
-            // only one above.
-            let has_asked =
-                !is_enforcing || unanswered(since).is_empty() || now.time.since(since) >= ASKS_FOR;
-            let is_informed =
-                self.sync_state.is_synced() || self.guard.disputes.has_synced_answer();
-            let has_room =
-                self.store.unspread_bytes() + self.signatures.queue.bytes() < ADOPTED_AT_ONCE;
-            if has_asked && is_informed && has_room && self.sync_state.purges.is_empty() {
-                for batch in self.guard.next_orphans(&self.store, &self.me, now) {
-                    self.adopt_orders(&batch, &BTreeSet::new());
-                }
-            }
-        } else {
-            // Only now, since a holder would refuse an orphan as the replacement.
-            for (batch, holders) in
-                self.guard
-                    .disputes
-                    .take_decided(DisputeVerdict::Overrule, &voters, now)
+
+        match orphans_since {
+            Some(orphans_since) => self.adopt_stored_orphans(&voters, orphans_since, now),
+            // Overruling waits until no orphan is left, since a holder would refuse an orphan as
+            // the replacement.
+            None => self.overrule_disputed_orders(&voters, now),
+        }
+
+        let rng = &mut self.cx.io.rng;
+        for peer in rng.choose_multiple(pending_voters, limits::EXCHANGES_MAX) {
+            self.sync_early(&peer);
+        }
+    }
+
+    /// Drops the per-node orphans that this node may not adopt. No node but its owner can write
+    /// such an order again, so all nodes drop it.
+    fn drop_per_node_orphans(&mut self, now: Now) {
+        let mut dropped = Vec::new();
+        for (state_type, entry, dots) in self.guard.orphans.entries() {
+            let (source, _) = entry;
+            if !state_type.is_per_node()
+                || self.guard.may_adopt(state_type, *source == self.me, now)
             {
-                for holder in &holders {
-                    self.cx.send(holder, overruling(&self.store, &batch, now));
-                }
+                continue;
+            }
+
+            let orders = drop_orphans(&mut self.cx.io, &mut self.store, state_type, entry, dots);
+            dropped.extend(orders);
+        }
+
+        self.emit_deleted(dropped);
+    }
+
+    /// Adopts the next orphans in the store, unless this node must wait for answers or for its
+    /// backlog.
+    fn adopt_stored_orphans(&mut self, voters: &[NodeId], since: Time, now: Now) {
+        // The adoption of an outdated orphan could beat its successor, whose version may be only
+        // one above.
+        let disputes = &self.guard.disputes;
+        if self.cx.config.roles.is_enforcing() {
+            let pending_voters = disputes.unanswered(&self.cx.members, voters, since);
+            if !pending_voters.is_empty() && now.time.since(since) < ASKS_FOR {
+                return;
             }
         }
-        for peer in self
-            .cx
-            .io
-            .rng
-            .choose_multiple(to_ask, limits::EXCHANGES_MAX)
-        {
-            self.sync_early(&peer);
+
+        let is_informed = self.sync_state.is_synced() || disputes.has_synced_answer();
+        let backlog = self.store.unspread_bytes() + self.signatures.queue.bytes();
+        if !is_informed || backlog >= ADOPTED_AT_ONCE || !self.sync_state.purges.is_empty() {
+            return;
+        }
+
+        for batch in self.guard.next_orphans(&self.store, &self.me, now) {
+            self.adopt_orders(&batch, &BTreeSet::new());
+        }
+    }
+
+    /// Makes the holders drop the disputed orders that have lost their vote.
+    fn overrule_disputed_orders(&mut self, voters: &[NodeId], now: Now) {
+        let disputes = &mut self.guard.disputes;
+        for (batch, holders) in disputes.take_decided(DisputeVerdict::Overrule, voters, now) {
+            for holder in &holders {
+                self.cx.send(holder, overruling(&self.store, &batch, now));
+            }
         }
     }
 
@@ -280,28 +290,32 @@ impl Protocol {
     ) -> usize {
         let now = self.cx.now;
         let state_type = StateType::from(&batch.state_type);
+
         let mut effects = Vec::new();
         let mut adopted = 0;
         for record in &batch.records {
-            if !holders.is_empty()
+            let is_disputed = !holders.is_empty();
+            if is_disputed
                 && self.store.precedence(&state_type, batch, record, now) != Precedence::Wins
             {
                 continue;
             }
+
             self.store
                 .write_again(&state_type, record, now, &mut effects);
             adopted += 1;
             self.cx.io.counters.orders_adopted += 1;
-            // Thousands of old deletions and notes of authors would push the orders in force off
+
+            // Thousands of old deletions and records of authors would push the active orders off
             // the list.
             let is_old =
                 record.deleted && record.timestamp_ms < self.store.tombstones_reach_ms(now);
             if !is_old && state_type.as_str() != BuiltIn::OrderAuthor.name() {
-                self.guard
-                    .orphans
-                    .note_adopted(&mut self.cx.io, reviewed(batch, record, holders.clone()));
+                let order = reviewed(batch, record, holders.clone());
+                self.guard.orphans.note_adopted(&mut self.cx.io, order);
             }
         }
+
         self.note_own_write(&state_type);
         self.perform_effects(effects);
         self.flush_soon();
@@ -309,8 +323,8 @@ impl Protocol {
         adopted
     }
 
-    /// Drops orphans that most members lack, at the request of a peer with the grant. An order that
-    /// counts is never dropped.
+    /// Drops orphans that most members are missing, at the request of a peer with the grant. An
+    /// order that counts is never dropped.
     pub(in crate::proto) fn on_overrule(&mut self, from: &NodeId, overruled: &Dots) {
         let Some((state_type, dots)) = self.store.kept_dots(overruled) else {
             return;
@@ -318,33 +332,25 @@ impl Protocol {
         if !self.cx.config.roles.enforces(state_type.as_str()) {
             return;
         }
+
         let Some(peer) = self.cx.members.get(from) else {
             return;
         };
-        let rights = self
-            .guard
-            .rights
-            .of_member(&*self.crypto, &self.cx.members, peer);
+        let cache = &self.guard.rights;
+        let rights = cache.of_member(&*self.crypto, &self.cx.members, peer);
         if rights::judge(rights.as_ref(), state_type.as_str(), self.cx.now.wall_ms).is_err() {
             self.cx.io.counters.bygone_refused += 1;
             return;
         }
+
         let entry = (overruled.source.clone(), overruled.epoch);
-        let Some(orphans) = self
-            .guard
-            .orphans
-            .of_type(&state_type)
-            .and_then(|orphans| orphans.get(&entry))
-        else {
+        let orphans = self.guard.orphans.of_type(&state_type);
+        let Some(orphan_dots) = orphans.and_then(|vector| vector.get(&entry)) else {
             return;
         };
-        let dropped = drop_orphans(
-            &mut self.cx.io,
-            &mut self.store,
-            &state_type,
-            &entry,
-            &dots.intersection(orphans),
-        );
+
+        let dots = dots.intersection(orphan_dots);
+        let dropped = drop_orphans(&mut self.cx.io, &mut self.store, &state_type, &entry, &dots);
         self.sync_state.note_change(self.cx.now.time);
         self.emit_deleted(dropped);
     }
@@ -364,12 +370,13 @@ fn drop_orphans(
         let (page, _) = store.drop_bygone(state_type, (source, *epoch), range, true);
         dropped.extend(page);
     }
+
     io.counters.records_bygone += dropped.len() as u64;
     io.counters.orders_overruled += dropped.len() as u64;
-    io.outputs.extend(
-        dropped
-            .iter()
-            .map(|order| Output::Orders(Box::new(OrderNews::Dropped(order.clone())))),
-    );
+    for order in &dropped {
+        let event = Box::new(OrderNews::Dropped(order.clone()));
+        io.outputs.push_back(Output::Orders(event));
+    }
+
     dropped.into_iter().map(|order| (order, *epoch)).collect()
 }

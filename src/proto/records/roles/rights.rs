@@ -1,5 +1,5 @@
-//! Judges the signer of an order by its certificate chain, and caches the chains' rights until the
-//! trust changes.
+//! Evaluates the signer of an order by its certificate chain, and caches the chains' rights until
+//! the trust changes.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use crate::types::grants::SignerRights;
 /// The cache is emptied at this size, twice that of a full member table, since a peer can name
 /// signers at will.
 const CACHED_MAX: usize = 1 << 17;
-/// The members judged in one review. Each takes a signature check or two, so this blocks the core
-/// for about 10 ms.
+/// The number of members evaluated in one review. Each takes a signature check or two, so this
+/// blocks the core for about 10 ms.
 const MEMBERS_AT_ONCE: usize = 64;
 
 /// Decides whether an order of that type and date counts. Reads no clock, so that all replicas
@@ -46,9 +46,12 @@ impl RightsCache {
         signer: &(NodeId, u64),
     ) -> Option<&SignerRights> {
         if !self.0.contains_key(signer) {
-            let rights = crypto.judge_signer(&signer.0, &chains.get(members, signer)?);
+            let (node_id, _) = signer;
+            let chain = chains.get(members, signer)?;
+            let rights = crypto.judge_signer(node_id, &chain);
             self.insert(signer.clone(), rights);
         }
+
         self.0.get(signer)?.as_ref()
     }
 
@@ -60,21 +63,27 @@ impl RightsCache {
         member: &Member,
     ) -> Option<SignerRights> {
         let signer = signer_of_claim(member);
-        let judge = || crypto.judge_signer(&signer.0, &members.chain(signer.1)?);
-        self.0.get(&signer).map_or_else(judge, Clone::clone)
+        if let Some(cached) = self.0.get(&signer) {
+            return cached.clone();
+        }
+
+        let (node_id, chain_hash) = signer;
+        let chain = members.chain(chain_hash)?;
+        crypto.judge_signer(&node_id, &chain)
     }
 
-    /// Judges some members in advance, so that a refused write need not judge them all to name the
-    /// operators.
+    /// Evaluates some members in advance, so that a refused write need not evaluate them all to
+    /// name the operators.
     pub(super) fn learn_members(&mut self, crypto: &dyn CoreCrypto, members: &Members) {
-        let new = members
+        let uncached: Vec<_> = members
             .iter()
-            .filter(|(_, member)| !self.0.contains_key(&signer_of_claim(member)));
-        for (_, member) in new.take(MEMBERS_AT_ONCE).collect::<Vec<_>>() {
-            self.insert(
-                signer_of_claim(member),
-                self.of_member(crypto, members, member),
-            );
+            .filter(|(_, member)| !self.0.contains_key(&signer_of_claim(member)))
+            .take(MEMBERS_AT_ONCE)
+            .collect();
+
+        for (_, member) in uncached {
+            let rights = self.of_member(crypto, members, member);
+            self.insert(signer_of_claim(member), rights);
         }
     }
 

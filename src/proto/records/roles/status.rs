@@ -1,4 +1,4 @@
-//! Publishes this node's setting of roles, and gives an account of all members' settings and
+//! Publishes this node's setting of roles, and reports all members' settings and
 //! grants.
 
 use std::{collections::BTreeSet, time::Duration};
@@ -39,45 +39,40 @@ impl OrderGuard {
         }
     }
 
-    /// Takes the record to write, if it has changed or is due.
+    /// Returns the record to write, if it has changed or is due, and marks it as published.
     pub(super) fn setting_to_publish(
         &mut self,
         cx: &Context,
     ) -> Option<(StateType, &'static str, Value, Options)> {
         let orphans = self.orphans.count();
         let ttl = cx.config.dead_node_reclaim.clamp(LASTS_MIN, LASTS_MAX);
-        if self
-            .setting
-            .0
-            .is_some_and(|(before, at)| before == orphans && cx.now.time.since(at) < ttl / 3)
+        if let Some((published_orphans, published_at)) = self.setting.0
+            && published_orphans == orphans
+            && cx.now.time.since(published_at) < ttl / 3
         {
             return None;
         }
+
         self.setting.0 = Some((orphans, cx.now.time));
+
         let value = Value::encode(&self.own_setting(&cx.config)).ok()?;
-        Some((
-            BuiltIn::RoleSetting.state_type(),
-            KEY,
-            value,
-            Options {
-                ttl: Some(ttl),
-                urgent: false,
-            },
-        ))
+        let options = Options {
+            ttl: Some(ttl),
+            urgent: false,
+        };
+        Some((BuiltIn::RoleSetting.state_type(), KEY, value, options))
     }
 }
 
 /// The setting that a member has published since its last start.
 fn setting_of(store: &Store, member: &Member) -> Option<Setting> {
-    let mut records = store
-        .of_source(&BuiltIn::RoleSetting.state_type(), &member.body.node_id)
-        .into_iter();
-    records
-        .find(|(record, epoch)| record.key == KEY && *epoch == member.body.epoch)?
-        .0
-        .value
-        .decode_compact()
-        .ok()
+    let state_type = BuiltIn::RoleSetting.state_type();
+    let (record, _) = store
+        .of_source(&state_type, &member.body.node_id)
+        .into_iter()
+        .find(|(record, epoch)| record.key == KEY && *epoch == member.body.epoch)?;
+
+    record.value.decode_compact().ok()
 }
 
 impl Protocol {
@@ -85,41 +80,49 @@ impl Protocol {
     pub(crate) fn survey_roles(&mut self, now: Now) -> RolesStatus {
         self.enter(now);
         self.find_orphans();
-        let Self { guard, store, .. } = &*self;
-        let members = &self.cx.members;
-        let config = &self.cx.config;
+
         let mut status = RolesStatus {
-            roles: config.roles.mode,
-            adopted: guard.orphans.adopted(),
-            disputed: guard.disputes.listed(),
+            roles: self.cx.config.roles.mode,
+            adopted: self.guard.orphans.adopted(),
+            disputed: self.guard.disputes.listed(),
             ..RolesStatus::default()
         };
-        for (id, member) in members
-            .iter()
-            .filter(|(_, member)| member.status != NodeStatus::Left)
-        {
-            let rights = guard.rights.of_member(&*self.crypto, members, member);
-            if rights.as_ref().is_some_and(|rights| rights.is_revoked) {
-                continue;
+        for (id, member) in self.cx.members.iter() {
+            if let Some(role) = self.role_of_member(id, member) {
+                status.members.insert(id.clone(), role);
             }
-            let setting = if *id == self.me {
-                Some(guard.own_setting(config))
-            } else {
-                setting_of(store, member)
-            };
-            let role = MemberRole {
-                is_live: member.is_live(),
-                grants: rights.map(|rights| rights.grants).unwrap_or_default(),
-                roles: setting.as_ref().map(|setting| setting.roles),
-                orphans: setting.as_ref().map_or(0, |setting| setting.orphans),
-                guard_types: setting
-                    .map(|setting| setting.guard_types)
-                    .unwrap_or_default(),
-            };
-            status.members.insert(id.clone(), role);
         }
+
         status.find_obstacles(&self.me, self.sync_state.is_synced());
         status
+    }
+
+    /// A member's grants and setting; `None` if it has left or is revoked.
+    fn role_of_member(&self, id: &NodeId, member: &Member) -> Option<MemberRole> {
+        if member.status == NodeStatus::Left {
+            return None;
+        }
+
+        let cache = &self.guard.rights;
+        let rights = cache.of_member(&*self.crypto, &self.cx.members, member);
+        if rights.as_ref().is_some_and(|rights| rights.is_revoked) {
+            return None;
+        }
+
+        let setting = if *id == self.me {
+            Some(self.guard.own_setting(&self.cx.config))
+        } else {
+            setting_of(&self.store, member)
+        };
+        Some(MemberRole {
+            is_live: member.is_live(),
+            grants: rights.map(|rights| rights.grants).unwrap_or_default(),
+            roles: setting.as_ref().map(|setting| setting.roles),
+            orphans: setting.as_ref().map_or(0, |setting| setting.orphans),
+            guard_types: setting
+                .map(|setting| setting.guard_types)
+                .unwrap_or_default(),
+        })
     }
 
     /// The node and the certificate's serial number that signed the record or tombstone under a
@@ -140,17 +143,19 @@ impl Protocol {
             records,
             ..
         } = self.store.batch_under(state_type, key, &self.me, now)?;
+
         let is_unsent = source == self.me
             && epoch == self.cx.members.me().body.epoch
             && self.cx.config.signs(state_type.as_str());
         let chain = match signer_of(&records[0].proof) {
-            Some(hash) => self
-                .signatures
-                .chains
-                .get(&self.cx.members, &(source.clone(), hash))?,
+            Some(chain_hash) => {
+                let signer = (source.clone(), chain_hash);
+                self.signatures.chains.get(&self.cx.members, &signer)?
+            }
             None if is_unsent => self.crypto.chain(),
             None => return None,
         };
+
         let serial = self.crypto.judge_signer(&source, &chain)?.serial;
         Some((source, serial))
     }
