@@ -15,11 +15,11 @@ const EPOCHS_KEPT: usize = 4;
 
 impl Store {
     /// Adopts a page of records from epochs after `absence_ms`. Returns whether there were any.
-    pub(crate) fn adopt(&mut self, of: &StateType, absence_ms: u64) -> bool {
-        if of.stops_counting_at_death() {
+    pub(crate) fn adopt(&mut self, state_type: &StateType, absence_ms: u64) -> bool {
+        if state_type.stops_counting_at_death() {
             return false;
         }
-        let Some(table) = self.tables.get(of) else {
+        let Some(table) = self.tables.get(state_type) else {
             return false;
         };
         let me = &self.config.me;
@@ -52,7 +52,7 @@ impl Store {
             .collect();
         for (key, mut record) in records {
             record.proof = Bytes::new(); // the signature covers the dot
-            self.write(of, &key, record, false, &mut Vec::new());
+            self.write(state_type, &key, record, false, &mut Vec::new());
         }
         true
     }

@@ -74,15 +74,19 @@ impl ProviderBatch {
 
 impl Delivery {
     /// An empty delivery with room for that many short records.
-    pub(super) fn with_capacity(state_type: StateType, source: NodeId, records: usize) -> Self {
-        let keys = String::with_capacity(records * USUAL_LEN);
-        let values = Vec::with_capacity(records * 2 * USUAL_LEN);
+    pub(super) fn with_capacity(
+        state_type: StateType,
+        source: NodeId,
+        record_count: usize,
+    ) -> Self {
+        let keys = String::with_capacity(record_count * USUAL_LEN);
+        let values = Vec::with_capacity(record_count * 2 * USUAL_LEN);
         Self {
             state_type,
             source,
             keys,
             values,
-            heads: Vec::with_capacity(records),
+            heads: Vec::with_capacity(record_count),
         }
     }
 

@@ -68,7 +68,7 @@ impl Store {
     pub(crate) fn types(&self) -> Vec<StateType> {
         self.tables
             .keys()
-            .filter(|of| !self.config.disabled.contains(*of))
+            .filter(|state_type| !self.config.disabled.contains(*state_type))
             .cloned()
             .collect()
     }
@@ -108,23 +108,23 @@ impl Store {
         state_type: &StateType,
         source: &NodeId,
         epoch: u64,
-        theirs: &Vector,
+        peer_vector: &Vector,
     ) -> bool {
-        let theirs = theirs.range((source.clone(), epoch)..=(source.clone(), u64::MAX));
-        let theirs = theirs
+        let peer_vector = peer_vector.range((source.clone(), epoch)..=(source.clone(), u64::MAX));
+        let peer_vector = peer_vector
             .map(|((_, epoch), known)| (*epoch, known))
             .filter(|(_, known)| !known.is_empty());
-        let ours = self
+        let local_dots = self
             .tables
             .get(state_type)
             .into_iter()
             .flat_map(|table| table.known_from(source, epoch));
-        ours.eq(theirs)
+        local_dots.eq(peer_vector)
     }
 
     /// Whether every dot of `theirs` is known here.
-    pub(crate) fn knows_all(&self, state_type: &StateType, theirs: &Vector) -> bool {
-        theirs.iter().all(|((source, epoch), dots)| {
+    pub(crate) fn knows_all(&self, state_type: &StateType, peer_vector: &Vector) -> bool {
+        peer_vector.iter().all(|((source, epoch), dots)| {
             dots.minus(self.ranges(state_type, source, *epoch))
                 .is_empty()
         })
@@ -149,10 +149,10 @@ impl Store {
         let types = self
             .tables
             .iter()
-            .filter(|(of, table)| table.digest() != 0 && !except.contains(*of))
-            .filter(|(of, _)| !self.config.disabled.contains(*of));
-        types.fold(0, |all: u64, (of, table)| {
-            all.wrapping_add(table.named_digest(of.as_str()))
+            .filter(|(state_type, table)| table.digest() != 0 && !except.contains(*state_type))
+            .filter(|(state_type, _)| !self.config.disabled.contains(*state_type));
+        types.fold(0, |total: u64, (state_type, table)| {
+            total.wrapping_add(table.named_digest(state_type.as_str()))
         })
     }
 
@@ -161,13 +161,13 @@ impl Store {
     pub(crate) fn delta(
         &self,
         state_type: &StateType,
-        theirs: &Vector,
+        peer_vector: &Vector,
         bytes_max: usize,
         now: Now,
     ) -> (Vec<RecordBatch>, bool) {
-        let mut room = BytesMut::with_capacity(ROOM);
-        self.lacking(state_type, theirs, None, bytes_max, |held| {
-            to_wire(held, &mut room, now)
+        let mut buffer = BytesMut::with_capacity(ROOM);
+        self.lacking(state_type, peer_vector, None, bytes_max, |stored| {
+            to_wire(stored, &mut buffer, now)
         })
     }
 
@@ -179,9 +179,9 @@ impl Store {
         bytes_max: usize,
         now: Now,
     ) -> (Vec<RecordBatch>, bool) {
-        let mut room = BytesMut::with_capacity(ROOM);
-        self.small_first(state_type, peer, bytes_max, |held| {
-            to_wire(held, &mut room, now)
+        let mut buffer = BytesMut::with_capacity(ROOM);
+        self.small_first(state_type, peer, bytes_max, |stored| {
+            to_wire(stored, &mut buffer, now)
         })
     }
 
@@ -193,26 +193,26 @@ impl Store {
         bytes_max: usize,
         now: Now,
     ) -> (Vec<RecordBatch<ReadRecord<'_>>>, bool) {
-        self.small_first(state_type, peer, bytes_max, |held| in_place(held, now))
+        self.small_first(state_type, peer, bytes_max, |stored| in_place(stored, now))
     }
 
     fn small_first<'a, R>(
         &'a self,
         state_type: &StateType,
-        (theirs, postponed): (&Vector, &mut Postponed),
+        (peer_vector, postponed): (&Vector, &mut Postponed),
         bytes_max: usize,
         mut encode: impl FnMut(RecordRef<'a>) -> R,
     ) -> (Vec<RecordBatch<R>>, bool) {
         // No large record joins the last small ones: other types may have small ones left.
         let class = postponed.next_class();
-        let (mut batches, more) = self.lacking(
+        let (mut batches, has_more) = self.lacking(
             state_type,
-            theirs,
+            peer_vector,
             Some(&mut *postponed),
             bytes_max,
             &mut encode,
         );
-        postponed.is_due = !more;
+        postponed.is_due = !has_more;
         let mut bytes = 0;
         let mut entry = None;
         while bytes < bytes_max
@@ -224,34 +224,34 @@ impl Store {
         {
             // If the record was superseded meanwhile, `lacking` has found its successor.
             let table = self.tables.get(state_type);
-            let Some(held) = table.and_then(|table| table.at(&source, epoch, seq, seq).next())
+            let Some(stored) = table.and_then(|table| table.at(&source, epoch, seq, seq).next())
             else {
                 continue;
             };
-            bytes += held.size();
+            bytes += stored.size();
             // The dots of a batch must ascend.
             let place = Some((class, source.clone(), epoch));
             if entry == place
                 && let Some(batch) = batches.last_mut()
             {
-                batch.records.push(encode(held));
+                batch.records.push(encode(stored));
             } else {
                 batches.push(RecordBatch::new(
                     state_type,
                     &source,
                     epoch,
-                    vec![encode(held)],
+                    vec![encode(stored)],
                 ));
                 entry = place;
             }
         }
-        (batches, more || !postponed.dots.is_empty())
+        (batches, has_more || !postponed.dots.is_empty())
     }
 
     fn lacking<'a, R>(
         &'a self,
         state_type: &StateType,
-        theirs: &Vector,
+        peer_vector: &Vector,
         mut postponed: Option<&mut Postponed>,
         bytes_max: usize,
         mut encode: impl FnMut(RecordRef<'a>) -> R,
@@ -261,26 +261,26 @@ impl Store {
         let Some(table) = self.tables.get(state_type) else {
             return (batches, false);
         };
-        for (source, epoch, ours) in table.vector() {
-            let lacking = match theirs.get(&(source.clone(), epoch)) {
-                Some(theirs) => ours.minus(theirs),
-                None => ours.clone(),
+        for (source, epoch, local_dots) in table.vector() {
+            let lacking = match peer_vector.get(&(source.clone(), epoch)) {
+                Some(peer_dots) => local_dots.minus(peer_dots),
+                None => local_dots.clone(),
             };
             let most = bytes_max.saturating_sub(bytes) / (2 * RECORD_OVERHEAD);
             let expected = usize::try_from(lacking.count()).unwrap_or(usize::MAX);
             let mut records = Vec::with_capacity(expected.min(most).min(WALK_MAX));
             let mut full = false;
             'slice: for (lo, hi) in lacking.iter() {
-                for held in table.at(source, epoch, lo, hi) {
+                for stored in table.at(source, epoch, lo, hi) {
                     if bytes >= bytes_max {
                         full = true;
                         break 'slice;
                     }
-                    let size = held.size();
+                    let size = stored.size();
                     if size > SMALL
                         && let Some(postponed) = &mut postponed
                     {
-                        postponed.add(held);
+                        postponed.add(stored);
                         continue;
                     }
                     // Count headers too: many sources may have one record each.
@@ -290,7 +290,7 @@ impl Store {
                         } else {
                             0
                         };
-                    records.push(encode(held));
+                    records.push(encode(stored));
                 }
             }
             if !records.is_empty() {
@@ -310,32 +310,35 @@ impl Store {
         state_type: &StateType,
         source: &NodeId,
         epoch: u64,
-        wanted: &Ranges,
+        requested: &Ranges,
         bytes_max: usize,
         now: Now,
     ) -> (Option<RecordBatch>, bool) {
         let Some(table) = self.tables.get(state_type) else {
             return (None, false);
         };
-        let known = wanted.count() - wanted.minus(self.ranges(state_type, source, epoch)).count();
+        let known_count = requested.count()
+            - requested
+                .minus(self.ranges(state_type, source, epoch))
+                .count();
         let mut records = Vec::new();
         let mut bytes = 0;
-        let mut room = BytesMut::new();
-        for (lo, hi) in wanted.iter() {
-            for held in table.at(source, epoch, lo, hi) {
+        let mut buffer = BytesMut::new();
+        for (lo, hi) in requested.iter() {
+            for stored in table.at(source, epoch, lo, hi) {
                 // Several peers may be pulled at once, but only one is asked in a push-pull.
-                if bytes < bytes_max && held.size() <= bytes_max.max(SMALL) {
-                    bytes += held.size();
-                    records.push(to_wire(held, &mut room, now));
+                if bytes < bytes_max && stored.size() <= bytes_max.max(SMALL) {
+                    bytes += stored.size();
+                    records.push(to_wire(stored, &mut buffer, now));
                 }
             }
         }
-        let gone = (records.len() as u64) < known;
+        let has_omitted = (records.len() as u64) < known_count;
         if records.is_empty() {
-            return (None, gone);
+            return (None, has_omitted);
         }
         let batch = RecordBatch::new(state_type, source, epoch, records);
-        (Some(self.for_any_version(batch)), gone)
+        (Some(self.for_any_version(batch)), has_omitted)
     }
 }
 
@@ -344,15 +347,17 @@ impl Store {
 impl Store {
     /// Whether `theirs` lacks a dot whose tombstone may have been collected, and so may store a
     /// deleted record.
-    pub(crate) fn is_below_floor(&self, state_type: &StateType, theirs: &Vector) -> bool {
+    pub(crate) fn is_below_floor(&self, state_type: &StateType, peer_dots: &Vector) -> bool {
         let mut floors = self
             .tables
             .get(state_type)
             .into_iter()
             .flat_map(RecordTable::floors);
-        floors.any(|(source, epoch, ours, floor)| {
-            let theirs = theirs.get(&(source.clone(), epoch));
-            let first_lacking = theirs.map_or(ours.min(), |theirs| ours.minus(theirs).min());
+        floors.any(|(source, epoch, local_dots, floor)| {
+            let peer_dots = peer_dots.get(&(source.clone(), epoch));
+            let first_lacking = peer_dots.map_or(local_dots.min(), |peer_dots| {
+                local_dots.minus(peer_dots).min()
+            });
             first_lacking.is_some_and(|first| first <= floor)
         })
     }
@@ -384,8 +389,8 @@ impl Store {
     pub(crate) fn bygone(
         &self,
         state_type: &StateType,
-        theirs: &Vector,
-        first: Option<&Cursor>,
+        peer_dots: &Vector,
+        cursor: Option<&Cursor>,
     ) -> (Vec<Dots>, Option<Cursor>) {
         let mut slice = Vec::new();
         let mut walked = 0;
@@ -393,30 +398,30 @@ impl Store {
         let Some(table) = self.tables.get(state_type) else {
             return (slice, None);
         };
-        for (source, epoch, ours) in table.vector() {
-            let Some(theirs) = theirs.get(&(source.clone(), epoch)) else {
+        for (source, epoch, local_dots) in table.vector() {
+            let Some(peer_dots) = peer_dots.get(&(source.clone(), epoch)) else {
                 continue;
             };
-            let from = match first {
-                Some((of, entry, _)) if (source, epoch) < (of, *entry) => continue,
-                Some((of, entry, seq)) if (source, epoch) == (of, *entry) => *seq,
+            let from = match cursor {
+                Some((state_type, entry, _)) if (source, epoch) < (state_type, *entry) => continue,
+                Some((state_type, entry, seq)) if (source, epoch) == (state_type, *entry) => *seq,
                 _ => 1,
             };
-            let both = ours.intersection(theirs).within(from, u64::MAX);
+            let both = local_dots.intersection(peer_dots).within(from, u64::MAX);
             let mut gone = Ranges::default();
             let mut stopped = None;
             'entry: for (lo, hi) in both.iter() {
                 let mut next = lo;
-                for held in table.at(source, epoch, lo, hi) {
+                for stored in table.at(source, epoch, lo, hi) {
                     if walked >= WALK_MAX || ranges + gone.len() >= SLICE_RANGES_MAX {
                         stopped = Some(next);
                         break 'entry;
                     }
                     walked += 1;
-                    if next < held.seq() {
-                        gone.insert_range(next, held.seq() - 1);
+                    if next < stored.seq() {
+                        gone.insert_range(next, stored.seq() - 1);
                     }
-                    next = held.seq() + 1;
+                    next = stored.seq() + 1;
                 }
                 if next <= hi {
                     gone.insert_range(next, hi);
@@ -482,21 +487,21 @@ impl Store {
     pub(crate) fn unheld(
         &self,
         state_type: &StateType,
-        (theirs, held, they): (&Vector, &Holdings, (&NodeId, u64)),
+        (peer_vector, peer_stored, peer_entry): (&Vector, &Holdings, (&NodeId, u64)),
         deleted_if_before_ms: Option<u64>,
         first: u32,
         bytes_max: usize,
         now: Now,
     ) -> Unheld {
-        let mut unheld = Unheld::default();
+        let mut page = Unheld::default();
         let mut bytes = 0;
-        let mut room = BytesMut::with_capacity(ROOM);
+        let mut buffer = BytesMut::with_capacity(ROOM);
         let Some(table) = self.tables.get(state_type) else {
-            return unheld;
+            return page;
         };
-        for (number, record) in table.from(first) {
-            if number - first >= PAGE || bytes >= bytes_max {
-                unheld.next = Some(number);
+        for (slot, record) in table.from(first) {
+            if slot - first >= PAGE || bytes >= bytes_max {
+                page.next = Some(slot);
                 break;
             }
             let (source, epoch, seq) = record.dot();
@@ -505,38 +510,36 @@ impl Store {
                     .get(&(source.clone(), epoch))
                     .is_some_and(|dots| dots.contains(seq))
             };
-            let is_held = is_in(&held.dots);
-            if !is_in(theirs) || is_held && record.is_in_step(&held.sums) {
+            let is_held = is_in(&peer_stored.dots);
+            if !is_in(peer_vector) || is_held && record.is_in_step(&peer_stored.sums) {
                 continue;
             }
             let is_old = !record.is_deleted() && Some(record.timestamp_ms()) < deleted_if_before_ms;
-            if !is_held && (is_old || state_type.is_per_node() && (source, epoch) == they) {
-                unheld
-                    .gone
+            if !is_held && (is_old || state_type.is_per_node() && (source, epoch) == peer_entry) {
+                page.gone
                     .entry((source.clone(), epoch))
                     .or_default()
                     .insert(seq);
                 continue;
             }
             bytes += record.size();
-            let record = to_wire(record, &mut room, now);
-            let last = unheld.batches.last_mut();
+            let record = to_wire(record, &mut buffer, now);
+            let last = page.batches.last_mut();
             if let Some(batch) =
                 last.filter(|batch| batch.source == *source && batch.epoch == epoch)
             {
                 batch.records.push(record);
             } else {
                 bytes += head_size(state_type, source);
-                unheld
-                    .batches
+                page.batches
                     .push(RecordBatch::new(state_type, source, epoch, vec![record]));
             }
         }
-        unheld.batches = unheld
+        page.batches = page
             .batches
             .into_iter()
             .map(|batch| self.for_any_version(batch))
             .collect();
-        unheld
+        page
     }
 }

@@ -77,20 +77,21 @@ impl DotIndex {
     }
 
     fn block_to_fill(&mut self, number: u64) -> &mut Block {
-        let mut room = 0;
-        if let Some((before, block)) = self.newest.take_if(|(newest, _)| *newest < number) {
+        let mut capacity = 0;
+        if let Some((previous_number, block)) = self.newest.take_if(|(newest, _)| *newest < number)
+        {
             // After a full block another is likely, and growing it would take six reallocations.
-            if before + 1 == number && block.held.len() as u64 == BLOCK {
-                room = block.held.len();
+            if previous_number + 1 == number && block.held.len() as u64 == BLOCK {
+                capacity = block.held.len();
             }
-            self.older.insert(before, block);
+            self.older.insert(previous_number, block);
         }
         match self.newest.get_or_insert_with(|| {
             (
                 number,
                 Block {
                     sum: 0,
-                    held: Vec::with_capacity(room),
+                    held: Vec::with_capacity(capacity),
                 },
             )
         }) {
@@ -109,10 +110,10 @@ impl DotIndex {
         let Some(block) = newest.or_else(|| self.older.get_mut(&number)) else {
             return;
         };
-        let Ok(at) = block.held.binary_search(&Dot::new(seq, slot)) else {
+        let Ok(index) = block.held.binary_search(&Dot::new(seq, slot)) else {
             return;
         };
-        block.held.remove(at);
+        block.held.remove(index);
         block.sum = block.sum.wrapping_sub(hash);
         self.len -= 1;
         if block.held.is_empty() {
@@ -183,10 +184,10 @@ mod tests {
         proptest!(|(steps in steps, lo in dots(), hi in dots())| {
             let (mut dots, mut model) = (DotIndex::default(), BTreeSet::new());
             let hash = |(seq, slot): (u64, u32)| (seq + 1) * u64::from(slot + 7);
-            for (inserts, dot) in steps {
-                if inserts && model.insert(dot) {
+            for (should_insert, dot) in steps {
+                if should_insert && model.insert(dot) {
                     dots.insert(dot.0, dot.1, hash(dot));
-                } else if !inserts {
+                } else if !should_insert {
                     dots.remove(dot.0, dot.1, if model.remove(&dot) { hash(dot) } else { 99 });
                 }
             }
@@ -194,12 +195,12 @@ mod tests {
             let (lo, hi) = (lo.0, hi.0);
             let within = model.iter().copied().filter(|(seq, _)| (lo..=hi).contains(seq));
             prop_assert!(dots.range(lo, hi).eq(within));
-            let mut sums = BTreeMap::new();
+            let mut block_hashes = BTreeMap::new();
             for dot in model {
-                *sums.entry(dot.0 / BLOCK).or_insert(0) += hash(dot);
+                *block_hashes.entry(dot.0 / BLOCK).or_insert(0) += hash(dot);
             }
-            prop_assert!(sums.keys().all(|block| dots.sum(*block) == Some(sums[block])));
-            prop_assert!(dots.sums().eq(sums));
+            prop_assert!(block_hashes.keys().all(|block| dots.sum(*block) == Some(block_hashes[block])));
+            prop_assert!(dots.sums().eq(block_hashes));
         });
     }
 

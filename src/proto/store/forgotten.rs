@@ -16,7 +16,11 @@ impl Store {
     /// epoch of those.
     pub(crate) fn lasting_registers(&self, node: &NodeId, now: Now) -> Vec<(String, u64)> {
         let mut types = Vec::new();
-        for (of, table) in self.tables.iter().filter(|(of, _)| of.is_per_node()) {
+        for (state_type, table) in self
+            .tables
+            .iter()
+            .filter(|(state_type, _)| state_type.is_per_node())
+        {
             let mut epochs = table
                 .summaries()
                 .filter(|entry| entry.source == node)
@@ -24,10 +28,10 @@ impl Store {
             let last = epochs.rfind(|epoch| {
                 table
                     .at(node, *epoch, 0, u64::MAX)
-                    .any(|held| lasts(of, held.fate(), now))
+                    .any(|held| lasts(state_type, held.fate(), now))
             });
             if let Some(last) = last {
-                types.push((of.to_string(), last));
+                types.push((state_type.to_string(), last));
             }
         }
         types
@@ -37,30 +41,34 @@ impl Store {
     /// epoch.
     pub(crate) fn remove_registers(
         &mut self,
-        of: &StateType,
+        state_type: &StateType,
         node: &NodeId,
-        last: u64,
+        last_epoch: u64,
     ) -> Vec<(SyncableState, u64)> {
         let mut dropped = Vec::new();
-        if of.is_per_node()
-            && let Some(table) = self.tables.get_mut(of)
+        if state_type.is_per_node()
+            && let Some(table) = self.tables.get_mut(state_type)
         {
             let entries = table
                 .summaries()
-                .filter(|entry| entry.source == node && entry.epoch <= last);
+                .filter(|entry| entry.source == node && entry.epoch <= last_epoch);
             for epoch in entries.map(|entry| entry.epoch).collect::<Vec<_>>() {
                 let records = table.remove_entry(node, epoch).into_iter();
-                dropped.extend(records.map(|(key, record)| (record.to_state(of, &key), epoch)));
+                dropped.extend(
+                    records.map(|(key, record)| (record.to_state(state_type, &key), epoch)),
+                );
             }
         }
         dropped
     }
 }
 
-fn lasts(of: &StateType, fate: Fate, now: Now) -> bool {
-    match fate {
-        Fate::Stays => !of.stops_counting_at_death(), // observations are retired with their node
-        Fate::Ends(at) => !of.is_built_in() || at.since(now.time) > LEFT_TO_EXPIRE,
+fn lasts(state_type: &StateType, lifetime: Fate, now: Now) -> bool {
+    match lifetime {
+        Fate::Stays => !state_type.stops_counting_at_death(), // observations are retired with their node
+        Fate::Ends(expires_at) => {
+            !state_type.is_built_in() || expires_at.since(now.time) > LEFT_TO_EXPIRE
+        }
         Fate::Ended(_) => false,
     }
 }

@@ -41,7 +41,7 @@ impl Store {
 
     pub(crate) fn precedence(
         &self,
-        of: &StateType,
+        state_type: &StateType,
         batch: &RecordBatch,
         record: &WireRecord,
         now: Now,
@@ -49,10 +49,11 @@ impl Store {
         if !is_valid(record, now) {
             return Precedence::Needless;
         }
-        let Some(held) = self.stored(of, &record.key, &batch.source) else {
+        let Some(stored) = self.stored(state_type, &record.key, &batch.source) else {
             // Nodes collect at different moments, and would return old tombstones to each other for
             // ever.
-            let is_collected = record.deleted && Some(&record.version) <= self.collected.get(of);
+            let is_collected =
+                record.deleted && Some(&record.version) <= self.collected.get(state_type);
             return if is_collected {
                 Precedence::Needless
             } else {
@@ -78,13 +79,14 @@ impl Store {
             value: if record.deleted { &[] } else { &record.value },
             proof: &record.proof,
         };
-        let is_same = held.dot() == (&batch.source, batch.epoch, seq)
-            && held.is_same_write(&incoming)
-            && held.value() == incoming.value
-            && std::mem::discriminant(&held.fate()) == std::mem::discriminant(&incoming.head.fate);
-        if RecordTable::wins(of.is_per_node(), &incoming, held) {
+        let is_same = stored.dot() == (&batch.source, batch.epoch, seq)
+            && stored.is_same_write(&incoming)
+            && stored.value() == incoming.value
+            && std::mem::discriminant(&stored.fate())
+                == std::mem::discriminant(&incoming.head.fate);
+        if RecordTable::wins(state_type.is_per_node(), &incoming, stored) {
             Precedence::Wins
-        } else if is_same && !record.proof.is_empty() && held.proof() != incoming.proof {
+        } else if is_same && !record.proof.is_empty() && stored.proof() != incoming.proof {
             Precedence::OtherProof
         } else {
             Precedence::Needless
@@ -100,9 +102,9 @@ impl Store {
     }
 
     /// The dots of a type's records and tombstones.
-    pub(crate) fn held_dots(&self, of: &StateType) -> Vector {
+    pub(crate) fn held_dots(&self, state_type: &StateType) -> Vector {
         self.tables
-            .get(of)
+            .get(state_type)
             .map(RecordTable::held_dots)
             .unwrap_or_default()
     }
@@ -111,21 +113,21 @@ impl Store {
     /// chain and timestamp.
     pub(crate) fn dots_where(
         &self,
-        of: &StateType,
+        state_type: &StateType,
         mut matches: impl FnMut((&NodeId, u64), Option<u64>, u64) -> bool,
     ) -> Vector {
         let mut dots = Vector::new();
-        for (_, held) in self
+        for (_, stored) in self
             .tables
-            .get(of)
+            .get(state_type)
             .into_iter()
             .flat_map(|table| table.from(0))
         {
-            let (source, epoch, seq) = held.dot();
+            let (source, epoch, seq) = stored.dot();
             if matches(
                 (source, epoch),
-                signer_of(held.proof()),
-                held.timestamp_ms(),
+                signer_of(stored.proof()),
+                stored.timestamp_ms(),
             ) {
                 dots.entry((source.clone(), epoch)).or_default().insert(seq);
             }
@@ -137,21 +139,26 @@ impl Store {
     /// batch.
     pub(crate) fn batch_under(
         &self,
-        of: &StateType,
+        state_type: &StateType,
         key: &str,
         source: &NodeId,
         now: Now,
     ) -> Option<RecordBatch> {
-        let held = self.stored(of, key, source)?;
-        let records = vec![to_wire(held, &mut BytesMut::new(), now)];
-        Some(self.for_any_version(RecordBatch::new(of, held.source(), held.epoch(), records)))
+        let stored = self.stored(state_type, key, source)?;
+        let records = vec![to_wire(stored, &mut BytesMut::new(), now)];
+        Some(self.for_any_version(RecordBatch::new(
+            state_type,
+            stored.source(),
+            stored.epoch(),
+            records,
+        )))
     }
 
     /// Repeats a record as a local write. The next version beats the original, and still loses to a
     /// later order.
     pub(crate) fn write_again(
         &mut self,
-        of: &StateType,
+        state_type: &StateType,
         record: &WireRecord,
         now: Now,
         effects: &mut Vec<Effect>,
@@ -171,17 +178,17 @@ impl Store {
             self.fate_of(record, now),
             value,
         );
-        self.write(of, &record.key, own, false, effects);
+        self.write(state_type, &record.key, own, false, effects);
     }
 
     /// Removes the tombstones of guarded types that are both due and not among the latest. Versions
     /// decide, so that all nodes remove the same.
     pub(crate) fn collect_guarded(&mut self, now: Now) {
         let due = lamport::least(self.tombstones_reach_ms(now));
-        for (of, table) in self
+        for (state_type, table) in self
             .tables
             .iter_mut()
-            .filter(|(of, _)| self.roles.guards(of.as_str()))
+            .filter(|(state_type, _)| self.roles.guards(state_type.as_str()))
         {
             table.forget_scattered_dots();
             let Some(surplus) = table.tombstones().len().checked_sub(TOMBSTONES_KEPT + 1) else {
@@ -190,12 +197,12 @@ impl Store {
             let version = |number| {
                 table
                     .at_number(number)
-                    .map(|held: RecordRef<'_>| (held.version(), number))
+                    .map(|stored: RecordRef<'_>| (stored.version(), number))
             };
             let mut tombstones: Vec<_> = table.tombstones().filter_map(version).collect();
             tombstones.sort_unstable();
             let last = tombstones[surplus].0.min(due);
-            self.collected.insert(of.clone(), last);
+            self.collected.insert(state_type.clone(), last);
             for (_, number) in tombstones
                 .into_iter()
                 .take_while(|(version, _)| *version <= last)

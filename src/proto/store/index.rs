@@ -40,9 +40,12 @@ fn part(hash: u32) -> usize {
 
 impl Index {
     #[inline]
-    pub(super) fn find(&self, hash: u32, is_it: impl FnMut(u32) -> bool) -> Option<u32> {
+    pub(super) fn find(&self, hash: u32, is_match: impl FnMut(u32) -> bool) -> Option<u32> {
         let shard = &self.0[part(hash)];
-        shard.probe(hash, is_it).ok().map(|at| shard.buckets[at].1)
+        shard
+            .probe(hash, is_match)
+            .ok()
+            .map(|index| shard.buckets[index].1)
     }
 
     /// Loads the buckets that probes for these hashes are likely to read. No branch depends on
@@ -50,31 +53,31 @@ impl Index {
     pub(super) fn prefetch(&self, hashes: &[u32]) {
         let load = |hash: &u32| {
             let shard = &self.0[part(*hash)];
-            let at = |step| {
+            let index = |step| {
                 shard
                     .buckets
                     .get(shard.wrap(*hash as usize + step))
                     .map_or(0, |bucket| bucket.0)
             };
-            at(0) ^ at(PROBED)
+            index(0) ^ index(PROBED)
         };
         std::hint::black_box(hashes.iter().map(load).fold(0, |all, loaded| all ^ loaded));
     }
 
     #[inline]
-    pub(super) fn insert(&mut self, hash: u32, number: u32) {
+    pub(super) fn insert(&mut self, hash: u32, slot: u32) {
         let shard = &mut self.0[part(hash)];
         shard.len += 1;
         if 8 * shard.len > 5 * shard.buckets.len() {
             shard.grow();
         }
-        shard.put((hash, number));
+        shard.put((hash, slot));
     }
 
-    pub(super) fn remove(&mut self, hash: u32, number: u32) {
+    pub(super) fn remove(&mut self, hash: u32, slot: u32) {
         let shard = &mut self.0[part(hash)];
-        if let Ok(at) = shard.probe(hash, |other| other == number) {
-            shard.vacate(at);
+        if let Ok(index) = shard.probe(hash, |other| other == slot) {
+            shard.vacate(index);
         }
     }
 
@@ -94,18 +97,20 @@ impl Index {
 }
 
 impl Shard {
-    fn wrap(&self, at: usize) -> usize {
-        at & self.buckets.len().wrapping_sub(1)
+    fn wrap(&self, index: usize) -> usize {
+        index & self.buckets.len().wrapping_sub(1)
     }
 
     /// The position of the matching entry, or else that of the first vacant bucket.
-    fn probe(&self, hash: u32, mut is_it: impl FnMut(u32) -> bool) -> Result<usize, usize> {
-        let mut at = self.wrap(hash as usize);
+    fn probe(&self, hash: u32, mut is_match: impl FnMut(u32) -> bool) -> Result<usize, usize> {
+        let mut index = self.wrap(hash as usize);
         loop {
-            match self.buckets.get(at) {
-                None | Some(&VACANT) => return Err(at),
-                Some(&(of, number)) if of == hash && is_it(number) => return Ok(at),
-                Some(_) => at = self.wrap(at + 1),
+            match self.buckets.get(index) {
+                None | Some(&VACANT) => return Err(index),
+                Some(&(bucket_hash, slot)) if bucket_hash == hash && is_match(slot) => {
+                    return Ok(index);
+                }
+                Some(_) => index = self.wrap(index + 1),
             }
         }
     }
@@ -113,33 +118,33 @@ impl Shard {
     #[cold]
     fn grow(&mut self) {
         let larger = vec![VACANT; (2 * self.buckets.len()).max(4)];
-        let mut old = std::mem::replace(&mut self.buckets, larger);
+        let mut old_buckets = std::mem::replace(&mut self.buckets, larger);
         // Packed without a branch, which would be mispredicted for every other bucket.
         let mut len = 0;
-        for at in 0..old.len() {
-            old[len] = old[at];
-            len += usize::from(old[at] != VACANT);
+        for index in 0..old_buckets.len() {
+            old_buckets[len] = old_buckets[index];
+            len += usize::from(old_buckets[index] != VACANT);
         }
-        for bucket in &old[..len] {
+        for bucket in &old_buckets[..len] {
             self.put(*bucket);
         }
     }
 
     fn put(&mut self, bucket: Bucket) {
-        let (Ok(at) | Err(at)) = self.probe(bucket.0, |_| false);
-        self.buckets[at] = bucket;
+        let (Ok(index) | Err(index)) = self.probe(bucket.0, |_| false);
+        self.buckets[index] = bucket;
     }
 
     /// Removes an entry, and moves later ones into the gap (Knuth, TAOCP §6.4, Algorithm R).
     fn vacate(&mut self, mut gap: usize) {
-        let mut at = self.wrap(gap + 1);
-        while self.buckets[at] != VACANT {
-            let home = self.buckets[at].0 as usize;
-            if self.wrap(at.wrapping_sub(home)) >= self.wrap(at.wrapping_sub(gap)) {
-                self.buckets[gap] = self.buckets[at];
-                gap = at;
+        let mut index = self.wrap(gap + 1);
+        while self.buckets[index] != VACANT {
+            let home = self.buckets[index].0 as usize;
+            if self.wrap(index.wrapping_sub(home)) >= self.wrap(index.wrapping_sub(gap)) {
+                self.buckets[gap] = self.buckets[index];
+                gap = index;
             }
-            at = self.wrap(at + 1);
+            index = self.wrap(index + 1);
         }
         self.buckets[gap] = VACANT;
         self.len -= 1;
@@ -158,15 +163,15 @@ mod tests {
     fn the_index_behaves_as_a_set() {
         proptest!(|(steps in prop::collection::vec((any::<bool>(), 0..9_u32, 0..9_u32), 0..200))| {
             let (mut index, mut model) = (Index::default(), BTreeSet::new());
-            for (insert, hash, number) in steps {
+            for (should_insert, hash, slot) in steps {
                 let hash = hash + 1_020; // around the end of the buckets, at every size
-                if !insert {
-                    index.remove(hash, number);
-                    model.remove(&(hash, number));
-                } else if model.insert((hash, number)) {
-                    index.insert(hash, number);
+                if !should_insert {
+                    index.remove(hash, slot);
+                    model.remove(&(hash, slot));
+                } else if model.insert((hash, slot)) {
+                    index.insert(hash, slot);
                 }
-                prop_assert_eq!(index.find(hash, |of| of == number).is_some(), model.contains(&(hash, number)));
+                prop_assert_eq!(index.find(hash, |of| of == slot).is_some(), model.contains(&(hash, slot)));
             }
             prop_assert_eq!(index.len(), model.len());
             prop_assert_eq!(index.iter().collect::<BTreeSet<_>>(), model);

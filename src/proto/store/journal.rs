@@ -32,7 +32,7 @@ impl MapJournal {
     /// Notes the present value of a key with its lifetime, or with `None` that it has none.
     pub(super) fn note(
         &mut self,
-        of: &StateType,
+        state_type: &StateType,
         (source, epoch): (&NodeId, u64),
         key: &str,
         version: u64,
@@ -43,10 +43,10 @@ impl MapJournal {
             has_room
                 && last.epoch == epoch
                 && last.records.source() == source
-                && last.records.state_type() == of
+                && last.records.state_type() == state_type
         });
         if !continues {
-            let records = Delivery::with_capacity(of.clone(), source.clone(), 1);
+            let records = Delivery::with_capacity(state_type.clone(), source.clone(), 1);
             self.0.push_back(MapBatch {
                 records,
                 epoch,
@@ -77,9 +77,14 @@ impl Store {
     }
 
     /// Notes a record that has gone without a tombstone.
-    pub(crate) fn note_dropped(&mut self, of: &StateType, writer: (&NodeId, u64), key: &str) {
-        if self.listeners.interest_in(of).map {
-            self.journal.note(of, writer, key, 0, None);
+    pub(crate) fn note_dropped(
+        &mut self,
+        state_type: &StateType,
+        writer: (&NodeId, u64),
+        key: &str,
+    ) {
+        if self.listeners.interest_in(state_type).map {
+            self.journal.note(state_type, writer, key, 0, None);
         }
     }
 
@@ -99,14 +104,14 @@ impl Store {
     /// A page of live records, and the start of the next.
     pub(crate) fn packed_page(
         &self,
-        of: &StateType,
+        state_type: &StateType,
         first: u32,
     ) -> (VecDeque<MapBatch>, Option<u32>) {
         let mut page = MapJournal::default();
         let mut bytes = 0;
         for (number, held) in self
             .tables
-            .get(of)
+            .get(state_type)
             .into_iter()
             .flat_map(|table| table.from(first))
         {
@@ -116,7 +121,7 @@ impl Store {
             if !held.is_deleted() {
                 bytes += held.size();
                 page.note(
-                    of,
+                    state_type,
                     (held.source(), held.epoch()),
                     held.key(),
                     held.version(),

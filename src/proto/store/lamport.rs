@@ -63,7 +63,7 @@ pub(crate) fn above(tick: u64, (version, timestamp_ms): (u64, u64), wall_ms: u64
     if version < tick {
         return tick;
     }
-    let elapsed = if timestamp_ms > wall_ms.saturating_add(AHEAD_MS) {
+    let elapsed_ms = if timestamp_ms > wall_ms.saturating_add(AHEAD_MS) {
         // The timestamp is wrong, and any starting point will do on which all nodes agree.
         wall_ms.wrapping_sub(timestamp_ms) % ELAPSED_MAX_MS
     } else if timestamp_ms < BEGIN_MS {
@@ -72,10 +72,10 @@ pub(crate) fn above(tick: u64, (version, timestamp_ms): (u64, u64), wall_ms: u64
         wall_ms.saturating_sub(timestamp_ms)
     };
     // Peers refuse a version beyond the bound, by clocks that may be behind.
-    let accepted = bound(wall_ms.saturating_sub(AHEAD_MS));
+    let max_accepted = bound(wall_ms.saturating_sub(AHEAD_MS));
     version
-        .saturating_add(elapsed)
-        .min(accepted)
+        .saturating_add(elapsed_ms)
+        .min(max_accepted)
         .max(version.saturating_add(1))
 }
 
@@ -175,9 +175,9 @@ mod tests {
     #[test]
     fn a_write_supersedes_every_accepted_version_under_any_wall_clock() {
         for wall_ms in [1 << 45, 1 << 62, u64::MAX] {
-            let (clock, held) = (Lamport::default(), (bound(wall_ms), wall_ms));
-            clock.witness(held.0, wall_ms);
-            assert!(held.0 < above(clock.tick(wall_ms), held, wall_ms));
+            let (clock, stored) = (Lamport::default(), (bound(wall_ms), wall_ms));
+            clock.witness(stored.0, wall_ms);
+            assert!(stored.0 < above(clock.tick(wall_ms), stored, wall_ms));
         }
     }
 
@@ -201,20 +201,20 @@ mod tests {
     #[test]
     fn above_a_version_from_the_future_the_later_write_wins_however_many_came_before() {
         let future = least(NOW_MS + TEN_YEARS_MS);
-        let write = |held, wall_ms| (above(least(wall_ms), held, wall_ms), wall_ms);
-        for held in [
+        let write = |stored, wall_ms| (above(least(wall_ms), stored, wall_ms), wall_ms);
+        for stored in [
             (future, NOW_MS + TEN_YEARS_MS),
             (future + 9, NOW_MS - 5_000),
         ] {
-            let early = (0..50).fold(held, |held, step| write(held, NOW_MS + step));
-            assert!(held.0 < early.0 && early.0 < write(held, NOW_MS + 100).0);
+            let early = (0..50).fold(stored, |stored, step| write(stored, NOW_MS + step));
+            assert!(stored.0 < early.0 && early.0 < write(stored, NOW_MS + 100).0);
         }
     }
 
     #[test]
     fn a_version_at_the_bound_advances_by_one() {
-        let held = (bound(NOW_MS), NOW_MS - AHEAD_MS);
-        assert_eq!(above(least(NOW_MS), held, NOW_MS), held.0 + 1);
+        let stored = (bound(NOW_MS), NOW_MS - AHEAD_MS);
+        assert_eq!(above(least(NOW_MS), stored, NOW_MS), stored.0 + 1);
     }
 
     #[test]

@@ -22,19 +22,19 @@ type Ask = dyn Fn(&StateType) -> Heard + Send + Sync;
 pub(crate) struct RecordListeners(Option<Arc<Ask>>);
 
 impl RecordListeners {
-    pub(crate) fn new(ask: impl Fn(&StateType) -> Heard + Send + Sync + 'static) -> Self {
-        Self(Some(Arc::new(ask)))
+    pub(crate) fn new(callback: impl Fn(&StateType) -> Heard + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(callback)))
     }
 
     /// Call once per batch: the callback takes locks.
-    pub(crate) fn interest_in(&self, of: &StateType) -> Heard {
+    pub(crate) fn interest_in(&self, state_type: &StateType) -> Heard {
         self.0.as_ref().map_or(
             Heard {
                 changes: true,
                 records: true,
                 map: false,
             },
-            |ask| ask(of),
+            |ask| ask(state_type),
         )
     }
 }

@@ -41,9 +41,9 @@ impl Store {
         if self.highest < tick {
             return tick;
         }
-        let held = self.stored(state_type, key, &self.config.me);
-        held.map_or(tick, |held| {
-            lamport::above(tick, (held.version(), held.timestamp_ms()), now.wall_ms)
+        let stored = self.stored(state_type, key, &self.config.me);
+        stored.map_or(tick, |stored| {
+            lamport::above(tick, (stored.version(), stored.timestamp_ms()), now.wall_ms)
         })
     }
 
@@ -54,13 +54,13 @@ impl Store {
         if self.highest <= *recent.end() || !recent.contains(&state.version) {
             return state.version;
         }
-        let Some(held) = self.last_write(&state.state_type, &state.key) else {
+        let Some(stored) = self.last_write(&state.state_type, &state.key) else {
             return state.version;
         };
-        let is_repeated = held.source_node == self.config.me
-            && held.deleted == state.deleted
-            && held.value == state.value;
-        if is_repeated || held.version <= lamport::tolerated(now.wall_ms) {
+        let is_repeated = stored.source_node == self.config.me
+            && stored.deleted == state.deleted
+            && stored.value == state.value;
+        if is_repeated || stored.version <= lamport::tolerated(now.wall_ms) {
             return state.version;
         }
         self.version_for(&state.state_type, &state.key, now)
@@ -75,17 +75,17 @@ impl Store {
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> SyncableState {
-        let fate = options
+        let lifetime = options
             .ttl
             .map_or(Fate::Stays, |ttl| Fate::Ends(now.time + ttl));
-        let record = self.own(version, now.wall_ms, fate, value);
+        let record = self.own(version, now.wall_ms, lifetime, value);
         let state = record.to_state(state_type, key);
         self.write(state_type, key, record, options.urgent, effects);
         if options.ttl.is_some_and(|ttl| ttl.is_zero())
-            && let Some(place) = self.place_of(state_type, key, &self.config.me)
+            && let Some(slot) = self.place_of(state_type, key, &self.config.me)
         {
             self.outbox
-                .keep_value(state_type, place, state.value.clone().into_bytes());
+                .keep_value(state_type, slot, state.value.clone().into_bytes());
         }
         state
     }
@@ -115,7 +115,7 @@ impl Store {
     ) -> bool {
         let chosen = (state.version, wall_ms(state.timestamp));
         state.version = self.version_of(&state, now);
-        let (fate, value) = if state.deleted {
+        let (lifetime, value) = if state.deleted {
             (
                 self.tombstone(&state.state_type, &state.key, &self.config.me, now),
                 Bytes::new(),
@@ -123,9 +123,9 @@ impl Store {
         } else {
             (Fate::Stays, state.value.into_bytes())
         };
-        let record = self.own(state.version, chosen.1, fate, value);
-        if let Some(held) = self.stored(&state.state_type, &state.key, &self.config.me)
-            && loses(&state.state_type, &record.under(&state.key), held)
+        let record = self.own(state.version, chosen.1, lifetime, value);
+        if let Some(stored) = self.stored(&state.state_type, &state.key, &self.config.me)
+            && loses(&state.state_type, &record.under(&state.key), stored)
         {
             return false;
         }
@@ -143,11 +143,11 @@ impl Store {
         effects: &mut Vec<Effect>,
     ) -> Option<SyncableState> {
         let (.., old) = self.held(state_type, key)?;
-        let fate = self.tombstone(state_type, key, &self.config.me, now);
+        let lifetime = self.tombstone(state_type, key, &self.config.me, now);
         let record = self.own(
             self.version_for(state_type, key, now),
             now.wall_ms,
-            fate,
+            lifetime,
             Bytes::new(),
         );
         self.write(state_type, key, record, false, effects);
@@ -155,13 +155,19 @@ impl Store {
     }
 
     /// Writes a tombstone whatever is stored.
-    pub(crate) fn erase(&mut self, of: &StateType, key: &str, now: Now, effects: &mut Vec<Effect>) {
-        let fate = self.tombstone(of, key, &self.config.me, now);
+    pub(crate) fn erase(
+        &mut self,
+        state_type: &StateType,
+        key: &str,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) {
+        let lifetime = self.tombstone(state_type, key, &self.config.me, now);
         let version = self
-            .version_for(of, key, now)
-            .max(self.version_beyond_prolonging(of, key));
-        let record = self.own(version, now.wall_ms, fate, Bytes::new());
-        self.write(of, key, record, false, effects);
+            .version_for(state_type, key, now)
+            .max(self.version_beyond_prolonging(state_type, key));
+        let record = self.own(version, now.wall_ms, lifetime, Bytes::new());
+        self.write(state_type, key, record, false, effects);
     }
 
     /// Rewrites a key written in this run if a record from an earlier run would beat it; returns
@@ -176,7 +182,7 @@ impl Store {
     ) -> bool {
         let key = earlier.key.as_ref();
         let StoreConfig {
-            me,
+            me: local_id,
             epoch,
             begun_ms,
             ..
@@ -184,19 +190,19 @@ impl Store {
         if state_type.is_per_node() {
             return false; // the records of a per-node type are ordered by epochs
         }
-        let Some(held) = self.stored(state_type, key, me) else {
+        let Some(stored) = self.stored(state_type, key, local_id) else {
             return false;
         };
-        let was_written_now = (held.source(), held.epoch()) == (me, *epoch)
-            && held.timestamp_ms() >= *begun_ms
+        let is_from_this_run = (stored.source(), stored.epoch()) == (local_id, *epoch)
+            && stored.timestamp_ms() >= *begun_ms
             // A version supplied by the caller may belong to an old, persisted record.
-            && held.version() >= lamport::least(held.timestamp_ms());
+            && stored.version() >= lamport::least(stored.timestamp_ms());
         let is_same =
-            (held.version(), held.timestamp_ms()) == (earlier.version, earlier.timestamp_ms);
-        if !was_written_now || is_same || held.version() > earlier.version {
+            (stored.version(), stored.timestamp_ms()) == (earlier.version, earlier.timestamp_ms);
+        if !is_from_this_run || is_same || stored.version() > earlier.version {
             return false;
         }
-        let mut record = held.to_record();
+        let mut record = stored.to_record();
         let beaten = (earlier.version, earlier.timestamp_ms);
         record.head.version = lamport::above(self.clock.tick(now.wall_ms), beaten, now.wall_ms);
         record.proof = Bytes::new();
@@ -209,14 +215,14 @@ impl Store {
         &self,
         version: u64,
         timestamp_ms: u64,
-        fate: Fate,
+        lifetime: Fate,
         value: Bytes,
     ) -> OwnedRecord {
         let head = RecordHead {
             seq: 0,
             version,
             timestamp_ms,
-            fate,
+            fate: lifetime,
         };
         OwnedRecord {
             source: self.config.me.clone(),
@@ -246,9 +252,14 @@ impl Store {
                 known.add(seq, seq, usize::MAX)
             });
         let interest = self.listeners.interest_in(state_type);
-        if let Some(taken) = self.place(state_type, hash, &record.under(key), interest, effects) {
-            self.outbox
-                .push(state_type, (taken.place, taken.is_new), seq, size, urgent);
+        if let Some(outcome) = self.place(state_type, hash, &record.under(key), interest, effects) {
+            self.outbox.push(
+                state_type,
+                (outcome.place, outcome.is_new),
+                seq,
+                size,
+                urgent,
+            );
         }
     }
 
@@ -299,13 +310,13 @@ impl Store {
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        let held = self
+        let stored = self
             .tables
             .get(state_type)
             .into_iter()
             .flat_map(|table| table.at(source, epoch, 0, u64::MAX));
-        let records: Vec<_> = held
-            .map(|held| (held.key().to_owned(), held.to_record()))
+        let records: Vec<_> = stored
+            .map(|stored| (stored.key().to_owned(), stored.to_record()))
             .collect();
         let has_any = !records.is_empty();
         for (key, OwnedRecord { head, value, .. }) in records {
@@ -319,8 +330,8 @@ impl Store {
 
     /// Switches to another epoch, and rewrites the current epoch's records under unused dots.
     pub(crate) fn new_epoch(&mut self, epoch: u64, now: Now) {
-        let me = self.config.me.clone();
-        let old = std::mem::replace(&mut self.config.epoch, epoch);
+        let local_id = self.config.me.clone();
+        let old_epoch = std::mem::replace(&mut self.config.epoch, epoch);
         self.config.begun_ms = self.config.begun_ms.min(now.wall_ms);
         self.seqs.clear();
         self.outbox.clear();
@@ -328,15 +339,17 @@ impl Store {
         for state_type in types {
             let own: Vec<_> = self
                 .table(&state_type)
-                .at(&me, old, 0, u64::MAX)
-                .map(|held| (held.key().to_owned(), held.to_record()))
+                .at(&local_id, old_epoch, 0, u64::MAX)
+                .map(|stored| (stored.key().to_owned(), stored.to_record()))
                 .collect();
             // A later epoch would win over the rewritten records, and peers refuse its dots.
-            let mut page = (epoch < old).then_some(0);
+            let mut page = (epoch < old_epoch).then_some(0);
             while let Some(first) = page {
-                page = self
-                    .table(&state_type)
-                    .drop_page(first, super::PAGE, |source, of| (source, of) != (&me, old));
+                page =
+                    self.table(&state_type)
+                        .drop_page(first, super::PAGE, |source, state_type| {
+                            (source, state_type) != (&local_id, old_epoch)
+                        });
             }
             for (key, mut record) in own {
                 if let Fate::Ended(kept) = &mut record.head.fate {
@@ -402,24 +415,26 @@ impl Store {
         let mut records = Vec::new();
         let mut urgent = false;
         let mut bytes = 0;
-        let mut of: Option<(StateType, SendLane)> = None;
-        let mut room = BytesMut::new();
+        let mut state_type: Option<(StateType, SendLane)> = None;
+        let mut buffer = BytesMut::new();
         let mut carried = Ranges::default();
-        while let Some((dirty, lane, fleeting)) =
-            self.outbox.pop(of.as_ref().map(|(of, lane)| (of, *lane)))
-        {
-            let held = self
+        while let Some((dirty, lane, fleeting)) = self.outbox.pop(
+            state_type
+                .as_ref()
+                .map(|(state_type, lane)| (state_type, *lane)),
+        ) {
+            let stored = self
                 .tables
                 .get(&dirty.state_type)
                 .and_then(|table| table.at_number(dirty.place));
-            let own =
-                held.filter(|held| held.dot() == (&self.config.me, self.config.epoch, dirty.seq));
+            let own = stored
+                .filter(|stored| stored.dot() == (&self.config.me, self.config.epoch, dirty.seq));
             // A peer's record won meanwhile. The dot stays a gap until a push-pull covers it.
-            let Some(held) = own else { continue };
-            of.get_or_insert((dirty.state_type, lane));
+            let Some(stored) = own else { continue };
+            state_type.get_or_insert((dirty.state_type, lane));
             urgent |= dirty.urgent;
-            bytes += held.size().max(dirty.size);
-            let record = to_wire(held, &mut room, now);
+            bytes += stored.size().max(dirty.size);
+            let record = to_wire(stored, &mut buffer, now);
             records.push(match fleeting {
                 // A stored signature may be that of the tombstone, with which the value would count
                 // as forged.
@@ -437,8 +452,8 @@ impl Store {
                 break;
             }
         }
-        let (of, _) = of?;
-        let batch = RecordBatch::new(&of, &self.config.me, self.config.epoch, records);
+        let (state_type, _) = state_type?;
+        let batch = RecordBatch::new(&state_type, &self.config.me, self.config.epoch, records);
         Some((
             self.for_any_version(RecordBatch {
                 carried: carried.to_wire(),
@@ -458,16 +473,16 @@ impl Store {
 }
 
 /// Whether a local record with a version of the program's choice loses to the stored one.
-fn loses(state_type: &StateType, record: &Incoming<'_>, held: RecordRef<'_>) -> bool {
+fn loses(state_type: &StateType, record: &Incoming<'_>, stored: RecordRef<'_>) -> bool {
     if state_type.is_per_node() {
-        return held.version() >= record.head.version;
+        return stored.version() >= record.head.version;
     }
     // Once expired, a record is a tombstone that wins at an equal version. It must win before
     // expiry too, or the result would depend on the time of arrival.
-    let ends = matches!(held.fate(), Fate::Ends(_))
-        && (held.source(), held.version()) == (record.source, record.head.version);
+    let is_expiring_copy = matches!(stored.fate(), Fate::Ends(_))
+        && (stored.source(), stored.version()) == (record.source, record.head.version);
     // An equal version and value is no change, whatever the dot.
-    ends || !RecordTable::wins(false, record, held)
+    is_expiring_copy || !RecordTable::wins(false, record, stored)
 }
 
 /// Removes the remaining time from tombstones. Wire version 1 ignores it, but in a signed type
@@ -482,33 +497,33 @@ pub(crate) fn undate_tombstones(batch: &mut RecordBatch) {
 
 /// A record's wire form, borrowed.
 #[inline]
-pub(super) fn in_place(held: RecordRef<'_>, now: Now) -> ReadRecord<'_> {
-    let ttl_ms = match held.fate() {
-        Fate::Ends(at) | Fate::Ended(at) => Some(millis(at.since(now.time))),
+pub(super) fn in_place(stored: RecordRef<'_>, now: Now) -> ReadRecord<'_> {
+    let ttl_ms = match stored.fate() {
+        Fate::Ends(deadline) | Fate::Ended(deadline) => Some(millis(deadline.since(now.time))),
         Fate::Stays => None,
     };
     WireRecord {
-        seq: held.seq(),
-        key: held.key(),
-        version: held.version(),
-        timestamp_ms: held.timestamp_ms(),
-        deleted: held.is_deleted(),
+        seq: stored.seq(),
+        key: stored.key(),
+        version: stored.version(),
+        timestamp_ms: stored.timestamp_ms(),
+        deleted: stored.is_deleted(),
         ttl_ms,
-        value: serde_bytes::Bytes::new(held.value()),
-        proof: serde_bytes::Bytes::new(held.proof()),
+        value: serde_bytes::Bytes::new(stored.value()),
+        proof: serde_bytes::Bytes::new(stored.proof()),
     }
 }
 
 /// A record's wire form, copied into `room` so that many records share one allocation.
-pub(super) fn to_wire(held: RecordRef<'_>, room: &mut BytesMut, now: Now) -> WireRecord {
+pub(super) fn to_wire(stored: RecordRef<'_>, buffer: &mut BytesMut, now: Now) -> WireRecord {
     // A long value is shared instead of copied.
-    let long = (held.value().len() > ROOM / 8).then(|| held.value_bytes());
-    room.reserve(held.size() - long.as_ref().map_or(0, Bytes::len));
+    let long = (stored.value().len() > ROOM / 8).then(|| stored.value_bytes());
+    buffer.reserve(stored.size() - long.as_ref().map_or(0, Bytes::len));
     let mut put = |part: &[u8]| {
-        room.extend_from_slice(part);
-        room.split().freeze()
+        buffer.extend_from_slice(part);
+        buffer.split().freeze()
     };
-    let record = in_place(held, now);
+    let record = in_place(stored, now);
     let key = ByteString::try_from(put(record.key.as_bytes())).expect("keys are UTF-8");
     let value = long.unwrap_or_else(|| put(record.value));
     record.with_parts(

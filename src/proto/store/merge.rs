@@ -66,41 +66,45 @@ impl Store {
         }
         // Only this node assigns its dots, and a record of a later epoch would hide all its current
         // writes.
-        let own = self.is_own_now(&batch.source, batch.epoch);
-        if own {
+        let is_own = self.is_own_now(&batch.source, batch.epoch);
+        if is_own {
             self.recall(&state_type);
         }
         let known = self.ranges(&state_type, &batch.source, batch.epoch);
-        let mut fresh = Vec::with_capacity(batch.records.len());
+        let mut new_records = Vec::with_capacity(batch.records.len());
         for record in &batch.records {
             if known.contains(record.seq) {
                 outcome.known += 1;
-            } else if own {
+            } else if is_own {
                 // Accepted like any other record once this node has raised its epoch.
                 outcome.forged = true;
                 outcome.refused.push(record.seq);
             } else if is_valid(record, now) {
-                fresh.push(record);
+                new_records.push(record);
             } else {
                 outcome.refused.push(record.seq);
             }
         }
-        self.learn(&state_type, batch, &mut fresh, &mut outcome);
-        outcome.new_dots = !fresh.is_empty();
+        self.learn(&state_type, batch, &mut new_records, &mut outcome);
+        outcome.new_dots = !new_records.is_empty();
         if batch.epoch > now.wall_ms {
             // The writer has started with a clock that was ahead.
             self.calendar.witness(batch.epoch, now);
         }
         // Once per batch: the clock is atomic, so each update waits for all earlier writes to
         // memory.
-        let latest = fresh.iter().map(|record| record.version).max().unwrap_or(0);
-        self.clock.witness(latest, now.wall_ms);
-        if latest > lamport::least(now.wall_ms) {
-            outcome.written_ms = fresh.iter().map(|record| record.timestamp_ms).max();
+        let max_version = new_records
+            .iter()
+            .map(|record| record.version)
+            .max()
+            .unwrap_or(0);
+        self.clock.witness(max_version, now.wall_ms);
+        if max_version > lamport::least(now.wall_ms) {
+            outcome.written_ms = new_records.iter().map(|record| record.timestamp_ms).max();
         }
         let mut merge = self.begin_merge(&state_type, batch);
         let is_earlier_run = batch.source == self.config.me;
-        for records in fresh.chunks(PREFETCHED) {
+        for records in new_records.chunks(PREFETCHED) {
             let keys = records.iter().map(|record| record.key.as_ref());
             let hashes = self.table(&state_type).prefetch(keys, &batch.source);
             for (record, hash) in records.iter().zip(hashes) {
@@ -115,7 +119,7 @@ impl Store {
             }
         }
         merge.end(effects);
-        if !own
+        if !is_own
             && outcome.refused.is_empty()
             && let Some(carried) = Ranges::from_wire(&batch.carried)
         {
@@ -132,26 +136,26 @@ impl Store {
         effects: &mut Vec<Effect>,
     ) -> u64 {
         let state_type = StateType::from(&batch.state_type);
-        let own = state_type.is_per_node() && self.is_own_now(&batch.source, batch.epoch);
-        if self.config.disabled.contains(&state_type) || own {
+        let is_own = state_type.is_per_node() && self.is_own_now(&batch.source, batch.epoch);
+        if self.config.disabled.contains(&state_type) || is_own {
             return 0;
         }
         let mut merge = self.begin_merge(&state_type, batch);
-        let mut healed = 0;
+        let mut accepted_count = 0;
         for record in &batch.records {
-            let known = self.holds(&state_type, &batch.source, batch.epoch, record.seq);
-            if known && is_valid(record, now) {
+            let is_known = self.holds(&state_type, &batch.source, batch.epoch, record.seq);
+            if is_known && is_valid(record, now) {
                 self.clock.witness(record.version, now.wall_ms);
                 let hash = self
                     .table(&state_type)
                     .key_hash(record.key.as_ref(), &batch.source);
                 if self.accept(&mut merge, record, hash, now, effects) {
-                    healed += 1;
+                    accepted_count += 1;
                 }
             }
         }
         merge.end(effects);
-        healed
+        accepted_count
     }
 
     /// Whether the source is this node, in its current or a later epoch.
@@ -203,7 +207,7 @@ impl Store {
             ..
         } = *merge;
         let key = record.key.as_ref();
-        let fate = match record.ttl_ms {
+        let lifetime = match record.ttl_ms {
             Some(rest) if record.deleted => {
                 Fate::Ended(now.time + Duration::from_millis(rest).min(self.config.tombstone_ttl))
             }
@@ -219,7 +223,7 @@ impl Store {
                 seq: record.seq,
                 version: record.version,
                 timestamp_ms: record.timestamp_ms,
-                fate,
+                fate: lifetime,
             },
             value: if record.deleted {
                 &[]
@@ -233,12 +237,12 @@ impl Store {
             },
         };
         // An expired record does not come back because its writer republished it under a new dot.
-        if matches!(fate, Fate::Ends(at) if at.since(now.time) <= CLOCKS_APART_MAX)
-            && let Some(held) = self.stored(state_type, key, source)
-            && held.is_deleted()
-            && held.is_same_write(&incoming)
+        if matches!(lifetime, Fate::Ends(at) if at.since(now.time) <= CLOCKS_APART_MAX)
+            && let Some(stored) = self.stored(state_type, key, source)
+            && stored.is_deleted()
+            && stored.is_same_write(&incoming)
         {
-            incoming.head.fate = held.fate();
+            incoming.head.fate = stored.fate();
             incoming.value = &[];
         }
         let taken = self.place(state_type, hash, &incoming, interest, effects);
@@ -286,16 +290,16 @@ impl Store {
         &mut self,
         state_type: &StateType,
         batch: &RecordBatch<WireRecord<K, B>>,
-        fresh: &mut Vec<&WireRecord<K, B>>,
+        new_records: &mut Vec<&WireRecord<K, B>>,
         outcome: &mut BatchOutcome,
     ) {
-        if fresh.is_empty() {
+        if new_records.is_empty() {
             return;
         }
         self.table(state_type)
             .learn(&batch.source, batch.epoch, |known| {
                 let most = RANGES_MAX + known.held;
-                fresh.retain(|record| {
+                new_records.retain(|record| {
                     if known.knows(record.seq, record.seq) {
                         outcome.known += 1; // twice in one batch
                         return false;
@@ -320,12 +324,12 @@ impl Store {
         if dots.is_empty() || dots.max().is_some_and(|max| max > SEQ_MAX) {
             return false;
         }
-        self.table(state_type).learn(source, epoch, |known| {
-            let most = RANGES_MAX + known.held;
+        self.table(state_type).learn(source, epoch, |inserter| {
+            let max_ranges = RANGES_MAX + inserter.held;
             let mut has_new = false;
             for (lo, hi) in dots.iter() {
-                if !known.knows(lo, hi) {
-                    has_new |= known.add(lo, hi, most);
+                if !inserter.knows(lo, hi) {
+                    has_new |= inserter.add(lo, hi, max_ranges);
                 }
             }
             has_new
@@ -340,23 +344,23 @@ impl Store {
         vector: &Vector,
         now: Now,
     ) -> Option<u64> {
-        let mut forged = None;
+        let mut forged_epoch = None;
         if self.config.disabled.contains(state_type) {
             return None;
         }
         for ((source, epoch), dots) in vector {
             if self.is_own_now(source, *epoch) {
                 self.recall(state_type);
-                let made = self.has_written(state_type, *epoch, dots);
+                let was_written = self.has_written(state_type, *epoch, dots);
                 let soon = *epoch <= now.wall_ms.saturating_add(EPOCH_AHEAD_MS);
-                if soon && !made {
-                    forged = forged.max(Some(*epoch));
+                if soon && !was_written {
+                    forged_epoch = forged_epoch.max(Some(*epoch));
                 }
             } else if self.has_room(state_type, source, *epoch, now) {
                 self.learn_all(state_type, source, *epoch, dots);
             }
         }
-        forged
+        forged_epoch
     }
 }
 

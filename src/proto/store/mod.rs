@@ -226,9 +226,11 @@ impl Store {
             }
             // The type was dropped while it was empty. Peers may still know its dots, so numbering
             // continues.
-            if let Some(last) = self.seqs.get(state_type) {
-                table.learn(me, *epoch, |known| known.add(1, *last, usize::MAX));
-                table.raise_floor(me, *epoch, *last);
+            if let Some(last_seq) = self.seqs.get(state_type) {
+                table.learn(me, *epoch, |inserter| {
+                    inserter.add(1, *last_seq, usize::MAX)
+                });
+                table.raise_floor(me, *epoch, *last_seq);
             }
             self.tables.insert(state_type.clone(), table);
         }
@@ -261,14 +263,14 @@ impl Store {
             .tables
             .get_mut(state_type)
             .expect("a record's dot is known before it is put in");
-        let (taken, old) = table.place(hash, record, interest.changes)?;
+        let (outcome, old) = table.place(hash, record, interest.changes)?;
         self.highest = self.highest.max(record.head.version);
         if *record.source == self.config.me {
             self.highest_own = self.highest_own.max(record.head.version);
         }
         // The same value under a new dot is a change only for observations, whose visibility
         // depends on the epoch.
-        if interest.changes && (taken.is_news || state_type.stops_counting_at_death()) {
+        if interest.changes && (outcome.is_news || state_type.stops_counting_at_death()) {
             effects.extend(change_by(state_type, record, old).map(Effect::Change));
         }
         if interest.map {
@@ -281,7 +283,7 @@ impl Store {
                 live,
             );
         }
-        Some(taken)
+        Some(outcome)
     }
 }
 
@@ -320,20 +322,24 @@ impl Store {
         state_type: &StateType,
         key: &str,
     ) -> Option<(NodeId, u64, u64, SyncableState)> {
-        let held = self
+        let stored = self
             .stored(state_type, key, &self.config.me)
-            .filter(|held| !held.is_deleted())?;
+            .filter(|stored| !stored.is_deleted())?;
         Some((
-            held.source().clone(),
-            held.epoch(),
-            held.seq(),
-            held.to_state(state_type),
+            stored.source().clone(),
+            stored.epoch(),
+            stored.seq(),
+            stored.to_state(state_type),
         ))
     }
 
     /// The dot of the record or the tombstone under a key; for a per-node type, of this node's own.
-    pub(crate) fn last_dot(&self, of: &StateType, key: &str) -> Option<(&NodeId, u64, u64)> {
-        Some(self.stored(of, key, &self.config.me)?.dot())
+    pub(crate) fn last_dot(
+        &self,
+        state_type: &StateType,
+        key: &str,
+    ) -> Option<(&NodeId, u64, u64)> {
+        Some(self.stored(state_type, key, &self.config.me)?.dot())
     }
 
     /// Whether the last write to a key is a removal, or has expired.
@@ -342,9 +348,9 @@ impl Store {
             .is_some_and(|stored| stored.is_deleted())
     }
 
-    pub(crate) fn size_of(&self, of: &StateType) -> TypeSize {
+    pub(crate) fn size_of(&self, state_type: &StateType) -> TypeSize {
         self.tables
-            .get(of)
+            .get(state_type)
             .map(RecordTable::size)
             .unwrap_or_default()
     }
@@ -353,12 +359,14 @@ impl Store {
     pub(crate) fn sizes(&self) -> Vec<(StateType, TypeSize)> {
         self.tables
             .iter()
-            .map(|(of, table)| (of.clone(), table.size()))
+            .map(|(state_type, table)| (state_type.clone(), table.size()))
             .collect()
     }
 
-    pub(crate) fn has_live_records(&self, of: &StateType) -> bool {
-        self.tables.get(of).is_some_and(|table| table.live() > 0)
+    pub(crate) fn has_live_records(&self, state_type: &StateType) -> bool {
+        self.tables
+            .get(state_type)
+            .is_some_and(|table| table.live() > 0)
     }
 
     /// The live records of a type, each with its epoch.
@@ -368,8 +376,8 @@ impl Store {
     ) -> impl Iterator<Item = (SyncableState, u64)> {
         let table = self.tables.get_key_value(state_type);
         table.into_iter().flat_map(|(state_type, table)| {
-            let live = table.from(0).filter(|(_, held)| !held.is_deleted());
-            live.map(|(_, held)| (held.to_state(state_type), held.epoch()))
+            let live = table.from(0).filter(|(_, stored)| !stored.is_deleted());
+            live.map(|(_, stored)| (stored.to_state(state_type), stored.epoch()))
         })
     }
 
@@ -377,7 +385,7 @@ impl Store {
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn ends(&self, state_type: &StateType, key: &str, source: &NodeId) -> bool {
         self.stored(state_type, key, source)
-            .is_some_and(|held| matches!(held.fate(), Fate::Ends(_)))
+            .is_some_and(|stored| matches!(stored.fate(), Fate::Ends(_)))
     }
 
     /// The number of live records of each type that has any.
@@ -400,12 +408,12 @@ impl Store {
             return (Vec::new(), None);
         };
         let mut page = Vec::new();
-        for (number, held) in table.from(first) {
-            if number - first >= PAGE {
-                return (page, Some(number));
+        for (slot, stored) in table.from(first) {
+            if slot - first >= PAGE {
+                return (page, Some(slot));
             }
-            if !held.is_deleted() {
-                page.push((held.to_state(state_type), held.epoch()));
+            if !stored.is_deleted() {
+                page.push((stored.to_state(state_type), stored.epoch()));
             }
         }
         (page, None)
@@ -428,14 +436,14 @@ impl Store {
 
     /// A newer local write or removal of the record's key.
     pub(crate) fn own_since(&self, record: &SyncableState) -> Option<SyncableState> {
-        let held = self.stored(&record.state_type, &record.key, &record.source_node)?;
-        let is_newer = held.version() > record.version && *held.source() == self.config.me;
-        is_newer.then(|| held.to_state(&record.state_type))
+        let stored = self.stored(&record.state_type, &record.key, &record.source_node)?;
+        let is_newer = stored.version() > record.version && *stored.source() == self.config.me;
+        is_newer.then(|| stored.to_state(&record.state_type))
     }
 
     pub(crate) fn is_live(&self, state_type: &StateType, key: &str, source: &NodeId) -> bool {
         self.stored(state_type, key, source)
-            .is_some_and(|held| !held.is_deleted())
+            .is_some_and(|stored| !stored.is_deleted())
     }
 
     /// The live records of a per-node type that one source wrote, each with its epoch.
@@ -447,8 +455,10 @@ impl Store {
         let Some(table) = self.tables.get(state_type) else {
             return Vec::new();
         };
-        let live = table.of_source(source).filter(|held| !held.is_deleted());
-        live.map(|held| (held.to_state(state_type), held.epoch()))
+        let live = table
+            .of_source(source)
+            .filter(|stored| !stored.is_deleted());
+        live.map(|stored| (stored.to_state(state_type), stored.epoch()))
             .collect()
     }
 
@@ -459,8 +469,8 @@ impl Store {
         key: &str,
         source: &NodeId,
     ) -> Option<u64> {
-        let held = self.stored(state_type, key, source)?;
-        (held.source() == source).then_some(held.epoch())
+        let stored = self.stored(state_type, key, source)?;
+        (stored.source() == source).then_some(stored.epoch())
     }
 
     /// How many live records there are.
@@ -490,8 +500,8 @@ impl Store {
     /// Decodes a type name; `None` if it is invalid or the type is not replicated here.
     pub(crate) fn kept_type(&self, name: &TypeName) -> Option<StateType> {
         let state_type = StateType::from(name);
-        let fits = (1..=limits::TYPE_LEN_MAX).contains(&name.name.len());
-        (fits && self.is_kept(&state_type)).then_some(state_type)
+        let has_valid_len = (1..=limits::TYPE_LEN_MAX).contains(&name.name.len());
+        (has_valid_len && self.is_kept(&state_type)).then_some(state_type)
     }
 
     /// Decodes a version vector entry; `None` if it is invalid or its type is not replicated here.
@@ -502,8 +512,8 @@ impl Store {
 
     /// Enables or disables a type. This epoch's own records and dots stay, so that numbering can
     /// continue.
-    pub(crate) fn set_kept(&mut self, state_type: &StateType, kept: bool) {
-        if kept {
+    pub(crate) fn set_kept(&mut self, state_type: &StateType, is_replicated: bool) {
+        if is_replicated {
             self.config.disabled.remove(state_type);
         } else {
             self.config.disabled.insert(state_type.clone());
@@ -514,11 +524,13 @@ impl Store {
     /// Drops a page of records, except this epoch's own, and returns the start of the next. The
     /// last page also drops their vector entries.
     pub(crate) fn drop_page(&mut self, state_type: &StateType, first: u32) -> Option<u32> {
-        let me = self.config.me.clone();
+        let local_id = self.config.me.clone();
         let epoch = self.config.epoch;
         self.tables
             .get_mut(state_type)?
-            .drop_page(first, PAGE, |source, of| *source == me && of == epoch)
+            .drop_page(first, PAGE, |source, entry_epoch| {
+                *source == local_id && entry_epoch == epoch
+            })
     }
 
     /// Panics if an index or hash disagrees with the records.

@@ -118,7 +118,7 @@ impl Outbox {
     pub(super) fn push(
         &mut self,
         state_type: &StateType,
-        (place, is_new): (u32, bool),
+        (slot, is_new): (u32, bool),
         seq: u64,
         size: usize,
         urgent: bool,
@@ -130,40 +130,40 @@ impl Outbox {
             queue.turn = self.last_turn;
         }
         let unused = (lane, 0);
-        let at = queue.places.entry(place).or_insert(unused);
-        let before = if *at == unused {
+        let order_key = queue.places.entry(slot).or_insert(unused);
+        let previous = if *order_key == unused {
             None
         } else {
-            queue.order.remove(at)
+            queue.order.remove(order_key)
         };
-        if let Some(before) = &before {
-            self.fleeting.remove(at);
-            self.bytes -= before.size;
-            queue.bytes -= before.size;
+        if let Some(previous) = &previous {
+            self.fleeting.remove(order_key);
+            self.bytes -= previous.size;
+            queue.bytes -= previous.size;
         } else {
             self.len += 1;
         }
         self.bytes += size;
         queue.bytes += size;
-        let dirty = match before {
-            Some(mut dirty) if !is_new => {
-                if dirty.seq != seq {
-                    dirty.carried.insert(dirty.seq);
+        let queued = match previous {
+            Some(mut queued) if !is_new => {
+                if queued.seq != seq {
+                    queued.carried.insert(queued.seq);
                 }
-                at.0 = at.0.min(lane);
+                order_key.0 = order_key.0.min(lane);
                 Dirty {
                     seq,
-                    urgent: dirty.urgent || urgent,
+                    urgent: queued.urgent || urgent,
                     size,
-                    ..dirty
+                    ..queued
                 }
             }
             _ => {
                 self.last_order += 1;
-                *at = (lane, self.last_order);
+                *order_key = (lane, self.last_order);
                 Dirty {
                     state_type: state_type.clone(),
-                    place,
+                    place: slot,
                     seq,
                     carried: Ranges::default(),
                     urgent,
@@ -171,17 +171,17 @@ impl Outbox {
                 }
             }
         };
-        queue.order.insert(*at, dirty);
+        queue.order.insert(*order_key, queued);
     }
 
     /// Keeps the value of a slot's queued write, which has no time to live.
-    pub(super) fn keep_value(&mut self, state_type: &StateType, place: u32, value: Bytes) {
-        if let Some(at) = self
+    pub(super) fn keep_value(&mut self, state_type: &StateType, slot: u32, value: Bytes) {
+        if let Some(order_key) = self
             .queues
             .get(state_type)
-            .and_then(|queue| queue.places.get(&place))
+            .and_then(|queue| queue.places.get(&slot))
         {
-            self.fleeting.insert(*at, value);
+            self.fleeting.insert(*order_key, value);
         }
     }
 
@@ -222,30 +222,30 @@ impl Outbox {
     /// in that lane.
     pub(super) fn pop(
         &mut self,
-        wanted: Option<(&StateType, SendLane)>,
+        filter: Option<(&StateType, SendLane)>,
     ) -> Option<(Dirty, SendLane, Option<Bytes>)> {
-        let queue = match wanted {
+        let queue = match filter {
             Some((state_type, _)) => self.queues.get_mut(state_type)?,
             None => self
                 .queues
                 .values_mut()
-                .filter(|it| !it.order.is_empty())
-                .min_by_key(|it| it.rank())?,
+                .filter(|queue| !queue.order.is_empty())
+                .min_by_key(|queue| queue.rank())?,
         };
         let next = queue.order.first_entry()?;
         let lane = next.key().0;
-        if wanted.is_some_and(|(_, wanted)| wanted != lane) {
+        if filter.is_some_and(|(_, wanted)| wanted != lane) {
             return None;
         }
         let value = self.fleeting.remove(next.key());
-        let dirty = next.remove();
-        queue.places.remove(&dirty.place);
-        queue.bytes -= dirty.size;
-        self.bytes -= dirty.size;
+        let queued = next.remove();
+        queue.places.remove(&queued.place);
+        queue.bytes -= queued.size;
+        self.bytes -= queued.size;
         self.len -= 1;
         self.last_turn += 1;
         queue.turn = self.last_turn;
-        Some((dirty, lane, value))
+        Some((queued, lane, value))
     }
 
     pub(super) fn clear(&mut self) {
@@ -275,13 +275,13 @@ mod tests {
 
     #[test]
     fn a_rewritten_key_keeps_its_turn_and_carries_its_earlier_dots() {
-        let (mut outbox, of) = (Outbox::default(), StateType::shared("routes"));
-        for (place, seq) in [(7, 1), (8, 2), (7, 3), (7, 4)] {
-            outbox.push(&of, (place, false), seq, 10, false);
+        let (mut outbox, state_type) = (Outbox::default(), StateType::shared("routes"));
+        for (slot, seq) in [(7, 1), (8, 2), (7, 3), (7, 4)] {
+            outbox.push(&state_type, (slot, false), seq, 10, false);
         }
         assert_eq!(waiting(&outbox), [(7, vec![1, 3, 4]), (8, vec![2])]);
         assert_eq!((outbox.bytes(), outbox.last(), outbox.oldest()), (20, 2, 1));
-        outbox.push(&of, (8, false), 5, 10, true);
+        outbox.push(&state_type, (8, false), 5, 10, true);
         assert_eq!(outbox.next_lane(), Some(SendLane::Urgent));
         assert_eq!(waiting(&outbox)[0], (8, vec![2, 5]));
     }
@@ -289,22 +289,19 @@ mod tests {
     #[test]
     fn a_short_queue_goes_first_and_long_ones_take_turns() {
         let mut outbox = Outbox::default();
-        for (name, places, size) in [("a", 0..3, 2_000), ("b", 10..12, 2_000), ("c", 20..21, 50)] {
-            for place in places {
+        for (name, slots, size) in [("a", 0..3, 2_000), ("b", 10..12, 2_000), ("c", 20..21, 50)] {
+            for slot in slots {
                 outbox.push(
                     &StateType::shared(name),
-                    (place, true),
-                    place.into(),
+                    (slot, true),
+                    slot.into(),
                     size,
                     false,
                 );
             }
         }
-        let places: Vec<_> = waiting(&outbox)
-            .into_iter()
-            .map(|(place, _)| place)
-            .collect();
-        assert_eq!(places, [20, 0, 10, 1, 11, 2]);
+        let slots: Vec<_> = waiting(&outbox).into_iter().map(|(slot, _)| slot).collect();
+        assert_eq!(slots, [20, 0, 10, 1, 11, 2]);
         assert!(!outbox.is_next_bulk());
         outbox.pop(None);
         assert!(outbox.is_next_bulk());
@@ -315,9 +312,9 @@ mod tests {
     /// that it deleted.
     #[test]
     fn a_reused_slot_carries_no_earlier_dots() {
-        let (mut outbox, of) = (Outbox::default(), StateType::shared("routes"));
-        outbox.push(&of, (7, true), 1, 10, false);
-        outbox.push(&of, (7, true), 2, 10, false);
+        let (mut outbox, state_type) = (Outbox::default(), StateType::shared("routes"));
+        outbox.push(&state_type, (7, true), 1, 10, false);
+        outbox.push(&state_type, (7, true), 2, 10, false);
         assert_eq!(waiting(&outbox), [(7, vec![2])]);
         assert_eq!(outbox.bytes(), 10);
         assert!(outbox.pop(None).is_some() && outbox.pop(None).is_none() && outbox.is_empty());

@@ -15,8 +15,8 @@ use crate::{StateType, Value};
 const REMOVAL_LEAD: u64 = 4_096;
 
 /// Whether to write an entry again that has this much left of the time that it is to get.
-pub(crate) fn is_worth_prolonging(left: Duration, ttl: Duration) -> bool {
-    left <= ttl / 2
+pub(crate) fn is_worth_prolonging(remaining: Duration, ttl: Duration) -> bool {
+    remaining <= ttl / 2
 }
 
 impl Store {
@@ -24,33 +24,33 @@ impl Store {
     /// permanent or still fresh.
     pub(crate) fn prolongation(
         &self,
-        of: &StateType,
+        state_type: &StateType,
         key: &str,
         ttl: Duration,
         now: Now,
     ) -> Option<(u64, Value)> {
-        let held = self.stored(of, key, &self.config.me)?;
-        let Fate::Ends(end) = held.fate() else {
+        let stored = self.stored(state_type, key, &self.config.me)?;
+        let Fate::Ends(expires_at) = stored.fate() else {
             return None;
         };
-        if !is_worth_prolonging(end.since(now.time), ttl) {
+        if !is_worth_prolonging(expires_at.since(now.time), ttl) {
             return None;
         }
-        let seconds = (now.wall_ms / 1_000).saturating_sub(held.timestamp_ms() / 1_000);
+        let seconds = (now.wall_ms / 1_000).saturating_sub(stored.timestamp_ms() / 1_000);
         let step = seconds.min(ttl.as_secs()).max(1); // the timestamp may be wrong
         Some((
-            held.version().saturating_add(step),
-            Value::from_checked(held.value_bytes()),
+            stored.version().saturating_add(step),
+            Value::from_checked(stored.value_bytes()),
         ))
     }
 
     /// The least version of a removal that is to win over peers who prolong the record; 0 if none
     /// can.
-    pub(super) fn version_beyond_prolonging(&self, of: &StateType, key: &str) -> u64 {
-        match self.stored(of, key, &self.config.me) {
+    pub(super) fn version_beyond_prolonging(&self, state_type: &StateType, key: &str) -> u64 {
+        match self.stored(state_type, key, &self.config.me) {
             // A key that is written and removed in a loop must not run away from the clock.
-            Some(held) if matches!(held.fate(), Fate::Ends(_)) => {
-                held.version().min(self.clock.last()) + REMOVAL_LEAD
+            Some(stored) if matches!(stored.fate(), Fate::Ends(_)) => {
+                stored.version().min(self.clock.last()) + REMOVAL_LEAD
             }
             _ => 0,
         }

@@ -33,31 +33,36 @@ pub(crate) struct Outdated {
 }
 
 /// Whether both are the same write, even if one copy has expired.
-fn is_same_write(held: RecordRef<'_>, record: &WireRecord) -> bool {
-    let contents_agree = match (held.fate(), record.deleted) {
+fn is_same_write(stored: RecordRef<'_>, record: &WireRecord) -> bool {
+    let contents_agree = match (stored.fate(), record.deleted) {
         (Fate::Ends(_), true) => true,
         (Fate::Ended(_), deleted) => deleted || record.ttl_ms.is_some(),
         // Without a time to live, a deletion is a separate write with its own dot.
         (Fate::Stays, true) => false,
-        (Fate::Stays | Fate::Ends(_), false) => held.value() == &record.value[..],
+        (Fate::Stays | Fate::Ends(_), false) => stored.value() == &record.value[..],
     };
     contents_agree
-        && held.key() == &*record.key
-        && held.version() == record.version
-        && held.timestamp_ms() == record.timestamp_ms
+        && stored.key() == &*record.key
+        && stored.version() == record.version
+        && stored.timestamp_ms() == record.timestamp_ms
 }
 
 impl Store {
     /// Compares a record with the one stored under its dot, ignoring the remaining time to live.
-    pub(crate) fn alike(&self, of: &StateType, batch: &RecordBatch, record: &WireRecord) -> Alike {
-        let Some(held) = self.under(of, batch, record) else {
+    pub(crate) fn alike(
+        &self,
+        state_type: &StateType,
+        batch: &RecordBatch,
+        record: &WireRecord,
+    ) -> Alike {
+        let Some(stored) = self.under(state_type, batch, record) else {
             return Alike::No;
         };
-        let same = held.is_deleted() == record.deleted && is_same_write(held, record);
+        let same = stored.is_deleted() == record.deleted && is_same_write(stored, record);
         match (
             same,
-            held.proof() == &record.proof[..],
-            signer_of(held.proof()),
+            stored.proof() == &record.proof[..],
+            signer_of(stored.proof()),
         ) {
             (true, true, _) => Alike::Wholly,
             (true, false, Some(signer)) => Alike::ButProof(signer),
@@ -68,11 +73,11 @@ impl Store {
     /// Whether a different write is stored under the record's dot.
     pub(crate) fn is_doubled_by(
         &self,
-        of: &StateType,
+        state_type: &StateType,
         batch: &RecordBatch,
         record: &WireRecord,
     ) -> bool {
-        let Some(table) = self.tables.get(of) else {
+        let Some(table) = self.tables.get(state_type) else {
             return false;
         };
         let is_held = table
@@ -81,29 +86,29 @@ impl Store {
             .is_some();
         is_held
             && !self
-                .under(of, batch, record)
-                .is_some_and(|held| is_same_write(held, record))
+                .under(state_type, batch, record)
+                .is_some_and(|stored| is_same_write(stored, record))
     }
 
     /// The stored record with the same key and dot.
     fn under(
         &self,
-        of: &StateType,
+        state_type: &StateType,
         batch: &RecordBatch,
         record: &WireRecord,
     ) -> Option<RecordRef<'_>> {
-        let held = self.stored(of, &record.key, &batch.source)?;
-        (held.dot() == (&batch.source, batch.epoch, record.seq)).then_some(held)
+        let stored = self.stored(state_type, &record.key, &batch.source)?;
+        (stored.dot() == (&batch.source, batch.epoch, record.seq)).then_some(stored)
     }
 
     pub(crate) fn set_proof(
         &mut self,
-        of: &StateType,
+        state_type: &StateType,
         key: &str,
         dot: (&NodeId, u64, u64),
         proof: &[u8],
     ) {
-        if let Some(table) = self.tables.get_mut(of) {
+        if let Some(table) = self.tables.get_mut(state_type) {
             table.set_proof(key, dot, proof);
         }
     }
@@ -113,7 +118,7 @@ impl Store {
         self.tables
             .values()
             .flat_map(|table| table.signers_of(source))
-            .any(|(_, by)| by == chain_hash)
+            .any(|(_, signer)| signer == chain_hash)
     }
 
     /// Each source with each chain that signed some of its renewable records; a pair may repeat.
@@ -125,7 +130,7 @@ impl Store {
     fn renewable(&self) -> impl Iterator<Item = (&StateType, &RecordTable)> {
         self.tables
             .iter()
-            .filter(|(of, _)| !self.roles.guards(of.as_str()))
+            .filter(|(state_type, _)| !self.roles.guards(state_type.as_str()))
     }
 
     /// Finds up to `most` records of a source that another chain signed, in one page from `first`
@@ -133,35 +138,39 @@ impl Store {
     pub(crate) fn outdated(
         &self,
         (source, chain_hash): (&NodeId, u64),
-        first: Option<&SourceCursor>,
-        most: u64,
+        cursor: Option<&SourceCursor>,
+        max_records: u64,
     ) -> Outdated {
         let mut entries = BTreeSet::new();
-        for (of, table) in self.renewable() {
-            let others = table.signers_of(source).filter(|(_, by)| *by != chain_hash);
-            entries.extend(others.map(|(epoch, _)| (of, epoch)));
+        for (state_type, table) in self.renewable() {
+            let others = table
+                .signers_of(source)
+                .filter(|(_, signer)| *signer != chain_hash);
+            entries.extend(others.map(|(epoch, _)| (state_type, epoch)));
         }
-        entries.retain(|entry| first.is_none_or(|(of, epoch, _)| *entry >= (of, *epoch)));
-        let records = entries.into_iter().flat_map(|(of, epoch)| {
-            let lo = first
-                .filter(|first| (&first.0, first.1) == (of, epoch))
+        entries.retain(|entry| {
+            cursor.is_none_or(|(state_type, epoch, _)| *entry >= (state_type, *epoch))
+        });
+        let records = entries.into_iter().flat_map(|(state_type, epoch)| {
+            let lo = cursor
+                .filter(|first| (&first.0, first.1) == (state_type, epoch))
                 .map_or(0, |first| first.2);
-            self.tables[of]
+            self.tables[state_type]
                 .at(source, epoch, lo, u64::MAX)
-                .map(move |held| (of, held))
+                .map(move |stored| (state_type, stored))
         });
         let mut page = Outdated::default();
         let mut found = 0;
-        for (looked, (of, held)) in (0..).zip(records) {
-            if looked == PAGE || found == most {
-                page.next = Some((of.clone(), held.epoch(), held.seq()));
+        for (looked, (state_type, stored)) in (0..).zip(records) {
+            if looked == PAGE || found == max_records {
+                page.next = Some((state_type.clone(), stored.epoch(), stored.seq()));
                 break;
             }
-            if signer_of(held.proof()).is_some_and(|by| by != chain_hash) {
+            if signer_of(stored.proof()).is_some_and(|signer| signer != chain_hash) {
                 page.dots
-                    .entry((of.clone(), held.epoch()))
+                    .entry((state_type.clone(), stored.epoch()))
                     .or_default()
-                    .insert(held.seq());
+                    .insert(stored.seq());
                 found += 1;
             }
         }
@@ -169,9 +178,9 @@ impl Store {
     }
 
     /// The number of this node's records of a type that the chain has not signed.
-    pub(crate) fn own_not_signed_by(&self, of: &StateType, chain_hash: u64) -> usize {
+    pub(crate) fn own_not_signed_by(&self, state_type: &StateType, chain_hash: u64) -> usize {
         self.tables
-            .get(of)
+            .get(state_type)
             .map_or(0, |table| table.not_signed_by(&self.config.me, chain_hash))
     }
 
@@ -181,30 +190,31 @@ impl Store {
         &self,
         chain_hash: u64,
         bytes_max: usize,
-        most: usize,
+        max_records: usize,
         now: Now,
     ) -> Vec<RecordBatch> {
         let mut batches = Vec::new();
         let mut bytes = 0;
-        let mut room = BytesMut::new();
+        let mut buffer = BytesMut::new();
         for dirty in self.outbox.iter() {
-            if bytes >= bytes_max || batches.len() == most {
+            if bytes >= bytes_max || batches.len() == max_records {
                 break;
             }
             bytes += dirty.size;
-            let of = &dirty.state_type;
-            if self.config.signed.covers(of.as_str())
-                && let Some(held) = self
+            let state_type = &dirty.state_type;
+            if self.config.signed.covers(state_type.as_str())
+                && let Some(stored) = self
                     .tables
-                    .get(of)
+                    .get(state_type)
                     .and_then(|table| table.at_number(dirty.place))
-                && held.dot() == (&self.config.me, self.config.epoch, dirty.seq)
-                && signer_of(held.proof())
-                    .is_none_or(|by| by != chain_hash && !self.roles.guards(of.as_str()))
+                && stored.dot() == (&self.config.me, self.config.epoch, dirty.seq)
+                && signer_of(stored.proof()).is_none_or(|signer| {
+                    signer != chain_hash && !self.roles.guards(state_type.as_str())
+                })
             {
-                let records = vec![to_wire(held, &mut room, now)];
+                let records = vec![to_wire(stored, &mut buffer, now)];
                 batches.push(RecordBatch::new(
-                    of,
+                    state_type,
                     &self.config.me,
                     self.config.epoch,
                     records,
@@ -218,40 +228,48 @@ impl Store {
     /// of the next page.
     pub(crate) fn resend_page(
         &mut self,
-        of: &StateType,
+        state_type: &StateType,
         first: u32,
         chain_hash: u64,
     ) -> Option<u32> {
-        let table = self.tables.get(of)?;
-        let room = self.proof_room(of);
-        let is_guarded = self.roles.guards(of.as_str());
-        for (number, held) in table.from(first) {
-            if number - first >= PAGE {
-                return Some(number);
+        let table = self.tables.get(state_type)?;
+        let proof_size = self.proof_room(state_type);
+        let is_guarded = self.roles.guards(state_type.as_str());
+        for (slot, stored) in table.from(first) {
+            if slot - first >= PAGE {
+                return Some(slot);
             }
-            let own = (held.source(), held.epoch()) == (&self.config.me, self.config.epoch);
-            if own && signer_of(held.proof()).is_none_or(|by| by != chain_hash && !is_guarded) {
-                self.outbox
-                    .push(of, (number, false), held.seq(), held.size() + room, false);
+            let own = (stored.source(), stored.epoch()) == (&self.config.me, self.config.epoch);
+            if own
+                && signer_of(stored.proof())
+                    .is_none_or(|signer| signer != chain_hash && !is_guarded)
+            {
+                self.outbox.push(
+                    state_type,
+                    (slot, false),
+                    stored.seq(),
+                    stored.size() + proof_size,
+                    false,
+                );
             }
         }
         None
     }
 
     /// Queues the record under a key, if it is this epoch's own.
-    pub(crate) fn resend(&mut self, of: &StateType, key: &str) {
-        let Some(table) = self.tables.get(of) else {
+    pub(crate) fn resend(&mut self, state_type: &StateType, key: &str) {
+        let Some(table) = self.tables.get(state_type) else {
             return;
         };
         if let Some(number) = table.find(key, &self.config.me)
-            && let Some(held) = table.at_number(number)
-            && (held.source(), held.epoch()) == (&self.config.me, self.config.epoch)
+            && let Some(stored) = table.at_number(number)
+            && (stored.source(), stored.epoch()) == (&self.config.me, self.config.epoch)
         {
             self.outbox.push(
-                of,
+                state_type,
                 (number, false),
-                held.seq(),
-                held.size() + self.proof_room(of),
+                stored.seq(),
+                stored.size() + self.proof_room(state_type),
                 false,
             );
         }

@@ -14,22 +14,22 @@ impl Ranges {
     /// Validates received ranges: they must start at 1 or above and ascend without overlap.
     pub(crate) fn from_wire(wire: &[(u64, u64)]) -> Option<Self> {
         let mut ranges = Self(Vec::with_capacity(wire.len()));
-        let mut last = 0;
+        let mut previous_hi = 0;
         for &(lo, hi) in wire {
-            if lo <= last || lo > hi {
+            if lo <= previous_hi || lo > hi {
                 return None;
             }
-            last = hi;
+            previous_hi = hi;
             match ranges.0.last_mut() {
-                Some(before) if before.1 + 1 == lo => before.1 = hi,
+                Some(previous) if previous.1 + 1 == lo => previous.1 = hi,
                 _ => ranges.0.push((lo, hi)),
             }
         }
         Some(ranges)
     }
 
-    pub(crate) fn truncate(&mut self, most: usize) {
-        self.0.truncate(most);
+    pub(crate) fn truncate(&mut self, max_ranges: usize) {
+        self.0.truncate(max_ranges);
     }
 
     pub(crate) fn to_wire(&self) -> Vec<(u64, u64)> {
@@ -56,11 +56,11 @@ impl Ranges {
             *last = seq;
             return true;
         }
-        let new = !self.contains(seq);
-        if new {
+        let is_new = !self.contains(seq);
+        if is_new {
             self.insert_range(seq, seq);
         }
-        new
+        is_new
     }
 
     /// The indexes of the ranges that overlap or touch `lo..=hi`.
@@ -99,13 +99,13 @@ impl Ranges {
 
     #[cfg(test)]
     pub(crate) fn remove(&mut self, seq: u64) {
-        let at = self.place(seq);
-        let Some(&(lo, hi)) = self.0.get(at).filter(|(lo, _)| *lo <= seq) else {
+        let index = self.place(seq);
+        let Some(&(lo, hi)) = self.0.get(index).filter(|(lo, _)| *lo <= seq) else {
             return;
         };
         let left = (lo < seq).then(|| (lo, seq - 1));
         let right = (seq < hi).then(|| (seq + 1, hi));
-        self.0.splice(at..=at, left.into_iter().chain(right));
+        self.0.splice(index..=index, left.into_iter().chain(right));
     }
 
     pub(crate) fn union(&mut self, other: &Self) {
@@ -164,19 +164,19 @@ impl Ranges {
     }
 
     /// The last `most` ranges, in wire form.
-    pub(crate) fn last(&self, most: usize) -> Vec<(u64, u64)> {
-        self.0[self.0.len().saturating_sub(most)..].to_vec()
+    pub(crate) fn last(&self, max_ranges: usize) -> Vec<(u64, u64)> {
+        self.0[self.0.len().saturating_sub(max_ranges)..].to_vec()
     }
 
     /// Adds `other` only if it lies wholly above this set. Returns whether it did.
     pub(crate) fn append(&mut self, other: &Self) -> bool {
-        let beyond = other
+        let is_above = other
             .min()
             .is_none_or(|first| self.max().is_none_or(|last| last < first));
-        if beyond {
+        if is_above {
             self.union(other);
         }
-        beyond
+        is_above
     }
 
     /// How many numbers there are.
@@ -279,14 +279,14 @@ mod tests {
 
     #[test]
     fn a_peer_can_send_no_ranges_that_break_the_set() {
-        for bad in [
+        for invalid in [
             &[(0, 1)][..],
             &[(2, 1)],
             &[(1, 3), (3, 4)],
             &[(5, 6), (1, 2)],
             &[(1, u64::MAX), (1, 2)],
         ] {
-            assert_eq!(Ranges::from_wire(bad), None, "{bad:?}");
+            assert_eq!(Ranges::from_wire(invalid), None, "{invalid:?}");
         }
         let all = Ranges::from_wire(&[(1, u64::MAX)]).unwrap();
         assert_eq!(all.minus(&all), Ranges::default());

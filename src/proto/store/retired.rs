@@ -14,11 +14,15 @@ use crate::{NodeId, StateType, SyncableState, util::small_map::SmallMap};
 const SPANS_MAX: usize = 16;
 
 /// Adds times to a type, within the limits.
-pub(super) fn add_times(retired: &mut SmallMap<StateType, Ranges>, of: &StateType, times: &Ranges) {
+pub(super) fn add_times(
+    retired: &mut SmallMap<StateType, Ranges>,
+    state_type: &StateType,
+    times: &Ranges,
+) {
     if times.is_empty() {
         return;
     }
-    let spans = retired.entry(of.clone()).or_default();
+    let spans = retired.entry(state_type.clone()).or_default();
     spans.union(times);
     let oldest_kept = spans.iter().nth(spans.len().saturating_sub(SPANS_MAX));
     if let Some((first, (_, last))) = spans.min().zip(oldest_kept) {
@@ -28,7 +32,7 @@ pub(super) fn add_times(retired: &mut SmallMap<StateType, Ranges>, of: &StateTyp
         && let Some(oldest) = retired
             .iter()
             .min_by_key(|(_, spans)| spans.max())
-            .map(|(of, _)| of.clone())
+            .map(|(state_type, _)| state_type.clone())
     {
         retired.remove(&oldest);
     }
@@ -41,30 +45,32 @@ impl Store {
 
     /// Adopts the memory of a peer or a state file. The caller ensures that this node knows all
     /// entries that it knew.
-    pub(crate) fn adopt_retired(&mut self, of: &StateType, times: &Ranges, now: Now) {
-        if !self.config.disabled.contains(of) {
-            let past = times.within(1, self.calendar_ms(now).max(1));
-            add_times(&mut self.retired, of, &past);
+    pub(crate) fn adopt_retired(&mut self, state_type: &StateType, times: &Ranges, now: Now) {
+        if !self.config.disabled.contains(state_type) {
+            let past_times = times.within(1, self.calendar_ms(now).max(1));
+            add_times(&mut self.retired, state_type, &past_times);
         }
     }
 
     /// Removes the selected entries. Returns their records, each with its epoch.
     pub(crate) fn drop_entries(
         &mut self,
-        of: &StateType,
-        is_gone: impl Fn(&NodeId, u64) -> bool,
+        state_type: &StateType,
+        should_drop: impl Fn(&NodeId, u64) -> bool,
     ) -> Vec<(SyncableState, u64)> {
-        let Some(table) = self.tables.get_mut(of) else {
+        let Some(table) = self.tables.get_mut(state_type) else {
             return Vec::new();
         };
         let entries = table
             .summaries()
             .map(|entry| (entry.source.clone(), entry.epoch));
-        let gone: Vec<_> = entries.filter(|entry| is_gone(&entry.0, entry.1)).collect();
+        let entries_to_drop: Vec<_> = entries
+            .filter(|entry| should_drop(&entry.0, entry.1))
+            .collect();
         let mut dropped = Vec::new();
-        for (source, epoch) in gone {
+        for (source, epoch) in entries_to_drop {
             let records = table.remove_entry(&source, epoch).into_iter();
-            dropped.extend(records.map(|(key, record)| (record.to_state(of, &key), epoch)));
+            dropped.extend(records.map(|(key, record)| (record.to_state(state_type, &key), epoch)));
         }
         dropped
     }
@@ -76,12 +82,12 @@ mod tests {
 
     #[test]
     fn the_memory_is_bounded_and_keeps_its_latest_gaps() {
-        let (mut retired, of) = (SmallMap::new(), StateType::from("routes"));
+        let (mut retired, state_type) = (SmallMap::new(), StateType::from("routes"));
         for day in 1..=100 {
             let times = Ranges::from_wire(&[(day * 10, day * 10 + 5)]).unwrap();
-            add_times(&mut retired, &of, &times);
+            add_times(&mut retired, &state_type, &times);
         }
-        let spans = &retired[&of];
+        let spans = &retired[&state_type];
         assert_eq!(spans.len(), SPANS_MAX);
         assert!(spans.contains(10) && spans.contains(17) && !spans.contains(997));
         for number in 0..limits::ALL_TYPES_MAX {
@@ -91,6 +97,6 @@ mod tests {
                 &Ranges::from_wire(&[(1, 2)]).unwrap(),
             );
         }
-        assert!(retired.len() == limits::ALL_TYPES_MAX && retired.contains_key(&of));
+        assert!(retired.len() == limits::ALL_TYPES_MAX && retired.contains_key(&state_type));
     }
 }

@@ -58,8 +58,8 @@ struct Round {
 }
 
 impl Round {
-    fn is_past(self, waits: u64, since_ms: u64) -> bool {
-        self.begun_ms > since_ms.saturating_add(self.wait_ms.saturating_mul(waits))
+    fn is_past(self, delays: u64, since_ms: u64) -> bool {
+        self.begun_ms > since_ms.saturating_add(self.wait_ms.saturating_mul(delays))
     }
 
     /// The wall times from each entry's epoch to the end of the round in which it was spent.
@@ -95,11 +95,11 @@ impl Store {
     }
 
     fn round(&self, now: Now) -> Round {
-        let wait_ms = millis(self.retirement_wait());
+        let delay_ms = millis(self.retirement_wait());
         let wall_ms = self.calendar_ms(now);
         Round {
-            begun_ms: wall_ms - wall_ms % (wait_ms / ROUNDS_PER_WAIT),
-            wait_ms,
+            begun_ms: wall_ms - wall_ms % (delay_ms / ROUNDS_PER_WAIT),
+            wait_ms: delay_ms,
         }
     }
 
@@ -107,31 +107,37 @@ impl Store {
     /// its epoch.
     pub(crate) fn retire(
         &mut self,
-        attendance: &Attendance<'_>,
+        presence: &Attendance<'_>,
         now: Now,
     ) -> Vec<(SyncableState, u64)> {
         let round = self.round(now);
         let mut dropped = Vec::new();
-        for (of, table) in &mut self.tables {
-            let due = if of.stops_counting_at_death() {
-                due_observations(table, attendance, round)
+        for (state_type, table) in &mut self.tables {
+            let due = if state_type.stops_counting_at_death() {
+                due_observations(table, presence, round)
             } else {
                 table.mark_spent(round.begun_ms, |source, epoch| {
-                    attendance.has_ended(source, epoch)
+                    presence.has_ended(source, epoch)
                 });
-                if *of == StateType::CONNTRACK {
+                if *state_type == StateType::CONNTRACK {
                     due_spent(table, 0, round) // an absent node's flows expire by themselves
                 } else {
-                    keep_sentinels(table, of.is_per_node(), attendance.absence_ms, round);
-                    let due = due_spent(table, attendance.absence_ms, round);
-                    add_times(&mut self.retired, of, &round.times_in_use(table, &due));
+                    keep_sentinels(table, state_type.is_per_node(), presence.absence_ms, round);
+                    let due = due_spent(table, presence.absence_ms, round);
+                    add_times(
+                        &mut self.retired,
+                        state_type,
+                        &round.times_in_use(table, &due),
+                    );
                     due
                 }
             };
             for (source, epoch) in due {
                 if dropped.len() < DROPPED_MAX {
                     let records = table.remove_entry(&source, epoch).into_iter();
-                    dropped.extend(records.map(|(key, record)| (record.to_state(of, &key), epoch)));
+                    dropped.extend(
+                        records.map(|(key, record)| (record.to_state(state_type, &key), epoch)),
+                    );
                 }
             }
         }
@@ -146,49 +152,63 @@ impl Store {
         let Some(excess) = self.tables.len().checked_sub(TYPES_KEPT) else {
             return;
         };
-        let empty = self.tables.iter().filter(|(of, table)| {
-            table.is_empty() && !table.is_first_hand() && !StateType::BUILT_IN.contains(of)
+        let empty = self.tables.iter().filter(|(state_type, table)| {
+            table.is_empty() && !table.is_first_hand() && !StateType::BUILT_IN.contains(state_type)
         });
         let mut empty: Vec<_> = empty
-            .map(|(of, table)| (table.summaries().map(|entry| entry.epoch).max(), of.clone()))
+            .map(|(state_type, table)| {
+                (
+                    table.summaries().map(|entry| entry.epoch).max(),
+                    state_type.clone(),
+                )
+            })
             .collect();
         empty.cold_sort();
-        for (_, of) in empty.into_iter().take(excess) {
-            if let Some(table) = self.tables.remove(&of) {
-                let all: Vec<_> = table
+        for (_, state_type) in empty.into_iter().take(excess) {
+            if let Some(table) = self.tables.remove(&state_type) {
+                let entries: Vec<_> = table
                     .summaries()
                     .map(|entry| (entry.source.clone(), entry.epoch))
                     .collect();
-                add_times(&mut self.retired, &of, &round.times_in_use(&table, &all));
+                add_times(
+                    &mut self.retired,
+                    &state_type,
+                    &round.times_in_use(&table, &entries),
+                );
             }
         }
     }
 
     /// The wall time at which an entry was spent.
-    pub(crate) fn spent_ms(&self, of: &StateType, source: &NodeId, epoch: u64) -> Option<u64> {
-        self.tables.get(of)?.spent_ms(source, epoch)
+    pub(crate) fn spent_ms(
+        &self,
+        state_type: &StateType,
+        source: &NodeId,
+        epoch: u64,
+    ) -> Option<u64> {
+        self.tables.get(state_type)?.spent_ms(source, epoch)
     }
 
     /// Adopts the date that a peer or the state file has for a spent entry, unless the local one is
     /// later.
     pub(crate) fn raise_spent(
         &mut self,
-        of: &StateType,
+        state_type: &StateType,
         (source, epoch): (&NodeId, u64),
         wall_ms: u64,
         now: Now,
     ) {
         let latest = self.round(now).begun_ms;
-        if let Some(table) = self.tables.get_mut(of) {
+        if let Some(table) = self.tables.get_mut(state_type) {
             table.raise_spent(source, epoch, wall_ms.min(latest));
         }
     }
 
     /// Adds the dates of the spent entries among `vectors`, whose coverage must follow.
-    pub(crate) fn add_spent(&self, of: &StateType, vectors: &[Dots], packet: &mut Packet) {
+    pub(crate) fn add_spent(&self, state_type: &StateType, vectors: &[Dots], packet: &mut Packet) {
         let dates = vectors
             .iter()
-            .map(|dots| self.spent_ms(of, &dots.source, dots.epoch));
+            .map(|dots| self.spent_ms(state_type, &dots.source, dots.epoch));
         let wall_ms: Vec<_> = dates.collect();
         if wall_ms.iter().any(Option::is_some) {
             packet.push(kind::SPENT, &SpentDates { wall_ms });
@@ -199,8 +219,8 @@ impl Store {
     pub(crate) fn take_spent(&mut self, vectors: &[Dots], dates: &SpentDates, now: Now) {
         for (dots, wall_ms) in vectors.iter().zip(&dates.wall_ms) {
             if let Some(wall_ms) = wall_ms {
-                let of = StateType::from(&dots.state_type);
-                self.raise_spent(&of, (&dots.source, dots.epoch), *wall_ms, now);
+                let state_type = StateType::from(&dots.state_type);
+                self.raise_spent(&state_type, (&dots.source, dots.epoch), *wall_ms, now);
             }
         }
     }
@@ -278,7 +298,7 @@ fn due_spent(table: &RecordTable, absence_ms: u64, round: Round) -> Vec<(NodeId,
 /// so these go too, except while one has time left to live, as an open circuit has.
 fn due_observations(
     table: &RecordTable,
-    attendance: &Attendance<'_>,
+    presence: &Attendance<'_>,
     round: Round,
 ) -> Vec<(NodeId, u64)> {
     let mut due = Vec::new();
@@ -287,11 +307,11 @@ fn due_observations(
     for entry in table.summaries().rev() {
         let successor = next.filter(|next| next.source == entry.source);
         next = Some(entry);
-        let ended_ms = match (attendance.member)(entry.source) {
+        let ended_ms = match (presence.member)(entry.source) {
             Some((latest, _)) if entry.epoch < latest => {
                 successor.map_or(latest, |next| next.epoch.min(latest))
             }
-            None if attendance.is_complete => entry.epoch,
+            None if presence.is_complete => entry.epoch,
             _ => continue,
         };
         let list = if round.is_past(1, ended_ms) {
@@ -308,7 +328,7 @@ fn due_observations(
     due.retain(|(_, source, epoch)| {
         !table
             .at(source, *epoch, 0, u64::MAX)
-            .any(|held| matches!(held.fate(), Fate::Ends(_)))
+            .any(|stored| matches!(stored.fate(), Fate::Ends(_)))
     });
     due.into_iter()
         .map(|(_, source, epoch)| (source.clone(), epoch))

@@ -52,14 +52,14 @@ mod tests {
 
     #[test]
     fn a_lead_is_followed_up_to_a_day_and_fades() {
-        let mut calendar = Calendar::default();
-        calendar.witness(60_000, at(0));
-        calendar.witness(5, at(0));
-        assert_eq!(calendar.wall_ms(at(FADE)), 60_000 + FADE - 1);
-        assert_eq!(calendar.wall_ms(at(70_000 * FADE)), 70_000 * FADE);
-        calendar.witness(AHEAD_MS + 1, at(0));
-        assert_eq!(calendar.wall_ms(at(0)), 60_000);
-        calendar.witness(AHEAD_MS, at(0));
-        assert_eq!(calendar.wall_ms(at(0)), AHEAD_MS);
+        let mut clock = Calendar::default();
+        clock.witness(60_000, at(0));
+        clock.witness(5, at(0));
+        assert_eq!(clock.wall_ms(at(FADE)), 60_000 + FADE - 1);
+        assert_eq!(clock.wall_ms(at(70_000 * FADE)), 70_000 * FADE);
+        clock.witness(AHEAD_MS + 1, at(0));
+        assert_eq!(clock.wall_ms(at(0)), 60_000);
+        clock.witness(AHEAD_MS, at(0));
+        assert_eq!(clock.wall_ms(at(0)), AHEAD_MS);
     }
 }

@@ -187,24 +187,24 @@ impl<'a> Stored<'a> {
 
     #[inline]
     fn proof_range(self) -> Range<usize> {
-        let at = self.extras_at();
-        let after_timestamp = at + size_of::<u64>();
+        let offset = self.extras_at();
+        let after_timestamp = offset + size_of::<u64>();
         match self.slot.extras {
-            Extras::None => at..at,
+            Extras::None => offset..offset,
             Extras::Timestamp => after_timestamp..after_timestamp,
-            Extras::Proof => self.counted_at(at),
+            Extras::Proof => self.counted_at(offset),
             Extras::Both => self.counted_at(after_timestamp),
         }
     }
 
     /// The position of the bytes whose length stands at `at`.
-    fn counted_at(self, at: usize) -> Range<usize> {
-        let start = at + size_of::<u16>();
-        start..start + usize::from(u16::from_le_bytes(self.chunk_at(at)))
+    fn counted_at(self, offset: usize) -> Range<usize> {
+        let start = offset + size_of::<u16>();
+        start..start + usize::from(u16::from_le_bytes(self.chunk_at(offset)))
     }
 
-    fn chunk_at<const N: usize>(self, at: usize) -> [u8; N] {
-        *self.payload[at..]
+    fn chunk_at<const N: usize>(self, offset: usize) -> [u8; N] {
+        *self.payload[offset..]
             .first_chunk()
             .expect("the slot says that the payload has this field")
     }
@@ -313,13 +313,13 @@ impl Slots {
         }
         if self.chunks.last().is_none_or(|chunk| chunk.len() == CHUNK) {
             // The first grows as it is filled: most types hold few records.
-            let room = if self.chunks.is_empty() { 0 } else { CHUNK };
-            self.chunks.push(Vec::with_capacity(room));
+            let capacity = if self.chunks.is_empty() { 0 } else { CHUNK };
+            self.chunks.push(Vec::with_capacity(capacity));
         }
-        let before = (self.chunks.len() - 1) * CHUNK;
+        let first_number = (self.chunks.len() - 1) * CHUNK;
         let chunk = self.chunks.last_mut().expect("pushed above");
         chunk.push(None);
-        u32::try_from(before + chunk.len() - 1)
+        u32::try_from(first_number + chunk.len() - 1)
             .expect("a type holds fewer than four billion records")
     }
 
@@ -333,10 +333,10 @@ impl Slots {
         head: (u32, RecordHead),
     ) -> u32 {
         let number = self.next();
-        let filled = self.filling;
+        let previous_block = self.filling;
         self.fill(number, key, value, proof, head);
-        if filled != self.filling {
-            self.tidy(filled);
+        if previous_block != self.filling {
+            self.tidy(previous_block);
         }
         number
     }
@@ -350,12 +350,12 @@ impl Slots {
         proof: &[u8],
         head: (u32, RecordHead),
     ) {
-        let filled = self.filling;
-        let gone = self.release(number);
+        let previous_block = self.filling;
+        let garbage = self.release(number);
         self.fill(number, key, value, proof, head);
-        self.tidy(filled);
-        if let Some(gone) = gone {
-            self.tidy(gone.block);
+        self.tidy(previous_block);
+        if let Some(garbage) = garbage {
+            self.tidy(garbage.block);
         }
     }
 
@@ -373,11 +373,12 @@ impl Slots {
             seq,
             version,
             timestamp_ms,
-            fate,
+            fate: lifetime,
         } = head;
-        let is_plain =
-            fate == Fate::Stays && proof.is_empty() && timestamp_ms == lamport::time_of(version);
-        let (place, deadline, extras) = if is_plain {
+        let is_plain = lifetime == Fate::Stays
+            && proof.is_empty()
+            && timestamp_ms == lamport::time_of(version);
+        let (location, deadline, extras) = if is_plain {
             (
                 self.keep(number, [key.as_bytes(), value]),
                 Deadline::None,
@@ -391,7 +392,7 @@ impl Slots {
             seq,
             version,
             entry,
-            place,
+            place: location,
             key_len,
             deadline,
             extras,
@@ -407,14 +408,14 @@ impl Slots {
         RecordHead {
             version,
             timestamp_ms,
-            fate,
+            fate: lifetime,
             ..
         }: RecordHead,
     ) -> (Place, Deadline, Extras) {
-        let (deadline, time) = match fate {
+        let (deadline, time) = match lifetime {
             Fate::Stays => (Deadline::None, None),
-            Fate::Ends(at) => (Deadline::Expiry, Some(at.to_bytes())),
-            Fate::Ended(at) => (Deadline::Collection, Some(at.to_bytes())),
+            Fate::Ends(time) => (Deadline::Expiry, Some(time.to_bytes())),
+            Fate::Ended(time) => (Deadline::Collection, Some(time.to_bytes())),
         };
         let timestamp =
             (timestamp_ms != lamport::time_of(version)).then_some(timestamp_ms.to_le_bytes());
@@ -439,9 +440,9 @@ impl Slots {
     }
 
     pub(super) fn remove(&mut self, number: u32) {
-        if let Some(gone) = self.release(number) {
+        if let Some(garbage) = self.release(number) {
             self.free.push(number);
-            self.tidy(gone.block);
+            self.tidy(garbage.block);
         }
     }
 }
@@ -461,29 +462,29 @@ impl Slots {
             return Place::LARGE;
         }
         let (block, filling) = self.block_with(size);
-        let at = filling.bytes.len();
+        let offset = filling.bytes.len();
         for part in parts {
             filling.bytes.extend_from_slice(part);
         }
         filling.of.push(number);
-        let fits = "a block is no longer than that";
+        let invariant = "a block is no longer than that";
         Place {
             block,
-            at: u16::try_from(at).expect(fits),
-            len: u16::try_from(size).expect(fits),
+            at: u16::try_from(offset).expect(invariant),
+            len: u16::try_from(size).expect(invariant),
         }
     }
 
     /// Empties a slot, and returns where its payload is now garbage.
     fn release(&mut self, number: u32) -> Option<Place> {
-        let place = self.slot(number)?.place;
+        let location = self.slot(number)?.place;
         *self.cell(number) = None;
-        if let Some(block) = self.blocks.get_mut(place.block as usize) {
-            block.gone += usize::from(place.len);
+        if let Some(block) = self.blocks.get_mut(location.block as usize) {
+            block.gone += usize::from(location.len);
         } else {
             self.large.remove(&number);
         }
-        Some(place)
+        Some(location)
     }
 
     /// The block being filled, with room for `size` more bytes.
@@ -507,8 +508,10 @@ impl Slots {
             self.blocks.push(Block::default());
         }
         // The first block grows as it is filled: most types hold few records.
-        let room = if self.filling == 0 { 0 } else { BLOCK };
-        self.blocks[self.filling as usize].bytes.reserve_exact(room);
+        let capacity = if self.filling == 0 { 0 } else { BLOCK };
+        self.blocks[self.filling as usize]
+            .bytes
+            .reserve_exact(capacity);
     }
 
     /// Compacts a block that is at least half garbage, so each byte written moves at most one
@@ -516,8 +519,8 @@ impl Slots {
     fn tidy(&mut self, mut block: u32) {
         // Otherwise a type of a few records would grow for hours, until it had filled two blocks
         // with garbage.
-        if let [only] = &self.blocks[..]
-            && only.gone >= GARBAGE_MIN.max(only.bytes.len() / 2)
+        if let [only_block] = &self.blocks[..]
+            && only_block.gone >= GARBAGE_MIN.max(only_block.bytes.len() / 2)
         {
             self.compact_only_block();
             return;
@@ -535,8 +538,12 @@ impl Slots {
     }
 
     fn compact_only_block(&mut self) {
-        let Block { bytes, of, .. } = std::mem::take(&mut self.blocks[0]);
-        let numbers: BTreeSet<u32> = of.into_numbers().collect();
+        let Block {
+            bytes,
+            of: slot_runs,
+            ..
+        } = std::mem::take(&mut self.blocks[0]);
+        let numbers: BTreeSet<u32> = slot_runs.into_numbers().collect();
         for number in numbers {
             self.move_payload(number, 0, &bytes);
         }
@@ -549,14 +556,21 @@ impl Slots {
             .copied()
             .filter(|slot| slot.place.block == block)
         {
-            let place = self.keep(number, [&bytes[slot.place.range()]]);
-            *self.cell(number) = Some(RecordSlot { place, ..slot });
+            let location = self.keep(number, [&bytes[slot.place.range()]]);
+            *self.cell(number) = Some(RecordSlot {
+                place: location,
+                ..slot
+            });
         }
     }
 
     fn empty_out(&mut self, block: u32) {
-        let Block { mut bytes, of, .. } = std::mem::take(&mut self.blocks[block as usize]);
-        for number in of.into_numbers() {
+        let Block {
+            mut bytes,
+            of: slot_runs,
+            ..
+        } = std::mem::take(&mut self.blocks[block as usize]);
+        for number in slot_runs.into_numbers() {
             self.move_payload(number, block, &bytes);
         }
         if self.empty.len() < EMPTY_KEPT {
@@ -597,7 +611,7 @@ mod tests {
         let wall_ms = 1_800_000_000_000;
         let version = lamport::least(wall_ms) + 5;
         for timestamp_ms in [0, wall_ms - 1, wall_ms, u64::MAX] {
-            for (fate, proof) in [
+            for (lifetime, proof) in [
                 (Fate::Stays, ""),
                 (Fate::Stays, "proof"),
                 (Fate::Ends(Time::ZERO), "proof"),
@@ -606,7 +620,7 @@ mod tests {
                     seq: 1,
                     version,
                     timestamp_ms,
-                    fate,
+                    fate: lifetime,
                 };
                 let mut slots = Slots::default();
                 let number = slots.insert("key", b"value", proof.as_bytes(), (0, head));
@@ -653,41 +667,41 @@ mod tests {
             let value = vec![7; len];
             let mut slots = Slots::default();
             let number = slots.insert(key, &value, b"", HEAD);
-            let held = slots.get(number).unwrap();
+            let stored = slots.get(number).unwrap();
             assert_eq!(
-                (held.key(), held.value(), &held.value_bytes()[..]),
+                (stored.key(), stored.value(), &stored.value_bytes()[..]),
                 (key, &value[..], &value[..])
             );
             slots.put(number, key, &value, b"proof", HEAD);
-            let held = slots.get(number).unwrap();
+            let stored = slots.get(number).unwrap();
             assert_eq!(
-                (held.key(), held.proof(), held.value()),
+                (stored.key(), stored.proof(), stored.value()),
                 (key, &b"proof"[..], &value[..])
             );
-            assert_eq!(held.value_bytes(), value);
-            let kept = Time::ZERO - std::time::Duration::from_secs(3);
-            let ended = (
+            assert_eq!(stored.value_bytes(), value);
+            let collect_at = Time::ZERO - std::time::Duration::from_secs(3);
+            let tombstone = (
                 HEAD.0,
                 RecordHead {
-                    fate: Fate::Ended(kept),
+                    fate: Fate::Ended(collect_at),
                     ..HEAD.1
                 },
             );
-            slots.put(number, key, b"", b"proof", ended);
-            let held = slots.get(number).unwrap();
+            slots.put(number, key, b"", b"proof", tombstone);
+            let stored = slots.get(number).unwrap();
             assert_eq!(
-                (held.key(), held.proof(), held.value().len()),
+                (stored.key(), stored.proof(), stored.value().len()),
                 (key, &b"proof"[..], 0)
             );
             assert_eq!(
-                (held.fate(), held.len()),
-                (Fate::Ended(kept), key.len() + 5)
+                (stored.fate(), stored.len()),
+                (Fate::Ended(collect_at), key.len() + 5)
             );
             assert!(slots.large.is_empty());
-            slots.put(number, key, b"", b"", ended);
-            let held = slots.get(number).unwrap();
+            slots.put(number, key, b"", b"", tombstone);
+            let stored = slots.get(number).unwrap();
             assert_eq!(
-                (held.key(), held.proof().len(), held.is_deleted()),
+                (stored.key(), stored.proof().len(), stored.is_deleted()),
                 (key, 0, true)
             );
         }
@@ -697,14 +711,14 @@ mod tests {
     fn numbers_stay_while_their_records_are_held_and_are_used_again() {
         let mut slots = Slots::default();
         let numbers: Vec<u32> = (0..3_000)
-            .map(|n| slots.insert(&n.to_string(), b"", b"", HEAD))
+            .map(|key| slots.insert(&key.to_string(), b"", b"", HEAD))
             .collect();
         assert!(numbers.iter().copied().eq(0..3_000));
         assert_eq!(
             slots
                 .from(1_500)
                 .next()
-                .map(|(number, held)| (number, held.key())),
+                .map(|(number, stored)| (number, stored.key())),
             Some((1_500, "1500"))
         );
         slots.remove(7);
@@ -732,8 +746,8 @@ mod tests {
         proptest!(ProptestConfig::with_cases(64), |(steps in prop::collection::vec(step, 0..3_000), is_large in any::<bool>())| {
             let mut slots = if is_large { beyond_one_block() } else { Slots::default() };
             let mut model = BTreeMap::new();
-            for (at, (key, len)) in steps.into_iter().enumerate() {
-                let (name, value) = (key.to_string(), len.map(|len| vec![at.to_le_bytes()[0]; len]));
+            for (step_index, (key, len)) in steps.into_iter().enumerate() {
+                let (name, value) = (key.to_string(), len.map(|len| vec![step_index.to_le_bytes()[0]; len]));
                 match (model.remove(&key), value) {
                     (None, None) => {}
                     (Some((number, _)), None) => slots.remove(number),
@@ -748,8 +762,8 @@ mod tests {
             }
             prop_assert_eq!(slots.from(0).count(), model.len());
             for (key, (number, value)) in &model {
-                let held = slots.get(*number).unwrap();
-                prop_assert_eq!((held.key(), held.value()), (&*key.to_string(), &value[..]));
+                let stored = slots.get(*number).unwrap();
+                prop_assert_eq!((stored.key(), stored.value()), (&*key.to_string(), &value[..]));
             }
             // 40 records of 512 bytes at most fill one block; another is being filled, and some are
             // kept.
@@ -785,9 +799,9 @@ mod tests {
             .map(|key| slots.insert(&key.to_string(), &[2; 100], b"", HEAD))
             .collect();
         for (key, number) in cold.into_iter().enumerate() {
-            let held = slots.get(number).unwrap();
+            let stored = slots.get(number).unwrap();
             assert_eq!(
-                (held.key(), held.value()),
+                (stored.key(), stored.value()),
                 (&*key.to_string(), &[2; 100][..])
             );
         }

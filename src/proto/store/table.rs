@@ -164,7 +164,7 @@ impl RecordTable {
 impl RecordTable {
     /// Whether `incoming` replaces `held`. Both orders are total, so every node keeps the same
     /// record whatever the order of arrival.
-    pub(super) fn wins(per_node: bool, incoming: &Incoming<'_>, held: RecordRef<'_>) -> bool {
+    pub(super) fn wins(per_node: bool, incoming: &Incoming<'_>, stored: RecordRef<'_>) -> bool {
         let Incoming {
             source,
             epoch,
@@ -177,17 +177,17 @@ impl RecordTable {
         // Timestamps are ignored: versions follow the wall clock but never fall behind what their
         // writer has seen.
         let new = (epoch, seq);
-        let old = (held.epoch(), held.seq());
+        let old = (stored.epoch(), stored.seq());
         let said = (version, source, incoming.is_deleted(), value);
         let before = (
-            held.version(),
-            held.source(),
-            held.is_deleted(),
-            held.value(),
+            stored.version(),
+            stored.source(),
+            stored.is_deleted(),
+            stored.value(),
         );
         // The later fields break ties: a reused dot, one value under two dots, one write with and
         // without an expiry.
-        let ends = [fate, held.fate()].map(|fate| matches!(fate, Fate::Ends(_)));
+        let ends = [fate, stored.fate()].map(|fate| matches!(fate, Fate::Ends(_)));
         if per_node {
             (new, said, ends[0]) > (old, before, ends[1])
         } else {
@@ -212,16 +212,16 @@ impl RecordTable {
             value,
             proof,
         } = *record;
-        if let Some(place) = self.find_by(hash, key, source) {
-            return self.replace(place, record, wants_old);
+        if let Some(slot) = self.find_by(hash, key, source) {
+            return self.replace(slot, record, wants_old);
         }
         let entry = self.entry_number(source, epoch);
-        let place = self.slots.insert(key, value, proof, (entry, head));
-        self.index.insert(hash, place);
-        self.index(place, entry, record);
+        let slot = self.slots.insert(key, value, proof, (entry, head));
+        self.index.insert(hash, slot);
+        self.index(slot, entry, record);
         Some((
             Taken {
-                place,
+                place: slot,
                 is_new: true,
                 is_news: true,
             },
@@ -231,43 +231,43 @@ impl RecordTable {
 
     fn replace(
         &mut self,
-        place: u32,
+        slot: u32,
         record: &Incoming<'_>,
         wants_old: bool,
     ) -> Option<(Taken, Option<OwnedRecord>)> {
-        let held = self
-            .at_number(place)
-            .filter(|held| Self::wins(self.per_node, record, *held))?;
-        let is_news = !held.says_the_same(record);
-        let old = wants_old.then(|| held.to_record());
+        let stored = self
+            .at_number(slot)
+            .filter(|stored| Self::wins(self.per_node, record, *stored))?;
+        let has_changed = !stored.says_the_same(record);
+        let old = wants_old.then(|| stored.to_record());
         let entry = self.entry_number(record.source, record.epoch);
-        self.unindex(place);
+        self.unindex(slot);
         self.slots.put(
-            place,
+            slot,
             record.key,
             record.value,
             record.proof,
             (entry, record.head),
         );
-        self.index(place, entry, record);
+        self.index(slot, entry, record);
         Some((
             Taken {
-                place,
+                place: slot,
                 is_new: false,
-                is_news,
+                is_news: has_changed,
             },
             old,
         ))
     }
 
     /// Removes a record without leaving a tombstone.
-    pub(super) fn take_out(&mut self, number: u32) -> Option<OwnedRecord> {
-        let held = self.at_number(number)?;
-        let record = held.to_record();
-        let hash = self.key_hash(held.key(), held.source());
-        self.unindex(number);
-        self.slots.remove(number);
-        self.index.remove(hash, number);
+    pub(super) fn take_out(&mut self, slot: u32) -> Option<OwnedRecord> {
+        let stored = self.at_number(slot)?;
+        let record = stored.to_record();
+        let hash = self.key_hash(stored.key(), stored.source());
+        self.unindex(slot);
+        self.slots.remove(slot);
+        self.index.remove(hash, slot);
         if self.slots.are_spent() {
             // Releases the memory after a burst.
             self.slots = Slots::default();
@@ -281,27 +281,27 @@ impl RecordTable {
     pub(super) fn drop_page(
         &mut self,
         first: u32,
-        places: u32,
-        keeps: impl Fn(&NodeId, u64) -> bool,
+        page_len: u32,
+        should_keep: impl Fn(&NodeId, u64) -> bool,
     ) -> Option<u32> {
-        let end = first.saturating_add(places);
+        let end = first.saturating_add(page_len);
         let page: Vec<_> = self
             .from(first)
-            .take_while(|(number, _)| *number < end)
+            .take_while(|(slot, _)| *slot < end)
             .collect();
         let gone = page
             .iter()
-            .filter(|(_, held)| !keeps(held.source(), held.epoch()));
-        let gone: Vec<_> = gone.map(|(number, _)| *number).collect();
-        for number in gone {
-            self.take_out(number);
+            .filter(|(_, stored)| !should_keep(stored.source(), stored.epoch()));
+        let gone: Vec<_> = gone.map(|(slot, _)| *slot).collect();
+        for slot in gone {
+            self.take_out(slot);
         }
-        let next = self.from(end).next().map(|(number, _)| number);
+        let next = self.from(end).next().map(|(slot, _)| slot);
         if next.is_none() {
             let entries: Vec<_> = self
                 .numbers
                 .keys()
-                .filter(|(source, epoch)| !keeps(source, *epoch))
+                .filter(|(source, epoch)| !should_keep(source, *epoch))
                 .cloned()
                 .collect();
             for (source, epoch) in entries {
@@ -312,7 +312,7 @@ impl RecordTable {
     }
 
     pub(super) fn next_expiry(&self) -> Option<Time> {
-        self.expiries.first().map(|(at, _)| *at)
+        self.expiries.first().map(|(expires_at, _)| *expires_at)
     }
 
     /// Turns the next expired record into a tombstone that lasts for `kept`, and returns the key
@@ -320,23 +320,23 @@ impl RecordTable {
     pub(super) fn expire_next(
         &mut self,
         now: Time,
-        kept: Duration,
+        tombstone_ttl: Duration,
     ) -> Option<(String, OwnedRecord)> {
-        let (_, number) = self
+        let (_, slot) = self
             .expiries
             .first()
             .copied()
             .filter(|(at, _)| *at <= now)?;
-        let stored = self.at_number(number)?;
+        let stored = self.at_number(slot)?;
         let key = stored.key().to_owned();
         let record = stored.to_record();
         let head = RecordHead {
-            fate: Fate::Ended(now + kept),
+            fate: Fate::Ended(now + tombstone_ttl),
             ..record.head
         };
         // The proof stays, since it attests the expiry time.
         self.rewrite(
-            number,
+            slot,
             &Incoming {
                 head,
                 value: &[],
@@ -347,36 +347,36 @@ impl RecordTable {
     }
 
     /// Changes when a record expires. Returns `false` if it has expired already.
-    pub(super) fn move_expiry(&mut self, number: u32, at: Time) -> bool {
-        let Some(held) = self.at_number(number).filter(|held| !held.is_deleted()) else {
+    pub(super) fn move_expiry(&mut self, slot: u32, expires_at: Time) -> bool {
+        let Some(stored) = self.at_number(slot).filter(|stored| !stored.is_deleted()) else {
             return false;
         };
-        let key = held.key().to_owned();
-        let mut record = held.to_record();
-        record.head.fate = Fate::Ends(at);
-        self.rewrite(number, &record.under(&key));
+        let key = stored.key().to_owned();
+        let mut record = stored.to_record();
+        record.head.fate = Fate::Ends(expires_at);
+        self.rewrite(slot, &record.under(&key));
         true
     }
 
     /// Replaces a stored record with another form of it, under the same key and dot.
-    fn rewrite(&mut self, number: u32, record: &Incoming<'_>) {
-        let Some(entry) = self.slots.get(number).map(Stored::entry) else {
+    fn rewrite(&mut self, slot: u32, record: &Incoming<'_>) {
+        let Some(entry) = self.slots.get(slot).map(Stored::entry) else {
             return;
         };
-        self.unindex(number);
+        self.unindex(slot);
         self.slots.put(
-            number,
+            slot,
             record.key,
             record.value,
             record.proof,
             (entry, record.head),
         );
-        self.index(number, entry, record);
+        self.index(slot, entry, record);
     }
 
     /// The slots of the tombstones.
     pub(super) fn tombstones(&self) -> impl ExactSizeIterator<Item = u32> {
-        self.tombstones.iter().map(|(_, number)| *number)
+        self.tombstones.iter().map(|(_, slot)| *slot)
     }
 
     /// Removes the next due tombstone and raises the floor. Returns whether there was one.
@@ -386,11 +386,11 @@ impl RecordTable {
             .first()
             .copied()
             .filter(|(kept, _)| *kept <= now);
-        let Some((_, number)) = due else { return false };
-        let Some(gone) = self.take_out(number) else {
+        let Some((_, slot)) = due else { return false };
+        let Some(tombstone) = self.take_out(slot) else {
             return false;
         };
-        self.raise_floor(&gone.source, gone.epoch, gone.head.seq);
+        self.raise_floor(&tombstone.source, tombstone.epoch, tombstone.head.seq);
         true
     }
 
@@ -400,22 +400,24 @@ impl RecordTable {
         &mut self,
         (source, epoch): (&NodeId, u64),
         (lo, hi): (u64, u64),
-        tombstones: bool,
-        most: usize,
+        with_tombstones: bool,
+        max_records: usize,
     ) -> (Vec<(String, OwnedRecord)>, Option<u64>) {
-        let page: Vec<_> = self.at(source, epoch, lo, hi).take(most).collect();
+        let page: Vec<_> = self.at(source, epoch, lo, hi).take(max_records).collect();
         let next = match page.last() {
-            Some(last) if page.len() == most && last.seq() < hi => Some(last.seq() + 1),
+            Some(last) if page.len() == max_records && last.seq() < hi => Some(last.seq() + 1),
             _ => None,
         };
-        let meant = page.iter().filter(|held| tombstones || !held.is_deleted());
-        let meant: Vec<_> = meant.map(|held| held.key().to_owned()).collect();
+        let meant = page
+            .iter()
+            .filter(|stored| with_tombstones || !stored.is_deleted());
+        let meant: Vec<_> = meant.map(|stored| stored.key().to_owned()).collect();
         let mut live = Vec::new();
         for key in meant {
-            let Some(number) = self.find(&key, source) else {
+            let Some(slot) = self.find(&key, source) else {
                 continue;
             };
-            let Some(record) = self.take_out(number) else {
+            let Some(record) = self.take_out(slot) else {
                 continue;
             };
             if !record.is_deleted() {
@@ -455,13 +457,14 @@ impl RecordTable {
             return hashes;
         }
         let found: Vec<_> = hashes.iter().filter_map(slot_of).collect();
-        let held: Vec<_> = found
+        let stored: Vec<_> = found
             .into_iter()
-            .filter_map(|place| self.slots.get(place))
+            .filter_map(|slot| self.slots.get(slot))
             .collect();
         std::hint::black_box(
-            held.into_iter()
-                .filter(|held| held.key_bytes().first() == Some(&0))
+            stored
+                .into_iter()
+                .filter(|stored| stored.key_bytes().first() == Some(&0))
                 .count(),
         );
         hashes
@@ -474,15 +477,16 @@ impl RecordTable {
 
     /// The slot of a key, if its record has this dot.
     pub(super) fn find_dot(&self, key: &str, dot: (&NodeId, u64, u64)) -> Option<u32> {
-        let number = self.find(key, dot.0)?;
-        (self.at_number(number)?.dot() == dot).then_some(number)
+        let slot = self.find(key, dot.0)?;
+        (self.at_number(slot)?.dot() == dot).then_some(slot)
     }
 
     #[inline]
     fn find_by(&self, hash: u32, key: &str, source: &NodeId) -> Option<u32> {
-        self.index.find(hash, |number| {
-            self.at_number(number).is_some_and(|held| {
-                held.key_bytes() == key.as_bytes() && (!self.per_node || held.source() == source)
+        self.index.find(hash, |slot| {
+            self.at_number(slot).is_some_and(|stored| {
+                stored.key_bytes() == key.as_bytes()
+                    && (!self.per_node || stored.source() == source)
             })
         })
     }
@@ -525,7 +529,7 @@ impl RecordTable {
     ) -> impl Iterator<Item = RecordRef<'_>> {
         let dots = self.entry(source, epoch).into_iter();
         let dots = dots.flat_map(move |entry| entry.dots.range(lo, hi));
-        dots.filter_map(|(_, number)| self.at_number(number))
+        dots.filter_map(|(_, slot)| self.at_number(slot))
     }
 
     pub(super) fn held_dots(&self) -> Vector {
@@ -554,56 +558,56 @@ impl RecordTable {
         let dots = self
             .entries_from(source, 0)
             .flat_map(|entry| entry.dots.range(0, u64::MAX));
-        dots.filter_map(|(_, number)| self.at_number(number))
+        dots.filter_map(|(_, slot)| self.at_number(slot))
     }
 
     /// Adds a record that has just been stored to the indexes by dot, expiry and signer, and to the
     /// hashes.
     #[inline]
-    fn index(&mut self, number: u32, entry: u32, record: &Incoming<'_>) {
+    fn index(&mut self, slot: u32, entry: u32, record: &Incoming<'_>) {
         if self.held_digest.is_some() {
-            self.toggle_held(number);
+            self.toggle_held(slot);
         }
         let RecordHead {
             seq, version, fate, ..
         } = record.head;
         let entry = &mut self.entries[entry as usize];
-        let (hash, sum) = terms(
+        let (digest_term, block_term) = terms(
             entry.record_hash(seq, version, record.key.as_bytes(), record.value),
             fate,
         );
-        entry.dots.insert(seq, number, sum);
-        entry.stays = entry.stays.wrapping_add(hash);
+        entry.dots.insert(seq, slot, block_term);
+        entry.stays = entry.stays.wrapping_add(digest_term);
         if let Some(signer) = signer_of(record.proof) {
             *entry.signers.entry(signer).or_default() += 1;
         }
-        if let Some((deadlines, at)) = self.deadlines(fate) {
-            deadlines.insert((at, number));
+        if let Some((deadlines, deadline)) = self.deadlines(fate) {
+            deadlines.insert((deadline, slot));
         }
         self.bytes += record.key.len() + record.value.len();
         self.live += usize::from(!record.is_deleted());
         if matches!(fate, Fate::Ends(_)) {
-            self.leases = self.leases.wrapping_add(sum);
+            self.leases = self.leases.wrapping_add(block_term);
         }
         self.named.take();
-        self.digest = self.digest.wrapping_add(hash);
+        self.digest = self.digest.wrapping_add(digest_term);
     }
 
-    fn unindex(&mut self, number: u32) {
+    fn unindex(&mut self, slot: u32) {
         if self.held_digest.is_some() {
-            self.toggle_held(number);
+            self.toggle_held(slot);
         }
-        let Some(held) = self.at_number(number) else {
+        let Some(stored) = self.at_number(slot) else {
             return;
         };
-        let RecordHead { seq, fate, .. } = held.head();
-        let (hash, sum) = terms(held.hash(), fate);
-        let signer = signer_of(held.proof());
-        let entry = held.entry() as usize;
-        self.bytes -= held.key_bytes().len() + held.value().len();
+        let RecordHead { seq, fate, .. } = stored.head();
+        let (digest_term, block_term) = terms(stored.hash(), fate);
+        let signer = signer_of(stored.proof());
+        let entry = stored.entry() as usize;
+        self.bytes -= stored.key_bytes().len() + stored.value().len();
         let entry = &mut self.entries[entry];
-        entry.dots.remove(seq, number, sum);
-        entry.stays = entry.stays.wrapping_sub(hash);
+        entry.dots.remove(seq, slot, block_term);
+        entry.stays = entry.stays.wrapping_sub(digest_term);
         if let Some(signer) = signer {
             let count = entry.signers.entry(signer).or_default();
             *count -= 1;
@@ -611,22 +615,22 @@ impl RecordTable {
                 entry.signers.remove(&signer);
             }
         }
-        if let Some((deadlines, at)) = self.deadlines(fate) {
-            deadlines.remove(&(at, number));
+        if let Some((deadlines, deadline)) = self.deadlines(fate) {
+            deadlines.remove(&(deadline, slot));
         }
         self.live -= usize::from(!matches!(fate, Fate::Ended(_)));
         if matches!(fate, Fate::Ends(_)) {
-            self.leases = self.leases.wrapping_sub(sum);
+            self.leases = self.leases.wrapping_sub(block_term);
         }
         self.named.take();
-        self.digest = self.digest.wrapping_sub(hash);
+        self.digest = self.digest.wrapping_sub(digest_term);
     }
 
     fn deadlines(&mut self, fate: Fate) -> Option<(&mut BTreeSet<(Time, u32)>, Time)> {
         match fate {
             Fate::Stays => None,
-            Fate::Ends(at) => Some((&mut self.expiries, at)),
-            Fate::Ended(at) => Some((&mut self.tombstones, at)),
+            Fate::Ends(deadline) => Some((&mut self.expiries, deadline)),
+            Fate::Ended(deadline) => Some((&mut self.tombstones, deadline)),
         }
     }
 }
@@ -634,8 +638,8 @@ impl RecordTable {
 impl SourceEpoch {
     fn record_hash(&self, seq: u64, version: u64, key: &[u8], value: &[u8]) -> u64 {
         let mut hasher = self.hasher;
-        for number in [seq, version, key.len() as u64] {
-            hasher.write_u64(number.to_le());
+        for field in [seq, version, key.len() as u64] {
+            hasher.write_u64(field.to_le());
         }
         hasher.write(key);
         hasher.hash(value)

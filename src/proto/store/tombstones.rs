@@ -15,12 +15,12 @@ const FLOW_KEPT_AFTER_ITS_END: Duration = Duration::from_secs(30);
 const LOOKED_AT_MAX: usize = 16_384;
 
 fn kept_after_its_end(state_type: &StateType, config: &super::StoreConfig) -> Duration {
-    let kept = if *state_type == StateType::CONNTRACK {
+    let ttl = if *state_type == StateType::CONNTRACK {
         FLOW_KEPT_AFTER_ITS_END
     } else {
         KEPT_AFTER_ITS_END
     };
-    kept.min(config.tombstone_ttl)
+    ttl.min(config.tombstone_ttl)
 }
 
 impl Store {
@@ -35,13 +35,14 @@ impl Store {
     /// messages. Takes a page of each type, so that a mass expiry delays no other type.
     pub(crate) fn expire(&mut self, now: Now, effects: &mut Vec<Effect>) {
         for (state_type, table) in &mut self.tables {
-            let kept = kept_after_its_end(state_type, &self.config);
-            let mut interest = None;
+            let tombstone_ttl = kept_after_its_end(state_type, &self.config);
+            let mut cached_interest = None;
             for _ in 0..PAGE {
-                let Some((key, old)) = table.expire_next(now.time, kept) else {
+                let Some((key, old)) = table.expire_next(now.time, tombstone_ttl) else {
                     break;
                 };
-                let wanted = interest.get_or_insert_with(|| self.listeners.interest_in(state_type));
+                let wanted =
+                    cached_interest.get_or_insert_with(|| self.listeners.interest_in(state_type));
                 if wanted.map {
                     self.journal.note(
                         state_type,
@@ -63,23 +64,23 @@ impl Store {
     /// Gives records another time to live, also if they have expired. One that was superseded is
     /// ignored.
     pub(crate) fn retime(&mut self, batch: &RecordBatch, now: Now, effects: &mut Vec<Effect>) {
-        let of = StateType::from(&batch.state_type);
-        let mut merge = self.begin_merge(&of, batch);
+        let state_type = StateType::from(&batch.state_type);
+        let mut merge = self.begin_merge(&state_type, batch);
         for record in &batch.records {
-            let (Some(table), Some(ttl_ms)) = (self.tables.get_mut(&of), record.ttl_ms) else {
-                continue;
-            };
-            let ends = now.time + Duration::from_millis(ttl_ms);
-            let Some(number) =
-                table.find_dot(&record.key, (&batch.source, batch.epoch, record.seq))
+            let (Some(table), Some(ttl_ms)) = (self.tables.get_mut(&state_type), record.ttl_ms)
             else {
                 continue;
             };
-            let was_live = table.move_expiry(number, ends);
+            let expires_at = now.time + Duration::from_millis(ttl_ms);
+            let Some(slot) = table.find_dot(&record.key, (&batch.source, batch.epoch, record.seq))
+            else {
+                continue;
+            };
+            let was_live = table.move_expiry(slot, expires_at);
             if was_live {
-                self.note_expiry(&of, number);
+                self.note_expiry(&state_type, slot);
             } else if ttl_ms > 0 {
-                table.take_out(number);
+                table.take_out(slot);
                 let hash = table.key_hash(&record.key, &batch.source);
                 self.accept(&mut merge, record, hash, now, effects);
             }
@@ -109,7 +110,10 @@ impl Store {
         now: Now,
     ) -> Fate {
         let longest = now.time + self.config.tombstone_ttl;
-        let kept = match self.stored(state_type, key, source).map(|held| held.fate()) {
+        let kept = match self
+            .stored(state_type, key, source)
+            .map(|stored| stored.fate())
+        {
             None | Some(Fate::Stays) => longest,
             Some(Fate::Ends(at)) => at + self.kept_after_its_end(state_type),
             Some(Fate::Ended(kept)) => kept.max(now.time + self.kept_after_its_end(state_type)),
@@ -121,12 +125,12 @@ impl Store {
     /// the vector, at or below the floor.
     pub(crate) fn collect(&mut self, now: Now) -> usize {
         let mut collected = 0;
-        for (of, table) in &mut self.tables {
-            if self.roles.guards(of.as_str()) {
+        for (state_type, table) in &mut self.tables {
+            if self.roles.guards(state_type.as_str()) {
                 continue;
             }
-            let most = collected + PAGE as usize;
-            while collected < most && table.collect(now.time) {
+            let limit = collected + PAGE as usize;
+            while collected < limit && table.collect(now.time) {
                 collected += 1;
             }
         }
@@ -162,11 +166,12 @@ impl Store {
         let Some(table) = self.tables.get(state_type) else {
             return Ranges::default();
         };
-        let held = dots
+        let stored = dots
             .iter()
             .flat_map(|(lo, hi)| table.at(source, epoch, lo, hi));
-        held.filter(|held| !held.is_deleted())
-            .map(|held| held.seq())
+        stored
+            .filter(|stored| !stored.is_deleted())
+            .map(|stored| stored.seq())
             .collect()
     }
 
@@ -176,21 +181,21 @@ impl Store {
         state_type: &StateType,
         (source, epoch): (&NodeId, u64),
         dots: &Ranges,
-        tombstones: bool,
+        with_tombstones: bool,
     ) -> bool {
         let Some(table) = self.tables.get(state_type) else {
             return false;
         };
-        let mut left = LOOKED_AT_MAX;
+        let mut budget = LOOKED_AT_MAX;
         for (lo, hi) in dots.iter() {
-            for held in table.at(source, epoch, lo, hi) {
-                left = left.saturating_sub(1);
-                if tombstones || !held.is_deleted() || left == 0 {
+            for stored in table.at(source, epoch, lo, hi) {
+                budget = budget.saturating_sub(1);
+                if with_tombstones || !stored.is_deleted() || budget == 0 {
                     return true;
                 }
             }
-            left = left.saturating_sub(1);
-            if left == 0 {
+            budget = budget.saturating_sub(1);
+            if budget == 0 {
                 return true;
             }
         }
@@ -204,12 +209,12 @@ impl Store {
         state_type: &StateType,
         entry: (&NodeId, u64),
         range: (u64, u64),
-        tombstones: bool,
+        with_tombstones: bool,
     ) -> (Vec<SyncableState>, Option<u64>) {
         let Some(table) = self.tables.get_mut(state_type) else {
             return (Vec::new(), None);
         };
-        let (dropped, next) = table.drop_page_of(entry, range, tombstones, PAGE as usize);
+        let (dropped, next) = table.drop_page_of(entry, range, with_tombstones, PAGE as usize);
         (
             dropped
                 .into_iter()

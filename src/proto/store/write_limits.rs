@@ -42,19 +42,19 @@ impl Store {
         &self,
         types: impl IntoIterator<Item = &'a StateType>,
     ) -> Result<(), Error> {
-        let mut new = BTreeSet::new();
-        let mut last = None;
+        let mut new_types = BTreeSet::new();
+        let mut previous_type = None;
         for state_type in types {
             // Most records of a long batch share one type.
-            if last == Some(state_type) {
+            if previous_type == Some(state_type) {
                 continue;
             }
-            last = Some(state_type);
+            previous_type = Some(state_type);
             if self.has_type(state_type) || state_type.is_built_in() {
                 continue;
             }
-            new.insert(state_type);
-            if new.len() > self.room_for_types() {
+            new_types.insert(state_type);
+            if new_types.len() > self.room_for_types() {
                 return Err(Error::TooManyTypes {
                     state_type: state_type.to_string(),
                     limit: limits::TYPES_MAX,
@@ -71,7 +71,11 @@ impl Store {
 
     /// The number of types that programs may still add.
     pub(crate) fn room_for_types(&self) -> usize {
-        let taken = self.tables.keys().filter(|of| !of.is_built_in()).count();
+        let taken = self
+            .tables
+            .keys()
+            .filter(|state_type| !state_type.is_built_in())
+            .count();
         limits::TYPES_MAX.saturating_sub(taken)
     }
 

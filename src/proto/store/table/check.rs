@@ -10,30 +10,33 @@ use crate::util::small_map::SmallMap;
 impl RecordTable {
     pub(in super::super) fn check(&self) {
         let mut digest = 0_u64;
-        let mut stay = 0;
-        let mut ends = 0;
-        let mut ended = 0;
-        let mut sums = BTreeMap::new();
+        let mut permanent_count = 0;
+        let mut expiring_count = 0;
+        let mut tombstone_count = 0;
+        let mut block_hashes = BTreeMap::new();
         let mut signers = SmallMap::new();
-        let mut stays = vec![0_u64; self.entries.len()];
-        let mut leases = 0_u64;
-        for (number, held) in self.from(0) {
-            self.check_places(number, held);
-            let entry = held.slot.entry();
-            let (hash, sum) = terms(held.hash(), held.fate());
-            digest = digest.wrapping_add(hash);
-            stays[entry as usize] = stays[entry as usize].wrapping_add(hash);
-            match held.fate() {
-                Fate::Stays => stay += 1,
+        let mut permanent_hashes = vec![0_u64; self.entries.len()];
+        let mut lease_hash = 0_u64;
+        for (slot, stored) in self.from(0) {
+            self.check_places(slot, stored);
+            let entry = stored.slot.entry();
+            let (digest_term, block_term) = terms(stored.hash(), stored.fate());
+            digest = digest.wrapping_add(digest_term);
+            permanent_hashes[entry as usize] =
+                permanent_hashes[entry as usize].wrapping_add(digest_term);
+            match stored.fate() {
+                Fate::Stays => permanent_count += 1,
                 Fate::Ends(_) => {
-                    ends += 1;
-                    leases = leases.wrapping_add(sum);
+                    expiring_count += 1;
+                    lease_hash = lease_hash.wrapping_add(block_term);
                 }
-                Fate::Ended(_) => ended += 1,
+                Fate::Ended(_) => tombstone_count += 1,
             }
-            let block = sums.entry((entry, block_of(held.seq()))).or_insert(0_u64);
-            *block = block.wrapping_add(sum);
-            if let Some(signer) = signer_of(held.proof()) {
+            let block_hash = block_hashes
+                .entry((entry, block_of(stored.seq())))
+                .or_insert(0_u64);
+            *block_hash = block_hash.wrapping_add(block_term);
+            if let Some(signer) = signer_of(stored.proof()) {
                 *signers.entry((entry, signer)).or_insert(0_u32) += 1;
             }
         }
@@ -44,34 +47,37 @@ impl RecordTable {
         });
         let digest = ranges.fold(digest, u64::wrapping_add);
         assert_eq!(
-            (digest, stay + ends),
+            (digest, permanent_count + expiring_count),
             (self.digest, self.live),
             "the hash of all, and how many live"
         );
         assert_eq!(
             self.bytes,
             self.from(0)
-                .map(|(_, held)| held.key().len() + held.value().len())
+                .map(|(_, stored)| stored.key().len() + stored.value().len())
                 .sum::<usize>()
         );
-        assert_eq!(leases, self.leases, "the hash of those that expire");
+        assert_eq!(lease_hash, self.leases, "the hash of those that expire");
         // Each record was found in each index, so with as many entries as records there is nothing
         // else in it.
-        let all = stay + ends + ended;
+        let total = permanent_count + expiring_count + tombstone_count;
         let dots = self.entries.iter().map(|entry| entry.dots.len()).sum();
-        let kept = [
+        let index_lens = [
             self.index.len(),
             dots,
             self.expiries.len(),
             self.tombstones.len(),
         ];
         assert_eq!(
-            kept,
-            [all, all, ends, ended],
+            index_lens,
+            [total, total, expiring_count, tombstone_count],
             "an index has more than the records"
         );
         assert!(
-            self.entries.iter().map(|entry| entry.stays).eq(stays),
+            self.entries
+                .iter()
+                .map(|entry| entry.stays)
+                .eq(permanent_hashes),
             "the hash of an entry is not that of its records"
         );
         let entries = || (0_u32..).zip(&self.entries);
@@ -81,7 +87,7 @@ impl RecordTable {
                 .map(move |(block, sum)| ((entry, block), sum))
         });
         assert!(
-            kept.eq(sums),
+            kept.eq(block_hashes),
             "the hash of a block is not that of its records"
         );
         let kept = entries().flat_map(|(entry, of)| {
@@ -96,28 +102,28 @@ impl RecordTable {
     }
 
     /// Checks that every index finds the record.
-    fn check_places(&self, number: u32, held: RecordRef<'_>) {
-        let key = held.key();
-        let seq = held.seq();
+    fn check_places(&self, slot: u32, stored: RecordRef<'_>) {
+        let key = stored.key();
+        let seq = stored.seq();
         assert_eq!(
-            self.find(key, held.source()),
-            Some(number),
+            self.find(key, stored.source()),
+            Some(slot),
             "two records under one key, or none: {key}"
         );
         assert!(
-            held.entry.dots.range(seq, seq).any(|(_, of)| of == number),
+            stored.entry.dots.range(seq, seq).any(|(_, of)| of == slot),
             "a record without its dot: {key}"
         );
         assert!(
-            held.entry.known.contains(seq),
+            stored.entry.known.contains(seq),
             "a record outside the vector: {key}"
         );
-        let ends = match held.fate() {
+        let has_deadline = match stored.fate() {
             Fate::Stays => true,
-            Fate::Ends(at) => self.expiries.contains(&(at, number)),
-            Fate::Ended(at) => self.tombstones.contains(&(at, number)),
+            Fate::Ends(deadline) => self.expiries.contains(&(deadline, slot)),
+            Fate::Ended(deadline) => self.tombstones.contains(&(deadline, slot)),
         };
-        assert!(ends, "a record that would never end: {key}");
+        assert!(has_deadline, "a record that would never end: {key}");
     }
 }
 
@@ -134,9 +140,13 @@ mod tests {
 
     fn table() -> RecordTable {
         let mut table = RecordTable::new(false, (1, 2), (3, 4));
-        let end = Time::from_micros(5);
-        for (seq, fate) in (1..).zip([Fate::Stays, Fate::Stays, Fate::Ends(end), Fate::Ended(end)])
-        {
+        let deadline = Time::from_micros(5);
+        for (seq, fate) in (1..).zip([
+            Fate::Stays,
+            Fate::Stays,
+            Fate::Ends(deadline),
+            Fate::Ended(deadline),
+        ]) {
             let (key, source) = (format!("k{seq}"), id("x"));
             let record = Incoming {
                 key: &key,
@@ -155,7 +165,7 @@ mod tests {
                 },
                 proof: b"",
             };
-            table.learn(&source, 1, |known| known.add(seq, seq, usize::MAX));
+            table.learn(&source, 1, |inserter| inserter.add(seq, seq, usize::MAX));
             table.place(table.key_hash(&key, &source), &record, false);
         }
         table.check();
@@ -165,7 +175,7 @@ mod tests {
     #[test]
     fn every_corrupt_index_is_detected() {
         type Fault = fn(&mut RecordTable);
-        let faults: [(&str, Fault); 13] = [
+        let corruptions: [(&str, Fault); 13] = [
             ("digest", |table| table.digest += 1),
             ("live", |table| table.live += 1),
             ("index lacks one", |table| table.index = Index::default()),
@@ -191,9 +201,9 @@ mod tests {
             ("what stays", |table| table.entries[0].stays += 1),
             ("signers", |table| _ = table.entries[0].signers.insert(7, 1)),
         ];
-        for (name, fault) in faults {
+        for (name, corrupt) in corruptions {
             let mut table = table();
-            fault(&mut table);
+            corrupt(&mut table);
             assert!(catch_unwind(|| table.check()).is_err(), "{name}");
         }
     }

@@ -16,8 +16,8 @@ pub(in super::super) struct EntrySummary<'a> {
 impl RecordTable {
     /// All entries, by source and then epoch.
     pub(in super::super) fn summaries(&self) -> impl DoubleEndedIterator<Item = EntrySummary<'_>> {
-        self.numbers.values().map(|number| {
-            let entry = &self.entries[*number as usize];
+        self.numbers.values().map(|index| {
+            let entry = &self.entries[*index as usize];
             EntrySummary {
                 source: &entry.source,
                 epoch: entry.epoch,
@@ -39,8 +39,8 @@ impl RecordTable {
         wall_ms: u64,
         has_ended: impl Fn(&NodeId, u64) -> bool,
     ) {
-        for number in self.numbers.values() {
-            let entry = &mut self.entries[*number as usize];
+        for index in self.numbers.values() {
+            let entry = &mut self.entries[*index as usize];
             let is_spent = entry.dots.len() == 0 && has_ended(&entry.source, entry.epoch);
             // A later date came from a wrong clock.
             entry.spent_ms =
@@ -67,8 +67,8 @@ impl RecordTable {
     ) -> Vec<(String, OwnedRecord)> {
         let (dropped, _) = self.drop_page_of((source, epoch), (0, u64::MAX), true, usize::MAX);
         self.unlearn(source, epoch);
-        if let Some(number) = self.numbers.remove(&(source.clone(), epoch)) {
-            self.unused.push(number);
+        if let Some(index) = self.numbers.remove(&(source.clone(), epoch)) {
+            self.unused.push(index);
         }
         self.latest = u32::MAX;
         dropped

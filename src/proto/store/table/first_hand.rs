@@ -24,20 +24,20 @@ impl RecordTable {
     /// Adds a stored record to the digest, or removes it. A record that expires has the same term
     /// before and after.
     #[cold]
-    pub(super) fn toggle_held(&mut self, number: u32) {
-        let Some(held) = self.at_number(number) else {
+    pub(super) fn toggle_held(&mut self, slot: u32) {
+        let Some(stored) = self.at_number(slot) else {
             return;
         };
-        let term = if held.fate() == Fate::Stays {
-            held.hash()
+        let term = if stored.fate() == Fate::Stays {
+            stored.hash()
         } else {
-            let mut hasher = held.entry.hasher;
+            let mut hasher = stored.entry.hasher;
             hasher.write(
-                [held.seq(), held.version()]
+                [stored.seq(), stored.version()]
                     .map(u64::to_le_bytes)
                     .as_flattened(),
             );
-            hasher.hash(held.key_bytes())
+            hasher.hash(stored.key_bytes())
         };
         self.held_digest = self.held_digest.map(|digest| digest ^ term);
     }

@@ -117,10 +117,14 @@ impl<'a> RecordRef<'a> {
     }
 
     /// Whether a peer has the same hash for this record's block.
-    pub(in super::super) fn is_in_step(self, theirs: &BlockSums) -> bool {
+    pub(in super::super) fn is_in_step(self, peer_hashes: &BlockSums) -> bool {
         let block = block_of(self.seq());
         let of = (self.source().clone(), self.epoch());
-        theirs.get(&of).and_then(|sums| sums.get(&block)).copied() == self.entry.dots.sum(block)
+        peer_hashes
+            .get(&of)
+            .and_then(|sums| sums.get(&block))
+            .copied()
+            == self.entry.dots.sum(block)
     }
 
     /// The approximate wire size.

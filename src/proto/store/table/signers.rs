@@ -12,12 +12,12 @@ impl RecordTable {
         dot: (&NodeId, u64, u64),
         proof: &[u8],
     ) {
-        let Some(number) = self.find_dot(key, dot) else {
+        let Some(slot) = self.find_dot(key, dot) else {
             return;
         };
-        if let Some(record) = self.at_number(number).map(RecordRef::to_record) {
+        if let Some(record) = self.at_number(slot).map(RecordRef::to_record) {
             self.rewrite(
-                number,
+                slot,
                 &Incoming {
                     proof,
                     ..record.under(key)

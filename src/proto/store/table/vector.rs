@@ -15,7 +15,7 @@ impl RecordTable {
         let entries = self
             .numbers
             .values()
-            .map(|number| &self.entries[*number as usize]);
+            .map(|index| &self.entries[*index as usize]);
         entries
             .filter(|entry| !entry.known.is_empty())
             .map(|entry| (&entry.source, entry.epoch, &entry.known))
@@ -36,29 +36,29 @@ impl RecordTable {
         &mut self,
         source: &NodeId,
         epoch: u64,
-        others: usize,
-        most: usize,
+        shared_entries: usize,
+        max_entries: usize,
     ) {
         let entries = self
             .numbers
             .range((source.clone(), 0)..=(source.clone(), u64::MAX));
         if entries
-            .filter(|(_, number)| **number as usize >= others)
+            .filter(|(_, index)| **index as usize >= shared_entries)
             .count()
-            < most
+            < max_entries
         {
             self.entry_number(source, epoch);
         }
     }
 
     pub(super) fn entry(&self, source: &NodeId, epoch: u64) -> Option<&SourceEpoch> {
-        let number = self.numbers.get(&(source.clone(), epoch))?;
-        self.entries.get(*number as usize)
+        let index = self.numbers.get(&(source.clone(), epoch))?;
+        self.entries.get(*index as usize)
     }
 
     pub(super) fn entry_mut(&mut self, source: &NodeId, epoch: u64) -> Option<&mut SourceEpoch> {
-        let number = self.numbers.get(&(source.clone(), epoch))?;
-        self.entries.get_mut(*number as usize)
+        let index = self.numbers.get(&(source.clone(), epoch))?;
+        self.entries.get_mut(*index as usize)
     }
 
     /// A source's entries, from `epoch` on.
@@ -70,7 +70,7 @@ impl RecordTable {
         let numbers = self
             .numbers
             .range((source.clone(), epoch)..=(source.clone(), u64::MAX));
-        numbers.map(|(_, number)| &self.entries[*number as usize])
+        numbers.map(|(_, index)| &self.entries[*index as usize])
     }
 
     #[inline]
@@ -87,8 +87,8 @@ impl RecordTable {
     fn find_or_add_entry(&mut self, source: &NodeId, epoch: u64) -> u32 {
         let end = u32::try_from(self.entries.len()).expect("vector entries are bounded");
         let next = self.unused.last().copied().unwrap_or(end);
-        let number = *self.numbers.entry((source.clone(), epoch)).or_insert(next);
-        if number == next {
+        let index = *self.numbers.entry((source.clone(), epoch)).or_insert(next);
+        if index == next {
             let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
             // Pad to whole words, so that hashing a record needs no unaligned shifts.
             let mut name = source.as_str().as_bytes().to_vec();
@@ -112,8 +112,8 @@ impl RecordTable {
                 None => self.entries.push(entry),
             }
         }
-        self.latest = number;
-        number
+        self.latest = index;
+        index
     }
 
     pub(in super::super) fn ranges(&self, source: &NodeId, epoch: u64) -> Option<&Ranges> {
@@ -161,10 +161,10 @@ impl RecordTable {
         &mut self,
         source: &NodeId,
         epoch: u64,
-        learn: impl FnOnce(&mut Learner<'_>) -> R,
+        insert: impl FnOnce(&mut Learner<'_>) -> R,
     ) -> R {
-        let number = self.entry_number(source, epoch) as usize;
-        let SourceEpoch { known, dots, .. } = &mut self.entries[number];
+        let index = self.entry_number(source, epoch) as usize;
+        let SourceEpoch { known, dots, .. } = &mut self.entries[index];
         self.named.take();
         let key = (self.hash_key, source, epoch);
         let digest = &mut self.digest;
@@ -175,14 +175,14 @@ impl RecordTable {
             digest,
             last: None,
         };
-        let learnt = learn(&mut learner);
+        let learnt = insert(&mut learner);
         learner.count_last();
         learnt
     }
 
     pub(super) fn unlearn(&mut self, source: &NodeId, epoch: u64) {
-        let number = self.entry_number(source, epoch) as usize;
-        let entry = &mut self.entries[number];
+        let index = self.entry_number(source, epoch) as usize;
+        let entry = &mut self.entries[index];
         entry.floor = 0;
         for range in std::mem::take(&mut entry.known).iter() {
             self.named.take();
@@ -216,7 +216,7 @@ impl Learner<'_> {
 
     /// Adds `lo..=hi` unless that would exceed `most` ranges. Returns whether it did.
     #[inline]
-    pub(in super::super) fn add(&mut self, lo: u64, hi: u64, most: usize) -> bool {
+    pub(in super::super) fn add(&mut self, lo: u64, hi: u64, max_ranges: usize) -> bool {
         if let Some((_, end)) = &mut self.last
             && lo.checked_sub(1) == Some(*end)
             && self.known.lengthen(*end, hi)
@@ -224,24 +224,24 @@ impl Learner<'_> {
             *end = hi;
             return true;
         }
-        self.add_apart(lo, hi, most)
+        self.add_apart(lo, hi, max_ranges)
     }
 
     /// Adds a range that does not continue the latest one.
-    fn add_apart(&mut self, lo: u64, hi: u64, most: usize) -> bool {
+    fn add_apart(&mut self, lo: u64, hi: u64, max_ranges: usize) -> bool {
         let touching = self.known.touching(lo, hi);
-        if self.known.len() + 1 - touching.len() > most {
+        if self.known.len() + 1 - touching.len() > max_ranges {
             return false;
         }
-        let mut gone = 0_u64;
+        let mut replaced_hash = 0_u64;
         for range in touching {
             if self.last == Some(*range) {
                 self.last = None; // it was never counted
             } else {
-                gone = gone.wrapping_add(range_hash(self.key, *range));
+                replaced_hash = replaced_hash.wrapping_add(range_hash(self.key, *range));
             }
         }
-        *self.digest = self.digest.wrapping_sub(gone);
+        *self.digest = self.digest.wrapping_sub(replaced_hash);
         self.count_last();
         self.last = Some(self.known.insert_range(lo, hi));
         true

@@ -132,31 +132,34 @@ impl World {
         let dots = dots_of(&self.stores[node]);
         self.written
             .iter()
-            .filter(|written| dots.contains(&written.dot))
+            .filter(|record| dots.contains(&record.dot))
             .collect()
     }
 
     /// The record that a node's write under the key must beat.
-    fn held(&self, node: usize, of: &StateType, key: &str) -> Option<&ModelRecord> {
-        let owner = of.is_per_node().then(|| NAMES[node].to_owned());
-        let place = (name_of(of), key.to_owned(), owner);
+    fn held(&self, node: usize, state_type: &StateType, key: &str) -> Option<&ModelRecord> {
+        let owner = state_type.is_per_node().then(|| NAMES[node].to_owned());
+        let conflict_key = (name_of(state_type), key.to_owned(), owner);
         winners(self.known(node))
             .into_iter()
-            .find(|written| written.place() == place)
+            .find(|record| record.place() == conflict_key)
     }
 
     fn note(
         &mut self,
         node: usize,
-        of: &StateType,
+        state_type: &StateType,
         key: &str,
         (version, deleted, value): (u64, bool, Bytes),
         expires: Option<u64>,
     ) {
         let epoch = self.stores[node].config.epoch;
-        let count = self.counts.entry((name_of(of), node, epoch)).or_insert(0);
+        let count = self
+            .counts
+            .entry((name_of(state_type), node, epoch))
+            .or_insert(0);
         *count += 1;
-        let dot = (name_of(of), NAMES[node].to_owned(), epoch, *count);
+        let dot = (name_of(state_type), NAMES[node].to_owned(), epoch, *count);
         let value = if deleted { Bytes::new() } else { value };
         self.written.push(ModelRecord {
             dot,
@@ -169,10 +172,10 @@ impl World {
     }
 
     fn arrive(&mut self, batch: &RecordBatch, to: usize) {
-        let own = batch.source.as_str() == NAMES[to];
+        let is_own = batch.source.as_str() == NAMES[to];
         let outcome = self.stores[to].merge(batch, at(self.ms), &mut Vec::new());
         assert!(
-            outcome.refused.is_empty() && !outcome.forged && !(own && outcome.new_dots),
+            outcome.refused.is_empty() && !outcome.forged && !(is_own && outcome.new_dots),
             "{outcome:?}"
         );
     }
@@ -181,13 +184,13 @@ impl World {
         let Exchange {
             from,
             to,
-            of,
-            theirs,
+            of: state_type,
+            theirs: peer_vector,
         } = &mut self.exchanges[exchange];
-        let (from, to, of) = (*from, *to, of.clone());
-        let (batches, more) = self.stores[from].delta(&of, theirs, 40, at(self.ms));
+        let (from, to, state_type) = (*from, *to, state_type.clone());
+        let (batches, more) = self.stores[from].delta(&state_type, peer_vector, 40, at(self.ms));
         for batch in &batches {
-            let known = theirs
+            let known = peer_vector
                 .entry((batch.source.clone(), batch.epoch))
                 .or_default();
             batch
@@ -200,20 +203,20 @@ impl World {
             self.sent.push(batch);
         }
         if !more {
-            let claims = self.stores[from].vector(&of);
-            let forged = self.stores[to].cover(&of, &claims, at(self.ms));
+            let claims = self.stores[from].vector(&state_type);
+            let forged = self.stores[to].cover(&state_type, &claims, at(self.ms));
             assert_eq!(forged, None);
             self.exchanges.swap_remove(exchange);
         }
     }
 
-    fn begin(&mut self, from: usize, to: usize, of: StateType) {
-        let theirs = self.stores[to].vector(&of);
+    fn begin(&mut self, from: usize, to: usize, state_type: StateType) {
+        let peer_vector = self.stores[to].vector(&state_type);
         self.exchanges.push(Exchange {
             from,
             to,
-            of,
-            theirs,
+            of: state_type,
+            theirs: peer_vector,
         });
     }
 
@@ -222,8 +225,8 @@ impl World {
         self.exchanges.clear();
         for _ in 0..2 {
             for (from, to) in [(0, 1), (1, 0), (1, 2), (2, 1), (0, 2), (2, 0)] {
-                for of in [shared(), owned()] {
-                    self.begin(from, to, of);
+                for state_type in [shared(), owned()] {
+                    self.begin(from, to, state_type);
                     while !self.exchanges.is_empty() {
                         self.go(0);
                     }
@@ -245,7 +248,7 @@ impl World {
     #[expect(clippy::too_many_lines, reason = "one arm for each step")]
     fn step(&mut self, step: &Step) {
         let now = self.now();
-        let of = |per_node| if per_node { owned() } else { shared() };
+        let state_type = |per_node| if per_node { owned() } else { shared() };
         match *step {
             Step::Put {
                 node,
@@ -253,18 +256,31 @@ impl World {
                 key,
                 ttl_ms,
             } => {
-                let (of, key, value) = (of(per_node), key.to_string(), value(u64::from(key)));
+                let (state_type, key, value) =
+                    (state_type(per_node), key.to_string(), value(u64::from(key)));
                 let ttl = ttl_ms.map(Duration::from_millis);
                 let options = Options { ttl, urgent: false };
-                let state =
-                    self.stores[node].put(&of, &key, value.clone(), options, now, &mut Vec::new());
-                let latest = self.known(node).iter().map(|written| written.version).max();
+                let state = self.stores[node].put(
+                    &state_type,
+                    &key,
+                    value.clone(),
+                    options,
+                    now,
+                    &mut Vec::new(),
+                );
+                let latest = self.known(node).iter().map(|record| record.version).max();
                 assert!(
                     latest.is_none_or(|latest| state.version > latest),
                     "it must win over all it has seen"
                 );
                 let expires = ttl_ms.map(|ttl| self.ms + ttl);
-                self.note(node, &of, &key, (state.version, false, value), expires);
+                self.note(
+                    node,
+                    &state_type,
+                    &key,
+                    (state.version, false, value),
+                    expires,
+                );
             }
             Step::PutAs {
                 node,
@@ -274,14 +290,20 @@ impl World {
                 number,
                 deleted,
             } => {
-                let (of, key, value) = (of(per_node), key.to_string(), value(number));
+                let (state_type, key, value) =
+                    (state_type(per_node), key.to_string(), value(number));
                 let encoded = if deleted {
                     Value::NIL
                 } else {
                     Value::from_checked(value.clone())
                 };
-                let mut state =
-                    SyncableState::new(of.clone(), key.clone(), encoded, version, id(NAMES[node]));
+                let mut state = SyncableState::new(
+                    state_type.clone(),
+                    key.clone(),
+                    encoded,
+                    version,
+                    id(NAMES[node]),
+                );
                 state.deleted = deleted;
                 let said = (
                     version,
@@ -291,7 +313,7 @@ impl World {
                 );
                 // An expiring record is not replaced at an equal version: nodes where it has
                 // expired would disagree.
-                let wins = self.held(node, &of, &key).is_none_or(|held| {
+                let wins = self.held(node, &state_type, &key).is_none_or(|held| {
                     let held_said = (
                         held.version,
                         held.dot.1.clone(),
@@ -307,7 +329,7 @@ impl World {
                 });
                 assert_eq!(self.stores[node].put_as(state, now, &mut Vec::new()), wins);
                 if wins {
-                    self.note(node, &of, &key, (version, deleted, value), None);
+                    self.note(node, &state_type, &key, (version, deleted, value), None);
                 }
             }
             Step::Remove {
@@ -315,33 +337,33 @@ impl World {
                 per_node,
                 key,
             } => {
-                let (of, key) = (of(per_node), key.to_string());
+                let (state_type, key) = (state_type(per_node), key.to_string());
                 let live = self
-                    .held(node, &of, &key)
+                    .held(node, &state_type, &key)
                     .is_some_and(|held| held.is_live(self.ms));
-                let removed = self.stores[node].remove(&of, &key, now, &mut Vec::new());
+                let removed = self.stores[node].remove(&state_type, &key, now, &mut Vec::new());
                 assert_eq!(removed.is_some(), live);
                 if live {
                     let version = self.stores[node].clock();
-                    self.note(node, &of, &key, (version, true, Bytes::new()), None);
+                    self.note(node, &state_type, &key, (version, true, Bytes::new()), None);
                 }
             }
             Step::NewEpoch { node } => {
                 let old = self.stores[node].config.epoch;
                 let mut own: Vec<ModelRecord> =
                     winners(self.known(node)).into_iter().cloned().collect();
-                own.retain(|written| written.dot.1 == NAMES[node] && written.dot.2 == old);
-                own.sort_by_key(|written| written.dot.clone());
+                own.retain(|record| record.dot.1 == NAMES[node] && record.dot.2 == old);
+                own.sort_by_key(|record| record.dot.clone());
                 self.stores[node].new_epoch(old + 1, now);
                 for w in own {
-                    let of = if w.dot.0 == "owned" {
+                    let state_type = if w.dot.0 == "owned" {
                         owned()
                     } else {
                         shared()
                     };
                     self.note(
                         node,
-                        &of,
+                        &state_type,
                         &w.key,
                         (w.version, w.deleted, w.value),
                         w.expires,
@@ -364,7 +386,9 @@ impl World {
                     self.arrive(&batch, to);
                 }
             }
-            Step::Begin { from, to, per_node } if from != to => self.begin(from, to, of(per_node)),
+            Step::Begin { from, to, per_node } if from != to => {
+                self.begin(from, to, state_type(per_node))
+            }
             Step::Begin { .. } => {}
             Step::Go { exchange } => {
                 if !self.exchanges.is_empty() {
@@ -382,11 +406,11 @@ impl World {
                 // Only the dots remain of a key whose winner was collected.
                 let gone: BTreeSet<_> = winners(&self.written)
                     .into_iter()
-                    .filter(|written| !written.is_live(self.ms))
+                    .filter(|record| !record.is_live(self.ms))
                     .map(ModelRecord::place)
                     .collect();
                 self.written
-                    .retain(|written| !gone.contains(&written.place()));
+                    .retain(|record| !gone.contains(&record.place()));
             }
         }
     }
@@ -460,11 +484,11 @@ mod slow {
             for (node, store) in world.stores.iter().enumerate() {
                 prop_assert_eq!(view_of(store), view(&world.written, world.ms));
                 for ((name, source, epoch), count) in &world.counts {
-                    let of = if *name == "owned" { owned() } else { shared() };
-                    prop_assert_eq!(store.ranges(&of, &id(NAMES[*source]), *epoch).to_wire(), [(1, *count)]);
+                    let state_type = if *name == "owned" { owned() } else { shared() };
+                    prop_assert_eq!(store.ranges(&state_type, &id(NAMES[*source]), *epoch).to_wire(), [(1, *count)]);
                 }
-                for of in [shared(), owned()] {
-                    prop_assert_eq!(store.digest(&of), world.stores[0].digest(&of), "{}", NAMES[node]);
+                for state_type in [shared(), owned()] {
+                    prop_assert_eq!(store.digest(&state_type), world.stores[0].digest(&state_type), "{}", NAMES[node]);
                 }
             }
         });

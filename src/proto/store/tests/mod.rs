@@ -49,9 +49,9 @@ fn value(number: u64) -> Bytes {
     Value::encode(&number).unwrap().into_bytes()
 }
 
-fn put(store: &mut Store, of: &StateType, key: &str, number: u64) -> SyncableState {
+fn put(store: &mut Store, state_type: &StateType, key: &str, number: u64) -> SyncableState {
     store.put(
-        of,
+        state_type,
         key,
         value(number),
         Options::default(),
@@ -73,9 +73,9 @@ fn merge(store: &mut Store, batch: &RecordBatch) -> BatchOutcome {
     outcome
 }
 
-fn number(store: &Store, of: &StateType, key: &str) -> Option<u64> {
+fn number(store: &Store, state_type: &StateType, key: &str) -> Option<u64> {
     store
-        .held(of, key)
+        .held(state_type, key)
         .map(|(.., state)| state.value.decode().unwrap())
 }
 
@@ -85,13 +85,13 @@ fn routes() -> StateType {
 
 /// One round from `from` to `to`, as a push-pull does it.
 fn sync(from: &Store, to: &mut Store) {
-    for of in from.types() {
-        let mut theirs = to.vector(&of);
+    for state_type in from.types() {
+        let mut peer_vector = to.vector(&state_type);
         loop {
-            let (batches, more) = from.delta(&of, &theirs, 40, at(0));
+            let (batches, has_more) = from.delta(&state_type, &peer_vector, 40, at(0));
             for batch in &batches {
                 merge(to, batch);
-                let known = theirs
+                let known = peer_vector
                     .entry((batch.source.clone(), batch.epoch))
                     .or_default();
                 batch
@@ -99,11 +99,14 @@ fn sync(from: &Store, to: &mut Store) {
                     .iter()
                     .for_each(|record| _ = known.insert(record.seq));
             }
-            if !more {
+            if !has_more {
                 break;
             }
         }
-        assert_eq!(to.cover(&of, &from.vector(&of), at(0)), None);
+        assert_eq!(
+            to.cover(&state_type, &from.vector(&state_type), at(0)),
+            None
+        );
     }
 }
 
@@ -202,13 +205,13 @@ fn of_a_per_node_type_each_source_has_its_own_register() {
 fn an_invalid_record_is_refused_and_its_dot_stays_unknown() {
     let mut a = store("a");
     put(&mut a, &routes(), "x", 1);
-    let good = take(&mut a);
+    let valid = take(&mut a);
     let spoilt = |spoil: fn(&mut RecordBatch)| {
-        let mut batch = good.clone();
+        let mut batch = valid.clone();
         spoil(&mut batch);
         batch
     };
-    for (what, bad) in [
+    for (label, invalid) in [
         (
             "a key that is empty",
             spoilt(|batch| batch.records[0].key = "".into()),
@@ -248,13 +251,13 @@ fn an_invalid_record_is_refused_and_its_dot_stays_unknown() {
         ),
     ] {
         let mut b = store("b");
-        let outcome = merge(&mut b, &bad);
-        assert_eq!((outcome.refused.len(), outcome.accepted), (1, 0), "{what}");
+        let outcome = merge(&mut b, &invalid);
+        assert_eq!((outcome.refused.len(), outcome.accepted), (1, 0), "{label}");
         assert!(
-            !b.holds(&routes(), &id("a"), EPOCH, bad.records[0].seq),
-            "{what}"
+            !b.holds(&routes(), &id("a"), EPOCH, invalid.records[0].seq),
+            "{label}"
         );
-        assert_eq!(merge(&mut b, &good).accepted, 1, "{what}");
+        assert_eq!(merge(&mut b, &valid).accepted, 1, "{label}");
     }
 }
 
@@ -352,24 +355,24 @@ fn a_value_republished_in_a_new_epoch_causes_no_effect() {
 fn a_refused_record_creates_no_type() {
     let (mut a, mut b) = (store("a"), store("b"));
     put(&mut a, &routes(), "x", 1);
-    let good = take(&mut a);
-    let mut bad = good.clone();
-    bad.records[0].seq = 0;
+    let valid = take(&mut a);
+    let mut invalid = valid.clone();
+    invalid.records[0].seq = 0;
     for number in 0..300 {
-        bad.state_type.name = format!("t{number}");
-        assert_eq!(merge(&mut b, &bad).refused, [0]);
+        invalid.state_type.name = format!("t{number}");
+        assert_eq!(merge(&mut b, &invalid).refused, [0]);
     }
     assert_eq!(b.types(), []);
-    assert_eq!(merge(&mut b, &good).accepted, 1);
+    assert_eq!(merge(&mut b, &valid).accepted, 1);
 }
 
 #[test]
 fn a_reply_cut_for_its_length_says_that_there_is_more() {
     let mut a = store("a");
     (0..5).for_each(|key| _ = put(&mut a, &routes(), &key.to_string(), key));
-    let wanted = Ranges::from_wire(&[(1, 5)]).unwrap();
-    let (batch, gone) = a.records_at(&routes(), &id("a"), EPOCH, &wanted, 1, at(0));
-    assert_eq!((batch.unwrap().records.len(), gone), (1, true));
+    let requested = Ranges::from_wire(&[(1, 5)]).unwrap();
+    let (batch, has_omitted) = a.records_at(&routes(), &id("a"), EPOCH, &requested, 1, at(0));
+    assert_eq!((batch.unwrap().records.len(), has_omitted), (1, true));
 }
 
 #[test]
@@ -408,15 +411,15 @@ fn a_record_expires_everywhere_without_messages_and_never_returns() {
         assert!(effects.is_empty());
         store.expire(at(5_000), &mut effects);
         let [
-            Effect::Apply(gone),
+            Effect::Apply(delivery),
             Effect::Change(StateChange::Expired { old }),
         ] = &effects[..]
         else {
             panic!("{effects:?}");
         };
-        let gone: Vec<_> = gone.records().collect();
+        let delivery: Vec<_> = delivery.records().collect();
         assert_eq!(
-            gone,
+            delivery,
             [SyncableState {
                 value: Value::NIL,
                 deleted: true,
@@ -432,13 +435,13 @@ fn a_record_expires_everywhere_without_messages_and_never_returns() {
 
 #[test]
 fn an_expired_record_does_not_return_under_a_new_dot() {
-    for of in [StateType::HEALTH, routes()] {
+    for state_type in [StateType::HEALTH, routes()] {
         let (mut a, mut b) = (store("a"), store("b"));
         let lease = Options {
             ttl: Some(Duration::from_secs(5)),
             urgent: false,
         };
-        a.put(&of, "x", value(1), lease, at(0), &mut Vec::new());
+        a.put(&state_type, "x", value(1), lease, at(0), &mut Vec::new());
         b.merge(&take(&mut a), at(0), &mut Vec::new());
         b.expire(at(5_000), &mut Vec::new());
         // The writer's clock is slower, so its copy is still live.
@@ -450,14 +453,14 @@ fn an_expired_record_does_not_return_under_a_new_dot() {
         a.expire(at(5_000), &mut Vec::new());
         b.check();
         sync(&a, &mut b);
-        assert_eq!(a.digest(&of), b.digest(&of));
+        assert_eq!(a.digest(&state_type), b.digest(&state_type));
         // Only a liar sends the same write with a long time to live. All nodes must treat it as new
         // to converge; for a shared type the tombstone still wins.
-        let mut again = batch;
-        again.records[0].seq += 1;
-        again.records[0].ttl_ms = Some(u64::MAX);
-        b.merge(&again, at(5_000), &mut Vec::new());
-        assert_eq!(b.len(), u64::from(of.is_per_node()));
+        let mut long_lived = batch;
+        long_lived.records[0].seq += 1;
+        long_lived.records[0].ttl_ms = Some(u64::MAX);
+        b.merge(&long_lived, at(5_000), &mut Vec::new());
+        assert_eq!(b.len(), u64::from(state_type.is_per_node()));
     }
 }
 
@@ -502,7 +505,7 @@ fn pages_list_each_lasting_record_once_despite_concurrent_writes() {
 fn a_tombstone_is_forgotten_after_its_time_and_its_dot_is_not() {
     let (mut a, mut b) = (store("a"), store("b"));
     put(&mut a, &routes(), "x", 1);
-    let old = take(&mut a);
+    let old_batch = take(&mut a);
     a.remove(&routes(), "x", at(0), &mut Vec::new());
     merge(&mut b, &take(&mut a));
     assert_eq!(b.collect(at(59_999)), 0);
@@ -510,7 +513,7 @@ fn a_tombstone_is_forgotten_after_its_time_and_its_dot_is_not() {
     b.check();
     sync(&a, &mut b);
     // The old record is covered by what `b` knows.
-    assert_eq!(merge(&mut b, &old).accepted, 0);
+    assert_eq!(merge(&mut b, &old_batch).accepted, 0);
     assert_eq!(b.len(), 0);
 }
 
@@ -648,11 +651,11 @@ fn of_an_earlier_life(minutes: u64, version: u64, number: u64) -> RecordBatch {
 
 #[test]
 fn the_last_write_wins_after_a_restart_although_earlier_versions_ran_ahead() {
-    let ahead = lamport::least(WALL_MS + 5_000);
+    let ahead_version = lamport::least(WALL_MS + 5_000);
     let (mut a, mut b) = (store("a"), store("b"));
-    merge(&mut b, &of_an_earlier_life(2, ahead, 1));
+    merge(&mut b, &of_an_earlier_life(2, ahead_version, 1));
     put(&mut a, &routes(), "x", 2);
-    let outcome = merge(&mut a, &of_an_earlier_life(2, ahead, 1));
+    let outcome = merge(&mut a, &of_an_earlier_life(2, ahead_version, 1));
     assert!(outcome.rewritten && a.has_unspread());
     merge(&mut b, &take(&mut a));
     assert_eq!(
@@ -661,7 +664,7 @@ fn the_last_write_wins_after_a_restart_although_earlier_versions_ran_ahead() {
     );
     // A removal survives too.
     a.remove(&routes(), "x", at(0), &mut Vec::new()).unwrap();
-    assert!(merge(&mut a, &of_an_earlier_life(1, ahead + 100, 1)).rewritten);
+    assert!(merge(&mut a, &of_an_earlier_life(1, ahead_version + 100, 1)).rewritten);
     merge(&mut b, &take(&mut a));
     assert_eq!(
         [&a, &b].map(|store| number(store, &routes(), "x")),
@@ -738,7 +741,7 @@ fn run(stores: &mut [Store], steps: Vec<Step>) {
                 per_node,
                 version,
             } => {
-                let of = if per_node {
+                let state_type = if per_node {
                     StateType::per_node("own")
                 } else {
                     routes()
@@ -746,7 +749,7 @@ fn run(stores: &mut [Store], steps: Vec<Step>) {
                 let source = id(["a", "b", "c", "d"][node]);
                 // Versions collide on purpose.
                 let value = Value::encode(&(version % 3)).unwrap();
-                let state = SyncableState::new(of, key.to_string(), value, version, source);
+                let state = SyncableState::new(state_type, key.to_string(), value, version, source);
                 stores[node].put_as(state, at(0), &mut Vec::new());
             }
             Step::Remove { node, key } => {
@@ -772,9 +775,9 @@ fn run(stores: &mut [Store], steps: Vec<Step>) {
             }
             Step::CutSync { from, to } if from != to => {
                 // Records before the abort stay; the coverage never arrives.
-                for of in stores[from].types() {
-                    let theirs = stores[to].vector(&of);
-                    for batch in stores[from].delta(&of, &theirs, 40, at(0)).0 {
+                for state_type in stores[from].types() {
+                    let peer_vector = stores[to].vector(&state_type);
+                    for batch in stores[from].delta(&state_type, &peer_vector, 40, at(0)).0 {
                         merge(&mut stores[to], &batch);
                     }
                 }
@@ -807,17 +810,17 @@ fn deltas_converge_in_any_order_and_with_any_losses() {
         let mut stores: Vec<_> = ["a", "b", "c", "d"].into_iter().map(store).collect();
         run(&mut stores, steps);
         settle(&mut stores);
-        for of in [routes(), StateType::per_node("own")] {
+        for state_type in [routes(), StateType::per_node("own")] {
             let end: Vec<_> = stores
                 .iter()
                 .map(|store| {
                     store.check();
                     let mut live: Vec<_> = store
-                        .live(&of)
+                        .live(&state_type)
                         .map(|(state, epoch)| (state.key, state.source_node, state.version, state.value, epoch))
                         .collect();
                     live.sort();
-                    (store.digest(&of), store.vector(&of), live)
+                    (store.digest(&state_type), store.vector(&state_type), live)
                 })
                 .collect();
             for other in &end[1..] {
@@ -836,8 +839,8 @@ fn an_accepted_version_is_applied_once() {
         let mut applied = BTreeSet::new();
         for _ in 0..2 {
             for from in &stores {
-                for of in from.types() {
-                    for batch in from.delta(&of, &Vector::new(), usize::MAX, at(0)).0 {
+                for state_type in from.types() {
+                    for batch in from.delta(&state_type, &Vector::new(), usize::MAX, at(0)).0 {
                         let mut effects = Vec::new();
                         reader.merge(&batch, at(0), &mut effects);
                         for effect in effects {
@@ -866,20 +869,20 @@ mod slow {
             put(&mut other, &routes(), &number.to_string(), number);
             merge(&mut a, &take(&mut other));
         }
-        let (mut theirs, mut told) = (Vector::default(), 0);
+        let (mut peer_vector, mut told) = (Vector::default(), 0);
         loop {
-            let (batches, more) = a.delta(&routes(), &theirs, SLICE, at(0));
+            let (batches, has_more) = a.delta(&routes(), &peer_vector, SLICE, at(0));
             let size: usize = batches.iter().map(|batch| codec::encode(batch).len()).sum();
             // The last record may lie across the bound.
             assert!(size <= SLICE + 256, "{size} bytes");
             for batch in batches {
                 told += batch.records.len();
-                theirs
+                peer_vector
                     .entry((batch.source, batch.epoch))
                     .or_default()
                     .insert(batch.records[0].seq);
             }
-            if !more {
+            if !has_more {
                 break;
             }
         }
@@ -891,12 +894,12 @@ mod slow {
         let mut a = store("a");
         put(&mut a, &routes(), "x", 1);
         let mut batch = take(&mut a);
-        let one = batch.records[0].clone();
+        let template = batch.records[0].clone();
         batch.records = (1..=34_000)
             .map(|seq| WireRecord {
                 seq: seq * 2,
                 key: seq.to_string().into(),
-                ..one.clone()
+                ..template.clone()
             })
             .collect();
         let mut b = store("b");
@@ -927,8 +930,8 @@ mod slow {
             );
         }
         // Every other dot of the first writes has no record any more.
-        let (batches, more) = a.delta(&routes(), &Vector::new(), usize::MAX, at(0));
-        assert!(!more);
+        let (batches, has_more) = a.delta(&routes(), &Vector::new(), usize::MAX, at(0));
+        assert!(!has_more);
         for batch in &batches {
             for slice in batch.records.chunks(1_000) {
                 let slice = RecordBatch {

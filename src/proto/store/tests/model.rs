@@ -69,9 +69,9 @@ impl ModelRecord {
 
     /// Orders by version, source, deleted and value; a register by its dot.
     pub(super) fn rank(&self) -> impl Ord + use<> {
-        let (of, source, epoch, seq) = self.dot.clone();
-        let said = (self.version, source, self.deleted, self.value.clone());
-        ((of == "shared").then_some(said), epoch, seq)
+        let (state_type, source, epoch, seq) = self.dot.clone();
+        let content = (self.version, source, self.deleted, self.value.clone());
+        ((state_type == "shared").then_some(content), epoch, seq)
     }
 
     pub(super) fn is_live(&self, ms: u64) -> bool {
@@ -79,24 +79,26 @@ impl ModelRecord {
     }
 }
 
-pub(super) fn winners<'a>(all: impl IntoIterator<Item = &'a ModelRecord>) -> Vec<&'a ModelRecord> {
-    let mut best: BTreeMap<_, &ModelRecord> = BTreeMap::new();
-    for written in all {
-        let held = best.entry(written.place()).or_insert(written);
-        if written.rank() > held.rank() {
-            *held = written;
+pub(super) fn winners<'a>(
+    records: impl IntoIterator<Item = &'a ModelRecord>,
+) -> Vec<&'a ModelRecord> {
+    let mut winners: BTreeMap<_, &ModelRecord> = BTreeMap::new();
+    for record in records {
+        let winner = winners.entry(record.place()).or_insert(record);
+        if record.rank() > winner.rank() {
+            *winner = record;
         }
     }
-    best.into_values().collect()
+    winners.into_values().collect()
 }
 
 /// The live records as a reader sees them, without dots.
 pub(super) type ModelView = BTreeSet<(&'static str, String, String, u64, u64, Bytes)>;
 
-pub(super) fn view<'a>(all: impl IntoIterator<Item = &'a ModelRecord>, ms: u64) -> ModelView {
-    let live = winners(all)
+pub(super) fn view<'a>(records: impl IntoIterator<Item = &'a ModelRecord>, ms: u64) -> ModelView {
+    let live = winners(records)
         .into_iter()
-        .filter(|written| written.is_live(ms));
+        .filter(|record| record.is_live(ms));
     live.map(|w| {
         (
             w.dot.0,
@@ -111,7 +113,7 @@ pub(super) fn view<'a>(all: impl IntoIterator<Item = &'a ModelRecord>, ms: u64) 
 }
 
 pub(super) fn view_of(store: &Store) -> ModelView {
-    let of = |name, of: &StateType| -> Vec<_> {
+    let state_type = |name, state_type: &StateType| -> Vec<_> {
         let row = |(state, epoch): (SyncableState, u64)| {
             let source = state.source_node.to_string();
             (
@@ -123,18 +125,18 @@ pub(super) fn view_of(store: &Store) -> ModelView {
                 state.value.into_bytes(),
             )
         };
-        store.live(of).map(row).collect()
+        store.live(state_type).map(row).collect()
     };
-    of("shared", &shared())
+    state_type("shared", &shared())
         .into_iter()
-        .chain(of("owned", &owned()))
+        .chain(state_type("owned", &owned()))
         .collect()
 }
 
 pub(super) fn dots_of(store: &Store) -> BTreeSet<Dot> {
     let mut dots = BTreeSet::new();
-    for (name, of) in [("shared", shared()), ("owned", owned())] {
-        for ((source, epoch), ranges) in store.vector(&of) {
+    for (name, state_type) in [("shared", shared()), ("owned", owned())] {
+        for ((source, epoch), ranges) in store.vector(&state_type) {
             for seq in ranges.iter().flat_map(|(lo, hi)| lo..=hi) {
                 dots.insert((name, source.to_string(), epoch, seq));
             }
@@ -143,8 +145,12 @@ pub(super) fn dots_of(store: &Store) -> BTreeSet<Dot> {
     dots
 }
 
-pub(super) fn name_of(of: &StateType) -> &'static str {
-    if of.is_per_node() { "owned" } else { "shared" }
+pub(super) fn name_of(state_type: &StateType) -> &'static str {
+    if state_type.is_per_node() {
+        "owned"
+    } else {
+        "shared"
+    }
 }
 
 /// An arbitrary batch, with colliding dots and some invalid records.
@@ -211,7 +217,7 @@ fn a_merge_keeps_the_greatest_record_of_each_key_and_knows_each_dot_once() {
                     let value = if deleted { Bytes::new() } else { record.value.clone() };
                     let written = ModelRecord { dot, key, version, deleted, value, expires: None };
                     let before = winners(&records).into_iter().find(|held| held.place() == written.place());
-                    let said = |of: &ModelRecord| (of.version, of.dot.1.clone(), of.deleted, of.value.clone());
+                    let said = |state_type: &ModelRecord| (state_type.version, state_type.dot.1.clone(), state_type.deleted, state_type.value.clone());
                     let same = before.is_some_and(|before| said(before) == said(&written));
                     records.push(written.clone());
                     let won = winners(&records).contains(&&written);
@@ -252,15 +258,15 @@ fn a_claim_of_coverage_adds_its_dots_to_those_known_and_nothing_else() {
         }
         let before = view_of(&store);
         for (per_node, source, epoch, lo, len) in claims {
-            let of = if per_node { owned() } else { shared() };
+            let state_type = if per_node { owned() } else { shared() };
             let mut dots = dots_of(&store);
             let ranges = Ranges::from_wire(&[(lo, lo + len)]).unwrap();
             let own = NAMES[source] == "a" && epoch >= 1;
-            let forged = store.cover(&of, &Vector::from([((id(NAMES[source]), epoch), ranges)]), at(0));
+            let forged = store.cover(&state_type, &Vector::from([((id(NAMES[source]), epoch), ranges)]), at(0));
             store.check();
             prop_assert_eq!(forged, own.then_some(epoch));
             if !own {
-                dots.extend((lo..=lo + len).map(|seq| (name_of(&of), NAMES[source].to_owned(), epoch, seq)));
+                dots.extend((lo..=lo + len).map(|seq| (name_of(&state_type), NAMES[source].to_owned(), epoch, seq)));
             }
             prop_assert_eq!(dots_of(&store), dots);
             prop_assert_eq!(view_of(&store), before.clone());

@@ -86,44 +86,49 @@ impl GcWorld {
     }
 
     /// The values under a key that a node knows, visible or not.
-    fn known(&self, node: usize, place: &Place) -> BTreeSet<Bytes> {
+    fn known(&self, node: usize, conflict_key: &Place) -> BTreeSet<Bytes> {
         let dots = dots_of(&self.stores[node]);
         let known = self
             .values
             .iter()
-            .filter(|(dot, (of, _))| of == place && dots.contains(*dot));
+            .filter(|(dot, (state_type, _))| state_type == conflict_key && dots.contains(*dot));
         known.map(|(_, (_, value))| value.clone()).collect()
     }
 
     /// Notes under which dots a node's own values are known by now.
     fn number(&mut self, node: usize) {
-        for (per_node, of) in [(false, shared()), (true, owned())] {
+        for (per_node, state_type) in [(false, shared()), (true, owned())] {
             let (me, epoch) = (id(NAMES[node]), self.stores[node].config.epoch);
-            let Some(table) = self.stores[node].tables.get(&of) else {
+            let Some(table) = self.stores[node].tables.get(&state_type) else {
                 continue;
             };
             for held in table
                 .at(&me, epoch, 0, u64::MAX)
                 .filter(|held| !held.is_deleted())
             {
-                let place = (per_node, held.key().to_owned(), per_node.then_some(node));
-                let dot = (name_of(&of), NAMES[node].to_owned(), epoch, held.seq());
+                let conflict_key = (per_node, held.key().to_owned(), per_node.then_some(node));
+                let dot = (
+                    name_of(&state_type),
+                    NAMES[node].to_owned(),
+                    epoch,
+                    held.seq(),
+                );
                 self.values
-                    .insert(dot, (place, Bytes::copy_from_slice(held.value())));
+                    .insert(dot, (conflict_key, Bytes::copy_from_slice(held.value())));
             }
         }
     }
 
     fn write(&mut self, node: usize, per_node: bool, key: u8, put: bool) {
-        let (of, key) = (Self::of(per_node), key.to_string());
-        let place = (per_node, key.clone(), per_node.then_some(node));
-        let seen = self.known(node, &place);
+        let (state_type, key) = (Self::of(per_node), key.to_string());
+        let conflict_key = (per_node, key.clone(), per_node.then_some(node));
+        let seen = self.known(node, &conflict_key);
         let store = &mut self.stores[node];
         let value = put.then(|| value(1_000 + self.writes.len() as u64));
         let done = match &value {
             Some(value) => {
                 store.put(
-                    &of,
+                    &state_type,
                     &key,
                     value.clone(),
                     Options::default(),
@@ -132,12 +137,14 @@ impl GcWorld {
                 );
                 true
             }
-            None => store.remove(&of, &key, at(0), &mut Vec::new()).is_some(),
+            None => store
+                .remove(&state_type, &key, at(0), &mut Vec::new())
+                .is_some(),
         };
         if done {
             let rank = (store.clock(), NAMES[node].to_owned());
             self.writes.push(Write {
-                place,
+                place: conflict_key,
                 rank,
                 value,
                 seen,
@@ -147,13 +154,13 @@ impl GcWorld {
     }
 
     /// Sends the delta in slices, then the bygone dots and the coverage.
-    fn exchange(&mut self, from: usize, to: usize, of: &StateType, slices: usize) {
-        let first = self.stores[to].vector(of);
-        let mut theirs = first.clone();
+    fn exchange(&mut self, from: usize, to: usize, state_type: &StateType, slices: usize) {
+        let initial_vector = self.stores[to].vector(state_type);
+        let mut peer_vector = initial_vector.clone();
         for _ in 0..slices {
-            let (batches, more) = self.stores[from].delta(of, &theirs, 30, at(0));
+            let (batches, has_more) = self.stores[from].delta(state_type, &peer_vector, 30, at(0));
             for batch in batches {
-                let known = theirs
+                let known = peer_vector
                     .entry((batch.source.clone(), batch.epoch))
                     .or_default();
                 batch
@@ -162,8 +169,8 @@ impl GcWorld {
                     .for_each(|record| _ = known.insert(record.seq));
                 self.stores[to].merge(&batch, at(0), &mut Vec::new());
             }
-            if !more {
-                self.conclude(from, to, of, &first, &theirs);
+            if !has_more {
+                self.conclude(from, to, state_type, &initial_vector, &peer_vector);
                 return;
             }
         }
@@ -173,47 +180,58 @@ impl GcWorld {
         &mut self,
         from: usize,
         to: usize,
-        of: &StateType,
-        first: &Vector,
-        theirs: &Vector,
+        state_type: &StateType,
+        initial_vector: &Vector,
+        peer_vector: &Vector,
     ) {
-        let mut left = BTreeSet::new();
-        if self.stores[from].is_below_floor(of, theirs) {
-            let (dots, next) = self.stores[from].bygone(of, first, None);
+        let mut skipped_sources = BTreeSet::new();
+        if self.stores[from].is_below_floor(state_type, peer_vector) {
+            let (dots, next) = self.stores[from].bygone(state_type, initial_vector, None);
             assert_eq!(next, None);
             for dots in dots {
                 // Only the owner reports on a register.
-                if of.is_per_node() && dots.source != id(NAMES[from]) {
-                    left.insert(dots.source);
+                if state_type.is_per_node() && dots.source != id(NAMES[from]) {
+                    skipped_sources.insert(dots.source);
                     continue;
                 }
                 for range in Ranges::from_wire(&dots.ranges).unwrap().iter() {
-                    self.stores[to].drop_bygone(of, (&dots.source, dots.epoch), range, false);
+                    self.stores[to].drop_bygone(
+                        state_type,
+                        (&dots.source, dots.epoch),
+                        range,
+                        false,
+                    );
                 }
             }
         }
-        let mut claims = self.stores[from].vector(of);
-        claims.retain(|(source, _), _| !left.contains(source));
-        self.stores[to].cover(of, &claims, at(0));
+        let mut claims = self.stores[from].vector(state_type);
+        claims.retain(|(source, _), _| !skipped_sources.contains(source));
+        self.stores[to].cover(state_type, &claims, at(0));
         for (source, epoch) in claims.keys() {
-            let floor = self.stores[from].floor(of, source, *epoch);
-            self.stores[to].raise_floor(of, source, *epoch, floor);
+            let floor = self.stores[from].floor(state_type, source, *epoch);
+            self.stores[to].raise_floor(state_type, source, *epoch, floor);
         }
     }
 
     /// Repairs divergence between stores with equal vectors.
-    fn heal(&mut self, from: usize, to: usize, of: &StateType) {
-        let theirs = self.stores[to].vector(of);
-        if theirs == self.stores[from].vector(of)
-            && self.stores[to].digest(of) != self.stores[from].digest(of)
+    fn heal(&mut self, from: usize, to: usize, state_type: &StateType) {
+        let peer_vector = self.stores[to].vector(state_type);
+        if peer_vector == self.stores[from].vector(state_type)
+            && self.stores[to].digest(state_type) != self.stores[from].digest(state_type)
         {
-            let held = self.stores[to].holdings(of);
+            let held = self.stores[to].holdings(state_type);
             let they = (&id(NAMES[to]), self.stores[to].config.epoch);
-            let unheld =
-                self.stores[from].unheld(of, (&theirs, &held, they), None, 0, usize::MAX, at(0));
+            let unheld = self.stores[from].unheld(
+                state_type,
+                (&peer_vector, &held, they),
+                None,
+                0,
+                usize::MAX,
+                at(0),
+            );
             assert_eq!(unheld.next, None);
             for range in unheld.gone.values().flat_map(Ranges::iter) {
-                self.stores[from].drop_bygone(of, they, range, true);
+                self.stores[from].drop_bygone(state_type, they, range, true);
             }
             for batch in unheld.batches {
                 self.stores[to].heal(&batch, at(0), &mut Vec::new());
@@ -286,9 +304,9 @@ impl GcWorld {
         let mut rng = fastrand::Rng::with_seed(seed);
         for _ in 0..150 {
             let (from, to) = (rng.usize(..NAMES.len()), rng.usize(..NAMES.len()));
-            for of in [shared(), owned()].iter().filter(|_| from != to) {
-                self.exchange(from, to, of, 99);
-                self.heal(from, to, of);
+            for state_type in [shared(), owned()].iter().filter(|_| from != to) {
+                self.exchange(from, to, state_type, 99);
+                self.heal(from, to, state_type);
             }
         }
     }
@@ -309,9 +327,9 @@ mod slow {
             world.stores.iter().for_each(Store::check);
             for store in &world.stores {
                 prop_assert_eq!(view_of(store), view_of(&world.stores[0]));
-                for of in [shared(), owned()] {
-                    prop_assert_eq!(store.vector(&of), world.stores[0].vector(&of));
-                    prop_assert_eq!(store.digest(&of), world.stores[0].digest(&of));
+                for state_type in [shared(), owned()] {
+                    prop_assert_eq!(store.vector(&state_type), world.stores[0].vector(&state_type));
+                    prop_assert_eq!(store.digest(&state_type), world.stores[0].digest(&state_type));
                 }
             }
             let shown: BTreeSet<Bytes> = view_of(&world.stores[0]).into_iter().map(|row| row.5).collect();
