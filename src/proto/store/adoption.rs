@@ -1,13 +1,13 @@
-//! Republishes the lasting records of this node's earlier epochs under its current one, so that
+//! Republishes the permanent records of this node's earlier epochs under its current one, so that
 //! their entries are spent.
 //!
 //! A record keeps its version, so readers see no change and a deletion still beats it. Only a node
-//! that deleted it out of reach, and collected the tombstone, would take it for new. So epochs that
-//! an absent node may know are left alone, until the vector gets long.
+//! that deleted it while partitioned, and collected the tombstone, would treat it as new. So epochs
+//! that an absent node may know are left alone, until the vector gets long.
 
 use bytes::Bytes;
 
-use super::{Fate, PAGE, Store, retirement::SPENT_MAX};
+use super::{Fate, PAGE, RecordTable, Store, retirement::SPENT_MAX};
 use crate::StateType;
 
 /// The earlier epochs with the most records keep them: a restart should not resend a large table.
@@ -19,41 +19,55 @@ impl Store {
         if state_type.stops_counting_at_death() {
             return false;
         }
+
         let Some(table) = self.tables.get(state_type) else {
             return false;
         };
-        let me = &self.config.me;
-        let after = if table.entries() > SPENT_MAX {
-            0
-        } else {
-            absence_ms
-        };
-        let own = table
-            .summaries()
-            .filter(|entry| entry.source == me && table.stays(me, entry.epoch) != 0);
-        let earlier = own.filter(|entry| after < entry.epoch && entry.epoch < self.config.epoch);
-        let mut earlier: Vec<_> = earlier.map(|entry| (entry.stored, entry.epoch)).collect();
-        if earlier.len() <= EPOCHS_KEPT {
+
+        let mut epochs = self.adoptable_epochs(table, absence_ms);
+        if epochs.len() <= EPOCHS_KEPT {
             return false;
         }
+
         // Merging all but the largest, not only the smallest, lets the next few restarts adopt
         // nothing.
-        earlier.sort_unstable();
-        let small = earlier.iter().take(earlier.len() - 1).enumerate();
-        let small = small.filter(|(rank, (stored, _))| {
-            *stored <= PAGE as usize || rank + EPOCHS_KEPT < earlier.len()
-        });
-        let records = small.flat_map(|(_, (_, epoch))| table.at(me, *epoch, 0, u64::MAX));
-        let records = records
-            .filter(|held| held.fate() == Fate::Stays)
-            .take(PAGE as usize);
-        let records: Vec<_> = records
-            .map(|held| (held.key().to_owned(), held.to_record()))
+        epochs.sort_unstable();
+        let selected_epochs = epochs
+            .iter()
+            .take(epochs.len() - 1)
+            .enumerate()
+            .filter(|(rank, (record_count, _))| {
+                let is_surplus = rank + EPOCHS_KEPT < epochs.len();
+                is_surplus || *record_count <= PAGE as usize
+            })
+            .map(|(_, (_, epoch))| *epoch);
+
+        let records: Vec<_> = selected_epochs
+            .flat_map(|epoch| table.at(&self.config.me, epoch, 0, u64::MAX))
+            .filter(|stored| stored.fate() == Fate::Stays)
+            .take(PAGE as usize)
+            .map(|stored| (stored.key().to_owned(), stored.to_record()))
             .collect();
+
         for (key, mut record) in records {
             record.proof = Bytes::new(); // the signature covers the dot
             self.write(state_type, &key, record, false, &mut Vec::new());
         }
+
         true
+    }
+
+    /// This node's earlier epochs that have permanent records, as record count and epoch.
+    fn adoptable_epochs(&self, table: &RecordTable, absence_ms: u64) -> Vec<(usize, u64)> {
+        let local_id = &self.config.me;
+        let is_vector_long = table.entries() > SPENT_MAX;
+        let after_ms = if is_vector_long { 0 } else { absence_ms };
+
+        table
+            .summaries()
+            .filter(|entry| entry.source == local_id && table.stays(local_id, entry.epoch) != 0)
+            .filter(|entry| after_ms < entry.epoch && entry.epoch < self.config.epoch)
+            .map(|entry| (entry.stored, entry.epoch))
+            .collect()
     }
 }

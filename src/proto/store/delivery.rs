@@ -62,18 +62,14 @@ impl ProviderBatch {
     }
 
     pub(crate) fn has_source(&self, source: &NodeId) -> bool {
-        self.unpacked
-            .iter()
-            .any(|record| record.source_node == *source)
-            || self
-                .packed
-                .iter()
-                .any(|delivery| delivery.source == *source)
+        let in_unpacked = |record: &SyncableState| record.source_node == *source;
+        let in_packed = |delivery: &Delivery| delivery.source == *source;
+        self.unpacked.iter().any(in_unpacked) || self.packed.iter().any(in_packed)
     }
 }
 
 impl Delivery {
-    /// An empty delivery with room for that many short records.
+    /// An empty delivery with capacity for `record_count` short records.
     pub(super) fn with_capacity(
         state_type: StateType,
         source: NodeId,
@@ -136,13 +132,9 @@ impl Delivery {
         } else {
             record.value
         };
-        self.add(
-            record.key,
-            value,
-            record.head.version,
-            wall_time(record.head.timestamp_ms),
-            deleted,
-        );
+
+        let timestamp = wall_time(record.head.timestamp_ms);
+        self.add(record.key, value, record.head.version, timestamp, deleted);
     }
 
     pub(super) fn add(
@@ -160,6 +152,7 @@ impl Delivery {
             timestamp,
             deleted,
         });
+
         self.keys.push_str(key);
         self.values.extend_from_slice(value);
     }
@@ -176,6 +169,7 @@ impl From<SyncableState> for Delivery {
             timestamp,
             deleted,
         } = record;
+
         let mut delivery = Self::with_capacity(state_type, source_node, 1);
         delivery.add(&key, value.as_bytes(), version, timestamp, deleted);
         delivery

@@ -1,6 +1,6 @@
 //! Version vectors, digests, and the delta that a push-pull sends. Read-only.
 
-use std::collections::BTreeSet;
+use std::{cmp::Ordering, collections::BTreeSet};
 
 use bytes::BytesMut;
 
@@ -12,16 +12,16 @@ use crate::proto::{Now, Time};
 use crate::wire::{Dots, ReadRecord, RecordBatch};
 use crate::{NodeId, StateType};
 
-/// The most records scanned per slice of bygone dots.
+/// The maximum number of records scanned per slice of bygone dots.
 const WALK_MAX: usize = 4_096;
-/// The most ranges per slice of bygone dots, to stay well within a frame.
+/// The maximum number of ranges per slice of bygone dots, to stay well within a frame.
 const SLICE_RANGES_MAX: usize = 2_048;
 
 /// A push-pull postpones larger records. Each leaves a gap in the receiver's vector meanwhile, so
 /// they must be few.
 const SMALL: usize = 4 * 1024;
 
-/// The large records that a push-pull has passed over, to send them after all small ones.
+/// The large records that a push-pull has skipped, to send them after all small ones.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Postponed {
     /// Size class, source, epoch and sequence number.
@@ -46,11 +46,21 @@ impl Postponed {
         std::mem::take(&mut self.new)
     }
 
+    /// Removes the next dot, if it is to be sent now and its size class is at most `max_class`.
+    fn pop_up_to(&mut self, max_class: Option<u32>) -> Option<(u32, NodeId, u64, u64)> {
+        let max_class = max_class?;
+        if self.next_class()? > max_class {
+            return None;
+        }
+
+        self.dots.pop_first()
+    }
+
     #[cold]
     fn add(&mut self, record: RecordRef<'_>) {
         let (source, epoch, seq) = record.dot();
-        self.dots
-            .insert((record.size().ilog(4), source.clone(), epoch, seq));
+        let class = record.size().ilog(4);
+        self.dots.insert((class, source.clone(), epoch, seq));
         self.new.push(((source.clone(), epoch), seq));
     }
 }
@@ -74,35 +84,33 @@ impl Store {
     }
 
     pub(crate) fn vector(&self, state_type: &StateType) -> Vector {
-        let entries = self
-            .tables
-            .get(state_type)
-            .into_iter()
-            .flat_map(RecordTable::vector);
-        entries
+        self.vector_entries(state_type)
             .map(|(source, epoch, known)| ((source.clone(), epoch), known.clone()))
             .collect()
     }
 
     /// The source and epoch of each vector entry.
     pub(crate) fn entries(&self, state_type: &StateType) -> impl Iterator<Item = (&NodeId, u64)> {
-        let entries = self
-            .tables
-            .get(state_type)
-            .into_iter()
-            .flat_map(RecordTable::vector);
-        entries.map(|(source, epoch, _)| (source, epoch))
+        self.vector_entries(state_type)
+            .map(|(source, epoch, _)| (source, epoch))
+    }
+
+    fn vector_entries(
+        &self,
+        state_type: &StateType,
+    ) -> impl Iterator<Item = (&NodeId, u64, &Ranges)> {
+        let table = self.tables.get(state_type);
+        table.into_iter().flat_map(RecordTable::vector)
     }
 
     pub(crate) fn ranges(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> &Ranges {
-        let ranges = self
-            .tables
+        self.tables
             .get(state_type)
-            .and_then(|table| table.ranges(source, epoch));
-        ranges.unwrap_or(&ranges::NONE)
+            .and_then(|table| table.ranges(source, epoch))
+            .unwrap_or(&ranges::NONE)
     }
 
-    /// Whether `theirs` equals the local vector for a source, from `epoch` on.
+    /// Whether `peer_vector` equals the local vector for a source, from `epoch` on.
     pub(crate) fn knows_alike(
         &self,
         state_type: &StateType,
@@ -110,23 +118,25 @@ impl Store {
         epoch: u64,
         peer_vector: &Vector,
     ) -> bool {
-        let peer_vector = peer_vector.range((source.clone(), epoch)..=(source.clone(), u64::MAX));
-        let peer_vector = peer_vector
+        let epochs = (source.clone(), epoch)..=(source.clone(), u64::MAX);
+        let peer_entries = peer_vector
+            .range(epochs)
             .map(|((_, epoch), known)| (*epoch, known))
             .filter(|(_, known)| !known.is_empty());
-        let local_dots = self
-            .tables
-            .get(state_type)
+
+        let table = self.tables.get(state_type);
+        let local_entries = table
             .into_iter()
             .flat_map(|table| table.known_from(source, epoch));
-        local_dots.eq(peer_vector)
+
+        local_entries.eq(peer_entries)
     }
 
-    /// Whether every dot of `theirs` is known here.
+    /// Whether every dot of `peer_vector` is known here.
     pub(crate) fn knows_all(&self, state_type: &StateType, peer_vector: &Vector) -> bool {
         peer_vector.iter().all(|((source, epoch), dots)| {
-            dots.minus(self.ranges(state_type, source, *epoch))
-                .is_empty()
+            let local_dots = self.ranges(state_type, source, *epoch);
+            dots.minus(local_dots).is_empty()
         })
     }
 
@@ -146,18 +156,16 @@ impl Store {
     }
 
     pub(crate) fn digest_all(&self, except: &BTreeSet<StateType>) -> u64 {
-        let types = self
-            .tables
+        self.tables
             .iter()
             .filter(|(state_type, table)| table.digest() != 0 && !except.contains(*state_type))
-            .filter(|(state_type, _)| !self.config.disabled.contains(*state_type));
-        types.fold(0, |total: u64, (state_type, table)| {
-            total.wrapping_add(table.named_digest(state_type.as_str()))
-        })
+            .filter(|(state_type, _)| !self.config.disabled.contains(*state_type))
+            .map(|(state_type, table)| table.named_digest(state_type.as_str()))
+            .fold(0, u64::wrapping_add)
     }
 
-    /// The next slice of the records that `theirs` lacks, in dot order, and whether more remain.
-    /// The cost depends on the missing records, not on the size of the store.
+    /// The next slice of the records that `peer_vector` is missing, in dot order, and whether more
+    /// remain. The cost depends on the missing records, not on the size of the store.
     pub(crate) fn delta(
         &self,
         state_type: &StateType,
@@ -204,7 +212,7 @@ impl Store {
         mut encode: impl FnMut(RecordRef<'a>) -> R,
     ) -> (Vec<RecordBatch<R>>, bool) {
         // No large record joins the last small ones: other types may have small ones left.
-        let class = postponed.next_class();
+        let max_class = postponed.next_class();
         let (mut batches, has_more) = self.lacking(
             state_type,
             peer_vector,
@@ -213,38 +221,35 @@ impl Store {
             &mut encode,
         );
         postponed.is_due = !has_more;
+
         let mut bytes = 0;
-        let mut entry = None;
-        while bytes < bytes_max
-            && class.is_some()
-            && postponed
-                .next_class()
-                .is_some_and(|next| Some(next) <= class)
-            && let Some((class, source, epoch, seq)) = postponed.dots.pop_first()
-        {
+        let mut last_batch_key = None;
+        while bytes < bytes_max {
+            let Some((class, source, epoch, seq)) = postponed.pop_up_to(max_class) else {
+                break;
+            };
+
             // If the record was superseded meanwhile, `lacking` has found its successor.
             let table = self.tables.get(state_type);
-            let Some(stored) = table.and_then(|table| table.at(&source, epoch, seq, seq).next())
-            else {
+            let stored = table.and_then(|table| table.at(&source, epoch, seq, seq).next());
+            let Some(stored) = stored else {
                 continue;
             };
             bytes += stored.size();
+
             // The dots of a batch must ascend.
-            let place = Some((class, source.clone(), epoch));
-            if entry == place
+            let batch_key = Some((class, source.clone(), epoch));
+            if last_batch_key == batch_key
                 && let Some(batch) = batches.last_mut()
             {
                 batch.records.push(encode(stored));
             } else {
-                batches.push(RecordBatch::new(
-                    state_type,
-                    &source,
-                    epoch,
-                    vec![encode(stored)],
-                ));
-                entry = place;
+                let records = vec![encode(stored)];
+                batches.push(RecordBatch::new(state_type, &source, epoch, records));
+                last_batch_key = batch_key;
             }
         }
+
         (batches, has_more || !postponed.dots.is_empty())
     }
 
@@ -258,24 +263,29 @@ impl Store {
     ) -> (Vec<RecordBatch<R>>, bool) {
         let mut batches = Vec::new();
         let mut bytes = 0;
+
         let Some(table) = self.tables.get(state_type) else {
             return (batches, false);
         };
+
         for (source, epoch, local_dots) in table.vector() {
-            let lacking = match peer_vector.get(&(source.clone(), epoch)) {
+            let missing_dots = match peer_vector.get(&(source.clone(), epoch)) {
                 Some(peer_dots) => local_dots.minus(peer_dots),
                 None => local_dots.clone(),
             };
-            let most = bytes_max.saturating_sub(bytes) / (2 * RECORD_OVERHEAD);
-            let expected = usize::try_from(lacking.count()).unwrap_or(usize::MAX);
-            let mut records = Vec::with_capacity(expected.min(most).min(WALK_MAX));
-            let mut full = false;
-            'slice: for (lo, hi) in lacking.iter() {
+
+            let fitting_count = bytes_max.saturating_sub(bytes) / (2 * RECORD_OVERHEAD);
+            let missing_count = usize::try_from(missing_dots.count()).unwrap_or(usize::MAX);
+            let mut records = Vec::with_capacity(missing_count.min(fitting_count).min(WALK_MAX));
+
+            let mut is_full = false;
+            'slice: for (lo, hi) in missing_dots.iter() {
                 for stored in table.at(source, epoch, lo, hi) {
                     if bytes >= bytes_max {
-                        full = true;
+                        is_full = true;
                         break 'slice;
                     }
+
                     let size = stored.size();
                     if size > SMALL
                         && let Some(postponed) = &mut postponed
@@ -283,23 +293,24 @@ impl Store {
                         postponed.add(stored);
                         continue;
                     }
+
                     // Count headers too: many sources may have one record each.
-                    bytes += size
-                        + if records.is_empty() {
-                            head_size(state_type, source)
-                        } else {
-                            0
-                        };
+                    if records.is_empty() {
+                        bytes += head_size(state_type, source);
+                    }
+                    bytes += size;
                     records.push(encode(stored));
                 }
             }
+
             if !records.is_empty() {
                 batches.push(RecordBatch::new(state_type, source, epoch, records));
             }
-            if full {
+            if is_full {
                 return (batches, true);
             }
         }
+
         (batches, false)
     }
 
@@ -317,26 +328,29 @@ impl Store {
         let Some(table) = self.tables.get(state_type) else {
             return (None, false);
         };
-        let known_count = requested.count()
-            - requested
-                .minus(self.ranges(state_type, source, epoch))
-                .count();
+
+        let local_dots = self.ranges(state_type, source, epoch);
+        let known_count = requested.count() - requested.minus(local_dots).count();
+
         let mut records = Vec::new();
         let mut bytes = 0;
         let mut buffer = BytesMut::new();
         for (lo, hi) in requested.iter() {
             for stored in table.at(source, epoch, lo, hi) {
-                // Several peers may be pulled at once, but only one is asked in a push-pull.
+                // Several peers may be pulled concurrently, but only one is queried in a push-pull.
                 if bytes < bytes_max && stored.size() <= bytes_max.max(SMALL) {
                     bytes += stored.size();
                     records.push(to_wire(stored, &mut buffer, now));
                 }
             }
         }
+
         let has_omitted = (records.len() as u64) < known_count;
+
         if records.is_empty() {
             return (None, has_omitted);
         }
+
         let batch = RecordBatch::new(state_type, source, epoch, records);
         (Some(self.for_any_version(batch)), has_omitted)
     }
@@ -345,20 +359,19 @@ impl Store {
 /// Deletions without a tombstone. In a dotted version vector, a known dot without a record was
 /// superseded.
 impl Store {
-    /// Whether `theirs` lacks a dot whose tombstone may have been collected, and so may store a
-    /// deleted record.
-    pub(crate) fn is_below_floor(&self, state_type: &StateType, peer_dots: &Vector) -> bool {
-        let mut floors = self
-            .tables
-            .get(state_type)
-            .into_iter()
-            .flat_map(RecordTable::floors);
-        floors.any(|(source, epoch, local_dots, floor)| {
-            let peer_dots = peer_dots.get(&(source.clone(), epoch));
-            let first_lacking = peer_dots.map_or(local_dots.min(), |peer_dots| {
-                local_dots.minus(peer_dots).min()
-            });
-            first_lacking.is_some_and(|first| first <= floor)
+    /// Whether `peer_vector` is missing a dot whose tombstone may have been collected, so that the
+    /// peer may store a deleted record.
+    pub(crate) fn is_below_floor(&self, state_type: &StateType, peer_vector: &Vector) -> bool {
+        let Some(table) = self.tables.get(state_type) else {
+            return false;
+        };
+
+        table.floors().any(|(source, epoch, local_dots, floor)| {
+            let first_missing = match peer_vector.get(&(source.clone(), epoch)) {
+                Some(peer_dots) => local_dots.minus(peer_dots).min(),
+                None => local_dots.min(),
+            };
+            first_missing.is_some_and(|seq| seq <= floor)
         })
     }
 
@@ -389,67 +402,89 @@ impl Store {
     pub(crate) fn bygone(
         &self,
         state_type: &StateType,
-        peer_dots: &Vector,
+        peer_vector: &Vector,
         cursor: Option<&Cursor>,
     ) -> (Vec<Dots>, Option<Cursor>) {
         let mut slice = Vec::new();
-        let mut walked = 0;
-        let mut ranges = 0;
+        let mut scanned_count = 0;
+        let mut range_count = 0;
         let Some(table) = self.tables.get(state_type) else {
             return (slice, None);
         };
+
         for (source, epoch, local_dots) in table.vector() {
-            let Some(peer_dots) = peer_dots.get(&(source.clone(), epoch)) else {
+            let Some(peer_dots) = peer_vector.get(&(source.clone(), epoch)) else {
                 continue;
             };
-            let from = match cursor {
-                Some((state_type, entry, _)) if (source, epoch) < (state_type, *entry) => continue,
-                Some((state_type, entry, seq)) if (source, epoch) == (state_type, *entry) => *seq,
-                _ => 1,
+            let Some(first_seq) = first_seq_to_scan(cursor, source, epoch) else {
+                continue;
             };
-            let both = local_dots.intersection(peer_dots).within(from, u64::MAX);
-            let mut gone = Ranges::default();
-            let mut stopped = None;
-            'entry: for (lo, hi) in both.iter() {
-                let mut next = lo;
+
+            let shared_dots = local_dots
+                .intersection(peer_dots)
+                .within(first_seq, u64::MAX);
+            let mut bygone_dots = Ranges::default();
+            let mut resume_seq = None;
+            'entry: for (lo, hi) in shared_dots.iter() {
+                // The gaps between the stored records are the bygone dots.
+                let mut next_seq = lo;
                 for stored in table.at(source, epoch, lo, hi) {
-                    if walked >= WALK_MAX || ranges + gone.len() >= SLICE_RANGES_MAX {
-                        stopped = Some(next);
+                    let is_full = range_count + bygone_dots.len() >= SLICE_RANGES_MAX;
+                    if is_full || scanned_count >= WALK_MAX {
+                        resume_seq = Some(next_seq);
                         break 'entry;
                     }
-                    walked += 1;
-                    if next < stored.seq() {
-                        gone.insert_range(next, stored.seq() - 1);
+
+                    scanned_count += 1;
+                    if next_seq < stored.seq() {
+                        bygone_dots.insert_range(next_seq, stored.seq() - 1);
                     }
-                    next = stored.seq() + 1;
+                    next_seq = stored.seq() + 1;
                 }
-                if next <= hi {
-                    gone.insert_range(next, hi);
+                if next_seq <= hi {
+                    bygone_dots.insert_range(next_seq, hi);
                 }
-                if ranges + gone.len() >= SLICE_RANGES_MAX {
-                    stopped = hi.checked_add(1);
+
+                if range_count + bygone_dots.len() >= SLICE_RANGES_MAX {
+                    resume_seq = hi.checked_add(1);
                     break;
                 }
             }
-            ranges += gone.len();
-            if !gone.is_empty() {
-                slice.push(Dots::new(state_type, source, epoch, gone.to_wire()));
+
+            range_count += bygone_dots.len();
+            if !bygone_dots.is_empty() {
+                slice.push(Dots::new(state_type, source, epoch, bygone_dots.to_wire()));
             }
-            if let Some(seq) = stopped {
+            if let Some(seq) = resume_seq {
                 return (slice, Some((source.clone(), epoch, seq)));
             }
         }
+
         (slice, None)
     }
 }
 
-/// A page of records that a peer lacks although it knows their dots.
+/// The sequence number at which the scan of an entry begins; `None` if the cursor is past the
+/// entry.
+fn first_seq_to_scan(cursor: Option<&Cursor>, source: &NodeId, epoch: u64) -> Option<u64> {
+    let Some((cursor_source, cursor_epoch, cursor_seq)) = cursor else {
+        return Some(1);
+    };
+
+    match (source, epoch).cmp(&(cursor_source, *cursor_epoch)) {
+        Ordering::Less => None,
+        Ordering::Equal => Some(*cursor_seq),
+        Ordering::Greater => Some(1),
+    }
+}
+
+/// A page of records that a peer is missing although it knows their dots.
 #[derive(Debug, Default)]
 pub(crate) struct Unheld {
     pub(crate) batches: Vec<RecordBatch>,
     /// Records that the peer has superseded: registers of its own current epoch, and old records.
     pub(crate) gone: Vector,
-    /// Where the next page begins.
+    /// The start of the next page.
     pub(crate) next: Option<u32>,
 }
 
@@ -464,26 +499,29 @@ pub(crate) struct Holdings {
 /// without its record, tombstones were collected at different times, or a dot was used twice.
 impl Store {
     pub(crate) fn holdings(&self, state_type: &StateType) -> Holdings {
-        let table = self.tables.get(state_type);
-        table
-            .map(|table| Holdings {
-                dots: table.held_dots(),
-                sums: table.sums(),
-            })
-            .unwrap_or_default()
+        let Some(table) = self.tables.get(state_type) else {
+            return Holdings::default();
+        };
+
+        Holdings {
+            dots: table.held_dots(),
+            sums: table.sums(),
+        }
     }
 
     /// A hash of a type's live records that expire; `None` if one of them expires before `until`.
     pub(crate) fn lease_hash(&self, state_type: &StateType, until: Time) -> Option<u64> {
         let table = self.tables.get(state_type)?;
-        table
-            .next_expiry()
-            .is_none_or(|at| at >= until)
-            .then(|| table.leases())
+        let expires_soon = table.next_expiry().is_some_and(|expiry| expiry < until);
+        if expires_soon {
+            return None;
+        }
+
+        Some(table.leases())
     }
 
-    /// Compares a page with the vector and holdings of the peer whose id and epoch are `they`. A
-    /// live record that was written before `deleted_if_before_ms` is not resent.
+    /// Compares a page with the vector and stored dots of the peer whose id and epoch are
+    /// `peer_entry`. A live record that was written before `deleted_if_before_ms` is not resent.
     pub(crate) fn unheld(
         &self,
         state_type: &StateType,
@@ -499,42 +537,46 @@ impl Store {
         let Some(table) = self.tables.get(state_type) else {
             return page;
         };
+
         for (slot, record) in table.from(first) {
             if slot - first >= PAGE || bytes >= bytes_max {
                 page.next = Some(slot);
                 break;
             }
+
+            // A normal delta covers the dots that the peer does not know.
+            if !contains_dot(peer_vector, record.dot()) {
+                continue;
+            }
+
+            let is_stored_by_peer = contains_dot(&peer_stored.dots, record.dot());
+            if is_stored_by_peer && record.is_in_step(&peer_stored.sums) {
+                continue;
+            }
+
             let (source, epoch, seq) = record.dot();
-            let is_in = |vector: &Vector| {
-                vector
-                    .get(&(source.clone(), epoch))
-                    .is_some_and(|dots| dots.contains(seq))
-            };
-            let is_held = is_in(&peer_stored.dots);
-            if !is_in(peer_vector) || is_held && record.is_in_step(&peer_stored.sums) {
-                continue;
-            }
             let is_old = !record.is_deleted() && Some(record.timestamp_ms()) < deleted_if_before_ms;
-            if !is_held && (is_old || state_type.is_per_node() && (source, epoch) == peer_entry) {
-                page.gone
-                    .entry((source.clone(), epoch))
-                    .or_default()
-                    .insert(seq);
+            let is_peers_register = state_type.is_per_node() && (source, epoch) == peer_entry;
+            if !is_stored_by_peer && (is_old || is_peers_register) {
+                let dots = page.gone.entry((source.clone(), epoch)).or_default();
+                dots.insert(seq);
                 continue;
             }
+
             bytes += record.size();
             let record = to_wire(record, &mut buffer, now);
-            let last = page.batches.last_mut();
-            if let Some(batch) =
-                last.filter(|batch| batch.source == *source && batch.epoch == epoch)
-            {
-                batch.records.push(record);
-            } else {
-                bytes += head_size(state_type, source);
-                page.batches
-                    .push(RecordBatch::new(state_type, source, epoch, vec![record]));
+            match page.batches.last_mut() {
+                Some(batch) if batch.source == *source && batch.epoch == epoch => {
+                    batch.records.push(record);
+                }
+                _ => {
+                    bytes += head_size(state_type, source);
+                    let batch = RecordBatch::new(state_type, source, epoch, vec![record]);
+                    page.batches.push(batch);
+                }
             }
         }
+
         page.batches = page
             .batches
             .into_iter()
@@ -542,4 +584,9 @@ impl Store {
             .collect();
         page
     }
+}
+
+fn contains_dot(vector: &Vector, (source, epoch, seq): (&NodeId, u64, u64)) -> bool {
+    let dots = vector.get(&(source.clone(), epoch));
+    dots.is_some_and(|dots| dots.contains(seq))
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
-/// Dots per block, and so the most records resent when one dot diverges.
+/// Dots per block, and so the maximum number of records resent when one dot diverges.
 const BLOCK: u64 = 1 << u8::BITS;
 /// Blocks up to this capacity are never shrunk.
 const ROOM: usize = 16;
@@ -24,6 +24,7 @@ impl Block {
         let seq = move |dot: &Dot| first + u64::from(dot.0);
         let start = self.held.partition_point(|dot| seq(dot) < lo);
         let end = self.held.partition_point(|dot| seq(dot) <= hi);
+
         self.held[start..end]
             .iter()
             .map(move |dot| (seq(dot), u32::from_be_bytes(dot.1)))
@@ -64,62 +65,65 @@ impl DotIndex {
             Some((newest, block)) if *newest == block_of(seq) => block,
             _ => self.block_to_fill(block_of(seq)),
         };
+
         let entry = Dot::new(seq, slot);
         if block.held.last().is_none_or(|last| last.0 < entry.0) {
             block.held.push(entry);
         } else {
-            block
-                .held
-                .insert(block.held.partition_point(|held| *held < entry), entry);
+            let index = block.held.partition_point(|dot| *dot < entry);
+            block.held.insert(index, entry);
         }
+
         block.sum = block.sum.wrapping_add(hash);
         self.len += 1;
     }
 
     fn block_to_fill(&mut self, number: u64) -> &mut Block {
         let mut capacity = 0;
-        if let Some((previous_number, block)) = self.newest.take_if(|(newest, _)| *newest < number)
-        {
+        let outgrown = self.newest.take_if(|(newest, _)| *newest < number);
+        if let Some((previous_number, block)) = outgrown {
             // After a full block another is likely, and growing it would take six reallocations.
             if previous_number + 1 == number && block.held.len() as u64 == BLOCK {
                 capacity = block.held.len();
             }
             self.older.insert(previous_number, block);
         }
-        match self.newest.get_or_insert_with(|| {
-            (
-                number,
-                Block {
-                    sum: 0,
-                    held: Vec::with_capacity(capacity),
-                },
-            )
-        }) {
-            (newest, block) if *newest == number => block,
-            _ => self.older.entry(number).or_default(),
+
+        let (newest, block) = self.newest.get_or_insert_with(|| {
+            let dots = Vec::with_capacity(capacity);
+            (number, Block { sum: 0, held: dots })
+        });
+        if *newest == number {
+            return block;
         }
+
+        self.older.entry(number).or_default()
     }
 
     pub(super) fn remove(&mut self, seq: u64, slot: u32, hash: u64) {
         let number = block_of(seq);
-        let newest = self
-            .newest
-            .as_mut()
-            .filter(|(newest, _)| *newest == number)
-            .map(|(_, block)| block);
-        let Some(block) = newest.or_else(|| self.older.get_mut(&number)) else {
+        let block = match &mut self.newest {
+            Some((newest, block)) if *newest == number => Some(block),
+            _ => self.older.get_mut(&number),
+        };
+        let Some(block) = block else {
             return;
         };
+
         let Ok(index) = block.held.binary_search(&Dot::new(seq, slot)) else {
             return;
         };
+
         block.held.remove(index);
         block.sum = block.sum.wrapping_sub(hash);
         self.len -= 1;
+
         if block.held.is_empty() {
-            if self.older.remove(&number).is_none() {
+            let was_newest = self.older.remove(&number).is_none();
+            if was_newest {
                 self.newest = self.older.pop_last();
             }
+
             if self.older.is_empty() {
                 // An emptied map keeps its root, and a spent entry may stay for weeks.
                 self.older = BTreeMap::new();
@@ -140,7 +144,8 @@ impl DotIndex {
 
     /// The hash of each non-empty block.
     pub(super) fn sums(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.blocks(0..=u64::MAX).map(|(block, of)| (block, of.sum))
+        self.blocks(0..=u64::MAX)
+            .map(|(number, block)| (number, block.sum))
     }
 
     pub(super) fn sum(&self, block: u64) -> Option<u64> {
@@ -170,7 +175,7 @@ mod tests {
 
     use super::*;
 
-    /// Near the edges of blocks, and twice under one dot.
+    /// Dots near the edges of blocks, some with several slots under one sequence number.
     fn dots() -> impl Strategy<Value = (u64, u32)> {
         (
             prop::sample::select(vec![0, 1, 254, 255, 256, 257, 511, 512, 1 << 40]),
@@ -182,33 +187,47 @@ mod tests {
     fn the_index_behaves_as_a_set() {
         let steps = prop::collection::vec((prop::bool::weighted(0.6), dots()), 0..200);
         proptest!(|(steps in steps, lo in dots(), hi in dots())| {
-            let (mut dots, mut model) = (DotIndex::default(), BTreeSet::new());
-            let hash = |(seq, slot): (u64, u32)| (seq + 1) * u64::from(slot + 7);
-            for (should_insert, dot) in steps {
-                if should_insert && model.insert(dot) {
+        let mut dots = DotIndex::default();
+        let mut model = BTreeSet::new();
+        let hash = |(seq, slot): (u64, u32)| (seq + 1) * u64::from(slot + 7);
+
+        for (should_insert, dot) in steps {
+            if should_insert {
+                let is_new = model.insert(dot);
+                if is_new {
                     dots.insert(dot.0, dot.1, hash(dot));
-                } else if !should_insert {
-                    dots.remove(dot.0, dot.1, if model.remove(&dot) { hash(dot) } else { 99 });
                 }
+            } else {
+                let was_present = model.remove(&dot);
+                dots.remove(dot.0, dot.1, if was_present { hash(dot) } else { 99 });
             }
-            prop_assert_eq!(dots.len(), model.len());
-            let (lo, hi) = (lo.0, hi.0);
-            let within = model.iter().copied().filter(|(seq, _)| (lo..=hi).contains(seq));
-            prop_assert!(dots.range(lo, hi).eq(within));
-            let mut block_hashes = BTreeMap::new();
-            for dot in model {
-                *block_hashes.entry(dot.0 / BLOCK).or_insert(0) += hash(dot);
-            }
-            prop_assert!(block_hashes.keys().all(|block| dots.sum(*block) == Some(block_hashes[block])));
-            prop_assert!(dots.sums().eq(block_hashes));
-        });
+        }
+
+                    prop_assert_eq!(dots.len(), model.len());
+                    let (lo, hi) = (lo.0, hi.0);
+                    let within = model.iter().copied().filter(|(seq, _)| (lo..=hi).contains(seq));
+                    prop_assert!(dots.range(lo, hi).eq(within));
+
+                    let mut block_hashes = BTreeMap::new();
+                    for dot in model {
+                        *block_hashes.entry(dot.0 / BLOCK).or_insert(0) += hash(dot);
+                    }
+                    prop_assert!(block_hashes.keys().all(|block| dots.sum(*block) == Some(block_hashes[block])));
+                    prop_assert!(dots.sums().eq(block_hashes));
+                });
     }
 
     #[test]
     fn a_sparse_block_shrinks() {
         let mut dots = DotIndex::default();
-        (0..BLOCK).for_each(|seq| dots.insert(seq, 0, 0));
-        (1..BLOCK).for_each(|seq| dots.remove(seq, 0, 0));
+        for seq in 0..BLOCK {
+            dots.insert(seq, 0, 0);
+        }
+
+        for seq in 1..BLOCK {
+            dots.remove(seq, 0, 0);
+        }
+
         assert!(dots.newest.unwrap().1.held.capacity() <= ROOM);
     }
 }

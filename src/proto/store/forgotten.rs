@@ -13,27 +13,27 @@ const LEFT_TO_EXPIRE: Duration = Duration::from_secs(7 * 86_400);
 
 impl Store {
     /// The names of the per-node types in which a node has records to drop, each with the last
-    /// epoch of those.
+    /// epoch that has such records.
     pub(crate) fn lasting_registers(&self, node: &NodeId, now: Now) -> Vec<(String, u64)> {
         let mut types = Vec::new();
-        for (state_type, table) in self
-            .tables
-            .iter()
-            .filter(|(state_type, _)| state_type.is_per_node())
-        {
+        for (state_type, table) in &self.tables {
+            if !state_type.is_per_node() {
+                continue;
+            }
+
             let mut epochs = table
                 .summaries()
                 .filter(|entry| entry.source == node)
                 .map(|entry| entry.epoch);
-            let last = epochs.rfind(|epoch| {
-                table
-                    .at(node, *epoch, 0, u64::MAX)
-                    .any(|held| lasts(state_type, held.fate(), now))
+            let last_epoch = epochs.rfind(|epoch| {
+                let mut records = table.at(node, *epoch, 0, u64::MAX);
+                records.any(|stored| lasts(state_type, stored.fate(), now))
             });
-            if let Some(last) = last {
-                types.push((state_type.to_string(), last));
+            if let Some(last_epoch) = last_epoch {
+                types.push((state_type.to_string(), last_epoch));
             }
         }
+
         types
     }
 
@@ -45,27 +45,33 @@ impl Store {
         node: &NodeId,
         last_epoch: u64,
     ) -> Vec<(SyncableState, u64)> {
-        let mut dropped = Vec::new();
-        if state_type.is_per_node()
-            && let Some(table) = self.tables.get_mut(state_type)
-        {
-            let entries = table
-                .summaries()
-                .filter(|entry| entry.source == node && entry.epoch <= last_epoch);
-            for epoch in entries.map(|entry| entry.epoch).collect::<Vec<_>>() {
-                let records = table.remove_entry(node, epoch).into_iter();
-                dropped.extend(
-                    records.map(|(key, record)| (record.to_state(state_type, &key), epoch)),
-                );
-            }
+        if !state_type.is_per_node() {
+            return Vec::new();
         }
+        let Some(table) = self.tables.get_mut(state_type) else {
+            return Vec::new();
+        };
+
+        let epochs: Vec<_> = table
+            .summaries()
+            .filter(|entry| entry.source == node && entry.epoch <= last_epoch)
+            .map(|entry| entry.epoch)
+            .collect();
+
+        let mut dropped = Vec::new();
+        for epoch in epochs {
+            let records = table.remove_entry(node, epoch).into_iter();
+            dropped.extend(records.map(|(key, record)| (record.to_state(state_type, &key), epoch)));
+        }
+
         dropped
     }
 }
 
 fn lasts(state_type: &StateType, lifetime: Fate, now: Now) -> bool {
     match lifetime {
-        Fate::Stays => !state_type.stops_counting_at_death(), // observations are retired with their node
+        // Observations are retired with their node.
+        Fate::Stays => !state_type.stops_counting_at_death(),
         Fate::Ends(expires_at) => {
             !state_type.is_built_in() || expires_at.since(now.time) > LEFT_TO_EXPIRE
         }

@@ -1,6 +1,8 @@
 //! Stores the types that roles guard. A signed tombstone is the only proof of a deletion that a
 //! member cannot fake, so their tombstones outlast `tombstone-ttl-ms`.
 
+use std::mem::discriminant;
+
 use bytes::{Bytes, BytesMut};
 
 use super::table::{Incoming, RecordRef, signer_of};
@@ -12,17 +14,17 @@ use crate::proto::{Now, role_rules::RoleRules};
 use crate::wire::{RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
-/// The tombstones of a guarded type that stay at any age. A joiner verifies that many signatures in
-/// under two seconds (docs/internals/benchmarks.md has the rate).
+/// The number of tombstones of a guarded type that are retained at any age. A joiner verifies as
+/// many signatures in under two seconds (docs/internals/benchmarks.md has the rate).
 const TOMBSTONES_KEPT: usize = 16_384;
 
 /// How a received order compares with the record under its key, whatever the version vector says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Precedence {
     Wins,
-    /// It is the stored record, with another proof.
+    /// The order is the stored record, with another proof.
     OtherProof,
-    /// It loses, is stored already, or breaks a limit.
+    /// The order loses, is stored already, or breaks a limit.
     Needless,
 }
 
@@ -31,6 +33,7 @@ impl Store {
     pub(crate) fn guard(&mut self, rules: &RoleRules) {
         self.roles = rules.clone();
         self.config.signed = rules.add_to(self.config.signed.clone());
+
         // These tables always exist, or a member could block orders by using up the types.
         if rules.is_enforcing() {
             for name in rules.guarded() {
@@ -49,17 +52,19 @@ impl Store {
         if !is_valid(record, now) {
             return Precedence::Needless;
         }
+
         let Some(stored) = self.stored(state_type, &record.key, &batch.source) else {
-            // Nodes collect at different moments, and would return old tombstones to each other for
-            // ever.
-            let is_collected =
-                record.deleted && Some(&record.version) <= self.collected.get(state_type);
+            // Nodes collect at different times, and would return old tombstones to each other
+            // indefinitely.
+            let collected_version = self.collected.get(state_type);
+            let is_collected = record.deleted && Some(&record.version) <= collected_version;
             return if is_collected {
                 Precedence::Needless
             } else {
                 Precedence::Wins
             };
         };
+
         let WireRecord {
             seq,
             version,
@@ -79,14 +84,13 @@ impl Store {
             value: if record.deleted { &[] } else { &record.value },
             proof: &record.proof,
         };
-        let is_same = stored.dot() == (&batch.source, batch.epoch, seq)
-            && stored.is_same_write(&incoming)
-            && stored.value() == incoming.value
-            && std::mem::discriminant(&stored.fate())
-                == std::mem::discriminant(&incoming.head.fate);
+
         if RecordTable::wins(state_type.is_per_node(), &incoming, stored) {
-            Precedence::Wins
-        } else if is_same && !record.proof.is_empty() && stored.proof() != incoming.proof {
+            return Precedence::Wins;
+        }
+
+        let has_other_proof = !record.proof.is_empty() && stored.proof() != incoming.proof;
+        if has_other_proof && is_same_record(stored, &incoming) {
             Precedence::OtherProof
         } else {
             Precedence::Needless
@@ -117,21 +121,18 @@ impl Store {
         mut matches: impl FnMut((&NodeId, u64), Option<u64>, u64) -> bool,
     ) -> Vector {
         let mut dots = Vector::new();
-        for (_, stored) in self
-            .tables
-            .get(state_type)
-            .into_iter()
-            .flat_map(|table| table.from(0))
-        {
+        let Some(table) = self.tables.get(state_type) else {
+            return dots;
+        };
+
+        for (_, stored) in table.from(0) {
             let (source, epoch, seq) = stored.dot();
-            if matches(
-                (source, epoch),
-                signer_of(stored.proof()),
-                stored.timestamp_ms(),
-            ) {
+            let signer = signer_of(stored.proof());
+            if matches((source, epoch), signer, stored.timestamp_ms()) {
                 dots.entry((source.clone(), epoch)).or_default().insert(seq);
             }
         }
+
         dots
     }
 
@@ -146,12 +147,8 @@ impl Store {
     ) -> Option<RecordBatch> {
         let stored = self.stored(state_type, key, source)?;
         let records = vec![to_wire(stored, &mut BytesMut::new(), now)];
-        Some(self.for_any_version(RecordBatch::new(
-            state_type,
-            stored.source(),
-            stored.epoch(),
-            records,
-        )))
+        let batch = RecordBatch::new(state_type, stored.source(), stored.epoch(), records);
+        Some(self.for_any_version(batch))
     }
 
     /// Repeats a record as a local write. The next version beats the original, and still loses to a
@@ -165,55 +162,71 @@ impl Store {
     ) {
         let version = record.version.saturating_add(1);
         self.clock.witness(version, now.wall_ms);
+
         let value = if record.deleted {
             Bytes::new()
         } else {
             record.value.clone()
         };
-        // The floor obeys the oldest order first, so the date stays. A future one may lie beyond
-        // this node's certificate.
-        let own = self.own(
-            version,
-            record.timestamp_ms.min(now.wall_ms),
-            self.fate_of(record, now),
-            value,
-        );
-        self.write(state_type, &record.key, own, false, effects);
+
+        // The floor applies the oldest order first, so the timestamp is kept. A future one may lie
+        // beyond the validity of this node's certificate.
+        let timestamp_ms = record.timestamp_ms.min(now.wall_ms);
+        let local_record = self.own(version, timestamp_ms, self.fate_of(record, now), value);
+        self.write(state_type, &record.key, local_record, false, effects);
     }
 
-    /// Removes the tombstones of guarded types that are both due and not among the latest. Versions
-    /// decide, so that all nodes remove the same.
+    /// Removes the tombstones of guarded types that are old enough and not among the latest.
+    /// Versions decide, so that all nodes remove the same tombstones.
     pub(crate) fn collect_guarded(&mut self, now: Now) {
-        let due = lamport::least(self.tombstones_reach_ms(now));
-        for (state_type, table) in self
-            .tables
-            .iter_mut()
-            .filter(|(state_type, _)| self.roles.guards(state_type.as_str()))
-        {
+        let due_version = lamport::least(self.tombstones_reach_ms(now));
+
+        for (state_type, table) in &mut self.tables {
+            if !self.roles.guards(state_type.as_str()) {
+                continue;
+            }
+
             table.forget_scattered_dots();
-            let Some(surplus) = table.tombstones().len().checked_sub(TOMBSTONES_KEPT + 1) else {
+
+            let tombstone_count = table.tombstones().len();
+            let Some(last_surplus) = tombstone_count.checked_sub(TOMBSTONES_KEPT + 1) else {
                 continue;
             };
-            let version = |number| {
-                table
-                    .at_number(number)
-                    .map(|stored: RecordRef<'_>| (stored.version(), number))
-            };
-            let mut tombstones: Vec<_> = table.tombstones().filter_map(version).collect();
-            tombstones.sort_unstable();
-            let last = tombstones[surplus].0.min(due);
-            self.collected.insert(state_type.clone(), last);
-            for (_, number) in tombstones
-                .into_iter()
-                .take_while(|(version, _)| *version <= last)
-            {
-                let Some(gone) = table.take_out(number) else {
+
+            let tombstones = tombstones_by_version(table);
+            let last_version = tombstones[last_surplus].0.min(due_version);
+            self.collected.insert(state_type.clone(), last_version);
+
+            for (version, slot) in tombstones {
+                if version > last_version {
+                    break;
+                }
+
+                let Some(tombstone) = table.take_out(slot) else {
                     continue;
                 };
                 if !self.roles.is_enforcing() {
-                    table.raise_floor(&gone.source, gone.epoch, gone.head.seq);
+                    table.raise_floor(&tombstone.source, tombstone.epoch, tombstone.head.seq);
                 }
             }
         }
     }
+}
+
+/// Whether two records with the same key differ in nothing but their proofs and deadlines.
+fn is_same_record(stored: RecordRef<'_>, incoming: &Incoming<'_>) -> bool {
+    stored.dot() == (incoming.source, incoming.epoch, incoming.head.seq)
+        && stored.is_same_write(incoming)
+        && stored.value() == incoming.value
+        && discriminant(&stored.fate()) == discriminant(&incoming.head.fate)
+}
+
+/// The version and slot of each tombstone, in ascending order.
+fn tombstones_by_version(table: &RecordTable) -> Vec<(u64, u32)> {
+    let mut tombstones: Vec<_> = table
+        .tombstones()
+        .filter_map(|slot| Some((table.at_number(slot)?.version(), slot)))
+        .collect();
+    tombstones.sort_unstable();
+    tombstones
 }

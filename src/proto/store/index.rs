@@ -7,7 +7,7 @@
 /// The number of shards, so that no write has to rehash a million entries.
 const PARTS: usize = 1 << PART_BITS;
 const PART_BITS: u32 = 6;
-/// Most probes end within this many buckets, which may reach into the next cache line.
+/// Most probes end within this number of buckets, which may reach into the next cache line.
 const PROBED: usize = 4;
 
 /// A key hash and a slot number.
@@ -19,10 +19,10 @@ const VACANT: Bucket = (0, u32::MAX);
 pub(super) struct Index(Box<[Shard; PARTS]>);
 
 /// Invariant: at most five eighths of the buckets are in use, and no vacant one lies between an
-/// entry and its home.
+/// entry and its preferred bucket.
 #[derive(Clone, Debug, Default)]
 struct Shard {
-    /// None, or a power of two.
+    /// The length is zero or a power of two.
     buckets: Vec<Bucket>,
     len: usize,
 }
@@ -42,26 +42,21 @@ impl Index {
     #[inline]
     pub(super) fn find(&self, hash: u32, is_match: impl FnMut(u32) -> bool) -> Option<u32> {
         let shard = &self.0[part(hash)];
-        shard
-            .probe(hash, is_match)
-            .ok()
-            .map(|index| shard.buckets[index].1)
+        let index = shard.probe(hash, is_match).ok()?;
+        Some(shard.buckets[index].1)
     }
 
     /// Loads the buckets that probes for these hashes are likely to read. No branch depends on
     /// them, so the cache misses overlap.
     pub(super) fn prefetch(&self, hashes: &[u32]) {
-        let load = |hash: &u32| {
-            let shard = &self.0[part(*hash)];
-            let index = |step| {
-                shard
-                    .buckets
-                    .get(shard.wrap(*hash as usize + step))
-                    .map_or(0, |bucket| bucket.0)
-            };
-            index(0) ^ index(PROBED)
-        };
-        std::hint::black_box(hashes.iter().map(load).fold(0, |all, loaded| all ^ loaded));
+        let mut combined = 0;
+        for &hash in hashes {
+            let shard = &self.0[part(hash)];
+            let first = hash as usize;
+            combined ^= shard.hash_at(first) ^ shard.hash_at(first + PROBED);
+        }
+
+        std::hint::black_box(combined);
     }
 
     #[inline]
@@ -71,6 +66,7 @@ impl Index {
         if 8 * shard.len > 5 * shard.buckets.len() {
             shard.grow();
         }
+
         shard.put((hash, slot));
     }
 
@@ -101,6 +97,13 @@ impl Shard {
         index & self.buckets.len().wrapping_sub(1)
     }
 
+    /// The hash in a bucket, or 0 if there are no buckets.
+    #[inline]
+    fn hash_at(&self, index: usize) -> u32 {
+        let bucket = self.buckets.get(self.wrap(index));
+        bucket.map_or(0, |bucket| bucket.0)
+    }
+
     /// The position of the matching entry, or else that of the first vacant bucket.
     fn probe(&self, hash: u32, mut is_match: impl FnMut(u32) -> bool) -> Result<usize, usize> {
         let mut index = self.wrap(hash as usize);
@@ -119,12 +122,14 @@ impl Shard {
     fn grow(&mut self) {
         let larger = vec![VACANT; (2 * self.buckets.len()).max(4)];
         let mut old_buckets = std::mem::replace(&mut self.buckets, larger);
+
         // Packed without a branch, which would be mispredicted for every other bucket.
         let mut len = 0;
         for index in 0..old_buckets.len() {
             old_buckets[len] = old_buckets[index];
             len += usize::from(old_buckets[index] != VACANT);
         }
+
         for bucket in &old_buckets[..len] {
             self.put(*bucket);
         }
@@ -139,13 +144,16 @@ impl Shard {
     fn vacate(&mut self, mut gap: usize) {
         let mut index = self.wrap(gap + 1);
         while self.buckets[index] != VACANT {
-            let home = self.buckets[index].0 as usize;
-            if self.wrap(index.wrapping_sub(home)) >= self.wrap(index.wrapping_sub(gap)) {
+            let preferred = self.buckets[index].0 as usize;
+            let displacement = self.wrap(index.wrapping_sub(preferred));
+            let distance_to_gap = self.wrap(index.wrapping_sub(gap));
+            if displacement >= distance_to_gap {
                 self.buckets[gap] = self.buckets[index];
                 gap = index;
             }
             index = self.wrap(index + 1);
         }
+
         self.buckets[gap] = VACANT;
         self.len -= 1;
     }
@@ -161,18 +169,28 @@ mod tests {
 
     #[test]
     fn the_index_behaves_as_a_set() {
-        proptest!(|(steps in prop::collection::vec((any::<bool>(), 0..9_u32, 0..9_u32), 0..200))| {
-            let (mut index, mut model) = (Index::default(), BTreeSet::new());
+        let steps = prop::collection::vec((any::<bool>(), 0..9_u32, 0..9_u32), 0..200);
+
+        proptest!(|(steps in steps)| {
+            let mut index = Index::default();
+            let mut model = BTreeSet::new();
+
             for (should_insert, hash, slot) in steps {
                 let hash = hash + 1_020; // around the end of the buckets, at every size
-                if !should_insert {
+                if should_insert {
+                    let is_new = model.insert((hash, slot));
+                    if is_new {
+                        index.insert(hash, slot);
+                    }
+                } else {
                     index.remove(hash, slot);
                     model.remove(&(hash, slot));
-                } else if model.insert((hash, slot)) {
-                    index.insert(hash, slot);
                 }
-                prop_assert_eq!(index.find(hash, |of| of == slot).is_some(), model.contains(&(hash, slot)));
+
+                let is_indexed = index.find(hash, |other| other == slot).is_some();
+                prop_assert_eq!(is_indexed, model.contains(&(hash, slot)));
             }
+
             prop_assert_eq!(index.len(), model.len());
             prop_assert_eq!(index.iter().collect::<BTreeSet<_>>(), model);
         });

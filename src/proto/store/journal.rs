@@ -22,6 +22,15 @@ impl MapBatch {
     pub(crate) fn expiry(&self, index: usize) -> Option<Time> {
         *self.expiries.get(index)?
     }
+
+    /// Whether a change of this type, source and epoch can be added to the batch.
+    fn accepts(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> bool {
+        let has_capacity = self.records.len() < PAGE as usize && self.records.bytes() < FULL;
+        has_capacity
+            && self.epoch == epoch
+            && self.records.source() == source
+            && self.records.state_type() == state_type
+    }
 }
 
 /// The batches that the host has not taken yet.
@@ -29,7 +38,7 @@ impl MapBatch {
 pub(super) struct MapJournal(VecDeque<MapBatch>);
 
 impl MapJournal {
-    /// Notes the present value of a key with its lifetime, or with `None` that it has none.
+    /// Appends the current value of a key with its lifetime, or with `None` the key's removal.
     pub(super) fn note(
         &mut self,
         state_type: &StateType,
@@ -38,14 +47,9 @@ impl MapJournal {
         version: u64,
         live: Option<(&[u8], Fate)>,
     ) {
-        let continues = self.0.back().is_some_and(|last| {
-            let has_room = last.records.len() < PAGE as usize && last.records.bytes() < FULL;
-            has_room
-                && last.epoch == epoch
-                && last.records.source() == source
-                && last.records.state_type() == state_type
-        });
-        if !continues {
+        let last_batch = self.0.back();
+        let can_append = last_batch.is_some_and(|batch| batch.accepts(state_type, source, epoch));
+        if !can_append {
             let records = Delivery::with_capacity(state_type.clone(), source.clone(), 1);
             self.0.push_back(MapBatch {
                 records,
@@ -60,14 +64,10 @@ impl MapJournal {
             last.expiries.push(Some(expiry));
         }
 
-        let value = live.map(|(value, _)| value);
-        last.records.add(
-            key,
-            value.unwrap_or_default(),
-            version,
-            UNIX_EPOCH,
-            value.is_none(),
-        ); // a map shows no time
+        let is_deleted = live.is_none();
+        let value = live.map(|(value, _)| value).unwrap_or_default();
+        let timestamp = UNIX_EPOCH; // a map exposes no timestamps
+        last.records.add(key, value, version, timestamp, is_deleted);
     }
 }
 
@@ -76,7 +76,7 @@ impl Store {
         self.journal.0.pop_front()
     }
 
-    /// Notes a record that has gone without a tombstone.
+    /// Appends the removal of a record that was dropped without a tombstone.
     pub(crate) fn note_dropped(
         &mut self,
         state_type: &StateType,
@@ -88,7 +88,7 @@ impl Store {
         }
     }
 
-    /// Notes a live record whose expiry has moved.
+    /// Appends a live record whose expiry has moved.
     pub(super) fn note_expiry(&mut self, state_type: &StateType, slot: u32) {
         let table = self.tables.get(state_type);
         if self.listeners.interest_in(state_type).map
@@ -108,27 +108,25 @@ impl Store {
         first: u32,
     ) -> (VecDeque<MapBatch>, Option<u32>) {
         let mut page = MapJournal::default();
+        let Some(table) = self.tables.get(state_type) else {
+            return (page.0, None);
+        };
+
         let mut bytes = 0;
-        for (number, held) in self
-            .tables
-            .get(state_type)
-            .into_iter()
-            .flat_map(|table| table.from(first))
-        {
-            if number - first >= PAGE || bytes >= FULL {
-                return (page.0, Some(number));
+        for (slot, stored) in table.from(first) {
+            if slot - first >= PAGE || bytes >= FULL {
+                return (page.0, Some(slot));
             }
-            if !held.is_deleted() {
-                bytes += held.size();
-                page.note(
-                    state_type,
-                    (held.source(), held.epoch()),
-                    held.key(),
-                    held.version(),
-                    Some((held.value(), held.fate())),
-                );
+            if stored.is_deleted() {
+                continue;
             }
+
+            bytes += stored.size();
+            let writer = (stored.source(), stored.epoch());
+            let live = Some((stored.value(), stored.fate()));
+            page.note(state_type, writer, stored.key(), stored.version(), live);
         }
+
         (page.0, None)
     }
 }

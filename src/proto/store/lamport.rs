@@ -2,7 +2,7 @@
 //! at most. It never falls behind the wall clock, so a node that restarts without state still
 //! supersedes its earlier writes.
 //!
-//! A record whose version lies further ahead is accepted, because programs may choose their
+//! A record whose version lies further ahead is accepted, because applications may choose their
 //! versions, and clusters have stored such records. It does not move the clock, and so affects only
 //! the writes to its own key: see [`above`].
 
@@ -18,11 +18,11 @@ const PER_MS: u64 = 1 << 20;
 /// Versions per wall-clock millisecond. Stays below 2^53 until 2089, so JSON readers with doubles
 /// are exact.
 pub(crate) const COUNTED_PER_MS: u64 = 1 << 12;
-/// The step above a record with a wrong timestamp is below this: 50 days, which the clock passes in
+/// The limit of the step above a record with a wrong timestamp: 50 days, which the clock passes in
 /// 17 minutes.
 const ELAPSED_MAX_MS: u64 = 1 << 32;
-/// The limit of the bound. It leaves room above all accepted versions, however wrong the wall clock
-/// is.
+/// The limit of the bound. It leaves free versions above all accepted versions, however wrong the
+/// wall clock is.
 const BOUND_MAX: u64 = u64::MAX - (1 << 48);
 
 /// The greatest version accepted now. The bound only grows, so a refused version may be accepted
@@ -35,7 +35,7 @@ pub(crate) fn bound(wall_ms: u64) -> u64 {
         .min(BOUND_MAX)
 }
 
-/// The least version that is given to a write at that time.
+/// The lowest version that is given to a write at that time.
 pub(crate) fn least(wall_ms: u64) -> u64 {
     wall_ms
         .saturating_sub(BEGIN_MS)
@@ -58,19 +58,21 @@ pub(super) fn tolerated(wall_ms: u64) -> u64 {
 ///
 /// If the record is ahead of the clock, its version advances by the milliseconds since it was
 /// written. Of two concurrent writes the later one thus still wins. A faster rate would overtake
-/// programs that count in microseconds.
+/// applications that count in microseconds.
 pub(crate) fn above(tick: u64, (version, timestamp_ms): (u64, u64), wall_ms: u64) -> u64 {
     if version < tick {
         return tick;
     }
+
     let elapsed_ms = if timestamp_ms > wall_ms.saturating_add(AHEAD_MS) {
         // The timestamp is wrong, and any starting point will do on which all nodes agree.
         wall_ms.wrapping_sub(timestamp_ms) % ELAPSED_MAX_MS
     } else if timestamp_ms < BEGIN_MS {
-        0 // a placeholder
+        0 // the timestamp is a placeholder
     } else {
         wall_ms.saturating_sub(timestamp_ms)
     };
+
     // Peers refuse a version beyond the bound, by clocks that may be behind.
     let max_accepted = bound(wall_ms.saturating_sub(AHEAD_MS));
     version
@@ -86,7 +88,8 @@ pub(crate) struct Lamport(Arc<Readings>);
 #[derive(Debug, Default)]
 struct Readings {
     last: AtomicU64,
-    /// The greatest version beyond the tolerance that this node's program has chosen or been given.
+    /// The greatest version beyond the tolerance that this node's application has chosen or been
+    /// given.
     chosen: AtomicU64,
 }
 
@@ -103,30 +106,21 @@ impl Lamport {
     /// The next version. The clock goes back only with a wall clock that was set back by more than
     /// twice the tolerance.
     pub(crate) fn tick(&self, wall_ms: u64) -> u64 {
-        let least = least(wall_ms);
-        let is_ahead = |last: u64| last.saturating_sub(least) > 2 * AHEAD_MS * COUNTED_PER_MS;
-        let next = |last: u64| {
-            if is_ahead(last) {
-                least
-            } else {
-                least.max(last + 1)
-            }
-        };
-        let (Ok(before) | Err(before)) = self
-            .0
-            .last
-            .fetch_update(SeqCst, SeqCst, |last| Some(next(last)));
-        next(before)
+        let min_version = least(wall_ms);
+        let advance = |last| Some(next_version(last, min_version));
+        let (Ok(previous) | Err(previous)) = self.0.last.fetch_update(SeqCst, SeqCst, advance);
+        next_version(previous, min_version)
     }
 
-    /// Like `tick`, but also above the versions that the program has chosen.
+    /// Like `tick`, but also above the versions that the application has chosen.
     pub(crate) fn tick_for_program(&self, wall_ms: u64) -> u64 {
         let tick = self.tick(wall_ms);
-        let next = |chosen: u64| (chosen >= tick).then(|| chosen.saturating_add(1));
-        self.0
-            .chosen
-            .fetch_update(SeqCst, SeqCst, next)
-            .map_or(tick, |chosen| chosen.saturating_add(1))
+
+        let advance = |chosen: u64| (chosen >= tick).then(|| chosen.saturating_add(1));
+        match self.0.chosen.fetch_update(SeqCst, SeqCst, advance) {
+            Ok(previous) => previous.saturating_add(1),
+            Err(_) => tick,
+        }
     }
 
     /// Advances the clock to a version, unless that is beyond the tolerance.
@@ -136,13 +130,23 @@ impl Lamport {
         }
     }
 
-    /// Takes a version into account that this node's program has chosen.
+    /// Observes a version that this node's application has chosen.
     pub(super) fn witness_chosen(&self, (version, timestamp_ms): (u64, u64), wall_ms: u64) {
         if version <= tolerated(wall_ms) {
             self.0.last.fetch_max(version, SeqCst);
         } else if timestamp_ms <= wall_ms.saturating_add(AHEAD_MS) {
             self.0.chosen.fetch_max(version, SeqCst); // otherwise it came from a wrong clock
         }
+    }
+}
+
+/// The version that follows `last`, given the lowest version for the current wall time.
+fn next_version(last: u64, min_version: u64) -> u64 {
+    let is_far_ahead = last.saturating_sub(min_version) > 2 * AHEAD_MS * COUNTED_PER_MS;
+    if is_far_ahead {
+        min_version
+    } else {
+        min_version.max(last + 1)
     }
 }
 
@@ -175,17 +179,22 @@ mod tests {
     #[test]
     fn a_write_supersedes_every_accepted_version_under_any_wall_clock() {
         for wall_ms in [1 << 45, 1 << 62, u64::MAX] {
-            let (clock, stored) = (Lamport::default(), (bound(wall_ms), wall_ms));
-            clock.witness(stored.0, wall_ms);
-            assert!(stored.0 < above(clock.tick(wall_ms), stored, wall_ms));
+            let clock = Lamport::default();
+            let version = bound(wall_ms);
+            clock.witness(version, wall_ms);
+
+            assert!(version < above(clock.tick(wall_ms), (version, wall_ms), wall_ms));
         }
     }
 
     #[test]
     fn peers_advance_the_clock_by_a_day_at_most() {
-        let (clock, tomorrow) = (Lamport::default(), least(NOW_MS + AHEAD_MS));
+        let clock = Lamport::default();
+        let tomorrow = least(NOW_MS + AHEAD_MS);
+
         clock.witness(tomorrow + 1, NOW_MS);
         assert_eq!(clock.tick(NOW_MS), least(NOW_MS));
+
         clock.witness(tomorrow, NOW_MS);
         clock.witness(7, NOW_MS);
         assert_eq!(clock.tick(NOW_MS), tomorrow + 1);
@@ -202,12 +211,17 @@ mod tests {
     fn above_a_version_from_the_future_the_later_write_wins_however_many_came_before() {
         let future = least(NOW_MS + TEN_YEARS_MS);
         let write = |stored, wall_ms| (above(least(wall_ms), stored, wall_ms), wall_ms);
+
         for stored in [
             (future, NOW_MS + TEN_YEARS_MS),
             (future + 9, NOW_MS - 5_000),
         ] {
-            let early = (0..50).fold(stored, |stored, step| write(stored, NOW_MS + step));
-            assert!(stored.0 < early.0 && early.0 < write(stored, NOW_MS + 100).0);
+            let after_early_writes =
+                (0..50).fold(stored, |stored, step| write(stored, NOW_MS + step));
+            let after_late_write = write(stored, NOW_MS + 100);
+
+            assert!(stored.0 < after_early_writes.0);
+            assert!(after_early_writes.0 < after_late_write.0);
         }
     }
 
@@ -219,19 +233,17 @@ mod tests {
 
     #[test]
     fn a_program_that_counts_in_microseconds_is_followed_and_not_overtaken() {
-        let (clock, micros) = (Lamport::default(), NOW_MS * 1_000);
+        let clock = Lamport::default();
+        let micros = NOW_MS * 1_000;
         clock.witness_chosen((micros, NOW_MS), NOW_MS);
-        assert_eq!(
-            [(); 2].map(|()| clock.tick_for_program(NOW_MS)),
-            [micros + 1, micros + 2]
-        );
+
+        assert_eq!(clock.tick_for_program(NOW_MS), micros + 1);
+        assert_eq!(clock.tick_for_program(NOW_MS), micros + 2);
+
+        let later_ms = NOW_MS + 60_000;
         for timestamp_ms in [0, NOW_MS] {
-            let removal = above(
-                clock.tick(NOW_MS + 60_000),
-                (micros, timestamp_ms),
-                NOW_MS + 60_000,
-            );
-            assert!(micros < removal && removal < (NOW_MS + 60_000) * 1_000);
+            let removal = above(clock.tick(later_ms), (micros, timestamp_ms), later_ms);
+            assert!(micros < removal && removal < later_ms * 1_000);
         }
     }
 
@@ -242,6 +254,7 @@ mod tests {
         assert_eq!(clock.tick(BEGIN_MS + 1_000), (1_000 << 12) + 1);
         assert_eq!(clock.tick(BEGIN_MS + 900), (1_000 << 12) + 2);
         assert_eq!(clock.tick(BEGIN_MS + 1_001), 1_001 << 12);
+
         let year_2088 = BEGIN_MS + 68 * 365 * 24 * 3_600 * 1_000;
         assert!(least(year_2088) < 1 << 53 && least(year_2088) < bound(year_2088));
     }
@@ -249,7 +262,11 @@ mod tests {
     #[test]
     fn a_shared_clock_is_one_and_a_copy_is_another() {
         let clock = Lamport::default();
-        let (shared, copy) = (clock.share(), clock.clone());
-        assert_eq!((clock.tick(0), shared.tick(0), copy.tick(0)), (1, 2, 1));
+        let shared = clock.share();
+        let copy = clock.clone();
+
+        assert_eq!(clock.tick(0), 1);
+        assert_eq!(shared.tick(0), 2);
+        assert_eq!(copy.tick(0), 1);
     }
 }

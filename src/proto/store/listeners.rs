@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 
 use crate::StateType;
 
-/// The effects wanted for a type.
+/// The effects of a type that have listeners.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Heard {
     pub(crate) changes: bool,
@@ -28,14 +28,14 @@ impl RecordListeners {
 
     /// Call once per batch: the callback takes locks.
     pub(crate) fn interest_in(&self, state_type: &StateType) -> Heard {
-        self.0.as_ref().map_or(
-            Heard {
+        match &self.0 {
+            Some(callback) => callback(state_type),
+            None => Heard {
                 changes: true,
                 records: true,
                 map: false,
             },
-            |ask| ask(state_type),
-        )
+        }
     }
 }
 

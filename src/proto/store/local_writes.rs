@@ -3,11 +3,11 @@
 use bytes::{Bytes, BytesMut};
 use bytestring::ByteString;
 
-use super::outbox::SendLane;
+use super::outbox::{Dirty, SendLane};
 use super::slots::{Fate, RecordHead};
 use super::table::{Incoming, OwnedRecord, RecordRef};
 use super::{
-    Effect, PROOF_ROOM, RECORD_OVERHEAD, RecordTable, Store, StoreConfig, lamport, ranges::Ranges,
+    Effect, PROOF_ROOM, RECORD_OVERHEAD, RecordTable, Store, Taken, lamport, ranges::Ranges,
 };
 use crate::proto::Now;
 use crate::proto::time::{millis, wall_ms};
@@ -16,8 +16,8 @@ use crate::{NodeId, Options, StateType, SyncableState};
 
 /// The buffer size for encoding many records.
 pub(super) const ROOM: usize = 16 * 1024;
-/// A program writes a record within this time of taking its version. An older one is repeated or
-/// restored.
+/// An application writes a record within this time of taking its version. A record with an older
+/// version is being repeated or restored.
 const JUST_ISSUED_MS: u64 = 60_000;
 
 impl Store {
@@ -41,28 +41,33 @@ impl Store {
         if self.highest < tick {
             return tick;
         }
-        let stored = self.stored(state_type, key, &self.config.me);
-        stored.map_or(tick, |stored| {
-            lamport::above(tick, (stored.version(), stored.timestamp_ms()), now.wall_ms)
-        })
+
+        let Some(stored) = self.stored(state_type, key, &self.config.me) else {
+            return tick;
+        };
+        lamport::above(tick, (stored.version(), stored.timestamp_ms()), now.wall_ms)
     }
 
-    /// The version of a program's record. One that the clock has just issued must win, also if the
-    /// clock ignores the version of the stored record.
+    /// The version of an application's record. A version that the clock has just issued must win,
+    /// even if the clock ignores the version of the stored record.
     fn version_of(&self, state: &SyncableState, now: Now) -> u64 {
-        let recent = lamport::least(now.wall_ms.saturating_sub(JUST_ISSUED_MS))..=self.clock.last();
+        let min_recent = lamport::least(now.wall_ms.saturating_sub(JUST_ISSUED_MS));
+        let recent = min_recent..=self.clock.last();
         if self.highest <= *recent.end() || !recent.contains(&state.version) {
             return state.version;
         }
+
         let Some(stored) = self.last_write(&state.state_type, &state.key) else {
             return state.version;
         };
+
         let is_repeated = stored.source_node == self.config.me
             && stored.deleted == state.deleted
             && stored.value == state.value;
         if is_repeated || stored.version <= lamport::tolerated(now.wall_ms) {
             return state.version;
         }
+
         self.version_for(&state.state_type, &state.key, now)
     }
 
@@ -75,27 +80,29 @@ impl Store {
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> SyncableState {
-        let lifetime = options
-            .ttl
-            .map_or(Fate::Stays, |ttl| Fate::Ends(now.time + ttl));
+        let lifetime = match options.ttl {
+            Some(ttl) => Fate::Ends(now.time + ttl),
+            None => Fate::Stays,
+        };
         let record = self.own(version, now.wall_ms, lifetime, value);
         let state = record.to_state(state_type, key);
         self.write(state_type, key, record, options.urgent, effects);
+
+        // Such a record expires before it is sent, so the outbox needs its own copy of the value.
         if options.ttl.is_some_and(|ttl| ttl.is_zero())
             && let Some(slot) = self.place_of(state_type, key, &self.config.me)
         {
-            self.outbox
-                .keep_value(state_type, slot, state.value.clone().into_bytes());
+            let value = state.value.clone().into_bytes();
+            self.outbox.keep_value(state_type, slot, value);
         }
+
         state
     }
 
     /// The record or the tombstone under a key.
     pub(crate) fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
-        Some(
-            self.stored(state_type, key, &self.config.me)?
-                .to_state(state_type),
-        )
+        let stored = self.stored(state_type, key, &self.config.me)?;
+        Some(stored.to_state(state_type))
     }
 
     /// Prefetches the index entries of records about to be written.
@@ -113,22 +120,24 @@ impl Store {
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        let chosen = (state.version, wall_ms(state.timestamp));
+        let timestamp_ms = wall_ms(state.timestamp);
+        let chosen = (state.version, timestamp_ms);
         state.version = self.version_of(&state, now);
+
         let (lifetime, value) = if state.deleted {
-            (
-                self.tombstone(&state.state_type, &state.key, &self.config.me, now),
-                Bytes::new(),
-            )
+            let lifetime = self.tombstone(&state.state_type, &state.key, &self.config.me, now);
+            (lifetime, Bytes::new())
         } else {
             (Fate::Stays, state.value.into_bytes())
         };
-        let record = self.own(state.version, chosen.1, lifetime, value);
+        let record = self.own(state.version, timestamp_ms, lifetime, value);
+
         if let Some(stored) = self.stored(&state.state_type, &state.key, &self.config.me)
             && loses(&state.state_type, &record.under(&state.key), stored)
         {
             return false;
         }
+
         self.clock.witness_chosen(chosen, now.wall_ms);
         self.write(&state.state_type, &state.key, record, false, effects);
         true
@@ -143,14 +152,12 @@ impl Store {
         effects: &mut Vec<Effect>,
     ) -> Option<SyncableState> {
         let (.., old) = self.held(state_type, key)?;
+
         let lifetime = self.tombstone(state_type, key, &self.config.me, now);
-        let record = self.own(
-            self.version_for(state_type, key, now),
-            now.wall_ms,
-            lifetime,
-            Bytes::new(),
-        );
+        let version = self.version_for(state_type, key, now);
+        let record = self.own(version, now.wall_ms, lifetime, Bytes::new());
         self.write(state_type, key, record, false, effects);
+
         Some(old)
     }
 
@@ -163,9 +170,9 @@ impl Store {
         effects: &mut Vec<Effect>,
     ) {
         let lifetime = self.tombstone(state_type, key, &self.config.me, now);
-        let version = self
-            .version_for(state_type, key, now)
-            .max(self.version_beyond_prolonging(state_type, key));
+        let next_version = self.version_for(state_type, key, now);
+        let version = next_version.max(self.version_beyond_prolonging(state_type, key));
+
         let record = self.own(version, now.wall_ms, lifetime, Bytes::new());
         self.write(state_type, key, record, false, effects);
     }
@@ -180,34 +187,49 @@ impl Store {
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        let key = earlier.key.as_ref();
-        let StoreConfig {
-            me: local_id,
-            epoch,
-            begun_ms,
-            ..
-        } = &self.config;
         if state_type.is_per_node() {
             return false; // the records of a per-node type are ordered by epochs
         }
-        let Some(stored) = self.stored(state_type, key, local_id) else {
+
+        let key = earlier.key.as_ref();
+        let Some(stored) = self.stored(state_type, key, &self.config.me) else {
             return false;
         };
-        let is_from_this_run = (stored.source(), stored.epoch()) == (local_id, *epoch)
-            && stored.timestamp_ms() >= *begun_ms
-            // A version supplied by the caller may belong to an old, persisted record.
-            && stored.version() >= lamport::least(stored.timestamp_ms());
-        let is_same =
-            (stored.version(), stored.timestamp_ms()) == (earlier.version, earlier.timestamp_ms);
-        if !is_from_this_run || is_same || stored.version() > earlier.version {
+
+        let earlier_write = (earlier.version, earlier.timestamp_ms);
+        let is_same_write = (stored.version(), stored.timestamp_ms()) == earlier_write;
+        if !self.is_from_this_run(stored) || is_same_write || stored.version() > earlier.version {
             return false;
         }
+
         let mut record = stored.to_record();
-        let beaten = (earlier.version, earlier.timestamp_ms);
-        record.head.version = lamport::above(self.clock.tick(now.wall_ms), beaten, now.wall_ms);
+        let tick = self.clock.tick(now.wall_ms);
+        record.head.version = lamport::above(tick, earlier_write, now.wall_ms);
         record.proof = Bytes::new();
         self.write(state_type, key, record, false, effects);
+
         true
+    }
+
+    fn is_from_this_run(&self, stored: RecordRef<'_>) -> bool {
+        if !self.is_own_record(stored) || stored.timestamp_ms() < self.config.begun_ms {
+            return false;
+        }
+
+        // A version supplied by the caller may belong to an old, persisted record.
+        stored.version() >= lamport::least(stored.timestamp_ms())
+    }
+
+    /// Whether this node wrote the record in its current epoch.
+    pub(super) fn is_own_record(&self, stored: RecordRef<'_>) -> bool {
+        (stored.source(), stored.epoch()) == (&self.config.me, self.config.epoch)
+    }
+
+    /// The record of a queued write; `None` if it has been replaced or removed.
+    pub(super) fn queued_record(&self, queued: &Dirty) -> Option<RecordRef<'_>> {
+        let stored = self.stored_in_slot(&queued.state_type, queued.place)?;
+        let queued_dot = (&self.config.me, self.config.epoch, queued.seq);
+        (stored.dot() == queued_dot).then_some(stored)
     }
 
     /// A local record without a dot yet.
@@ -246,20 +268,23 @@ impl Store {
         let seq = self.next_seq(state_type);
         record.epoch = self.config.epoch;
         record.head.seq = seq;
+
+        let table = self.table(state_type);
+        table.learn(&record.source, record.epoch, |inserter| {
+            inserter.add(seq, seq, usize::MAX)
+        });
+
         let size = key.len() + record.value.len() + RECORD_OVERHEAD + self.proof_room(state_type);
-        self.table(state_type)
-            .learn(&record.source, record.epoch, |known| {
-                known.add(seq, seq, usize::MAX)
-            });
         let interest = self.listeners.interest_in(state_type);
-        if let Some(outcome) = self.place(state_type, hash, &record.under(key), interest, effects) {
-            self.outbox.push(
-                state_type,
-                (outcome.place, outcome.is_new),
-                seq,
-                size,
-                urgent,
-            );
+        let outcome = self.place(state_type, hash, &record.under(key), interest, effects);
+        if let Some(Taken {
+            place: slot,
+            is_new,
+            ..
+        }) = outcome
+        {
+            self.outbox
+                .push(state_type, (slot, is_new), seq, size, urgent);
         }
     }
 
@@ -277,6 +302,7 @@ impl Store {
         if epoch != self.config.epoch {
             return dots.is_empty();
         }
+
         dots.max() <= self.seqs.get(state_type).copied()
     }
 
@@ -288,11 +314,10 @@ impl Store {
 
     /// This node's latest epoch before `limit` that has dots, or 0.
     pub(crate) fn last_own_epoch(&self, limit: u64) -> u64 {
-        let own = self
-            .tables
+        self.tables
             .values()
-            .flat_map(|table| table.known_from(&self.config.me, 0));
-        own.map(|(epoch, _)| epoch)
+            .flat_map(|table| table.known_from(&self.config.me, 0))
+            .map(|(epoch, _)| epoch)
             .filter(|epoch| *epoch < limit)
             .max()
             .unwrap_or(0)
@@ -301,8 +326,8 @@ impl Store {
     /// Repeats the records and tombstones of a shared type's entry as local writes. Returns whether
     /// there were any.
     ///
-    /// Each gets the next version, so that it beats all that the original has beaten here. The dots
-    /// of those records are known, and a peer that kept one would take it for deleted.
+    /// Each gets the next version, so that it beats every record that the original has beaten here.
+    /// The dots of those records are known, and a peer that kept one would treat it as deleted.
     pub(crate) fn take_over(
         &mut self,
         state_type: &StateType,
@@ -310,22 +335,21 @@ impl Store {
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        let stored = self
-            .tables
-            .get(state_type)
-            .into_iter()
-            .flat_map(|table| table.at(source, epoch, 0, u64::MAX));
-        let records: Vec<_> = stored
-            .map(|stored| (stored.key().to_owned(), stored.to_record()))
-            .collect();
-        let has_any = !records.is_empty();
+        let Some(table) = self.tables.get(state_type) else {
+            return false;
+        };
+        let records = copy_records(table, source, epoch);
+        let has_records = !records.is_empty();
+
         for (key, OwnedRecord { head, value, .. }) in records {
             let version = head.version.saturating_add(1);
             self.clock.witness(version, now.wall_ms);
+
             let record = self.own(version, head.timestamp_ms, head.fate, value);
             self.write(state_type, &key, record, false, effects);
         }
-        has_any
+
+        has_records
     }
 
     /// Switches to another epoch, and rewrites the current epoch's records under unused dots.
@@ -335,29 +359,27 @@ impl Store {
         self.config.begun_ms = self.config.begun_ms.min(now.wall_ms);
         self.seqs.clear();
         self.outbox.clear();
+
         let types: Vec<_> = self.tables.keys().cloned().collect();
         for state_type in types {
-            let own: Vec<_> = self
-                .table(&state_type)
-                .at(&local_id, old_epoch, 0, u64::MAX)
-                .map(|stored| (stored.key().to_owned(), stored.to_record()))
-                .collect();
+            let table = self.table(&state_type);
+            let own_records = copy_records(table, &local_id, old_epoch);
+
             // A later epoch would win over the rewritten records, and peers refuse its dots.
-            let mut page = (epoch < old_epoch).then_some(0);
-            while let Some(first) = page {
-                page =
-                    self.table(&state_type)
-                        .drop_page(first, super::PAGE, |source, state_type| {
-                            (source, state_type) != (&local_id, old_epoch)
-                        });
+            if epoch < old_epoch {
+                drop_entry_by_pages(table, (&local_id, old_epoch));
             }
-            for (key, mut record) in own {
-                if let Fate::Ended(kept) = &mut record.head.fate {
+
+            for (key, mut record) in own_records {
+                if let Fate::Ended(collect_at) = &mut record.head.fate {
                     // Keep the tombstone long enough to spread under its new dot.
-                    *kept = (*kept).max(now.time + self.kept_after_its_end(&state_type));
+                    let earliest = now.time + self.kept_after_its_end(&state_type);
+                    *collect_at = (*collect_at).max(earliest);
                 }
+
                 // The signature covers the dot, so the record is signed again when sent.
                 record.proof = Bytes::new();
+
                 // The value is unchanged, so effects are discarded.
                 self.write(&state_type, &key, record, false, &mut Vec::new());
             }
@@ -368,7 +390,7 @@ impl Store {
         !self.outbox.is_empty()
     }
 
-    /// About how many bytes wait to be spread.
+    /// The approximate number of bytes that wait to be sent.
     pub(crate) fn unspread_bytes(&self) -> usize {
         self.outbox.bytes()
     }
@@ -387,7 +409,7 @@ impl Store {
         self.outbox.is_next_bulk()
     }
 
-    /// Takes unsent records of one type and lane, at least one, and whether any is urgent.
+    /// Removes at least one unsent record of one type and lane. Also returns whether any is urgent.
     pub(crate) fn take_unspread(
         &mut self,
         bytes_max: usize,
@@ -396,7 +418,7 @@ impl Store {
         self.take_unspread_up_to(self.config.max_batch_size, bytes_max, now)
     }
 
-    /// Like `take_unspread`, with any number of records: each further batch would repeat the head
+    /// Like `take_unspread`, with any number of records: each further batch would repeat the header
     /// and the first key.
     pub(crate) fn take_backlog(
         &mut self,
@@ -415,55 +437,51 @@ impl Store {
         let mut records = Vec::new();
         let mut urgent = false;
         let mut bytes = 0;
-        let mut state_type: Option<(StateType, SendLane)> = None;
+        let mut batch_key: Option<(StateType, SendLane)> = None;
         let mut buffer = BytesMut::new();
-        let mut carried = Ranges::default();
-        while let Some((dirty, lane, fleeting)) = self.outbox.pop(
-            state_type
+        let mut superseded = Ranges::default();
+
+        loop {
+            let filter = batch_key
                 .as_ref()
-                .map(|(state_type, lane)| (state_type, *lane)),
-        ) {
-            let stored = self
-                .tables
-                .get(&dirty.state_type)
-                .and_then(|table| table.at_number(dirty.place));
-            let own = stored
-                .filter(|stored| stored.dot() == (&self.config.me, self.config.epoch, dirty.seq));
+                .map(|(state_type, lane)| (state_type, *lane));
+            let Some((queued, lane, zero_ttl_value)) = self.outbox.pop(filter) else {
+                break;
+            };
+
             // A peer's record won meanwhile. The dot stays a gap until a push-pull covers it.
-            let Some(stored) = own else { continue };
-            state_type.get_or_insert((dirty.state_type, lane));
-            urgent |= dirty.urgent;
-            bytes += stored.size().max(dirty.size);
-            let record = to_wire(stored, &mut buffer, now);
-            records.push(match fleeting {
+            let Some(stored) = self.queued_record(&queued) else {
+                continue;
+            };
+
+            batch_key.get_or_insert((queued.state_type, lane));
+            urgent |= queued.urgent;
+            bytes += stored.size().max(queued.size);
+
+            let mut record = to_wire(stored, &mut buffer, now);
+            if let Some(value) = zero_ttl_value {
+                record.deleted = false;
+                record.ttl_ms = Some(0);
+                record.value = value;
                 // A stored signature may be that of the tombstone, with which the value would count
                 // as forged.
-                Some(value) => WireRecord {
-                    deleted: false,
-                    ttl_ms: Some(0),
-                    value,
-                    proof: Bytes::new(),
-                    ..record
-                },
-                None => record,
-            });
-            carried.union(&dirty.carried);
+                record.proof = Bytes::new();
+            }
+            records.push(record);
+            superseded.union(&queued.carried);
+
             if bytes >= bytes_max || records.len() >= records_max {
                 break;
             }
         }
-        let (state_type, _) = state_type?;
-        let batch = RecordBatch::new(&state_type, &self.config.me, self.config.epoch, records);
-        Some((
-            self.for_any_version(RecordBatch {
-                carried: carried.to_wire(),
-                ..batch
-            }),
-            urgent,
-        ))
+
+        let (state_type, _) = batch_key?;
+        let mut batch = RecordBatch::new(&state_type, &self.config.me, self.config.epoch, records);
+        batch.carried = superseded.to_wire();
+        Some((self.for_any_version(batch), urgent))
     }
 
-    /// Makes a batch fit for receivers of every wire version.
+    /// Makes a batch valid for receivers of every wire version.
     pub(super) fn for_any_version(&self, mut batch: RecordBatch) -> RecordBatch {
         if self.config.signed.covers(&batch.state_type.name) {
             undate_tombstones(&mut batch);
@@ -472,21 +490,39 @@ impl Store {
     }
 }
 
-/// Whether a local record with a version of the program's choice loses to the stored one.
+/// Copies of the records and tombstones of a source epoch, with their keys.
+fn copy_records(table: &RecordTable, source: &NodeId, epoch: u64) -> Vec<(String, OwnedRecord)> {
+    table
+        .at(source, epoch, 0, u64::MAX)
+        .map(|stored| (stored.key().to_owned(), stored.to_record()))
+        .collect()
+}
+
+/// Drops the records and the vector entry of a source epoch.
+fn drop_entry_by_pages(table: &mut RecordTable, entry: (&NodeId, u64)) {
+    let mut next_page = Some(0);
+    while let Some(first) = next_page {
+        next_page = table.drop_page(first, super::PAGE, |source, epoch| (source, epoch) != entry);
+    }
+}
+
+/// Whether a local record with a version of the application's choice loses to the stored one.
 fn loses(state_type: &StateType, record: &Incoming<'_>, stored: RecordRef<'_>) -> bool {
     if state_type.is_per_node() {
         return stored.version() >= record.head.version;
     }
+
     // Once expired, a record is a tombstone that wins at an equal version. It must win before
     // expiry too, or the result would depend on the time of arrival.
     let is_expiring_copy = matches!(stored.fate(), Fate::Ends(_))
         && (stored.source(), stored.version()) == (record.source, record.head.version);
+
     // An equal version and value is no change, whatever the dot.
     is_expiring_copy || !RecordTable::wins(false, record, stored)
 }
 
 /// Removes the remaining time from tombstones. Wire version 1 ignores it, but in a signed type
-/// takes it for forgery.
+/// treats it as a forgery.
 pub(crate) fn undate_tombstones(batch: &mut RecordBatch) {
     for record in &mut batch.records {
         if record.deleted {
@@ -502,6 +538,7 @@ pub(super) fn in_place(stored: RecordRef<'_>, now: Now) -> ReadRecord<'_> {
         Fate::Ends(deadline) | Fate::Ended(deadline) => Some(millis(deadline.since(now.time))),
         Fate::Stays => None,
     };
+
     WireRecord {
         seq: stored.seq(),
         key: stored.key(),
@@ -514,25 +551,32 @@ pub(super) fn in_place(stored: RecordRef<'_>, now: Now) -> ReadRecord<'_> {
     }
 }
 
-/// A record's wire form, copied into `room` so that many records share one allocation.
+/// A record's wire form, copied into `buffer` so that many records share one allocation.
 pub(super) fn to_wire(stored: RecordRef<'_>, buffer: &mut BytesMut, now: Now) -> WireRecord {
     // A long value is shared instead of copied.
-    let long = (stored.value().len() > ROOM / 8).then(|| stored.value_bytes());
-    buffer.reserve(stored.size() - long.as_ref().map_or(0, Bytes::len));
-    let mut put = |part: &[u8]| {
-        buffer.extend_from_slice(part);
-        buffer.split().freeze()
-    };
+    let is_long = stored.value().len() > ROOM / 8;
+    let shared_value = is_long.then(|| stored.value_bytes());
+    let shared_len = shared_value.as_ref().map_or(0, Bytes::len);
+    buffer.reserve(stored.size() - shared_len);
+
     let record = in_place(stored, now);
-    let key = ByteString::try_from(put(record.key.as_bytes())).expect("keys are UTF-8");
-    let value = long.unwrap_or_else(|| put(record.value));
-    record.with_parts(
-        key,
-        value,
-        if record.proof.is_empty() {
-            Bytes::new()
-        } else {
-            put(record.proof)
-        },
-    )
+    let key = copy_into(buffer, record.key.as_bytes());
+    let key = ByteString::try_from(key).expect("keys are UTF-8");
+    let value = match shared_value {
+        Some(value) => value,
+        None => copy_into(buffer, record.value),
+    };
+    let proof = if record.proof.is_empty() {
+        Bytes::new()
+    } else {
+        copy_into(buffer, record.proof)
+    };
+
+    record.with_parts(key, value, proof)
+}
+
+#[inline]
+fn copy_into(buffer: &mut BytesMut, part: &[u8]) -> Bytes {
+    buffer.extend_from_slice(part);
+    buffer.split().freeze()
 }

@@ -11,36 +11,34 @@ use crate::proto::Now;
 use crate::wire::{RecordBatch, WireRecord, limits};
 use crate::{NodeId, StateType};
 
-/// The facts that the records of one batch share, and the records accepted for the provider so far.
+/// The fields that the records of one batch share, and the records accepted for the provider so
+/// far.
 pub(super) struct BatchMerge<'a> {
     state_type: &'a StateType,
     source: &'a NodeId,
     epoch: u64,
     is_signed: bool,
     interest: Heard,
-    /// The most records of a delivery. Each fits in one call of the provider, so none needs to be
-    /// split.
+    /// The maximum number of records of a delivery. Each fits in one call of the provider, so none
+    /// needs to be split.
     delivery_len: usize,
     delivery: Option<Delivery>,
 }
 
 impl BatchMerge<'_> {
     fn deliver(&mut self, record: &Incoming<'_>, effects: &mut Vec<Effect>) {
-        let empty = || {
-            Delivery::with_capacity(
-                self.state_type.clone(),
-                self.source.clone(),
-                self.delivery_len,
-            )
-        };
-        let delivery = self.delivery.get_or_insert_with(empty);
+        let delivery = self.delivery.get_or_insert_with(|| {
+            let state_type = self.state_type.clone();
+            Delivery::with_capacity(state_type, self.source.clone(), self.delivery_len)
+        });
         delivery.push(record);
+
         if delivery.len() >= self.delivery_len {
             effects.extend(self.delivery.take().map(Effect::Apply));
         }
     }
 
-    /// Passes the remaining records on.
+    /// Delivers the remaining records.
     pub(super) fn end(self, effects: &mut Vec<Effect>) {
         effects.extend(self.delivery.map(Effect::Apply));
     }
@@ -60,16 +58,19 @@ impl Store {
         if self.config.disabled.contains(&state_type) {
             return outcome;
         }
+
         if !self.has_room(&state_type, &batch.source, batch.epoch, now) {
             outcome.refused = batch.records.iter().map(|record| record.seq).collect();
             return outcome;
         }
+
         // Only this node assigns its dots, and a record of a later epoch would hide all its current
         // writes.
         let is_own = self.is_own_now(&batch.source, batch.epoch);
         if is_own {
             self.recall(&state_type);
         }
+
         let known = self.ranges(&state_type, &batch.source, batch.epoch);
         let mut new_records = Vec::with_capacity(batch.records.len());
         for record in &batch.records {
@@ -85,12 +86,15 @@ impl Store {
                 outcome.refused.push(record.seq);
             }
         }
+
         self.learn(&state_type, batch, &mut new_records, &mut outcome);
         outcome.new_dots = !new_records.is_empty();
+
         if batch.epoch > now.wall_ms {
             // The writer has started with a clock that was ahead.
             self.calendar.witness(batch.epoch, now);
         }
+
         // Once per batch: the clock is atomic, so each update waits for all earlier writes to
         // memory.
         let max_version = new_records
@@ -102,16 +106,26 @@ impl Store {
         if max_version > lamport::least(now.wall_ms) {
             outcome.written_ms = new_records.iter().map(|record| record.timestamp_ms).max();
         }
+
         let mut merge = self.begin_merge(&state_type, batch);
         let is_earlier_run = batch.source == self.config.me;
         for records in new_records.chunks(PREFETCHED) {
             let keys = records.iter().map(|record| record.key.as_ref());
             let hashes = self.table(&state_type).prefetch(keys, &batch.source);
+
             for (record, hash) in records.iter().zip(hashes) {
-                if is_earlier_run && self.supersede_earlier_run(&state_type, record, now, effects) {
-                    outcome.rewritten = true;
-                    outcome.superseded += 1;
-                } else if self.accept(&mut merge, record, hash, now, effects) {
+                if is_earlier_run {
+                    let was_rewritten =
+                        self.supersede_earlier_run(&state_type, record, now, effects);
+                    if was_rewritten {
+                        outcome.rewritten = true;
+                        outcome.superseded += 1;
+                        continue;
+                    }
+                }
+
+                let was_accepted = self.accept(&mut merge, record, hash, now, effects);
+                if was_accepted {
                     outcome.accepted += 1;
                 } else {
                     outcome.superseded += 1;
@@ -119,12 +133,17 @@ impl Store {
             }
         }
         merge.end(effects);
+
+        // The dots that the batch's records superseded before they were sent.
+        let is_complete = outcome.refused.is_empty();
         if !is_own
-            && outcome.refused.is_empty()
-            && let Some(carried) = Ranges::from_wire(&batch.carried)
+            && is_complete
+            && let Some(superseded) = Ranges::from_wire(&batch.carried)
         {
-            outcome.new_dots |= self.learn_all(&state_type, &batch.source, batch.epoch, &carried);
+            let has_new_dots = self.learn_all(&state_type, &batch.source, batch.epoch, &superseded);
+            outcome.new_dots |= has_new_dots;
         }
+
         outcome
     }
 
@@ -140,20 +159,24 @@ impl Store {
         if self.config.disabled.contains(&state_type) || is_own {
             return 0;
         }
+
         let mut merge = self.begin_merge(&state_type, batch);
         let mut accepted_count = 0;
         for record in &batch.records {
             let is_known = self.holds(&state_type, &batch.source, batch.epoch, record.seq);
-            if is_known && is_valid(record, now) {
-                self.clock.witness(record.version, now.wall_ms);
-                let hash = self
-                    .table(&state_type)
-                    .key_hash(record.key.as_ref(), &batch.source);
-                if self.accept(&mut merge, record, hash, now, effects) {
-                    accepted_count += 1;
-                }
+            if !is_known || !is_valid(record, now) {
+                continue;
+            }
+
+            self.clock.witness(record.version, now.wall_ms);
+            let table = self.table(&state_type);
+            let hash = table.key_hash(record.key.as_ref(), &batch.source);
+            let was_accepted = self.accept(&mut merge, record, hash, now, effects);
+            if was_accepted {
+                accepted_count += 1;
             }
         }
+
         merge.end(effects);
         accepted_count
     }
@@ -177,6 +200,7 @@ impl Store {
         let delivery_len = records.len().min(self.config.max_batch_size);
         let is_signed = self.config.signed.covers(state_type.as_str());
         let interest = self.listeners.interest_in(state_type);
+
         BatchMerge {
             state_type,
             source,
@@ -207,14 +231,17 @@ impl Store {
             ..
         } = *merge;
         let key = record.key.as_ref();
+
         let lifetime = match record.ttl_ms {
-            Some(rest) if record.deleted => {
-                Fate::Ended(now.time + Duration::from_millis(rest).min(self.config.tombstone_ttl))
+            Some(ttl_ms) if record.deleted => {
+                let ttl = Duration::from_millis(ttl_ms).min(self.config.tombstone_ttl);
+                Fate::Ended(now.time + ttl)
             }
             None if record.deleted => self.tombstone(state_type, key, source, now),
             None => Fate::Stays,
-            Some(ttl) => Fate::Ends(now.time + Duration::from_millis(ttl)),
+            Some(ttl_ms) => Fate::Ends(now.time + Duration::from_millis(ttl_ms)),
         };
+
         let mut incoming = Incoming {
             key,
             source,
@@ -236,8 +263,10 @@ impl Store {
                 &[]
             },
         };
+
         // An expired record does not come back because its writer republished it under a new dot.
-        if matches!(lifetime, Fate::Ends(at) if at.since(now.time) <= CLOCKS_APART_MAX)
+        if let Fate::Ends(expires_at) = lifetime
+            && expires_at.since(now.time) <= CLOCKS_APART_MAX
             && let Some(stored) = self.stored(state_type, key, source)
             && stored.is_deleted()
             && stored.is_same_write(&incoming)
@@ -245,22 +274,26 @@ impl Store {
             incoming.head.fate = stored.fate();
             incoming.value = &[];
         }
-        let taken = self.place(state_type, hash, &incoming, interest, effects);
-        if taken.is_some_and(|taken| taken.is_news) && interest.records {
+
+        let Some(outcome) = self.place(state_type, hash, &incoming, interest, effects) else {
+            return false;
+        };
+
+        if outcome.is_news && interest.records {
             merge.deliver(&incoming, effects);
         }
-        taken.is_some()
+        true
     }
 
     /// Whether the type, source and epoch are within the limits.
     fn has_room(&self, state_type: &StateType, source: &NodeId, epoch: u64, now: Now) -> bool {
         let name = state_type.as_str();
-        let fits =
-            (1..=limits::TYPE_LEN_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
-        let soon = epoch <= now.wall_ms.saturating_add(EPOCH_AHEAD_MS);
-        if !fits || !soon {
+        let has_valid_len = (1..=limits::TYPE_LEN_MAX).contains(&name.len());
+        let is_valid_name = has_valid_len && !name.chars().any(char::is_control);
+        if !is_valid_name || !is_plausible_epoch(epoch, now) {
             return false;
         }
+
         match self.tables.get(state_type) {
             None => self.has_room_for_type(state_type),
             Some(table) => table.has_entry(source, epoch) || table.entries() < ENTRIES_MAX,
@@ -285,7 +318,8 @@ impl Store {
         }
     }
 
-    /// Adds the dots of `fresh` to the vector, and refuses records that would exceed `RANGES_MAX`.
+    /// Adds the dots of `new_records` to the vector, and refuses records that would exceed
+    /// `RANGES_MAX`.
     fn learn<K, B>(
         &mut self,
         state_type: &StateType,
@@ -296,21 +330,23 @@ impl Store {
         if new_records.is_empty() {
             return;
         }
-        self.table(state_type)
-            .learn(&batch.source, batch.epoch, |known| {
-                let most = RANGES_MAX + known.held;
-                new_records.retain(|record| {
-                    if known.knows(record.seq, record.seq) {
-                        outcome.known += 1; // twice in one batch
-                        return false;
-                    }
-                    let fits = known.add(record.seq, record.seq, most);
-                    if !fits {
-                        outcome.refused.push(record.seq);
-                    }
-                    fits
-                });
+
+        let table = self.table(state_type);
+        table.learn(&batch.source, batch.epoch, |inserter| {
+            let max_ranges = RANGES_MAX + inserter.held;
+            new_records.retain(|record| {
+                if inserter.knows(record.seq, record.seq) {
+                    outcome.known += 1; // twice in one batch
+                    return false;
+                }
+
+                let was_added = inserter.add(record.seq, record.seq, max_ranges);
+                if !was_added {
+                    outcome.refused.push(record.seq);
+                }
+                was_added
             });
+        });
     }
 
     /// Adds dots to the vector, within `RANGES_MAX`. Returns whether any was new.
@@ -324,6 +360,7 @@ impl Store {
         if dots.is_empty() || dots.max().is_some_and(|max| max > SEQ_MAX) {
             return false;
         }
+
         self.table(state_type).learn(source, epoch, |inserter| {
             let max_ranges = RANGES_MAX + inserter.held;
             let mut has_new = false;
@@ -348,20 +385,26 @@ impl Store {
         if self.config.disabled.contains(state_type) {
             return None;
         }
+
         for ((source, epoch), dots) in vector {
             if self.is_own_now(source, *epoch) {
                 self.recall(state_type);
                 let was_written = self.has_written(state_type, *epoch, dots);
-                let soon = *epoch <= now.wall_ms.saturating_add(EPOCH_AHEAD_MS);
-                if soon && !was_written {
+                if is_plausible_epoch(*epoch, now) && !was_written {
                     forged_epoch = forged_epoch.max(Some(*epoch));
                 }
             } else if self.has_room(state_type, source, *epoch, now) {
                 self.learn_all(state_type, source, *epoch, dots);
             }
         }
+
         forged_epoch
     }
+}
+
+/// Whether an epoch is not too far ahead of the wall clock.
+fn is_plausible_epoch(epoch: u64, now: Now) -> bool {
+    epoch <= now.wall_ms.saturating_add(EPOCH_AHEAD_MS)
 }
 
 /// Validates a record. Depends only on the record and a growing bound, so all nodes eventually

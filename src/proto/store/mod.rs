@@ -7,14 +7,14 @@
 //! - This file: reading. `merge`: the records of peers.
 //! - `local_writes`: local writes, versioned by `lamport` and queued in `outbox`. `write_limits`:
 //!   which are refused.
-//! - `delta`: the records that a peer lacks. `tombstones`: expiry and garbage collection.
+//! - `delta`: the records that a peer is missing. `tombstones`: expiry and garbage collection.
 //! - `retirement`: forgetting ended epochs, helped by `adoption`. `retired`: what is remembered of
 //!   them.
 //! - `table`: one type's records and which wins, built on `slots`, `index` (by key), `dots` (by
 //!   dot) and `ranges`.
 //! - `proofs`: stored signatures. `guarded`: the types that need a grant. `listeners`: which
 //!   effects are wanted.
-//! - `delivery`: records on their way to a provider or a map. `journal`: the changes for maps.
+//! - `delivery`: records in flight to a provider or a map. `journal`: the changes for maps.
 //!   `prolonging`: sliding expiries.
 
 mod adoption;
@@ -71,19 +71,19 @@ use crate::{
     util::{cold::CollectMap as _, small_map::SmallMap},
 };
 
-/// The most vector entries per type. Beyond that, only epochs backed by a member's signed claim are
-/// added.
+/// The maximum number of vector entries per type. Beyond that, only epochs backed by a member's
+/// signed claim are added.
 const ENTRIES_MAX: usize = 65_536;
 /// Epochs kept for one source once a type has `ENTRIES_MAX` entries.
 const EPOCHS_MAX: usize = 1_024;
-/// The most ranges per entry, plus one per stored record, since overwrites leave honest gaps. A dot
-/// that would exceed it stays unknown until gaps close.
+/// The maximum number of ranges per entry, plus one per stored record, since overwrites leave
+/// legitimate gaps. A dot that would exceed it stays unknown until gaps close.
 const RANGES_MAX: usize = 32_768;
 const SEQ_MAX: u64 = 1 << 62;
 /// How far an epoch may lie ahead of the wall clock.
 const EPOCH_AHEAD_MS: u64 = 24 * 3_600 * 1_000;
-/// If a peer's copy of an expired record has more than this left to live, it is a new write, not
-/// clock skew.
+/// If a peer's copy of an expired record has a longer time to live than this, it is a new write,
+/// not clock skew.
 const CLOCKS_APART_MAX: Duration = Duration::from_secs(60);
 /// Slots per page; bounds how long a scan blocks the core.
 pub(crate) const PAGE: u32 = 512;
@@ -146,12 +146,12 @@ pub(crate) struct BatchOutcome {
 pub(crate) struct Store {
     config: StoreConfig,
     clock: Lamport,
-    /// The greatest version ever stored. A write must look at the record that it replaces only if
-    /// this is ahead.
+    /// The greatest version ever stored. A write must read the record that it replaces only if this
+    /// is ahead of the clock.
     highest: u64,
     /// The greatest version ever stored of this node's own records.
     highest_own: u64,
-    /// By type, the wall times at which an entry was in use that has been retired.
+    /// By type, the wall times at which the entries that are now retired were in use.
     retired: SmallMap<StateType, Ranges>,
     calendar: retirement_clock::Calendar,
     tables: BTreeMap<StateType, RecordTable>,
@@ -211,30 +211,39 @@ impl Store {
         self.clock.witness(version, now.wall_ms);
     }
 
+    /// The table of a type, which is created if necessary.
     fn table(&mut self, state_type: &StateType) -> &mut RecordTable {
         if !self.tables.contains_key(state_type) {
-            let StoreConfig {
-                me,
-                epoch,
-                hash_key,
-                index_key,
-                ..
-            } = &self.config;
-            let mut table = RecordTable::new(state_type.is_per_node(), *hash_key, *index_key);
-            if self.roles.enforces(state_type.as_str()) {
-                table.set_first_hand();
-            }
-            // The type was dropped while it was empty. Peers may still know its dots, so numbering
-            // continues.
-            if let Some(last_seq) = self.seqs.get(state_type) {
-                table.learn(me, *epoch, |inserter| {
-                    inserter.add(1, *last_seq, usize::MAX)
-                });
-                table.raise_floor(me, *epoch, *last_seq);
-            }
+            let table = self.new_table(state_type);
             self.tables.insert(state_type.clone(), table);
         }
+
         self.tables.get_mut(state_type).expect("inserted above")
+    }
+
+    fn new_table(&self, state_type: &StateType) -> RecordTable {
+        let config = &self.config;
+        let mut table =
+            RecordTable::new(state_type.is_per_node(), config.hash_key, config.index_key);
+        if self.roles.enforces(state_type.as_str()) {
+            table.set_first_hand();
+        }
+
+        // The type was dropped while it was empty. Peers may still know its dots, so numbering
+        // continues.
+        if let Some(last_seq) = self.seqs.get(state_type) {
+            table.learn(&config.me, config.epoch, |inserter| {
+                inserter.add(1, *last_seq, usize::MAX)
+            });
+            table.raise_floor(&config.me, config.epoch, *last_seq);
+        }
+
+        table
+    }
+
+    /// The record or tombstone in a slot.
+    fn stored_in_slot(&self, state_type: &StateType, slot: u32) -> Option<RecordRef<'_>> {
+        self.tables.get(state_type)?.at_number(slot)
     }
 
     /// The record or tombstone that a record of `source` under `key` would have to beat.
@@ -264,25 +273,25 @@ impl Store {
             .get_mut(state_type)
             .expect("a record's dot is known before it is put in");
         let (outcome, old) = table.place(hash, record, interest.changes)?;
+
         self.highest = self.highest.max(record.head.version);
         if *record.source == self.config.me {
             self.highest_own = self.highest_own.max(record.head.version);
         }
+
         // The same value under a new dot is a change only for observations, whose visibility
         // depends on the epoch.
         if interest.changes && (outcome.is_news || state_type.stops_counting_at_death()) {
             effects.extend(change_by(state_type, record, old).map(Effect::Change));
         }
+
         if interest.map {
+            let writer = (record.source, record.epoch);
             let live = (!record.is_deleted()).then_some((record.value, record.head.fate));
-            self.journal.note(
-                state_type,
-                (record.source, record.epoch),
-                record.key,
-                record.head.version,
-                live,
-            );
+            self.journal
+                .note(state_type, writer, record.key, record.head.version, live);
         }
+
         Some(outcome)
     }
 }
@@ -296,9 +305,11 @@ fn change_by(
     let old = old
         .filter(|old| !old.is_deleted())
         .map(|old| old.to_state(state_type, record.key));
+
     if record.is_deleted() {
         return old.map(|old| StateChange::Removed { old });
     }
+
     let new = record.to_state(state_type, || Bytes::copy_from_slice(record.value));
     Some(StateChange::Put { new, old })
 }
@@ -322,15 +333,13 @@ impl Store {
         state_type: &StateType,
         key: &str,
     ) -> Option<(NodeId, u64, u64, SyncableState)> {
-        let stored = self
-            .stored(state_type, key, &self.config.me)
-            .filter(|stored| !stored.is_deleted())?;
-        Some((
-            stored.source().clone(),
-            stored.epoch(),
-            stored.seq(),
-            stored.to_state(state_type),
-        ))
+        let stored = self.stored(state_type, key, &self.config.me)?;
+        if stored.is_deleted() {
+            return None;
+        }
+
+        let (source, epoch, seq) = stored.dot();
+        Some((source.clone(), epoch, seq, stored.to_state(state_type)))
     }
 
     /// The dot of the record or the tombstone under a key; for a per-node type, of this node's own.
@@ -376,8 +385,10 @@ impl Store {
     ) -> impl Iterator<Item = (SyncableState, u64)> {
         let table = self.tables.get_key_value(state_type);
         table.into_iter().flat_map(|(state_type, table)| {
-            let live = table.from(0).filter(|(_, stored)| !stored.is_deleted());
-            live.map(|(_, stored)| (stored.to_state(state_type), stored.epoch()))
+            table
+                .from(0)
+                .filter(|(_, stored)| !stored.is_deleted())
+                .map(|(_, stored)| (stored.to_state(state_type), stored.epoch()))
         })
     }
 
@@ -390,11 +401,11 @@ impl Store {
 
     /// The number of live records of each type that has any.
     pub(crate) fn amounts(&self) -> BTreeMap<StateType, usize> {
-        let counted = self
-            .tables
+        self.tables
             .iter()
-            .map(|(state_type, table)| (state_type.clone(), table.live()));
-        counted.filter(|(_, live)| *live > 0).collect_map()
+            .map(|(state_type, table)| (state_type.clone(), table.live()))
+            .filter(|(_, count)| *count > 0)
+            .collect_map()
     }
 
     /// A page of live records with their epochs, and the start of the next. Overwriting a key keeps
@@ -407,6 +418,7 @@ impl Store {
         let Some(table) = self.tables.get(state_type) else {
             return (Vec::new(), None);
         };
+
         let mut page = Vec::new();
         for (slot, stored) in table.from(first) {
             if slot - first >= PAGE {
@@ -416,6 +428,7 @@ impl Store {
                 page.push((stored.to_state(state_type), stored.epoch()));
             }
         }
+
         (page, None)
     }
 
@@ -455,10 +468,11 @@ impl Store {
         let Some(table) = self.tables.get(state_type) else {
             return Vec::new();
         };
-        let live = table
+
+        table
             .of_source(source)
-            .filter(|stored| !stored.is_deleted());
-        live.map(|stored| (stored.to_state(state_type), stored.epoch()))
+            .filter(|stored| !stored.is_deleted())
+            .map(|stored| (stored.to_state(state_type), stored.epoch()))
             .collect()
     }
 
@@ -473,7 +487,7 @@ impl Store {
         (stored.source() == source).then_some(stored.epoch())
     }
 
-    /// How many live records there are.
+    /// The number of live records.
     pub(crate) fn len(&self) -> u64 {
         self.tables.values().map(|table| table.live() as u64).sum()
     }
@@ -526,11 +540,12 @@ impl Store {
     pub(crate) fn drop_page(&mut self, state_type: &StateType, first: u32) -> Option<u32> {
         let local_id = self.config.me.clone();
         let epoch = self.config.epoch;
-        self.tables
-            .get_mut(state_type)?
-            .drop_page(first, PAGE, |source, entry_epoch| {
-                *source == local_id && entry_epoch == epoch
-            })
+
+        let is_own =
+            |source: &NodeId, entry_epoch: u64| *source == local_id && entry_epoch == epoch;
+
+        let table = self.tables.get_mut(state_type)?;
+        table.drop_page(first, PAGE, is_own)
     }
 
     /// Panics if an index or hash disagrees with the records.

@@ -1,6 +1,6 @@
 //! The queue of unsent local writes. It refers to slots, so a key that changes faster than it
-//! spreads takes one entry and sends its latest value. Types take turns, so that none waits for the
-//! backlog of another.
+//! spreads takes one entry and sends its latest value. Types are served round-robin, so that none
+//! waits for the backlog of another.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +48,7 @@ pub(super) struct Dirty {
     pub(super) seq: u64,
     /// Unsent earlier dots, which the newest supersedes.
     pub(super) carried: Ranges,
-    /// Send through two relays per range.
+    /// Whether to send it through two relays per range.
     pub(super) urgent: bool,
     pub(super) size: usize,
 }
@@ -60,20 +60,20 @@ pub(super) struct Outbox {
     last_turn: u64,
     len: usize,
     bytes: usize,
-    /// The values of writes with no time to live, by their keys in `order`. They expire before they
-    /// are sent.
+    /// The values of writes whose time to live is zero, by their keys in `order`. Such writes
+    /// expire before they are sent.
     fleeting: BTreeMap<(SendLane, u64), Bytes>,
 }
 
 /// The unsent writes of one type.
 #[derive(Clone, Debug, Default)]
 struct TypeQueue {
-    /// By lane, then in the order in which they were first dirtied.
+    /// By lane, then in the order in which they were first queued.
     order: BTreeMap<(SendLane, u64), Dirty>,
     /// Invariant: maps exactly the slots in `order` to their keys there.
     places: BTreeMap<u32, (SendLane, u64)>,
     bytes: usize,
-    /// When the type was last served, or began to wait.
+    /// The `last_turn` at which the type was last served, or began to wait.
     turn: u64,
 }
 
@@ -97,10 +97,11 @@ impl TypeQueue {
 
     fn oldest(&self) -> Option<u64> {
         let lanes = [SendLane::Urgent, SendLane::State, SendLane::Bulk];
-        let firsts = lanes
+        lanes
             .into_iter()
-            .filter_map(|lane| self.order.range((lane, 0)..).next());
-        firsts.map(|((_, number), _)| *number).min()
+            .filter_map(|lane| self.order.range((lane, 0)..).next())
+            .map(|((_, number), _)| *number)
+            .min()
     }
 }
 
@@ -129,6 +130,8 @@ impl Outbox {
             self.last_turn += 1;
             queue.turn = self.last_turn;
         }
+
+        // Entries are numbered from 1, so no queued write has this key.
         let unused = (lane, 0);
         let order_key = queue.places.entry(slot).or_insert(unused);
         let previous = if *order_key == unused {
@@ -136,6 +139,7 @@ impl Outbox {
         } else {
             queue.order.remove(order_key)
         };
+
         if let Some(previous) = &previous {
             self.fleeting.remove(order_key);
             self.bytes -= previous.size;
@@ -145,18 +149,18 @@ impl Outbox {
         }
         self.bytes += size;
         queue.bytes += size;
+
         let queued = match previous {
             Some(mut queued) if !is_new => {
                 if queued.seq != seq {
                     queued.carried.insert(queued.seq);
                 }
                 order_key.0 = order_key.0.min(lane);
-                Dirty {
-                    seq,
-                    urgent: queued.urgent || urgent,
-                    size,
-                    ..queued
-                }
+
+                queued.seq = seq;
+                queued.urgent |= urgent;
+                queued.size = size;
+                queued
             }
             _ => {
                 self.last_order += 1;
@@ -171,16 +175,17 @@ impl Outbox {
                 }
             }
         };
+
         queue.order.insert(*order_key, queued);
     }
 
-    /// Keeps the value of a slot's queued write, which has no time to live.
+    /// Keeps the value of a slot's queued write, whose time to live is zero.
     pub(super) fn keep_value(&mut self, state_type: &StateType, slot: u32, value: Bytes) {
-        if let Some(order_key) = self
-            .queues
-            .get(state_type)
-            .and_then(|queue| queue.places.get(&slot))
-        {
+        let Some(queue) = self.queues.get(state_type) else {
+            return;
+        };
+
+        if let Some(order_key) = queue.places.get(&slot) {
             self.fleeting.insert(*order_key, value);
         }
     }
@@ -218,8 +223,8 @@ impl Outbox {
         queues.into_iter().flat_map(|queue| queue.order.values())
     }
 
-    /// Pops the next entry with its kept value; with `wanted`, the next one of that type if it is
-    /// in that lane.
+    /// Pops the next entry with its value from `keep_value`. With `filter`, pops the next entry of
+    /// that type if it is in that lane.
     pub(super) fn pop(
         &mut self,
         filter: Option<(&StateType, SendLane)>,
@@ -232,17 +237,20 @@ impl Outbox {
                 .filter(|queue| !queue.order.is_empty())
                 .min_by_key(|queue| queue.rank())?,
         };
+
         let next = queue.order.first_entry()?;
         let lane = next.key().0;
-        if filter.is_some_and(|(_, wanted)| wanted != lane) {
+        if filter.is_some_and(|(_, required_lane)| required_lane != lane) {
             return None;
         }
+
         let value = self.fleeting.remove(next.key());
         let queued = next.remove();
         queue.places.remove(&queued.place);
         queue.bytes -= queued.size;
         self.bytes -= queued.size;
         self.len -= 1;
+
         self.last_turn += 1;
         queue.turn = self.last_turn;
         Some((queued, lane, value))
@@ -263,24 +271,27 @@ mod tests {
     /// The queued slots in send order, each with its dots.
     fn waiting(outbox: &Outbox) -> Vec<(u32, Vec<u64>)> {
         let mut outbox = outbox.clone();
-        let dots = |of: Dirty| {
-            of.carried
-                .iter()
-                .flat_map(|(lo, hi)| lo..=hi)
-                .chain([of.seq])
-                .collect()
-        };
-        std::iter::from_fn(|| outbox.pop(None).map(|(of, ..)| (of.place, dots(of)))).collect()
+        let mut slots = Vec::new();
+        while let Some((queued, ..)) = outbox.pop(None) {
+            let superseded = queued.carried.iter().flat_map(|(lo, hi)| lo..=hi);
+            let dots = superseded.chain([queued.seq]).collect();
+            slots.push((queued.place, dots));
+        }
+
+        slots
     }
 
     #[test]
     fn a_rewritten_key_keeps_its_turn_and_carries_its_earlier_dots() {
-        let (mut outbox, state_type) = (Outbox::default(), StateType::shared("routes"));
+        let mut outbox = Outbox::default();
+        let state_type = StateType::shared("routes");
         for (slot, seq) in [(7, 1), (8, 2), (7, 3), (7, 4)] {
             outbox.push(&state_type, (slot, false), seq, 10, false);
         }
+
         assert_eq!(waiting(&outbox), [(7, vec![1, 3, 4]), (8, vec![2])]);
         assert_eq!((outbox.bytes(), outbox.last(), outbox.oldest()), (20, 2, 1));
+
         outbox.push(&state_type, (8, false), 5, 10, true);
         assert_eq!(outbox.next_lane(), Some(SendLane::Urgent));
         assert_eq!(waiting(&outbox)[0], (8, vec![2, 5]));
@@ -290,33 +301,36 @@ mod tests {
     fn a_short_queue_goes_first_and_long_ones_take_turns() {
         let mut outbox = Outbox::default();
         for (name, slots, size) in [("a", 0..3, 2_000), ("b", 10..12, 2_000), ("c", 20..21, 50)] {
+            let state_type = StateType::shared(name);
             for slot in slots {
-                outbox.push(
-                    &StateType::shared(name),
-                    (slot, true),
-                    slot.into(),
-                    size,
-                    false,
-                );
+                outbox.push(&state_type, (slot, true), slot.into(), size, false);
             }
         }
+
         let slots: Vec<_> = waiting(&outbox).into_iter().map(|(slot, _)| slot).collect();
         assert_eq!(slots, [20, 0, 10, 1, 11, 2]);
+
         assert!(!outbox.is_next_bulk());
+
         outbox.pop(None);
         assert!(outbox.is_next_bulk());
         assert_eq!(outbox.oldest(), 1);
     }
 
-    /// The earlier dot must stay a gap: a peer that took it as superseded would keep the record
+    /// The earlier dot must stay a gap: a peer that treated it as superseded would keep the record
     /// that it deleted.
     #[test]
     fn a_reused_slot_carries_no_earlier_dots() {
-        let (mut outbox, state_type) = (Outbox::default(), StateType::shared("routes"));
+        let mut outbox = Outbox::default();
+        let state_type = StateType::shared("routes");
         outbox.push(&state_type, (7, true), 1, 10, false);
         outbox.push(&state_type, (7, true), 2, 10, false);
+
         assert_eq!(waiting(&outbox), [(7, vec![2])]);
         assert_eq!(outbox.bytes(), 10);
-        assert!(outbox.pop(None).is_some() && outbox.pop(None).is_none() && outbox.is_empty());
+
+        assert!(outbox.pop(None).is_some());
+        assert!(outbox.pop(None).is_none());
+        assert!(outbox.is_empty());
     }
 }

@@ -10,11 +10,12 @@ use super::{Fate, Store};
 use crate::proto::Now;
 use crate::{StateType, Value};
 
-/// The seconds of prolonging that a removal outlasts even if its clock is behind. The clock counts
-/// as many in a millisecond.
+/// The number of seconds of prolonging that a removal still beats, even if its clock is behind. The
+/// clock issues as many versions in a millisecond.
 const REMOVAL_LEAD: u64 = 4_096;
 
-/// Whether to write an entry again that has this much left of the time that it is to get.
+/// Whether to write an entry again, given its `remaining` time to live and the `ttl` that it would
+/// get.
 pub(crate) fn is_worth_prolonging(remaining: Duration, ttl: Duration) -> bool {
     remaining <= ttl / 2
 }
@@ -36,16 +37,16 @@ impl Store {
         if !is_worth_prolonging(expires_at.since(now.time), ttl) {
             return None;
         }
+
         let seconds = (now.wall_ms / 1_000).saturating_sub(stored.timestamp_ms() / 1_000);
         let step = seconds.min(ttl.as_secs()).max(1); // the timestamp may be wrong
-        Some((
-            stored.version().saturating_add(step),
-            Value::from_checked(stored.value_bytes()),
-        ))
+        let version = stored.version().saturating_add(step);
+
+        Some((version, Value::from_checked(stored.value_bytes())))
     }
 
-    /// The least version of a removal that is to win over peers who prolong the record; 0 if none
-    /// can.
+    /// The lowest version with which a removal wins over peers that prolong the record; 0 if none
+    /// can prolong it.
     pub(super) fn version_beyond_prolonging(&self, state_type: &StateType, key: &str) -> u64 {
         match self.stored(state_type, key, &self.config.me) {
             // A key that is written and removed in a loop must not run away from the clock.

@@ -20,7 +20,7 @@ pub(crate) enum Alike {
     Wholly,
 }
 
-/// A place among one source's records: type, epoch and sequence number.
+/// A position among one source's records: type, epoch and sequence number.
 pub(crate) type SourceCursor = (StateType, u64, u64);
 
 /// A page of one source's records that its current chain has not signed.
@@ -41,6 +41,7 @@ fn is_same_write(stored: RecordRef<'_>, record: &WireRecord) -> bool {
         (Fate::Stays, true) => false,
         (Fate::Stays | Fate::Ends(_), false) => stored.value() == &record.value[..],
     };
+
     contents_agree
         && stored.key() == &*record.key
         && stored.version() == record.version
@@ -58,15 +59,18 @@ impl Store {
         let Some(stored) = self.under(state_type, batch, record) else {
             return Alike::No;
         };
-        let same = stored.is_deleted() == record.deleted && is_same_write(stored, record);
-        match (
-            same,
-            stored.proof() == &record.proof[..],
-            signer_of(stored.proof()),
-        ) {
-            (true, true, _) => Alike::Wholly,
-            (true, false, Some(signer)) => Alike::ButProof(signer),
-            _ => Alike::No,
+        let is_same = stored.is_deleted() == record.deleted && is_same_write(stored, record);
+        if !is_same {
+            return Alike::No;
+        }
+
+        if stored.proof() == &record.proof[..] {
+            return Alike::Wholly;
+        }
+
+        match signer_of(stored.proof()) {
+            Some(signer) => Alike::ButProof(signer),
+            None => Alike::No,
         }
     }
 
@@ -80,14 +84,14 @@ impl Store {
         let Some(table) = self.tables.get(state_type) else {
             return false;
         };
-        let is_held = table
-            .at(&batch.source, batch.epoch, record.seq, record.seq)
-            .next()
-            .is_some();
-        is_held
-            && !self
-                .under(state_type, batch, record)
-                .is_some_and(|stored| is_same_write(stored, record))
+
+        let mut records_under_dot = table.at(&batch.source, batch.epoch, record.seq, record.seq);
+        if records_under_dot.next().is_none() {
+            return false;
+        }
+
+        let stored = self.under(state_type, batch, record);
+        !stored.is_some_and(|stored| is_same_write(stored, record))
     }
 
     /// The stored record with the same key and dot.
@@ -133,8 +137,8 @@ impl Store {
             .filter(|(state_type, _)| !self.roles.guards(state_type.as_str()))
     }
 
-    /// Finds up to `most` records of a source that another chain signed, in one page from `first`
-    /// on.
+    /// Finds up to `max_records` records of a source that another chain signed, in one page from
+    /// `cursor` on.
     pub(crate) fn outdated(
         &self,
         (source, chain_hash): (&NodeId, u64),
@@ -143,37 +147,43 @@ impl Store {
     ) -> Outdated {
         let mut entries = BTreeSet::new();
         for (state_type, table) in self.renewable() {
-            let others = table
+            let other_signers = table
                 .signers_of(source)
                 .filter(|(_, signer)| *signer != chain_hash);
-            entries.extend(others.map(|(epoch, _)| (state_type, epoch)));
+            entries.extend(other_signers.map(|(epoch, _)| (state_type, epoch)));
         }
-        entries.retain(|entry| {
-            cursor.is_none_or(|(state_type, epoch, _)| *entry >= (state_type, *epoch))
-        });
+        if let Some((cursor_type, cursor_epoch, _)) = cursor {
+            entries.retain(|entry| *entry >= (cursor_type, *cursor_epoch));
+        }
+
         let records = entries.into_iter().flat_map(|(state_type, epoch)| {
-            let lo = cursor
-                .filter(|first| (&first.0, first.1) == (state_type, epoch))
-                .map_or(0, |first| first.2);
-            self.tables[state_type]
-                .at(source, epoch, lo, u64::MAX)
-                .map(move |stored| (state_type, stored))
+            let first_seq = match cursor {
+                Some((cursor_type, cursor_epoch, seq))
+                    if (cursor_type, *cursor_epoch) == (state_type, epoch) =>
+                {
+                    *seq
+                }
+                _ => 0,
+            };
+            let records = self.tables[state_type].at(source, epoch, first_seq, u64::MAX);
+            records.map(move |stored| (state_type, stored))
         });
+
         let mut page = Outdated::default();
-        let mut found = 0;
-        for (looked, (state_type, stored)) in (0..).zip(records) {
-            if looked == PAGE || found == max_records {
+        let mut outdated_count = 0;
+        for (scanned_count, (state_type, stored)) in (0..).zip(records) {
+            if scanned_count == PAGE || outdated_count == max_records {
                 page.next = Some((state_type.clone(), stored.epoch(), stored.seq()));
                 break;
             }
+
             if signer_of(stored.proof()).is_some_and(|signer| signer != chain_hash) {
-                page.dots
-                    .entry((state_type.clone(), stored.epoch()))
-                    .or_default()
-                    .insert(stored.seq());
-                found += 1;
+                let entry = (state_type.clone(), stored.epoch());
+                page.dots.entry(entry).or_default().insert(stored.seq());
+                outdated_count += 1;
             }
         }
+
         page
     }
 
@@ -184,8 +194,8 @@ impl Store {
             .map_or(0, |table| table.not_signed_by(&self.config.me, chain_hash))
     }
 
-    /// Copies up to `most` records that the chain must sign from the first `bytes_max` of the
-    /// outbox, each as a batch.
+    /// Copies up to `max_records` records that the chain must sign from the first `bytes_max` of
+    /// the outbox, each as a batch.
     pub(crate) fn next_to_sign(
         &self,
         chain_hash: u64,
@@ -196,31 +206,33 @@ impl Store {
         let mut batches = Vec::new();
         let mut bytes = 0;
         let mut buffer = BytesMut::new();
-        for dirty in self.outbox.iter() {
+
+        for queued in self.outbox.iter() {
             if bytes >= bytes_max || batches.len() == max_records {
                 break;
             }
-            bytes += dirty.size;
-            let state_type = &dirty.state_type;
-            if self.config.signed.covers(state_type.as_str())
-                && let Some(stored) = self
-                    .tables
-                    .get(state_type)
-                    .and_then(|table| table.at_number(dirty.place))
-                && stored.dot() == (&self.config.me, self.config.epoch, dirty.seq)
-                && signer_of(stored.proof()).is_none_or(|signer| {
-                    signer != chain_hash && !self.roles.guards(state_type.as_str())
-                })
-            {
+            bytes += queued.size;
+
+            let state_type = &queued.state_type;
+            if !self.config.signed.covers(state_type.as_str()) {
+                continue;
+            }
+            let Some(stored) = self.queued_record(queued) else {
+                continue;
+            };
+
+            let needs_signature = match signer_of(stored.proof()) {
+                Some(signer) => signer != chain_hash && !self.roles.guards(state_type.as_str()),
+                None => true,
+            };
+            if needs_signature {
                 let records = vec![to_wire(stored, &mut buffer, now)];
-                batches.push(RecordBatch::new(
-                    state_type,
-                    &self.config.me,
-                    self.config.epoch,
-                    records,
-                ));
+                let batch =
+                    RecordBatch::new(state_type, &self.config.me, self.config.epoch, records);
+                batches.push(batch);
             }
         }
+
         batches
     }
 
@@ -235,24 +247,26 @@ impl Store {
         let table = self.tables.get(state_type)?;
         let proof_size = self.proof_room(state_type);
         let is_guarded = self.roles.guards(state_type.as_str());
+
         for (slot, stored) in table.from(first) {
             if slot - first >= PAGE {
                 return Some(slot);
             }
-            let own = (stored.source(), stored.epoch()) == (&self.config.me, self.config.epoch);
-            if own
-                && signer_of(stored.proof())
-                    .is_none_or(|signer| signer != chain_hash && !is_guarded)
-            {
-                self.outbox.push(
-                    state_type,
-                    (slot, false),
-                    stored.seq(),
-                    stored.size() + proof_size,
-                    false,
-                );
+            if !self.is_own_record(stored) {
+                continue;
+            }
+
+            let needs_signature = match signer_of(stored.proof()) {
+                Some(signer) => signer != chain_hash && !is_guarded,
+                None => true,
+            };
+            if needs_signature {
+                let size = stored.size() + proof_size;
+                self.outbox
+                    .push(state_type, (slot, false), stored.seq(), size, false);
             }
         }
+
         None
     }
 
@@ -261,17 +275,14 @@ impl Store {
         let Some(table) = self.tables.get(state_type) else {
             return;
         };
-        if let Some(number) = table.find(key, &self.config.me)
-            && let Some(stored) = table.at_number(number)
-            && (stored.source(), stored.epoch()) == (&self.config.me, self.config.epoch)
+
+        if let Some(slot) = table.find(key, &self.config.me)
+            && let Some(stored) = table.at_number(slot)
+            && self.is_own_record(stored)
         {
-            self.outbox.push(
-                state_type,
-                (number, false),
-                stored.seq(),
-                stored.size() + self.proof_room(state_type),
-                false,
-            );
+            let size = stored.size() + self.proof_room(state_type);
+            self.outbox
+                .push(state_type, (slot, false), stored.seq(), size, false);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ranges(Vec<(u64, u64)>);
 
-/// Up to this many ranges are inserted one by one.
+/// A union inserts at most this number of ranges one by one.
 const FEW: usize = 8;
 
 pub(crate) static NONE: Ranges = Ranges(Vec::new());
@@ -19,12 +19,14 @@ impl Ranges {
             if lo <= previous_hi || lo > hi {
                 return None;
             }
+
             previous_hi = hi;
             match ranges.0.last_mut() {
                 Some(previous) if previous.1 + 1 == lo => previous.1 = hi,
                 _ => ranges.0.push((lo, hi)),
             }
         }
+
         Some(ranges)
     }
 
@@ -56,6 +58,7 @@ impl Ranges {
             *last = seq;
             return true;
         }
+
         let is_new = !self.contains(seq);
         if is_new {
             self.insert_range(seq, seq);
@@ -65,8 +68,9 @@ impl Ranges {
 
     /// The indexes of the ranges that overlap or touch `lo..=hi`.
     fn near(&self, lo: u64, hi: u64) -> Range<usize> {
-        let from = self.place(lo.saturating_sub(1));
-        from..from + self.0[from..].partition_point(|(start, _)| *start <= hi.saturating_add(1))
+        let first = self.place(lo.saturating_sub(1));
+        let count = self.0[first..].partition_point(|(start, _)| *start <= hi.saturating_add(1));
+        first..first + count
     }
 
     /// The ranges that would become one with `lo..=hi`.
@@ -82,6 +86,7 @@ impl Ranges {
         if *last != end {
             return false;
         }
+
         *last = hi;
         true
     }
@@ -89,12 +94,15 @@ impl Ranges {
     /// Adds `lo..=hi` and returns the merged range that contains it.
     pub(crate) fn insert_range(&mut self, lo: u64, hi: u64) -> (u64, u64) {
         debug_assert!(lo <= hi);
-        let near = self.near(lo, hi);
-        let one = self.0[near.clone()].iter().fold((lo, hi), |all, range| {
-            (all.0.min(range.0), all.1.max(range.1))
-        });
-        self.0.splice(near, [one]);
-        one
+        let touching = self.near(lo, hi);
+
+        let mut merged = (lo, hi);
+        for &(start, end) in &self.0[touching.clone()] {
+            merged = (merged.0.min(start), merged.1.max(end));
+        }
+
+        self.0.splice(touching, [merged]);
+        merged
     }
 
     #[cfg(test)]
@@ -103,6 +111,7 @@ impl Ranges {
         let Some(&(lo, hi)) = self.0.get(index).filter(|(lo, _)| *lo <= seq) else {
             return;
         };
+
         let left = (lo < seq).then(|| (lo, seq - 1));
         let right = (seq < hi).then(|| (seq + 1, hi));
         self.0.splice(index..=index, left.into_iter().chain(right));
@@ -114,6 +123,7 @@ impl Ranges {
             let mut all = [&self.0[..], &other.0].concat();
             #[expect(clippy::stable_sort_primitive, reason = "it merges two runs in one go")]
             all.sort();
+
             self.0.clear();
             for (lo, hi) in all {
                 match self.0.last_mut() {
@@ -123,29 +133,40 @@ impl Ranges {
             }
             return;
         }
+
         for &(lo, hi) in &other.0 {
             self.insert_range(lo, hi);
         }
     }
 
     pub(crate) fn minus(&self, other: &Self) -> Self {
-        let mut left = Vec::new();
+        let mut difference = Vec::new();
         for &(lo, hi) in &self.0 {
-            let mut rest = Some(lo);
-            for &(start, end) in other.0[other.place(lo)..]
-                .iter()
-                .take_while(|(start, _)| *start <= hi)
-            {
-                if let Some(lo) = rest.filter(|lo| *lo < start) {
-                    left.push((lo, start - 1));
+            // The first number that is not handled yet; `None` beyond `u64::MAX`.
+            let mut next_seq = Some(lo);
+            for &(start, end) in other.overlapping(lo, hi) {
+                if let Some(seq) = next_seq
+                    && seq < start
+                {
+                    difference.push((seq, start - 1));
                 }
-                rest = end.checked_add(1);
+                next_seq = end.checked_add(1);
             }
-            if let Some(lo) = rest.filter(|lo| *lo <= hi) {
-                left.push((lo, hi));
+
+            if let Some(seq) = next_seq
+                && seq <= hi
+            {
+                difference.push((seq, hi));
             }
         }
-        Self(left)
+
+        Self(difference)
+    }
+
+    /// The ranges that overlap `lo..=hi`.
+    fn overlapping(&self, lo: u64, hi: u64) -> impl Iterator<Item = &(u64, u64)> {
+        let candidates = &self.0[self.place(lo)..];
+        candidates.iter().take_while(move |(start, _)| *start <= hi)
     }
 
     pub(crate) fn intersection(&self, other: &Self) -> Self {
@@ -153,40 +174,38 @@ impl Ranges {
     }
 
     pub(crate) fn within(&self, lo: u64, hi: u64) -> Self {
-        let ranges = self.0[self.place(lo)..]
-            .iter()
-            .take_while(|(start, _)| *start <= hi);
-        Self(
-            ranges
-                .map(|(start, end)| (*start.max(&lo), *end.min(&hi)))
-                .collect(),
-        )
+        let clamped = self
+            .overlapping(lo, hi)
+            .map(|&(start, end)| (start.max(lo), end.min(hi)));
+        Self(clamped.collect())
     }
 
-    /// The last `most` ranges, in wire form.
+    /// The last `max_ranges` ranges, in wire form.
     pub(crate) fn last(&self, max_ranges: usize) -> Vec<(u64, u64)> {
         self.0[self.0.len().saturating_sub(max_ranges)..].to_vec()
     }
 
-    /// Adds `other` only if it lies wholly above this set. Returns whether it did.
+    /// Adds `other` only if it lies entirely above this set. Returns whether it did.
     pub(crate) fn append(&mut self, other: &Self) -> bool {
-        let is_above = other
-            .min()
-            .is_none_or(|first| self.max().is_none_or(|last| last < first));
+        let is_above = match (self.max(), other.min()) {
+            (Some(last), Some(first)) => last < first,
+            _ => true,
+        };
         if is_above {
             self.union(other);
         }
         is_above
     }
 
-    /// How many numbers there are.
+    /// The count of sequence numbers.
     pub(crate) fn count(&self) -> u64 {
-        self.0.iter().fold(0, |count: u64, (lo, hi)| {
-            count.saturating_add((hi - lo).saturating_add(1))
-        })
+        self.0
+            .iter()
+            .map(|(lo, hi)| (hi - lo).saturating_add(1))
+            .fold(0, u64::saturating_add)
     }
 
-    /// How many ranges there are.
+    /// The number of ranges.
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
@@ -237,44 +256,66 @@ mod tests {
         );
     }
 
-    /// Where the numbers of a test begin: at the smallest, or so that they end at the greatest.
+    /// The first number of a test: the smallest, or one with which the numbers end at the greatest.
     fn bases() -> impl Strategy<Value = u64> {
         prop_oneof![Just(1), Just(u64::MAX - 255)]
     }
 
     #[test]
     fn received_ranges_must_ascend_without_overlapping() {
-        // Mostly ascending, with a fault now and then.
+        // Mostly ascending, with an occasional invalid range.
         let step = (0..12_u64, prop_oneof![8 => 0..6_u64, 1 => Just(u64::MAX)]);
+
         proptest!(crate::dev::cases::proptest(1_024), |(
             steps in prop::collection::vec(step, 0..8),
             start in prop_oneof![Just(0), Just(1), Just(u64::MAX - 40)],
         )| {
-            let mut at: u64 = start;
-            let mut wire = Vec::new();
-            for (gap, len) in steps {
-                let lo = at.wrapping_add(gap).wrapping_sub(u64::from(gap == 11) * 14);
-                let hi = lo.wrapping_add(len);
-                wire.push((lo, hi));
-                at = hi.saturating_add(1);
-            }
-            let all: Vec<u64> = wire.iter().flat_map(|(lo, hi)| [*lo, *hi]).collect();
-            let whole_range = |pair: &(u64, u64)| pair.0 >= 1 && pair.0 <= pair.1;
-            let good = wire.iter().all(whole_range) && wire.windows(2).all(|two| two[0].1 < two[1].0);
-            let taken = Ranges::from_wire(&wire);
-            prop_assert_eq!(taken.is_some(), good, "{:?}", &all);
-            if let Some(taken) = taken {
-                whole(&taken);
-                let numbers = |ranges: &[(u64, u64)]| ranges.iter().map(|(lo, hi)| hi - lo + 1).sum::<u64>();
-                prop_assert_eq!(taken.count(), numbers(&wire));
-                let touching = wire.windows(2).filter(|two| two[0].1 + 1 == two[1].0).count();
-                prop_assert_eq!(taken.len(), wire.len() - touching);
-                for seq in all.iter().flat_map(|end| [end - 1, *end, end.saturating_add(1)]) {
-                    let inside = wire.iter().any(|(lo, hi)| (*lo..=*hi).contains(&seq));
-                    prop_assert_eq!(taken.contains(seq), inside);
-                }
-            }
+            check_from_wire(&wire_ranges(start, steps))?;
         });
+    }
+
+    /// Builds ranges from gaps and lengths. A gap of 11 steps backwards.
+    fn wire_ranges(start: u64, steps: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
+        let mut next_seq = start;
+        let mut wire = Vec::new();
+        for (gap, len) in steps {
+            let step_back = u64::from(gap == 11) * 14;
+            let lo = next_seq.wrapping_add(gap).wrapping_sub(step_back);
+            let hi = lo.wrapping_add(len);
+            wire.push((lo, hi));
+            next_seq = hi.saturating_add(1);
+        }
+
+        wire
+    }
+
+    fn check_from_wire(wire: &[(u64, u64)]) -> Result<(), TestCaseError> {
+        let bounds: Vec<u64> = wire.iter().flat_map(|(lo, hi)| [*lo, *hi]).collect();
+        let are_well_formed = wire.iter().all(|(lo, hi)| *lo >= 1 && lo <= hi);
+        let are_ascending = wire.windows(2).all(|pair| pair[0].1 < pair[1].0);
+        let is_valid = are_well_formed && are_ascending;
+
+        let decoded = Ranges::from_wire(wire);
+        prop_assert_eq!(decoded.is_some(), is_valid, "{:?}", &bounds);
+        let Some(decoded) = decoded else {
+            return Ok(());
+        };
+
+        whole(&decoded);
+        let seq_count: u64 = wire.iter().map(|(lo, hi)| hi - lo + 1).sum();
+        prop_assert_eq!(decoded.count(), seq_count);
+
+        let touching = wire.windows(2).filter(|pair| pair[0].1 + 1 == pair[1].0);
+        prop_assert_eq!(decoded.len(), wire.len() - touching.count());
+
+        for bound in bounds {
+            for seq in [bound - 1, bound, bound.saturating_add(1)] {
+                let is_inside = wire.iter().any(|(lo, hi)| (*lo..=*hi).contains(&seq));
+                prop_assert_eq!(decoded.contains(seq), is_inside);
+            }
+        }
+
+        Ok(())
     }
 
     #[test]
@@ -288,81 +329,120 @@ mod tests {
         ] {
             assert_eq!(Ranges::from_wire(invalid), None, "{invalid:?}");
         }
+
         let all = Ranges::from_wire(&[(1, u64::MAX)]).unwrap();
         assert_eq!(all.minus(&all), Ranges::default());
-        assert_eq!(
-            Ranges::from_wire(&[(1, 2), (3, 4)]).unwrap().to_wire(),
-            [(1, 4)]
-        );
+
+        let adjacent = Ranges::from_wire(&[(1, 2), (3, 4)]).unwrap();
+        assert_eq!(adjacent.to_wire(), [(1, 4)]);
     }
 
     mod slow {
         use super::*;
 
+        /// A set of ranges, and a plain set that should have the same numbers.
+        #[derive(Default)]
+        struct Modelled {
+            ranges: Ranges,
+            model: BTreeSet<u64>,
+        }
+
         #[test]
         fn ranges_behave_as_a_set() {
             proptest!(|(base in bases(), steps: Vec<(u8, u8, u8)>)| {
-                let (mut ranges, mut model) = (Ranges::default(), BTreeSet::new());
-                let (mut other, mut other_model) = (Ranges::default(), BTreeSet::new());
-                for (what, lo, len) in steps {
-                    let lo = base + u64::from(lo);
-                    let hi = lo.saturating_add(u64::from(len % 9));
-                    match what % 5 {
-                        0 => prop_assert_eq!(ranges.insert(lo), model.insert(lo)),
-                        1 => {
-                            ranges.insert_range(lo, hi);
-                            model.extend(lo..=hi);
-                        }
-                        2 => {
-                            ranges.remove(lo);
-                            model.remove(&lo);
-                        }
-                        3 => {
-                            other.insert_range(lo, hi);
-                            other_model.extend(lo..=hi);
-                        }
-                        _ => {
-                            ranges.union(&other);
-                            model.extend(&other_model);
-                        }
+                check_steps(base, steps)?;
+            });
+        }
+
+        fn check_steps(base: u64, steps: Vec<(u8, u8, u8)>) -> Result<(), TestCaseError> {
+            let mut set = Modelled::default();
+            let mut other = Modelled::default();
+
+            for (operation, offset, len) in steps {
+                let lo = base + u64::from(offset);
+                let hi = lo.saturating_add(u64::from(len % 9));
+                match operation % 5 {
+                    0 => prop_assert_eq!(set.ranges.insert(lo), set.model.insert(lo)),
+                    1 => {
+                        set.ranges.insert_range(lo, hi);
+                        set.model.extend(lo..=hi);
                     }
-                    whole(&ranges);
-                    prop_assert_eq!(flat(&ranges), model.clone());
-                    for near in [lo - 1, lo, hi, hi.saturating_add(1)] {
-                        prop_assert_eq!(ranges.contains(near), model.contains(&near));
+                    2 => {
+                        set.ranges.remove(lo);
+                        set.model.remove(&lo);
                     }
-                    prop_assert_eq!(ranges.count(), model.len() as u64);
-                    prop_assert_eq!(ranges.max(), model.last().copied());
-                    prop_assert_eq!(ranges.min(), model.first().copied());
-                    let within = ranges.within(lo, hi);
-                    whole(&within);
-                    prop_assert_eq!(flat(&within), model.range(lo..=hi).copied().collect());
-                    let late = ranges.within(lo, u64::MAX);
-                    whole(&late);
-                    prop_assert_eq!(flat(&late), model.range(lo..).copied().collect());
-                    let mut both = ranges.clone();
-                    let beyond = other.min().is_none_or(|first| ranges.max().is_none_or(|last| last < first));
-                    prop_assert_eq!(both.append(&other), beyond);
-                    if beyond {
-                        prop_assert_eq!(flat(&both), &model | &other_model);
-                    } else {
-                        prop_assert_eq!(&both, &ranges);
+                    3 => {
+                        other.ranges.insert_range(lo, hi);
+                        other.model.extend(lo..=hi);
                     }
-                    prop_assert_eq!(ranges.is_empty(), model.is_empty());
-                    let begins = model.iter().filter(|seq| !model.contains(&(**seq - 1))).count();
-                    prop_assert_eq!(ranges.len(), begins);
-                    for (a, b, in_a, in_b) in
-                        [(&ranges, &other, &model, &other_model), (&other, &ranges, &other_model, &model)]
-                    {
-                        let minus = a.minus(b);
-                        whole(&minus);
-                        prop_assert_eq!(flat(&minus), in_a.difference(in_b).copied().collect());
-                        let both = a.intersection(b);
-                        whole(&both);
-                        prop_assert_eq!(flat(&both), in_a & in_b);
+                    _ => {
+                        set.ranges.union(&other.ranges);
+                        set.model.extend(&other.model);
                     }
                 }
-            });
+
+                check_queries(&set, lo, hi)?;
+                check_append(&set, &other)?;
+                check_set_operations(&set, &other)?;
+                check_set_operations(&other, &set)?;
+            }
+
+            Ok(())
+        }
+
+        fn check_queries(set: &Modelled, lo: u64, hi: u64) -> Result<(), TestCaseError> {
+            let Modelled { ranges, model } = set;
+            whole(ranges);
+            prop_assert_eq!(flat(ranges), model.clone());
+            for seq in [lo - 1, lo, hi, hi.saturating_add(1)] {
+                prop_assert_eq!(ranges.contains(seq), model.contains(&seq));
+            }
+
+            prop_assert_eq!(ranges.count(), model.len() as u64);
+            prop_assert_eq!(ranges.max(), model.last().copied());
+            prop_assert_eq!(ranges.min(), model.first().copied());
+            prop_assert_eq!(ranges.is_empty(), model.is_empty());
+
+            let range_starts = model.iter().filter(|seq| !model.contains(&(**seq - 1)));
+            prop_assert_eq!(ranges.len(), range_starts.count());
+
+            let within = ranges.within(lo, hi);
+            whole(&within);
+            prop_assert_eq!(flat(&within), model.range(lo..=hi).copied().collect());
+
+            let tail = ranges.within(lo, u64::MAX);
+            whole(&tail);
+            prop_assert_eq!(flat(&tail), model.range(lo..).copied().collect());
+
+            Ok(())
+        }
+
+        fn check_append(set: &Modelled, other: &Modelled) -> Result<(), TestCaseError> {
+            let other_min = other.ranges.min();
+            let is_above = other_min.is_none() || set.ranges.max() < other_min;
+
+            let mut appended = set.ranges.clone();
+            prop_assert_eq!(appended.append(&other.ranges), is_above);
+
+            if is_above {
+                prop_assert_eq!(flat(&appended), &set.model | &other.model);
+            } else {
+                prop_assert_eq!(&appended, &set.ranges);
+            }
+
+            Ok(())
+        }
+
+        fn check_set_operations(set: &Modelled, other: &Modelled) -> Result<(), TestCaseError> {
+            let difference = set.ranges.minus(&other.ranges);
+            whole(&difference);
+            prop_assert_eq!(flat(&difference), &set.model - &other.model);
+
+            let intersection = set.ranges.intersection(&other.ranges);
+            whole(&intersection);
+            prop_assert_eq!(flat(&intersection), &set.model & &other.model);
+
+            Ok(())
         }
     }
 }

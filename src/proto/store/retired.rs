@@ -1,5 +1,5 @@
-//! Remembers when retired entries were in use, which tells whether a state file is older than the
-//! cluster's memory.
+//! Remembers when retired entries were in use, which shows whether a state file is older than the
+//! entries that the cluster still has.
 //!
 //! An entry is in use from its epoch until it is spent. A file from such a time may hold records of
 //! the entry, and no vector proves any more that they were deleted. The times of all entries merge
@@ -10,7 +10,7 @@ use crate::proto::Now;
 use crate::wire::limits;
 use crate::{NodeId, StateType, SyncableState, util::small_map::SmallMap};
 
-/// The most ranges per type. Beyond that the oldest gap is closed.
+/// The maximum number of ranges per type. Beyond that the oldest gap is closed.
 const SPANS_MAX: usize = 16;
 
 /// Adds times to a type, within the limits.
@@ -22,20 +22,30 @@ pub(super) fn add_times(
     if times.is_empty() {
         return;
     }
+
     let spans = retired.entry(state_type.clone()).or_default();
     spans.union(times);
-    let oldest_kept = spans.iter().nth(spans.len().saturating_sub(SPANS_MAX));
-    if let Some((first, (_, last))) = spans.min().zip(oldest_kept) {
+
+    // Merge the oldest spans into one, so that at most `SPANS_MAX` remain.
+    let last_to_merge = spans.iter().nth(spans.len().saturating_sub(SPANS_MAX));
+    if let Some(first) = spans.min()
+        && let Some((_, last)) = last_to_merge
+    {
         spans.insert_range(first, last);
     }
-    if retired.len() > limits::ALL_TYPES_MAX
-        && let Some(oldest) = retired
-            .iter()
-            .min_by_key(|(_, spans)| spans.max())
-            .map(|(state_type, _)| state_type.clone())
-    {
-        retired.remove(&oldest);
+
+    if retired.len() > limits::ALL_TYPES_MAX {
+        remove_oldest_type(retired);
     }
+}
+
+fn remove_oldest_type(retired: &mut SmallMap<StateType, Ranges>) {
+    let Some((oldest_type, _)) = retired.iter().min_by_key(|(_, spans)| spans.max()) else {
+        return;
+    };
+
+    let oldest_type = oldest_type.clone();
+    retired.remove(&oldest_type);
 }
 
 impl Store {
@@ -43,8 +53,8 @@ impl Store {
         &self.retired
     }
 
-    /// Adopts the memory of a peer or a state file. The caller ensures that this node knows all
-    /// entries that it knew.
+    /// Adopts the retired times of a peer or a state file. The caller ensures that this node knows
+    /// all entries that the peer or file knew.
     pub(crate) fn adopt_retired(&mut self, state_type: &StateType, times: &Ranges, now: Now) {
         if !self.config.disabled.contains(state_type) {
             let past_times = times.within(1, self.calendar_ms(now).max(1));
@@ -61,17 +71,19 @@ impl Store {
         let Some(table) = self.tables.get_mut(state_type) else {
             return Vec::new();
         };
-        let entries = table
+
+        let entries_to_drop: Vec<_> = table
             .summaries()
-            .map(|entry| (entry.source.clone(), entry.epoch));
-        let entries_to_drop: Vec<_> = entries
-            .filter(|entry| should_drop(&entry.0, entry.1))
+            .map(|entry| (entry.source.clone(), entry.epoch))
+            .filter(|(source, epoch)| should_drop(source, *epoch))
             .collect();
+
         let mut dropped = Vec::new();
         for (source, epoch) in entries_to_drop {
             let records = table.remove_entry(&source, epoch).into_iter();
             dropped.extend(records.map(|(key, record)| (record.to_state(state_type, &key), epoch)));
         }
+
         dropped
     }
 }
@@ -82,21 +94,24 @@ mod tests {
 
     #[test]
     fn the_memory_is_bounded_and_keeps_its_latest_gaps() {
-        let (mut retired, state_type) = (SmallMap::new(), StateType::from("routes"));
+        let mut retired = SmallMap::new();
+        let state_type = StateType::from("routes");
         for day in 1..=100 {
             let times = Ranges::from_wire(&[(day * 10, day * 10 + 5)]).unwrap();
             add_times(&mut retired, &state_type, &times);
         }
+
         let spans = &retired[&state_type];
         assert_eq!(spans.len(), SPANS_MAX);
         assert!(spans.contains(10) && spans.contains(17) && !spans.contains(997));
+
+        let old_times = Ranges::from_wire(&[(1, 2)]).unwrap();
         for number in 0..limits::ALL_TYPES_MAX {
-            add_times(
-                &mut retired,
-                &format!("type-{number}").as_str().into(),
-                &Ranges::from_wire(&[(1, 2)]).unwrap(),
-            );
+            let other_type = StateType::from(format!("type-{number}").as_str());
+            add_times(&mut retired, &other_type, &old_times);
         }
-        assert!(retired.len() == limits::ALL_TYPES_MAX && retired.contains_key(&state_type));
+
+        assert_eq!(retired.len(), limits::ALL_TYPES_MAX);
+        assert!(retired.contains_key(&state_type));
     }
 }

@@ -1,12 +1,12 @@
 //! Removes the vector entries of ended epochs, so that restarts leave nothing behind.
 //!
-//! An entry is *spent* once its epoch has ended and it has no record or tombstone. All that it
-//! still does is prove to a node that was away that the records it has kept under these dots were
-//! deleted. So it is *retired* after a wait, unless such a node may exist.
+//! An entry is *spent* once its epoch has ended and it has no record or tombstone. Its only
+//! remaining use is to prove to a node that was away that the records it has kept under these dots
+//! were deleted. So it is *retired* after a delay, unless such a node may exist.
 //!
 //! Retiring only forgets. It never makes a peer drop a record, so a mistake cannot lose a write,
-//! and a node that retired an entry too early learns it again from its peers. All decide by the
-//! same dates, or their digests would differ.
+//! and a node that retired an entry too early learns it again from its peers. All nodes decide by
+//! the same dates, or their digests would differ.
 
 use std::collections::BTreeMap;
 use std::{cmp::Reverse, time::Duration};
@@ -15,23 +15,27 @@ use super::{
     ENTRIES_MAX, Fate, RecordTable, Store, ranges::Ranges, retired::add_times, table::EntrySummary,
 };
 use crate::proto::{Now, time::millis};
+use crate::util::{cold::ColdSort as _, small_map::SmallMap};
 use crate::wire::{Dots, Packet, SpentDates, kind, limits};
-use crate::{NodeId, StateType, SyncableState, util::cold::ColdSort as _};
+use crate::{NodeId, StateType, SyncableState};
 
-/// The shortest wait. A node that goes away must be missed well before it ends.
+/// The shortest retirement delay. The absence of a node must be detected well before the delay
+/// ends.
 const WAIT_MIN: Duration = Duration::from_secs(30);
-/// Dates are rounded down to this part of the wait, so that all nodes retire together, and seldom.
+/// Dates are rounded down to this fraction of the delay, so that all nodes retire together, and
+/// seldom.
 const ROUNDS_PER_WAIT: u64 = 4;
-/// An entry that an absent node may need stays for this many waits: a month by default.
+/// The number of delays for which an entry stays that an absent node may need: a month by default.
 const WAITS_FOR_ABSENT: u64 = 30;
-/// The latest of those entries stay at any age, so a cluster with few writers outlasts any absence.
+/// The number of the latest entries for absent nodes that stay at any age, so that a cluster with
+/// few writers survives any absence.
 const KEPT_FOR_EVER: usize = 64;
-/// The most spent entries per type, and as many again for absent nodes: a crash loop must not fill
-/// the vector.
+/// The maximum number of spent entries per type, and as many again for absent nodes: a crash loop
+/// must not fill the vector.
 pub(super) const SPENT_MAX: usize = ENTRIES_MAX / 4;
-/// Above this many types, those without records and tombstones are dropped.
+/// Above this number of types, the types without records and tombstones are dropped.
 const TYPES_KEPT: usize = limits::TYPES_MAX / 4 * 3;
-/// A call begins no further entry once it has dropped this many records.
+/// A call begins no further entry once it has dropped this number of records.
 const DROPPED_MAX: usize = 16_384;
 
 /// The membership's part in a decision to retire.
@@ -40,17 +44,20 @@ pub(crate) struct Attendance<'a> {
     pub(crate) member: &'a dyn Fn(&NodeId) -> Option<(u64, bool)>,
     /// No node that has been away for long has heard of an epoch after this wall time.
     pub(crate) absence_ms: u64,
-    /// Whether a node that is not a member is gone, rather than not met yet.
+    /// Whether a node that is not a member has left, rather than not been discovered yet.
     pub(crate) is_complete: bool,
 }
 
 impl Attendance<'_> {
     fn has_ended(&self, source: &NodeId, epoch: u64) -> bool {
-        (self.member)(source).is_none_or(|(latest, may_run)| epoch < latest || !may_run)
+        let Some((latest_epoch, may_run)) = (self.member)(source) else {
+            return true;
+        };
+        epoch < latest_epoch || !may_run
     }
 }
 
-/// The calendar's time, rounded down, and the wait.
+/// The cluster's wall time, rounded down, and the retirement delay.
 #[derive(Clone, Copy)]
 struct Round {
     begun_ms: u64,
@@ -58,8 +65,10 @@ struct Round {
 }
 
 impl Round {
+    /// Whether more than `delays` retirement delays have passed since `since_ms`.
     fn is_past(self, delays: u64, since_ms: u64) -> bool {
-        self.begun_ms > since_ms.saturating_add(self.wait_ms.saturating_mul(delays))
+        let wait_ms = self.wait_ms.saturating_mul(delays);
+        self.begun_ms > since_ms.saturating_add(wait_ms)
     }
 
     /// The wall times from each entry's epoch to the end of the round in which it was spent.
@@ -112,70 +121,57 @@ impl Store {
     ) -> Vec<(SyncableState, u64)> {
         let round = self.round(now);
         let mut dropped = Vec::new();
+
         for (state_type, table) in &mut self.tables {
-            let due = if state_type.stops_counting_at_death() {
-                due_observations(table, presence, round)
-            } else {
-                table.mark_spent(round.begun_ms, |source, epoch| {
-                    presence.has_ended(source, epoch)
-                });
-                if *state_type == StateType::CONNTRACK {
-                    due_spent(table, 0, round) // an absent node's flows expire by themselves
-                } else {
-                    keep_sentinels(table, state_type.is_per_node(), presence.absence_ms, round);
-                    let due = due_spent(table, presence.absence_ms, round);
-                    add_times(
-                        &mut self.retired,
-                        state_type,
-                        &round.times_in_use(table, &due),
-                    );
-                    due
+            let entries = entries_to_retire(state_type, table, &mut self.retired, presence, round);
+            for (source, epoch) in entries {
+                if dropped.len() >= DROPPED_MAX {
+                    break;
                 }
-            };
-            for (source, epoch) in due {
-                if dropped.len() < DROPPED_MAX {
-                    let records = table.remove_entry(&source, epoch).into_iter();
-                    dropped.extend(
-                        records.map(|(key, record)| (record.to_state(state_type, &key), epoch)),
-                    );
-                }
+
+                let records = table.remove_entry(&source, epoch).into_iter();
+                dropped.extend(
+                    records.map(|(key, record)| (record.to_state(state_type, &key), epoch)),
+                );
             }
         }
+
         self.tables
             .retain(|_, table| table.entries() > 0 || table.is_first_hand());
         self.drop_empty_types(round);
+
         dropped
     }
 
-    /// Makes room for new types, beginning with those whose last writer is the oldest.
+    /// Frees capacity for new types, beginning with the types whose last writer is the oldest.
     fn drop_empty_types(&mut self, round: Round) {
         let Some(excess) = self.tables.len().checked_sub(TYPES_KEPT) else {
             return;
         };
-        let empty = self.tables.iter().filter(|(state_type, table)| {
-            table.is_empty() && !table.is_first_hand() && !StateType::BUILT_IN.contains(state_type)
-        });
-        let mut empty: Vec<_> = empty
-            .map(|(state_type, table)| {
-                (
-                    table.summaries().map(|entry| entry.epoch).max(),
-                    state_type.clone(),
-                )
-            })
-            .collect();
-        empty.cold_sort();
-        for (_, state_type) in empty.into_iter().take(excess) {
-            if let Some(table) = self.tables.remove(&state_type) {
-                let entries: Vec<_> = table
-                    .summaries()
-                    .map(|entry| (entry.source.clone(), entry.epoch))
-                    .collect();
-                add_times(
-                    &mut self.retired,
-                    &state_type,
-                    &round.times_in_use(&table, &entries),
-                );
+
+        let mut empty_types = Vec::new();
+        for (state_type, table) in &self.tables {
+            let can_drop = table.is_empty()
+                && !table.is_first_hand()
+                && !StateType::BUILT_IN.contains(state_type);
+            if can_drop {
+                let last_epoch = table.summaries().map(|entry| entry.epoch).max();
+                empty_types.push((last_epoch, state_type.clone()));
             }
+        }
+        empty_types.cold_sort();
+
+        for (_, state_type) in empty_types.into_iter().take(excess) {
+            let Some(table) = self.tables.remove(&state_type) else {
+                continue;
+            };
+
+            let entries: Vec<_> = table
+                .summaries()
+                .map(|entry| (entry.source.clone(), entry.epoch))
+                .collect();
+            let times = round.times_in_use(&table, &entries);
+            add_times(&mut self.retired, &state_type, &times);
         }
     }
 
@@ -206,16 +202,17 @@ impl Store {
 
     /// Adds the dates of the spent entries among `vectors`, whose coverage must follow.
     pub(crate) fn add_spent(&self, state_type: &StateType, vectors: &[Dots], packet: &mut Packet) {
-        let dates = vectors
+        let wall_ms: Vec<_> = vectors
             .iter()
-            .map(|dots| self.spent_ms(state_type, &dots.source, dots.epoch));
-        let wall_ms: Vec<_> = dates.collect();
+            .map(|dots| self.spent_ms(state_type, &dots.source, dots.epoch))
+            .collect();
+
         if wall_ms.iter().any(Option::is_some) {
             packet.push(kind::SPENT, &SpentDates { wall_ms });
         }
     }
 
-    /// Dates the spent entries among `vectors`, once they are covered.
+    /// Adopts the dates of the spent entries among `vectors`, once they are covered.
     pub(crate) fn take_spent(&mut self, vectors: &[Dots], dates: &SpentDates, now: Now) {
         for (dots, wall_ms) in vectors.iter().zip(&dates.wall_ms) {
             if let Some(wall_ms) = wall_ms {
@@ -235,102 +232,150 @@ impl Store {
     }
 }
 
+/// Updates which entries of a table are spent, and returns the entries to retire. Adds the times
+/// at which they were in use to `retired`, except for observations and flows.
+fn entries_to_retire(
+    state_type: &StateType,
+    table: &mut RecordTable,
+    retired: &mut SmallMap<StateType, Ranges>,
+    presence: &Attendance<'_>,
+    round: Round,
+) -> Vec<(NodeId, u64)> {
+    if state_type.stops_counting_at_death() {
+        return due_observations(table, presence, round);
+    }
+
+    table.mark_spent(round.begun_ms, |source, epoch| {
+        presence.has_ended(source, epoch)
+    });
+
+    // An absent node's flows expire by themselves.
+    if *state_type == StateType::CONNTRACK {
+        return due_spent(table, 0, round);
+    }
+
+    keep_sentinels(table, state_type.is_per_node(), presence.absence_ms, round);
+    let entries = due_spent(table, presence.absence_ms, round);
+    add_times(retired, state_type, &round.times_in_use(table, &entries));
+
+    entries
+}
+
 /// Keeps the spent entry with the latest epoch, with a floor, for as long as other entries need it.
 ///
-/// A node that was away learns of collected deletions because it lacks a dot below a floor. Whoever
-/// missed a retired epoch lacks this later one too. Registers need one per source, since only their
-/// owner may report them deleted.
+/// A node that was away learns of collected deletions because it is missing a dot below a floor. A
+/// node that missed a retired epoch is missing this later one too. Registers need one such sentinel
+/// per source, since only their owner may report them deleted.
 fn keep_sentinels(table: &mut RecordTable, per_node: bool, absence_ms: u64, round: Round) {
-    let mut groups = BTreeMap::<_, (bool, Option<(u64, &NodeId)>)>::new();
+    let mut groups = BTreeMap::<_, SentinelGroup<'_>>::new();
     for entry in table.summaries() {
-        let (is_needed, latest) = groups.entry(per_node.then_some(entry.source)).or_default();
-        *is_needed |= entry.spent_ms.is_none() || entry.epoch <= absence_ms;
-        *latest = (*latest).max(entry.spent_ms.map(|_| (entry.epoch, entry.source)));
+        let group = groups.entry(per_node.then_some(entry.source)).or_default();
+        group.needs_sentinel |= entry.spent_ms.is_none() || entry.epoch <= absence_ms;
+        if entry.spent_ms.is_some() {
+            group.latest_spent = group.latest_spent.max(Some((entry.epoch, entry.source)));
+        }
     }
-    // A source whose entries are all kept for absent nodes has none to stand in for, and must be
-    // free to go.
-    let stands_in = |(epoch, _): &(u64, &NodeId)| !per_node || *epoch > absence_ms;
-    let needed = groups
+
+    // If all entries of a source are kept for absent nodes, a sentinel would represent none, and
+    // the source must remain free to be retired.
+    let sentinels: Vec<_> = groups
         .into_values()
-        .filter(|(is_needed, _)| *is_needed)
-        .filter_map(|(_, latest)| latest);
-    let sentinels: Vec<_> = needed
-        .filter(stands_in)
+        .filter(|group| group.needs_sentinel)
+        .filter_map(|group| group.latest_spent)
+        .filter(|(epoch, _)| !per_node || *epoch > absence_ms)
         .map(|(epoch, source)| (source.clone(), epoch))
         .collect();
+
     let has_collected = table.floors().next().is_some();
     for (source, epoch) in sentinels {
         if has_collected {
             table.raise_floor(&source, epoch, u64::MAX);
         }
-        // Its wait begins once it is replaced: when a partition heals, the other side knows the
-        // replacement.
+
+        // A sentinel's delay begins once it is replaced: when a partition heals, the other side
+        // knows the replacement.
         table.raise_spent(&source, epoch, round.begun_ms);
     }
 }
 
+/// The entries that share one sentinel.
+#[derive(Default)]
+struct SentinelGroup<'a> {
+    needs_sentinel: bool,
+    /// The epoch and source of the latest spent entry.
+    latest_spent: Option<(u64, &'a NodeId)>,
+}
+
 /// The spent entries that have waited long enough, or are too many.
 fn due_spent(table: &RecordTable, absence_ms: u64, round: Round) -> Vec<(NodeId, u64)> {
-    let spent = table
+    let mut spent: Vec<_> = table
         .summaries()
-        .filter_map(|entry| Some((entry.spent_ms?, entry.epoch, entry.source)));
-    let mut spent: Vec<_> = spent.collect();
+        .filter_map(|entry| Some((entry.spent_ms?, entry.epoch, entry.source)))
+        .collect();
     spent.sort_unstable_by_key(|entry| Reverse(*entry));
-    let mut for_absent = 0;
-    let mut others = 0;
+
+    let mut count_for_absent = 0;
+    let mut other_count = 0;
     spent.retain(|(spent_ms, epoch, _)| {
         if *epoch <= absence_ms {
-            for_absent += 1;
-            for_absent > SPENT_MAX
-                || for_absent > KEPT_FOR_EVER && round.is_past(WAITS_FOR_ABSENT, *spent_ms)
+            count_for_absent += 1;
+            let has_waited = round.is_past(WAITS_FOR_ABSENT, *spent_ms);
+            count_for_absent > SPENT_MAX || (count_for_absent > KEPT_FOR_EVER && has_waited)
         } else {
-            others += 1;
-            others > SPENT_MAX || round.is_past(1, *spent_ms)
+            other_count += 1;
+            other_count > SPENT_MAX || round.is_past(1, *spent_ms)
         }
     });
+
     spent
         .into_iter()
         .map(|(_, epoch, source)| (source.clone(), epoch))
         .collect()
 }
 
-/// The entries of nodes that are forgotten or restarted a wait ago. Nobody sees their observations,
-/// so these go too, except while one has time left to live, as an open circuit has.
+/// The entries of nodes that were forgotten or restarted a retirement delay ago. Their observations
+/// are invisible, so they are dropped too, except while one has time left to live, as an open
+/// circuit has.
 fn due_observations(
     table: &RecordTable,
     presence: &Attendance<'_>,
     round: Round,
 ) -> Vec<(NodeId, u64)> {
-    let mut due = Vec::new();
+    let mut to_retire = Vec::new();
     let mut waiting = Vec::new();
-    let mut next = None::<EntrySummary<'_>>;
+    let mut later_entry = None::<EntrySummary<'_>>;
     for entry in table.summaries().rev() {
-        let successor = next.filter(|next| next.source == entry.source);
-        next = Some(entry);
+        let successor = later_entry.filter(|later| later.source == entry.source);
+        later_entry = Some(entry);
+
         let ended_ms = match (presence.member)(entry.source) {
-            Some((latest, _)) if entry.epoch < latest => {
-                successor.map_or(latest, |next| next.epoch.min(latest))
+            Some((latest_epoch, _)) if entry.epoch < latest_epoch => {
+                successor.map_or(latest_epoch, |successor| successor.epoch.min(latest_epoch))
             }
             None if presence.is_complete => entry.epoch,
             _ => continue,
         };
-        let list = if round.is_past(1, ended_ms) {
-            &mut due
+
+        let candidate = (Reverse(ended_ms), entry.source, entry.epoch);
+        if round.is_past(1, ended_ms) {
+            to_retire.push(candidate);
         } else {
-            &mut waiting
-        };
-        list.push((Reverse(ended_ms), entry.source, entry.epoch));
+            waiting.push(candidate);
+        }
     }
+
     if waiting.len() > SPENT_MAX {
         waiting.sort_unstable();
-        due.extend(waiting.drain(SPENT_MAX..));
+        to_retire.extend(waiting.drain(SPENT_MAX..));
     }
-    due.retain(|(_, source, epoch)| {
-        !table
-            .at(source, *epoch, 0, u64::MAX)
-            .any(|stored| matches!(stored.fate(), Fate::Ends(_)))
+
+    to_retire.retain(|(_, source, epoch)| {
+        let mut records = table.at(source, *epoch, 0, u64::MAX);
+        !records.any(|stored| matches!(stored.fate(), Fate::Ends(_)))
     });
-    due.into_iter()
+
+    to_retire
+        .into_iter()
         .map(|(_, source, epoch)| (source.clone(), epoch))
         .collect()
 }

@@ -6,8 +6,8 @@
 use super::lamport::AHEAD_MS;
 use crate::proto::{Now, time::millis};
 
-/// A peer's time loses one part in this many as it is carried forward, so that a lead fades once
-/// its clock is corrected, and drift does not add up.
+/// A peer's time loses one millisecond per this number of milliseconds as it is extrapolated, so
+/// that a lead decays once the peer's clock is corrected, and drift does not add up.
 const FADE: u64 = 1_024;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,14 +23,14 @@ impl Calendar {
         let Some(lead) = self.lead.filter(is_credible) else {
             return now.wall_ms;
         };
-        let elapsed = millis(now.time.since(lead.time));
-        lead.wall_ms
-            .saturating_add(elapsed - elapsed.div_ceil(FADE))
-            .max(now.wall_ms)
+
+        let elapsed_ms = millis(now.time.since(lead.time));
+        let decayed_ms = elapsed_ms - elapsed_ms.div_ceil(FADE);
+        lead.wall_ms.saturating_add(decayed_ms).max(now.wall_ms)
     }
 
-    /// Follows a peer that is ahead. One that is over a day ahead is wrong, and its lead would take
-    /// years to fade.
+    /// Follows a peer that is ahead. A clock that is over a day ahead is wrong, and its lead would
+    /// take years to decay.
     pub(super) fn witness(&mut self, wall_ms: u64, now: Now) {
         if wall_ms > self.wall_ms(now) && wall_ms <= now.wall_ms.saturating_add(AHEAD_MS) {
             self.lead = Some(Now { wall_ms, ..now });
@@ -53,12 +53,15 @@ mod tests {
     #[test]
     fn a_lead_is_followed_up_to_a_day_and_fades() {
         let mut clock = Calendar::default();
+
         clock.witness(60_000, at(0));
         clock.witness(5, at(0));
         assert_eq!(clock.wall_ms(at(FADE)), 60_000 + FADE - 1);
         assert_eq!(clock.wall_ms(at(70_000 * FADE)), 70_000 * FADE);
+
         clock.witness(AHEAD_MS + 1, at(0));
         assert_eq!(clock.wall_ms(at(0)), 60_000);
+
         clock.witness(AHEAD_MS, at(0));
         assert_eq!(clock.wall_ms(at(0)), AHEAD_MS);
     }

@@ -15,11 +15,11 @@ const CHUNK: usize = 1_024;
 const PACKED_MAX: usize = 512;
 /// Bytes per block, the unit of allocation and compaction.
 const BLOCK: usize = u16::MAX as usize;
-/// The most payloads per block, which bounds the time to compact it.
+/// The maximum number of payloads per block, which bounds the time to compact it.
 const BLOCK_RECORDS: usize = 4_096;
 /// The number of empty blocks that keep their memory.
 const EMPTY_KEPT: usize = 4;
-/// The least garbage, in bytes, for which a type's only block is compacted.
+/// The minimum garbage, in bytes, for which a type's only block is compacted.
 const GARBAGE_MIN: usize = 1_024;
 
 /// A record's lifetime.
@@ -197,7 +197,7 @@ impl<'a> Stored<'a> {
         }
     }
 
-    /// The position of the bytes whose length stands at `at`.
+    /// The position of the bytes whose length prefix is at `offset`.
     fn counted_at(self, offset: usize) -> Range<usize> {
         let start = offset + size_of::<u16>();
         start..start + usize::from(u16::from_le_bytes(self.chunk_at(offset)))
@@ -218,6 +218,18 @@ struct Block {
     of: SlotRuns,
     /// Bytes of garbage.
     gone: usize,
+}
+
+impl Block {
+    #[inline]
+    fn has_capacity_for(&self, size: usize) -> bool {
+        self.bytes.len() + size <= BLOCK && self.of.len < BLOCK_RECORDS
+    }
+
+    /// Whether at least half of the block is garbage.
+    fn is_sparse(&self) -> bool {
+        self.gone > 0 && self.gone * 2 >= self.bytes.len()
+    }
 }
 
 /// A list of slot numbers, kept as runs because new keys get consecutive ones.
@@ -275,6 +287,7 @@ impl Slots {
                 shared: None,
             };
         }
+
         let payload = &self.large[&number];
         Stored {
             slot,
@@ -290,19 +303,20 @@ impl Slots {
 
     /// The slots in use from that number on, with their numbers.
     pub(super) fn from(&self, first: u32) -> impl Iterator<Item = (u32, Stored<'_>)> {
-        let chunk = first as usize / CHUNK;
-        let rest = first as usize % CHUNK;
-        let numbers = first..;
-        let chunks = self.chunks.iter().skip(chunk).flatten().skip(rest);
-        numbers
-            .zip(chunks)
-            .filter_map(|(number, slot)| Some((number, self.stored(number, slot.as_ref()?))))
+        let first_chunk = first as usize / CHUNK;
+        let offset = first as usize % CHUNK;
+        let cells = self.chunks.iter().skip(first_chunk).flatten().skip(offset);
+
+        (first..).zip(cells).filter_map(|(number, cell)| {
+            let slot = cell.as_ref()?;
+            Some((number, self.stored(number, slot)))
+        })
     }
 
     /// Whether all slots are free, and numerous enough to be worth releasing.
     pub(super) fn are_spent(&self) -> bool {
-        let last = self.chunks.last().map_or(0, Vec::len);
-        self.chunks.len() > 1 && self.free.len() == (self.chunks.len() - 1) * CHUNK + last
+        let last_chunk_len = self.chunks.last().map_or(0, Vec::len);
+        self.chunks.len() > 1 && self.free.len() == (self.chunks.len() - 1) * CHUNK + last_chunk_len
     }
 
     /// Allocates a slot number.
@@ -311,11 +325,13 @@ impl Slots {
         if let Some(number) = self.free.pop() {
             return number;
         }
+
         if self.chunks.last().is_none_or(|chunk| chunk.len() == CHUNK) {
-            // The first grows as it is filled: most types hold few records.
+            // The first chunk grows as it is filled: most types hold few records.
             let capacity = if self.chunks.is_empty() { 0 } else { CHUNK };
             self.chunks.push(Vec::with_capacity(capacity));
         }
+
         let first_number = (self.chunks.len() - 1) * CHUNK;
         let chunk = self.chunks.last_mut().expect("pushed above");
         chunk.push(None);
@@ -335,6 +351,7 @@ impl Slots {
         let number = self.next();
         let previous_block = self.filling;
         self.fill(number, key, value, proof, head);
+
         if previous_block != self.filling {
             self.tidy(previous_block);
         }
@@ -353,6 +370,7 @@ impl Slots {
         let previous_block = self.filling;
         let garbage = self.release(number);
         self.fill(number, key, value, proof, head);
+
         self.tidy(previous_block);
         if let Some(garbage) = garbage {
             self.tidy(garbage.block);
@@ -375,18 +393,17 @@ impl Slots {
             timestamp_ms,
             fate: lifetime,
         } = head;
+
         let is_plain = lifetime == Fate::Stays
             && proof.is_empty()
             && timestamp_ms == lamport::time_of(version);
         let (location, deadline, extras) = if is_plain {
-            (
-                self.keep(number, [key.as_bytes(), value]),
-                Deadline::None,
-                Extras::None,
-            )
+            let location = self.keep(number, [key.as_bytes(), value]);
+            (location, Deadline::None, Extras::None)
         } else {
             self.keep_with_extras(number, key, value, proof, head)
         };
+
         let key_len = short_len(key.as_bytes());
         *self.cell(number) = Some(RecordSlot {
             seq,
@@ -405,20 +422,22 @@ impl Slots {
         key: &str,
         value: &[u8],
         proof: &[u8],
-        RecordHead {
+        head: RecordHead,
+    ) -> (Place, Deadline, Extras) {
+        let RecordHead {
             version,
             timestamp_ms,
             fate: lifetime,
             ..
-        }: RecordHead,
-    ) -> (Place, Deadline, Extras) {
+        } = head;
         let (deadline, time) = match lifetime {
             Fate::Stays => (Deadline::None, None),
             Fate::Ends(time) => (Deadline::Expiry, Some(time.to_bytes())),
             Fate::Ended(time) => (Deadline::Collection, Some(time.to_bytes())),
         };
-        let timestamp =
-            (timestamp_ms != lamport::time_of(version)).then_some(timestamp_ms.to_le_bytes());
+
+        let has_timestamp = timestamp_ms != lamport::time_of(version);
+        let timestamp = has_timestamp.then_some(timestamp_ms.to_le_bytes());
         let proof_len = (!proof.is_empty()).then(|| short_len(proof).to_le_bytes());
         let extras = match (timestamp, proof_len) {
             (None, None) => Extras::None,
@@ -426,17 +445,12 @@ impl Slots {
             (None, Some(_)) => Extras::Proof,
             (Some(_), Some(_)) => Extras::Both,
         };
+
         let time = time.as_slice().as_flattened();
         let timestamp = timestamp.as_slice().as_flattened();
         let proof_len = proof_len.as_slice().as_flattened();
-        (
-            self.keep(
-                number,
-                [key.as_bytes(), time, timestamp, proof_len, proof, value],
-            ),
-            deadline,
-            extras,
-        )
+        let parts = [key.as_bytes(), time, timestamp, proof_len, proof, value];
+        (self.keep(number, parts), deadline, extras)
     }
 
     pub(super) fn remove(&mut self, number: u32) {
@@ -461,12 +475,14 @@ impl Slots {
             self.large.insert(number, parts.concat().into());
             return Place::LARGE;
         }
+
         let (block, filling) = self.block_with(size);
         let offset = filling.bytes.len();
         for part in parts {
             filling.bytes.extend_from_slice(part);
         }
         filling.of.push(number);
+
         let invariant = "a block is no longer than that";
         Place {
             block,
@@ -479,22 +495,24 @@ impl Slots {
     fn release(&mut self, number: u32) -> Option<Place> {
         let location = self.slot(number)?.place;
         *self.cell(number) = None;
+
         if let Some(block) = self.blocks.get_mut(location.block as usize) {
             block.gone += usize::from(location.len);
         } else {
             self.large.remove(&number);
         }
+
         Some(location)
     }
 
-    /// The block being filled, with room for `size` more bytes.
+    /// The block being filled, with capacity for `size` more bytes.
     #[inline]
     fn block_with(&mut self, size: usize) -> (u32, &mut Block) {
-        let has_room =
-            |block: &Block| block.bytes.len() + size <= BLOCK && block.of.len < BLOCK_RECORDS;
-        if !self.blocks.get(self.filling as usize).is_some_and(has_room) {
+        let current_block = self.blocks.get(self.filling as usize);
+        if !current_block.is_some_and(|block| block.has_capacity_for(size)) {
             self.begin_block();
         }
+
         (self.filling, &mut self.blocks[self.filling as usize])
     }
 
@@ -507,6 +525,7 @@ impl Slots {
                 u32::try_from(self.blocks.len()).expect("there are fewer blocks than records");
             self.blocks.push(Block::default());
         }
+
         // The first block grows as it is filled: most types hold few records.
         let capacity = if self.filling == 0 { 0 } else { BLOCK };
         self.blocks[self.filling as usize]
@@ -525,12 +544,17 @@ impl Slots {
             self.compact_only_block();
             return;
         }
+
         loop {
             let filling = self.filling;
-            let is_sparse = |of: &Block| of.gone > 0 && of.gone * 2 >= of.bytes.len();
-            if block == filling || !self.blocks.get(block as usize).is_some_and(is_sparse) {
+            let is_sparse = self
+                .blocks
+                .get(block as usize)
+                .is_some_and(Block::is_sparse);
+            if block == filling || !is_sparse {
                 return;
             }
+
             self.empty_out(block);
             // Compaction may have filled the current block, which may be sparse itself.
             block = filling;
@@ -549,21 +573,23 @@ impl Slots {
         }
     }
 
-    /// Packs a slot's payload anew, unless the slot was emptied or has left that block since.
+    /// Packs a slot's payload again, unless the slot was emptied or has left that block since.
     fn move_payload(&mut self, number: u32, block: u32, bytes: &[u8]) {
-        if let Some(slot) = self
-            .slot(number)
-            .copied()
-            .filter(|slot| slot.place.block == block)
-        {
-            let location = self.keep(number, [&bytes[slot.place.range()]]);
-            *self.cell(number) = Some(RecordSlot {
-                place: location,
-                ..slot
-            });
+        let Some(&slot) = self.slot(number) else {
+            return;
+        };
+        if slot.place.block != block {
+            return;
         }
+
+        let location = self.keep(number, [&bytes[slot.place.range()]]);
+        *self.cell(number) = Some(RecordSlot {
+            place: location,
+            ..slot
+        });
     }
 
+    /// Moves the live payloads out of a block, so that it can be reused.
     fn empty_out(&mut self, block: u32) {
         let Block {
             mut bytes,
@@ -573,6 +599,7 @@ impl Slots {
         for number in slot_runs.into_numbers() {
             self.move_payload(number, block, &bytes);
         }
+
         if self.empty.len() < EMPTY_KEPT {
             bytes.clear();
             self.blocks[block as usize].bytes = bytes;
@@ -599,32 +626,33 @@ mod tests {
 
     #[test]
     fn a_slot_fits_in_32_bytes() {
-        assert!(
-            size_of::<Option<RecordSlot>>() <= 32,
-            "{}",
-            size_of::<Option<RecordSlot>>()
-        );
+        let size = size_of::<Option<RecordSlot>>();
+        assert!(size <= 32, "{}", size);
     }
 
     #[test]
     fn a_timestamp_is_kept_whether_or_not_its_version_implies_it() {
         let wall_ms = 1_800_000_000_000;
         let version = lamport::least(wall_ms) + 5;
+        let cases = [
+            (Fate::Stays, ""),
+            (Fate::Stays, "proof"),
+            (Fate::Ends(Time::ZERO), "proof"),
+        ];
+
         for timestamp_ms in [0, wall_ms - 1, wall_ms, u64::MAX] {
-            for (lifetime, proof) in [
-                (Fate::Stays, ""),
-                (Fate::Stays, "proof"),
-                (Fate::Ends(Time::ZERO), "proof"),
-            ] {
+            for (lifetime, proof) in cases {
                 let head = RecordHead {
                     seq: 1,
                     version,
                     timestamp_ms,
                     fate: lifetime,
                 };
+
                 let mut slots = Slots::default();
                 let number = slots.insert("key", b"value", proof.as_bytes(), (0, head));
                 let stored = slots.get(number).unwrap();
+
                 assert_eq!(
                     (stored.head(), stored.proof(), stored.value()),
                     (head, proof.as_bytes(), &b"value"[..])
@@ -646,6 +674,7 @@ mod tests {
         for _ in 0..100 {
             slots.insert("key", b"value", b"", (0, head));
         }
+
         let [block] = &slots.blocks[..] else {
             panic!("{} blocks", slots.blocks.len())
         };
@@ -657,21 +686,25 @@ mod tests {
 
     #[test]
     fn key_proof_and_value_stay_separate_at_any_length() {
-        for (key, len) in [
+        let cases = [
             ("k", 0),
             ("ключ", 1),
             ("key", PACKED_MAX - 3),
             ("key", PACKED_MAX - 2),
             ("k", 100_000),
-        ] {
+        ];
+
+        for (key, len) in cases {
             let value = vec![7; len];
             let mut slots = Slots::default();
             let number = slots.insert(key, &value, b"", HEAD);
+
             let stored = slots.get(number).unwrap();
             assert_eq!(
                 (stored.key(), stored.value(), &stored.value_bytes()[..]),
                 (key, &value[..], &value[..])
             );
+
             slots.put(number, key, &value, b"proof", HEAD);
             let stored = slots.get(number).unwrap();
             assert_eq!(
@@ -679,14 +712,13 @@ mod tests {
                 (key, &b"proof"[..], &value[..])
             );
             assert_eq!(stored.value_bytes(), value);
+
             let collect_at = Time::ZERO - std::time::Duration::from_secs(3);
-            let tombstone = (
-                HEAD.0,
-                RecordHead {
-                    fate: Fate::Ended(collect_at),
-                    ..HEAD.1
-                },
-            );
+            let head = RecordHead {
+                fate: Fate::Ended(collect_at),
+                ..HEAD.1
+            };
+            let tombstone = (HEAD.0, head);
             slots.put(number, key, b"", b"proof", tombstone);
             let stored = slots.get(number).unwrap();
             assert_eq!(
@@ -698,6 +730,7 @@ mod tests {
                 (Fate::Ended(collect_at), key.len() + 5)
             );
             assert!(slots.large.is_empty());
+
             slots.put(number, key, b"", b"", tombstone);
             let stored = slots.get(number).unwrap();
             assert_eq!(
@@ -714,18 +747,16 @@ mod tests {
             .map(|key| slots.insert(&key.to_string(), b"", b"", HEAD))
             .collect();
         assert!(numbers.iter().copied().eq(0..3_000));
-        assert_eq!(
-            slots
-                .from(1_500)
-                .next()
-                .map(|(number, stored)| (number, stored.key())),
-            Some((1_500, "1500"))
-        );
+
+        let (number, stored) = slots.from(1_500).next().unwrap();
+        assert_eq!((number, stored.key()), (1_500, "1500"));
+
         slots.remove(7);
         slots.remove(7);
         assert!(slots.get(7).is_none() && slots.get(3_000).is_none());
         assert_eq!(slots.from(6).next().map(|(number, _)| number), Some(6));
         assert_eq!(slots.from(7).next().map(|(number, _)| number), Some(8));
+
         assert_eq!(slots.insert("again", b"", b"", HEAD), 7);
         assert_eq!(slots.insert("new", b"", b"", HEAD), 3_000);
         assert_eq!(slots.from(0).count(), 3_001);
@@ -743,39 +774,67 @@ mod tests {
     #[test]
     fn writes_and_removals_leave_other_records_intact() {
         let step = (0..40_u32, prop::option::weighted(0.8, 0..700_usize));
-        proptest!(ProptestConfig::with_cases(64), |(steps in prop::collection::vec(step, 0..3_000), is_large in any::<bool>())| {
-            let mut slots = if is_large { beyond_one_block() } else { Slots::default() };
-            let mut model = BTreeMap::new();
-            for (step_index, (key, len)) in steps.into_iter().enumerate() {
-                let (name, value) = (key.to_string(), len.map(|len| vec![step_index.to_le_bytes()[0]; len]));
-                match (model.remove(&key), value) {
-                    (None, None) => {}
-                    (Some((number, _)), None) => slots.remove(number),
-                    (None, Some(value)) => {
-                        model.insert(key, (slots.insert(&name, &value, b"", HEAD), value));
-                    }
-                    (Some((number, _)), Some(value)) => {
-                        slots.put(number, &name, &value, b"", HEAD);
-                        model.insert(key, (number, value));
-                    }
+        let steps = prop::collection::vec(step, 0..3_000);
+
+        proptest!(ProptestConfig::with_cases(64), |(steps in steps, is_large in any::<bool>())| {
+            check_against_model(steps, is_large)?;
+        });
+    }
+
+    /// Each step writes a value of that length to a key, or removes the key.
+    fn check_against_model(
+        steps: Vec<(u32, Option<usize>)>,
+        is_large: bool,
+    ) -> Result<(), TestCaseError> {
+        let mut slots = if is_large {
+            beyond_one_block()
+        } else {
+            Slots::default()
+        };
+        let mut model = BTreeMap::new();
+
+        for (index, (key, len)) in steps.into_iter().enumerate() {
+            let name = key.to_string();
+            let value = len.map(|len| vec![index.to_le_bytes()[0]; len]);
+            match (model.remove(&key), value) {
+                (None, None) => {}
+                (Some((number, _)), None) => slots.remove(number),
+                (None, Some(value)) => {
+                    let number = slots.insert(&name, &value, b"", HEAD);
+                    model.insert(key, (number, value));
+                }
+                (Some((number, _)), Some(value)) => {
+                    slots.put(number, &name, &value, b"", HEAD);
+                    model.insert(key, (number, value));
                 }
             }
-            prop_assert_eq!(slots.from(0).count(), model.len());
-            for (key, (number, value)) in &model {
-                let stored = slots.get(*number).unwrap();
-                prop_assert_eq!((stored.key(), stored.value()), (&*key.to_string(), &value[..]));
-            }
-            // 40 records of 512 bytes at most fill one block; another is being filled, and some are
-            // kept.
-            prop_assert!(room(&slots) <= (3 + EMPTY_KEPT) * BLOCK, "{}", room(&slots));
-        });
+        }
+
+        prop_assert_eq!(slots.from(0).count(), model.len());
+        for (key, (number, value)) in &model {
+            let stored = slots.get(*number).unwrap();
+            prop_assert_eq!(
+                (stored.key(), stored.value()),
+                (&*key.to_string(), &value[..])
+            );
+        }
+
+        // 40 records of 512 bytes at most fill one block. Another is being filled, and some empty
+        // blocks are retained.
+        let allocated = room(&slots);
+        prop_assert!(allocated <= (3 + EMPTY_KEPT) * BLOCK, "{}", allocated);
+        Ok(())
     }
 
     #[test]
     fn a_type_of_few_records_stays_small_however_often_they_are_overwritten() {
         let mut slots = Slots::default();
         let hot = slots.insert("hot", &[0; 100], b"", HEAD);
-        (0..2_000).for_each(|_| slots.put(hot, "hot", &[1; 100], b"", HEAD));
+
+        for _ in 0..2_000 {
+            slots.put(hot, "hot", &[1; 100], b"", HEAD);
+        }
+
         assert!(room(&slots) <= 4 * GARBAGE_MIN, "{}", room(&slots));
     }
 
@@ -785,7 +844,11 @@ mod tests {
         while slots.blocks.len() < 2 {
             slots.insert("", &[0; PACKED_MAX / 2], b"", HEAD);
         }
-        (0..u32::try_from(slots.from(0).count()).unwrap()).for_each(|number| slots.remove(number));
+
+        let count = u32::try_from(slots.from(0).count()).unwrap();
+        for number in 0..count {
+            slots.remove(number);
+        }
         slots
     }
 
@@ -794,10 +857,14 @@ mod tests {
     fn a_block_that_is_emptied_is_used_again_by_one_at_a_time() {
         let mut slots = beyond_one_block();
         let hot = slots.insert("hot", &[0; 100], b"", HEAD);
-        (0..2_000).for_each(|_| slots.put(hot, "hot", &[1; 100], b"", HEAD));
+        for _ in 0..2_000 {
+            slots.put(hot, "hot", &[1; 100], b"", HEAD);
+        }
+
         let cold: Vec<_> = (0..3_000)
             .map(|key| slots.insert(&key.to_string(), &[2; 100], b"", HEAD))
             .collect();
+
         for (key, number) in cold.into_iter().enumerate() {
             let stored = slots.get(number).unwrap();
             assert_eq!(
@@ -814,10 +881,16 @@ mod tests {
         let mut slots = beyond_one_block();
         for key in 0..200_u32 {
             let number = slots.insert(&key.to_string(), &[0; 100], b"", HEAD);
-            (0..2_000).for_each(|_| slots.put(number, &key.to_string(), &[1; 100], b"", HEAD));
+            for _ in 0..2_000 {
+                slots.put(number, &key.to_string(), &[1; 100], b"", HEAD);
+            }
         }
+
         assert!(room(&slots) <= (2 + EMPTY_KEPT) * BLOCK, "{}", room(&slots));
-        (0..200).for_each(|number| slots.remove(number));
+
+        for number in 0..200 {
+            slots.remove(number);
+        }
         assert!(room(&slots) <= (1 + EMPTY_KEPT) * BLOCK, "{}", room(&slots));
     }
 }

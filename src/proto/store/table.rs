@@ -29,7 +29,7 @@ use crate::proto::{Time, store::ranges::Ranges};
 use crate::util::cold::CollectMap as _;
 use crate::util::small_map::SmallMap;
 
-/// The keys of a batch that decide whether its stored records are prefetched.
+/// The number of keys of a batch that decide whether its stored records are prefetched.
 const SAMPLED: usize = 2;
 
 /// A version vector: the known dots of each source and epoch.
@@ -53,10 +53,10 @@ pub(super) struct SourceEpoch {
     source: NodeId,
     epoch: u64,
     known: Ranges,
-    /// The greatest dot whose tombstone was collected, here or by a peer; 0 if none. A node that
-    /// lacks a dot up to the floor may still store a deleted record.
+    /// The greatest dot whose tombstone was collected, here or by a peer; 0 if none. A node that is
+    /// missing a dot up to the floor may still store a deleted record.
     floor: u64,
-    /// The wall time since which the epoch has ended and nothing of it is stored.
+    /// The wall time since which the entry is spent: its epoch has ended, and it has no records.
     spent_ms: Option<u64>,
     dots: DotIndex,
     /// The common prefix of the record hashes.
@@ -79,7 +79,7 @@ pub(super) struct RecordTable {
     entries: Vec<SourceEpoch>,
     /// The index of each source epoch.
     numbers: BTreeMap<(NodeId, u64), u32>,
-    /// The indexes of removed entries, which are empty and wait to be used again.
+    /// The indexes of removed entries, which are empty and can be reused.
     unused: Vec<u32>,
     /// Caches the last lookup in `numbers`.
     latest: u32,
@@ -87,11 +87,11 @@ pub(super) struct RecordTable {
     expiries: BTreeSet<(Time, u32)>,
     tombstones: BTreeSet<(Time, u32)>,
     /// Invariant: the sum of the hashes of the vector's ranges and of the records with
-    /// `Fate::Stays`. Other records end at different moments on each node, so only their dots
+    /// `Fate::Stays`. Other records expire at different times on each node, so only their dots
     /// count.
     digest: u64,
-    /// Replaces `digest` in a first-hand table. Invariant: the XOR of a term for each record and
-    /// tombstone.
+    /// Replaces `digest` in a table whose vector has only verified dots. Invariant: the XOR of a
+    /// term for each record and tombstone.
     held_digest: Option<u64>,
     /// Invariant: the sum of the block hashes of the records with `Fate::Ends`.
     leases: u64,
@@ -136,15 +136,16 @@ impl RecordTable {
     /// The digest hashed with the name of this table's type. Cached, since every ping and ack needs
     /// it.
     pub(super) fn named_digest(&self, name: &str) -> u64 {
-        let hash = || {
-            let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
-            hasher.write(name.as_bytes());
-            hasher.write(&self.digest().to_le_bytes());
-            hasher.finish()
-        };
-        let named = *self.named.get_or_init(hash);
-        debug_assert_eq!(named, hash());
-        named
+        let digest = *self.named.get_or_init(|| self.hash_digest_with(name));
+        debug_assert_eq!(digest, self.hash_digest_with(name));
+        digest
+    }
+
+    fn hash_digest_with(&self, name: &str) -> u64 {
+        let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
+        hasher.write(name.as_bytes());
+        hasher.write(&self.digest().to_le_bytes());
+        hasher.finish()
     }
 
     pub(super) fn live(&self) -> usize {
@@ -162,36 +163,38 @@ impl RecordTable {
 
 /// Records.
 impl RecordTable {
-    /// Whether `incoming` replaces `held`. Both orders are total, so every node keeps the same
+    /// Whether `incoming` replaces `stored`. Both orders are total, so every node keeps the same
     /// record whatever the order of arrival.
     pub(super) fn wins(per_node: bool, incoming: &Incoming<'_>, stored: RecordRef<'_>) -> bool {
         let Incoming {
             source,
             epoch,
-            head: RecordHead {
-                seq, version, fate, ..
-            },
+            head,
             value,
             ..
         } = *incoming;
+
         // Timestamps are ignored: versions follow the wall clock but never fall behind what their
         // writer has seen.
-        let new = (epoch, seq);
-        let old = (stored.epoch(), stored.seq());
-        let said = (version, source, incoming.is_deleted(), value);
-        let before = (
+        let new_dot = (epoch, head.seq);
+        let new_content = (head.version, source, incoming.is_deleted(), value);
+        let new_expires = matches!(head.fate, Fate::Ends(_));
+
+        let old_dot = (stored.epoch(), stored.seq());
+        let old_content = (
             stored.version(),
             stored.source(),
             stored.is_deleted(),
             stored.value(),
         );
+        let old_expires = matches!(stored.fate(), Fate::Ends(_));
+
         // The later fields break ties: a reused dot, one value under two dots, one write with and
         // without an expiry.
-        let ends = [fate, stored.fate()].map(|fate| matches!(fate, Fate::Ends(_)));
         if per_node {
-            (new, said, ends[0]) > (old, before, ends[1])
+            (new_dot, new_content, new_expires) > (old_dot, old_content, old_expires)
         } else {
-            (said, new, ends[0]) > (before, old, ends[1])
+            (new_content, new_dot, new_expires) > (old_content, old_dot, old_expires)
         }
     }
 
@@ -212,21 +215,22 @@ impl RecordTable {
             value,
             proof,
         } = *record;
+
         if let Some(slot) = self.find_by(hash, key, source) {
             return self.replace(slot, record, wants_old);
         }
+
         let entry = self.entry_number(source, epoch);
         let slot = self.slots.insert(key, value, proof, (entry, head));
         self.index.insert(hash, slot);
         self.index(slot, entry, record);
-        Some((
-            Taken {
-                place: slot,
-                is_new: true,
-                is_news: true,
-            },
-            None,
-        ))
+
+        let outcome = Taken {
+            place: slot,
+            is_new: true,
+            is_news: true,
+        };
+        Some((outcome, None))
     }
 
     fn replace(
@@ -235,49 +239,58 @@ impl RecordTable {
         record: &Incoming<'_>,
         wants_old: bool,
     ) -> Option<(Taken, Option<OwnedRecord>)> {
-        let stored = self
-            .at_number(slot)
-            .filter(|stored| Self::wins(self.per_node, record, *stored))?;
+        let stored = self.at_number(slot)?;
+        if !Self::wins(self.per_node, record, stored) {
+            return None;
+        }
+
         let has_changed = !stored.says_the_same(record);
         let old = wants_old.then(|| stored.to_record());
+
         let entry = self.entry_number(record.source, record.epoch);
+        self.overwrite(slot, entry, record);
+
+        let outcome = Taken {
+            place: slot,
+            is_new: false,
+            is_news: has_changed,
+        };
+        Some((outcome, old))
+    }
+
+    /// Replaces the record in a slot, and updates the indexes.
+    #[inline]
+    fn overwrite(&mut self, slot: u32, entry: u32, record: &Incoming<'_>) {
         self.unindex(slot);
-        self.slots.put(
-            slot,
-            record.key,
-            record.value,
-            record.proof,
-            (entry, record.head),
-        );
+
+        let head = (entry, record.head);
+        self.slots
+            .put(slot, record.key, record.value, record.proof, head);
         self.index(slot, entry, record);
-        Some((
-            Taken {
-                place: slot,
-                is_new: false,
-                is_news: has_changed,
-            },
-            old,
-        ))
     }
 
     /// Removes a record without leaving a tombstone.
     pub(super) fn take_out(&mut self, slot: u32) -> Option<OwnedRecord> {
         let stored = self.at_number(slot)?;
+
         let record = stored.to_record();
         let hash = self.key_hash(stored.key(), stored.source());
+
         self.unindex(slot);
         self.slots.remove(slot);
         self.index.remove(hash, slot);
+
         if self.slots.are_spent() {
             // Releases the memory after a burst.
             self.slots = Slots::default();
             self.index = Index::default();
         }
+
         Some(record)
     }
 
-    /// Removes a page of records that `keeps` rejects and returns the start of the next. The last
-    /// page also clears their vector entries.
+    /// Removes a page of records that `should_keep` rejects and returns the start of the next. The
+    /// last page also clears their vector entries.
     pub(super) fn drop_page(
         &mut self,
         first: u32,
@@ -289,68 +302,74 @@ impl RecordTable {
             .from(first)
             .take_while(|(slot, _)| *slot < end)
             .collect();
-        let gone = page
+        let rejected_slots: Vec<_> = page
             .iter()
-            .filter(|(_, stored)| !should_keep(stored.source(), stored.epoch()));
-        let gone: Vec<_> = gone.map(|(slot, _)| *slot).collect();
-        for slot in gone {
+            .filter(|(_, stored)| !should_keep(stored.source(), stored.epoch()))
+            .map(|(slot, _)| *slot)
+            .collect();
+        for slot in rejected_slots {
             self.take_out(slot);
         }
-        let next = self.from(end).next().map(|(slot, _)| slot);
-        if next.is_none() {
-            let entries: Vec<_> = self
-                .numbers
-                .keys()
-                .filter(|(source, epoch)| !should_keep(source, *epoch))
-                .cloned()
-                .collect();
-            for (source, epoch) in entries {
-                self.remove_entry(&source, epoch);
-            }
+
+        if let Some((next_slot, _)) = self.from(end).next() {
+            return Some(next_slot);
         }
-        next
+
+        let rejected_entries: Vec<_> = self
+            .numbers
+            .keys()
+            .filter(|(source, epoch)| !should_keep(source, *epoch))
+            .cloned()
+            .collect();
+        for (source, epoch) in rejected_entries {
+            self.remove_entry(&source, epoch);
+        }
+
+        None
     }
 
     pub(super) fn next_expiry(&self) -> Option<Time> {
         self.expiries.first().map(|(expires_at, _)| *expires_at)
     }
 
-    /// Turns the next expired record into a tombstone that lasts for `kept`, and returns the key
-    /// and record.
+    /// Turns the next expired record into a tombstone that is kept for `tombstone_ttl`, and returns
+    /// the key and record.
     pub(super) fn expire_next(
         &mut self,
         now: Time,
         tombstone_ttl: Duration,
     ) -> Option<(String, OwnedRecord)> {
-        let (_, slot) = self
-            .expiries
-            .first()
-            .copied()
-            .filter(|(at, _)| *at <= now)?;
+        let &(expires_at, slot) = self.expiries.first()?;
+        if expires_at > now {
+            return None;
+        }
+
         let stored = self.at_number(slot)?;
         let key = stored.key().to_owned();
         let record = stored.to_record();
+
         let head = RecordHead {
             fate: Fate::Ended(now + tombstone_ttl),
             ..record.head
         };
         // The proof stays, since it attests the expiry time.
-        self.rewrite(
-            slot,
-            &Incoming {
-                head,
-                value: &[],
-                ..record.under(&key)
-            },
-        );
+        let tombstone = Incoming {
+            head,
+            value: &[],
+            ..record.under(&key)
+        };
+        self.rewrite(slot, &tombstone);
+
         Some((key, record))
     }
 
     /// Changes when a record expires. Returns `false` if it has expired already.
     pub(super) fn move_expiry(&mut self, slot: u32, expires_at: Time) -> bool {
-        let Some(stored) = self.at_number(slot).filter(|stored| !stored.is_deleted()) else {
+        let stored = self.at_number(slot);
+        let Some(stored) = stored.filter(|stored| !stored.is_deleted()) else {
             return false;
         };
+
         let key = stored.key().to_owned();
         let mut record = stored.to_record();
         record.head.fate = Fate::Ends(expires_at);
@@ -363,15 +382,8 @@ impl RecordTable {
         let Some(entry) = self.slots.get(slot).map(Stored::entry) else {
             return;
         };
-        self.unindex(slot);
-        self.slots.put(
-            slot,
-            record.key,
-            record.value,
-            record.proof,
-            (entry, record.head),
-        );
-        self.index(slot, entry, record);
+
+        self.overwrite(slot, entry, record);
     }
 
     /// The slots of the tombstones.
@@ -381,21 +393,23 @@ impl RecordTable {
 
     /// Removes the next due tombstone and raises the floor. Returns whether there was one.
     pub(super) fn collect(&mut self, now: Time) -> bool {
-        let due = self
-            .tombstones
-            .first()
-            .copied()
-            .filter(|(kept, _)| *kept <= now);
-        let Some((_, slot)) = due else { return false };
+        let Some(&(collect_at, slot)) = self.tombstones.first() else {
+            return false;
+        };
+        if collect_at > now {
+            return false;
+        }
+
         let Some(tombstone) = self.take_out(slot) else {
             return false;
         };
+
         self.raise_floor(&tombstone.source, tombstone.epoch, tombstone.head.seq);
         true
     }
 
-    /// Drops up to `most` records by dot, and tombstones if asked. Returns the live ones and the
-    /// dot to resume at.
+    /// Drops up to `max_records` records by dot, and with `with_tombstones` tombstones too. Returns
+    /// the live records and the dot to resume at.
     pub(super) fn drop_page_of(
         &mut self,
         (source, epoch): (&NodeId, u64),
@@ -408,22 +422,27 @@ impl RecordTable {
             Some(last) if page.len() == max_records && last.seq() < hi => Some(last.seq() + 1),
             _ => None,
         };
-        let meant = page
+
+        let keys: Vec<_> = page
             .iter()
-            .filter(|stored| with_tombstones || !stored.is_deleted());
-        let meant: Vec<_> = meant.map(|stored| stored.key().to_owned()).collect();
+            .filter(|stored| with_tombstones || !stored.is_deleted())
+            .map(|stored| stored.key().to_owned())
+            .collect();
+
         let mut live = Vec::new();
-        for key in meant {
+        for key in keys {
             let Some(slot) = self.find(&key, source) else {
                 continue;
             };
             let Some(record) = self.take_out(slot) else {
                 continue;
             };
+
             if !record.is_deleted() {
                 live.push((key, record));
             }
         }
+
         (live, next)
     }
 
@@ -446,27 +465,28 @@ impl RecordTable {
     ) -> Vec<u32> {
         let hashes: Vec<_> = keys.map(|key| self.key_hash(key, source)).collect();
         self.index.prefetch(&hashes);
-        let slot_of = |hash: &u32| self.index.find(*hash, |_| true);
+
         // A joiner's keys are all new, and looking for their records would only probe the index
         // twice.
-        if hashes
-            .iter()
-            .take(SAMPLED)
-            .all(|hash| slot_of(hash).is_none())
-        {
+        let slot_of = |hash: &u32| self.index.find(*hash, |_| true);
+        let mut sample = hashes.iter().take(SAMPLED);
+        if sample.all(|hash| slot_of(hash).is_none()) {
             return hashes;
         }
-        let found: Vec<_> = hashes.iter().filter_map(slot_of).collect();
-        let stored: Vec<_> = found
+
+        let slots: Vec<_> = hashes.iter().filter_map(slot_of).collect();
+        let records: Vec<_> = slots
             .into_iter()
             .filter_map(|slot| self.slots.get(slot))
             .collect();
-        std::hint::black_box(
-            stored
-                .into_iter()
-                .filter(|stored| stored.key_bytes().first() == Some(&0))
-                .count(),
-        );
+
+        // The count is meaningless. Computing it loads the first byte of each key.
+        let count = records
+            .into_iter()
+            .filter(|stored| stored.key_bytes().first() == Some(&0))
+            .count();
+        std::hint::black_box(count);
+
         hashes
     }
 
@@ -484,20 +504,25 @@ impl RecordTable {
     #[inline]
     fn find_by(&self, hash: u32, key: &str, source: &NodeId) -> Option<u32> {
         self.index.find(hash, |slot| {
-            self.at_number(slot).is_some_and(|stored| {
-                stored.key_bytes() == key.as_bytes()
-                    && (!self.per_node || stored.source() == source)
-            })
+            let Some(stored) = self.at_number(slot) else {
+                return false;
+            };
+            stored.key_bytes() == key.as_bytes() && (!self.per_node || stored.source() == source)
         })
     }
 
     #[inline]
-    pub(super) fn at_number(&self, number: u32) -> Option<RecordRef<'_>> {
-        let slot = self.slots.get(number)?;
-        Some(RecordRef {
+    pub(super) fn at_number(&self, slot: u32) -> Option<RecordRef<'_>> {
+        let stored = self.slots.get(slot)?;
+        Some(self.with_entry(stored))
+    }
+
+    #[inline]
+    fn with_entry<'a>(&'a self, slot: Stored<'a>) -> RecordRef<'a> {
+        RecordRef {
             entry: &self.entries[slot.entry() as usize],
             slot,
-        })
+        }
     }
 
     /// The record that a record of `source` under `key` would have to beat.
@@ -507,16 +532,9 @@ impl RecordTable {
 
     /// The records from slot `first` on, with their slots.
     pub(super) fn from(&self, first: u32) -> impl Iterator<Item = (u32, RecordRef<'_>)> {
-        let slots = self.slots.from(first);
-        slots.map(|(number, slot)| {
-            (
-                number,
-                RecordRef {
-                    entry: &self.entries[slot.entry() as usize],
-                    slot,
-                },
-            )
-        })
+        self.slots
+            .from(first)
+            .map(|(slot, stored)| (slot, self.with_entry(stored)))
     }
 
     /// The records of a source's epoch with these dots, in their order.
@@ -527,38 +545,33 @@ impl RecordTable {
         lo: u64,
         hi: u64,
     ) -> impl Iterator<Item = RecordRef<'_>> {
-        let dots = self.entry(source, epoch).into_iter();
-        let dots = dots.flat_map(move |entry| entry.dots.range(lo, hi));
-        dots.filter_map(|(_, slot)| self.at_number(slot))
+        self.entry(source, epoch)
+            .into_iter()
+            .flat_map(move |entry| entry.dots.range(lo, hi))
+            .filter_map(|(_, slot)| self.at_number(slot))
     }
 
     pub(super) fn held_dots(&self) -> Vector {
-        let entries = self.entries.iter().filter(|entry| entry.dots.len() > 0);
-        let dots =
-            |entry: &SourceEpoch| entry.dots.range(0, u64::MAX).map(|(seq, _)| seq).collect();
-        entries
-            .map(|entry| ((entry.source.clone(), entry.epoch), dots(entry)))
+        self.entries_with_records()
+            .map(|entry| (entry.key(), entry.stored_dots()))
             .collect()
     }
 
     pub(super) fn sums(&self) -> BlockSums {
-        let entries = self.entries.iter().filter(|entry| entry.dots.len() > 0);
-        entries
-            .map(|entry| {
-                (
-                    (entry.source.clone(), entry.epoch),
-                    entry.dots.sums().collect_map(),
-                )
-            })
+        self.entries_with_records()
+            .map(|entry| (entry.key(), entry.dots.sums().collect_map()))
             .collect_map()
+    }
+
+    fn entries_with_records(&self) -> impl Iterator<Item = &SourceEpoch> {
+        self.entries.iter().filter(|entry| entry.dots.len() > 0)
     }
 
     /// A source's records in all epochs.
     pub(super) fn of_source(&self, source: &NodeId) -> impl Iterator<Item = RecordRef<'_>> {
-        let dots = self
-            .entries_from(source, 0)
-            .flat_map(|entry| entry.dots.range(0, u64::MAX));
-        dots.filter_map(|(_, slot)| self.at_number(slot))
+        self.entries_from(source, 0)
+            .flat_map(|entry| entry.dots.range(0, u64::MAX))
+            .filter_map(|(_, slot)| self.at_number(slot))
     }
 
     /// Adds a record that has just been stored to the indexes by dot, expiry and signer, and to the
@@ -568,27 +581,35 @@ impl RecordTable {
         if self.held_digest.is_some() {
             self.toggle_held(slot);
         }
+
         let RecordHead {
-            seq, version, fate, ..
+            seq,
+            version,
+            fate: lifetime,
+            ..
         } = record.head;
+
         let entry = &mut self.entries[entry as usize];
-        let (digest_term, block_term) = terms(
-            entry.record_hash(seq, version, record.key.as_bytes(), record.value),
-            fate,
-        );
+        let hash = entry.record_hash(seq, version, record.key.as_bytes(), record.value);
+        let (digest_term, block_term) = terms(hash, lifetime);
+
         entry.dots.insert(seq, slot, block_term);
         entry.stays = entry.stays.wrapping_add(digest_term);
+
         if let Some(signer) = signer_of(record.proof) {
             *entry.signers.entry(signer).or_default() += 1;
         }
-        if let Some((deadlines, deadline)) = self.deadlines(fate) {
+
+        if let Some((deadlines, deadline)) = self.deadlines(lifetime) {
             deadlines.insert((deadline, slot));
         }
+
         self.bytes += record.key.len() + record.value.len();
         self.live += usize::from(!record.is_deleted());
-        if matches!(fate, Fate::Ends(_)) {
+        if matches!(lifetime, Fate::Ends(_)) {
             self.leases = self.leases.wrapping_add(block_term);
         }
+
         self.named.take();
         self.digest = self.digest.wrapping_add(digest_term);
     }
@@ -597,17 +618,25 @@ impl RecordTable {
         if self.held_digest.is_some() {
             self.toggle_held(slot);
         }
+
         let Some(stored) = self.at_number(slot) else {
             return;
         };
-        let RecordHead { seq, fate, .. } = stored.head();
-        let (digest_term, block_term) = terms(stored.hash(), fate);
+
+        let RecordHead {
+            seq,
+            fate: lifetime,
+            ..
+        } = stored.head();
+        let (digest_term, block_term) = terms(stored.hash(), lifetime);
         let signer = signer_of(stored.proof());
-        let entry = stored.entry() as usize;
+        let entry_index = stored.entry() as usize;
         self.bytes -= stored.key_bytes().len() + stored.value().len();
-        let entry = &mut self.entries[entry];
+
+        let entry = &mut self.entries[entry_index];
         entry.dots.remove(seq, slot, block_term);
         entry.stays = entry.stays.wrapping_sub(digest_term);
+
         if let Some(signer) = signer {
             let count = entry.signers.entry(signer).or_default();
             *count -= 1;
@@ -615,19 +644,22 @@ impl RecordTable {
                 entry.signers.remove(&signer);
             }
         }
-        if let Some((deadlines, deadline)) = self.deadlines(fate) {
+
+        if let Some((deadlines, deadline)) = self.deadlines(lifetime) {
             deadlines.remove(&(deadline, slot));
         }
-        self.live -= usize::from(!matches!(fate, Fate::Ended(_)));
-        if matches!(fate, Fate::Ends(_)) {
+
+        self.live -= usize::from(!matches!(lifetime, Fate::Ended(_)));
+        if matches!(lifetime, Fate::Ends(_)) {
             self.leases = self.leases.wrapping_sub(block_term);
         }
+
         self.named.take();
         self.digest = self.digest.wrapping_sub(digest_term);
     }
 
-    fn deadlines(&mut self, fate: Fate) -> Option<(&mut BTreeSet<(Time, u32)>, Time)> {
-        match fate {
+    fn deadlines(&mut self, lifetime: Fate) -> Option<(&mut BTreeSet<(Time, u32)>, Time)> {
+        match lifetime {
             Fate::Stays => None,
             Fate::Ends(deadline) => Some((&mut self.expiries, deadline)),
             Fate::Ended(deadline) => Some((&mut self.tombstones, deadline)),
@@ -636,6 +668,14 @@ impl RecordTable {
 }
 
 impl SourceEpoch {
+    fn key(&self) -> (NodeId, u64) {
+        (self.source.clone(), self.epoch)
+    }
+
+    fn stored_dots(&self) -> Ranges {
+        self.dots.range(0, u64::MAX).map(|(seq, _)| seq).collect()
+    }
+
     fn record_hash(&self, seq: u64, version: u64, key: &[u8], value: &[u8]) -> u64 {
         let mut hasher = self.hasher;
         for field in [seq, version, key.len() as u64] {
@@ -648,8 +688,8 @@ impl SourceEpoch {
 
 /// A record's terms in the digest and in its block hash. The latter differs for one write with and
 /// without expiry.
-fn terms(hash: u64, fate: Fate) -> (u64, u64) {
-    match fate {
+fn terms(hash: u64, lifetime: Fate) -> (u64, u64) {
+    match lifetime {
         Fate::Stays => (hash, hash),
         Fate::Ends(_) => (0, !hash),
         Fate::Ended(_) => (0, hash),

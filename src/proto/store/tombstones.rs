@@ -9,9 +9,10 @@ use crate::{NodeId, StateChange, StateType, SyncableState};
 
 /// How long the tombstone of a record with a time to live outlasts the expiry.
 const KEPT_AFTER_ITS_END: Duration = Duration::from_secs(600);
-/// The time for flows. They come by the thousand a second, and only their writer changes them.
+/// The corresponding duration for flows, which come by the thousand a second. Only their writer
+/// changes them.
 const FLOW_KEPT_AFTER_ITS_END: Duration = Duration::from_secs(30);
-/// The most dots scanned in one call.
+/// The maximum number of dots scanned in one call.
 const LOOKED_AT_MAX: usize = 16_384;
 
 fn kept_after_its_end(state_type: &StateType, config: &super::StoreConfig) -> Duration {
@@ -32,7 +33,7 @@ impl Store {
     }
 
     /// Turns expired records into tombstones under the same dots, so that all nodes do so without
-    /// messages. Takes a page of each type, so that a mass expiry delays no other type.
+    /// messages. Processes a page of each type, so that a mass expiry delays no other type.
     pub(crate) fn expire(&mut self, now: Now, effects: &mut Vec<Effect>) {
         for (state_type, table) in &mut self.tables {
             let tombstone_ttl = kept_after_its_end(state_type, &self.config);
@@ -41,19 +42,17 @@ impl Store {
                 let Some((key, old)) = table.expire_next(now.time, tombstone_ttl) else {
                     break;
                 };
-                let wanted =
+
+                let interest =
                     cached_interest.get_or_insert_with(|| self.listeners.interest_in(state_type));
-                if wanted.map {
-                    self.journal.note(
-                        state_type,
-                        (&old.source, old.epoch),
-                        &key,
-                        old.head.version,
-                        None,
-                    );
+                if interest.map {
+                    let writer = (&old.source, old.epoch);
+                    self.journal
+                        .note(state_type, writer, &key, old.head.version, None);
                 }
+
                 let old = old.to_state(state_type, &key);
-                if wanted.records {
+                if interest.records {
                     effects.push(Effect::Apply(old.gone().into()));
                 }
                 effects.push(Effect::Change(StateChange::Expired { old }));
@@ -61,21 +60,26 @@ impl Store {
         }
     }
 
-    /// Gives records another time to live, also if they have expired. One that was superseded is
-    /// ignored.
+    /// Gives records another time to live, even if they have expired. A record that was superseded
+    /// is ignored.
     pub(crate) fn retime(&mut self, batch: &RecordBatch, now: Now, effects: &mut Vec<Effect>) {
         let state_type = StateType::from(&batch.state_type);
         let mut merge = self.begin_merge(&state_type, batch);
+
         for record in &batch.records {
-            let (Some(table), Some(ttl_ms)) = (self.tables.get_mut(&state_type), record.ttl_ms)
-            else {
+            let Some(table) = self.tables.get_mut(&state_type) else {
                 continue;
             };
+            let Some(ttl_ms) = record.ttl_ms else {
+                continue;
+            };
+
             let expires_at = now.time + Duration::from_millis(ttl_ms);
-            let Some(slot) = table.find_dot(&record.key, (&batch.source, batch.epoch, record.seq))
-            else {
+            let dot = (&batch.source, batch.epoch, record.seq);
+            let Some(slot) = table.find_dot(&record.key, dot) else {
                 continue;
             };
+
             let was_live = table.move_expiry(slot, expires_at);
             if was_live {
                 self.note_expiry(&state_type, slot);
@@ -85,6 +89,7 @@ impl Store {
                 self.accept(&mut merge, record, hash, now, effects);
             }
         }
+
         merge.end(effects);
     }
 
@@ -100,8 +105,8 @@ impl Store {
     }
 
     /// Decides how long to keep the tombstone for a key. A record with a time to live expires
-    /// everywhere anyway, so its tombstone is short-lived: sessions cost minutes of
-    /// churn rather than a day. That of an unknown key must beat a write that may not expire.
+    /// everywhere anyway, so its tombstone is short-lived: sessions cost minutes of churn rather
+    /// than a day. The tombstone of an unknown key must beat a write that may not expire.
     pub(super) fn tombstone(
         &self,
         state_type: &StateType,
@@ -109,16 +114,18 @@ impl Store {
         source: &NodeId,
         now: Now,
     ) -> Fate {
-        let longest = now.time + self.config.tombstone_ttl;
-        let kept = match self
-            .stored(state_type, key, source)
-            .map(|stored| stored.fate())
-        {
-            None | Some(Fate::Stays) => longest,
-            Some(Fate::Ends(at)) => at + self.kept_after_its_end(state_type),
-            Some(Fate::Ended(kept)) => kept.max(now.time + self.kept_after_its_end(state_type)),
+        let latest = now.time + self.config.tombstone_ttl;
+        let stored = self.stored(state_type, key, source);
+
+        let collect_at = match stored.map(|stored| stored.fate()) {
+            None | Some(Fate::Stays) => latest,
+            Some(Fate::Ends(expires_at)) => expires_at + self.kept_after_its_end(state_type),
+            Some(Fate::Ended(collect_at)) => {
+                collect_at.max(now.time + self.kept_after_its_end(state_type))
+            }
         };
-        Fate::Ended(kept.min(longest))
+
+        Fate::Ended(collect_at.min(latest))
     }
 
     /// Removes a page of each type's due tombstones, and returns their number. Their dots stay in
@@ -129,11 +136,16 @@ impl Store {
             if self.roles.guards(state_type.as_str()) {
                 continue;
             }
-            let limit = collected + PAGE as usize;
-            while collected < limit && table.collect(now.time) {
+
+            for _ in 0..PAGE {
+                let was_collected = table.collect(now.time);
+                if !was_collected {
+                    break;
+                }
                 collected += 1;
             }
         }
+
         collected
     }
 }
@@ -166,10 +178,9 @@ impl Store {
         let Some(table) = self.tables.get(state_type) else {
             return Ranges::default();
         };
-        let stored = dots
-            .iter()
-            .flat_map(|(lo, hi)| table.at(source, epoch, lo, hi));
-        stored
+
+        dots.iter()
+            .flat_map(|(lo, hi)| table.at(source, epoch, lo, hi))
             .filter(|stored| !stored.is_deleted())
             .map(|stored| stored.seq())
             .collect()
@@ -186,6 +197,7 @@ impl Store {
         let Some(table) = self.tables.get(state_type) else {
             return false;
         };
+
         let mut budget = LOOKED_AT_MAX;
         for (lo, hi) in dots.iter() {
             for stored in table.at(source, epoch, lo, hi) {
@@ -194,16 +206,18 @@ impl Store {
                     return true;
                 }
             }
+
             budget = budget.saturating_sub(1);
             if budget == 0 {
                 return true;
             }
         }
+
         false
     }
 
-    /// Drops a page of records in `range`, and tombstones if asked. Returns the live ones and the
-    /// dot to resume at.
+    /// Drops a page of records in `range`, and with `with_tombstones` tombstones too. Returns the
+    /// live records and the dot to resume at.
     pub(crate) fn drop_bygone(
         &mut self,
         state_type: &StateType,
@@ -214,13 +228,12 @@ impl Store {
         let Some(table) = self.tables.get_mut(state_type) else {
             return (Vec::new(), None);
         };
+
         let (dropped, next) = table.drop_page_of(entry, range, with_tombstones, PAGE as usize);
-        (
-            dropped
-                .into_iter()
-                .map(|(key, record)| record.to_state(state_type, &key))
-                .collect(),
-            next,
-        )
+        let states = dropped
+            .into_iter()
+            .map(|(key, record)| record.to_state(state_type, &key))
+            .collect();
+        (states, next)
     }
 }

@@ -24,16 +24,19 @@ impl Store {
                     node_id: self.config.me.clone(),
                 });
             }
+
             if record.version > bound {
                 return Err(Error::VersionTooHigh {
                     version: record.version,
                     bound,
                 });
             }
+
             if !record.deleted {
                 limits::check_value(record.value.as_bytes())?;
             }
         }
+
         self.check_types(states.iter().map(|record| &record.state_type))
     }
 
@@ -44,15 +47,18 @@ impl Store {
     ) -> Result<(), Error> {
         let mut new_types = BTreeSet::new();
         let mut previous_type = None;
+
         for state_type in types {
             // Most records of a long batch share one type.
             if previous_type == Some(state_type) {
                 continue;
             }
             previous_type = Some(state_type);
+
             if self.has_type(state_type) || state_type.is_built_in() {
                 continue;
             }
+
             new_types.insert(state_type);
             if new_types.len() > self.room_for_types() {
                 return Err(Error::TooManyTypes {
@@ -61,36 +67,39 @@ impl Store {
                 });
             }
         }
+
         Ok(())
     }
 
-    /// Whether a type without a table may get one. No program can take the room of a built-in type.
+    /// Whether a type without a table may get one. Built-in types do not count against the limit,
+    /// so no application can crowd them out.
     pub(super) fn has_room_for_type(&self, state_type: &StateType) -> bool {
         state_type.is_built_in() || self.room_for_types() > 0
     }
 
-    /// The number of types that programs may still add.
+    /// The number of types that applications may still add.
     pub(crate) fn room_for_types(&self) -> usize {
-        let taken = self
+        let user_defined = self
             .tables
             .keys()
-            .filter(|state_type| !state_type.is_built_in())
-            .count();
-        limits::TYPES_MAX.saturating_sub(taken)
+            .filter(|state_type| !state_type.is_built_in());
+        limits::TYPES_MAX.saturating_sub(user_defined.count())
     }
 
-    /// Refuses a write while too much is unsent. Urgent records are never refused, and bulk leaves
-    /// some room to the rest.
+    /// Refuses a write while too much is unsent. Urgent records are never refused, and the bulk
+    /// lane leaves some capacity to the others.
     pub(crate) fn check_backlog(&self, lane: SendLane) -> Result<(), Error> {
         let limit = match lane {
             SendLane::Urgent => return Ok(()),
             SendLane::State => UNSPREAD_MAX,
             SendLane::Bulk => UNSPREAD_MAX / 4 * 3,
         };
+
         let waiting = self.unspread_bytes();
         if waiting > limit {
             return Err(Error::Overloaded { waiting, limit });
         }
+
         Ok(())
     }
 }

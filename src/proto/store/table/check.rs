@@ -17,13 +17,16 @@ impl RecordTable {
         let mut signers = SmallMap::new();
         let mut permanent_hashes = vec![0_u64; self.entries.len()];
         let mut lease_hash = 0_u64;
+
         for (slot, stored) in self.from(0) {
             self.check_places(slot, stored);
+
             let entry = stored.slot.entry();
             let (digest_term, block_term) = terms(stored.hash(), stored.fate());
             digest = digest.wrapping_add(digest_term);
             permanent_hashes[entry as usize] =
                 permanent_hashes[entry as usize].wrapping_add(digest_term);
+
             match stored.fate() {
                 Fate::Stays => permanent_count += 1,
                 Fate::Ends(_) => {
@@ -32,32 +35,37 @@ impl RecordTable {
                 }
                 Fate::Ended(_) => tombstone_count += 1,
             }
+
             let block_hash = block_hashes
                 .entry((entry, block_of(stored.seq())))
                 .or_insert(0_u64);
             *block_hash = block_hash.wrapping_add(block_term);
+
             if let Some(signer) = signer_of(stored.proof()) {
                 *signers.entry((entry, signer)).or_insert(0_u32) += 1;
             }
         }
-        let ranges = self.vector().flat_map(|(source, epoch, ranges)| {
-            ranges
-                .iter()
-                .map(move |range| range_hash((self.hash_key, source, epoch), range))
-        });
-        let digest = ranges.fold(digest, u64::wrapping_add);
+
+        for (source, epoch, ranges) in self.vector() {
+            for range in ranges.iter() {
+                let hash = range_hash((self.hash_key, source, epoch), range);
+                digest = digest.wrapping_add(hash);
+            }
+        }
+
         assert_eq!(
             (digest, permanent_count + expiring_count),
             (self.digest, self.live),
             "the hash of all, and how many live"
         );
-        assert_eq!(
-            self.bytes,
-            self.from(0)
-                .map(|(_, stored)| stored.key().len() + stored.value().len())
-                .sum::<usize>()
-        );
+
+        let bytes: usize = self
+            .from(0)
+            .map(|(_, stored)| stored.key().len() + stored.value().len())
+            .sum();
+        assert_eq!(self.bytes, bytes);
         assert_eq!(lease_hash, self.leases, "the hash of those that expire");
+
         // Each record was found in each index, so with as many entries as records there is nothing
         // else in it.
         let total = permanent_count + expiring_count + tombstone_count;
@@ -73,30 +81,39 @@ impl RecordTable {
             [total, total, expiring_count, tombstone_count],
             "an index has more than the records"
         );
+
+        self.check_entries(permanent_hashes, block_hashes, signers);
+    }
+
+    /// Checks the entries against values that were computed from the records.
+    fn check_entries(
+        &self,
+        permanent_hashes: Vec<u64>,
+        block_hashes: BTreeMap<(u32, u64), u64>,
+        signers: SmallMap<(u32, u64), u32>,
+    ) {
+        let stored_hashes = self.entries.iter().map(|entry| entry.stays);
         assert!(
-            self.entries
-                .iter()
-                .map(|entry| entry.stays)
-                .eq(permanent_hashes),
+            stored_hashes.eq(permanent_hashes),
             "the hash of an entry is not that of its records"
         );
+
         let entries = || (0_u32..).zip(&self.entries);
-        let kept = entries().flat_map(|(entry, of)| {
-            of.dots
-                .sums()
-                .map(move |(block, sum)| ((entry, block), sum))
+        let stored_blocks = entries().flat_map(|(index, entry)| {
+            let hashes = entry.dots.sums();
+            hashes.map(move |(block, hash)| ((index, block), hash))
         });
         assert!(
-            kept.eq(block_hashes),
+            stored_blocks.eq(block_hashes),
             "the hash of a block is not that of its records"
         );
-        let kept = entries().flat_map(|(entry, of)| {
-            of.signers
-                .iter()
-                .map(move |(by, many)| ((entry, *by), *many))
+
+        let stored_signers = entries().flat_map(|(index, entry)| {
+            let counts = entry.signers.iter();
+            counts.map(move |(signer, count)| ((index, *signer), *count))
         });
         assert!(
-            kept.eq(signers),
+            stored_signers.eq(signers),
             "the signers counted are not those of the records"
         );
     }
@@ -105,19 +122,24 @@ impl RecordTable {
     fn check_places(&self, slot: u32, stored: RecordRef<'_>) {
         let key = stored.key();
         let seq = stored.seq();
+
         assert_eq!(
             self.find(key, stored.source()),
             Some(slot),
             "two records under one key, or none: {key}"
         );
+
+        let mut dots = stored.entry.dots.range(seq, seq);
         assert!(
-            stored.entry.dots.range(seq, seq).any(|(_, of)| of == slot),
+            dots.any(|(_, dot_slot)| dot_slot == slot),
             "a record without its dot: {key}"
         );
+
         assert!(
             stored.entry.known.contains(seq),
             "a record outside the vector: {key}"
         );
+
         let has_deadline = match stored.fate() {
             Fate::Stays => true,
             Fate::Ends(deadline) => self.expiries.contains(&(deadline, slot)),
@@ -141,13 +163,17 @@ mod tests {
     fn table() -> RecordTable {
         let mut table = RecordTable::new(false, (1, 2), (3, 4));
         let deadline = Time::from_micros(5);
-        for (seq, fate) in (1..).zip([
+        let lifetimes = [
             Fate::Stays,
             Fate::Stays,
             Fate::Ends(deadline),
             Fate::Ended(deadline),
-        ]) {
-            let (key, source) = (format!("k{seq}"), id("x"));
+        ];
+
+        for (seq, lifetime) in (1..).zip(lifetimes) {
+            let key = format!("k{seq}");
+            let source = id("x");
+            let is_tombstone = matches!(lifetime, Fate::Ended(_));
             let record = Incoming {
                 key: &key,
                 source: &source,
@@ -156,18 +182,16 @@ mod tests {
                     seq,
                     version: seq,
                     timestamp_ms: 0,
-                    fate,
+                    fate: lifetime,
                 },
-                value: if matches!(fate, Fate::Ended(_)) {
-                    b""
-                } else {
-                    b"\x01"
-                },
+                value: if is_tombstone { b"" } else { b"\x01" },
                 proof: b"",
             };
+
             table.learn(&source, 1, |inserter| inserter.add(seq, seq, usize::MAX));
             table.place(table.key_hash(&key, &source), &record, false);
         }
+
         table.check();
         table
     }
@@ -201,6 +225,7 @@ mod tests {
             ("what stays", |table| table.entries[0].stays += 1),
             ("signers", |table| _ = table.entries[0].signers.insert(7, 1)),
         ];
+
         for (name, corrupt) in corruptions {
             let mut table = table();
             corrupt(&mut table);

@@ -32,8 +32,8 @@ impl RecordTable {
         self.live == 0 && self.tombstones.is_empty()
     }
 
-    /// Dates the entries that have become spent, and clears the dates of those that are in use
-    /// again.
+    /// Records the time at which entries have become spent, and clears it for entries that are in
+    /// use again.
     pub(in super::super) fn mark_spent(
         &mut self,
         wall_ms: u64,
@@ -42,9 +42,14 @@ impl RecordTable {
         for index in self.numbers.values() {
             let entry = &mut self.entries[*index as usize];
             let is_spent = entry.dots.len() == 0 && has_ended(&entry.source, entry.epoch);
+            if !is_spent {
+                entry.spent_ms = None;
+                continue;
+            }
+
             // A later date came from a wrong clock.
-            entry.spent_ms =
-                is_spent.then(|| entry.spent_ms.map_or(wall_ms, |since| since.min(wall_ms)));
+            let since_ms = entry.spent_ms.unwrap_or(wall_ms);
+            entry.spent_ms = Some(since_ms.min(wall_ms));
         }
     }
 
@@ -52,7 +57,7 @@ impl RecordTable {
         self.entry(source, epoch)?.spent_ms
     }
 
-    /// Dates an entry as spent, unless it has a later date.
+    /// Marks an entry as spent at `wall_ms`, unless it has a later date.
     pub(in super::super) fn raise_spent(&mut self, source: &NodeId, epoch: u64, wall_ms: u64) {
         if let Some(entry) = self.entry_mut(source, epoch) {
             entry.spent_ms = entry.spent_ms.max(Some(wall_ms));
@@ -67,10 +72,12 @@ impl RecordTable {
     ) -> Vec<(String, OwnedRecord)> {
         let (dropped, _) = self.drop_page_of((source, epoch), (0, u64::MAX), true, usize::MAX);
         self.unlearn(source, epoch);
+
         if let Some(index) = self.numbers.remove(&(source.clone(), epoch)) {
             self.unused.push(index);
         }
         self.latest = u32::MAX;
+
         dropped
     }
 }

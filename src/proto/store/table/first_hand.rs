@@ -1,18 +1,18 @@
 //! A table whose vector has only the dots of records that this node has verified itself.
 //!
-//! Such vectors differ between nodes that hold the same records, so the digest covers the records
+//! Such vectors differ between nodes that store the same records, so the digest covers the records
 //! and tombstones instead.
 
 use std::hash::Hasher as _;
 
-use super::{Fate, RecordTable};
+use super::{Fate, RecordTable, SourceEpoch};
 
 /// The ranges that an entry may have beyond one for each stored record. Far below `RANGES_MAX`, at
 /// which records are refused.
 const SPARE_RANGES: usize = 1_024;
 
 impl RecordTable {
-    /// Makes an empty table first-hand.
+    /// Restricts an empty table's vector to verified dots.
     pub(in super::super) fn set_first_hand(&mut self) {
         self.held_digest = Some(0);
     }
@@ -28,17 +28,16 @@ impl RecordTable {
         let Some(stored) = self.at_number(slot) else {
             return;
         };
+
         let term = if stored.fate() == Fate::Stays {
             stored.hash()
         } else {
+            let fields = [stored.seq(), stored.version()].map(u64::to_le_bytes);
             let mut hasher = stored.entry.hasher;
-            hasher.write(
-                [stored.seq(), stored.version()]
-                    .map(u64::to_le_bytes)
-                    .as_flattened(),
-            );
+            hasher.write(fields.as_flattened());
             hasher.hash(stored.key_bytes())
         };
+
         self.held_digest = self.held_digest.map(|digest| digest ^ term);
     }
 
@@ -47,21 +46,25 @@ impl RecordTable {
         if !self.is_first_hand() {
             return;
         }
-        let scattered = self
+
+        let scattered_entries: Vec<_> = self
             .entries
             .iter()
-            .filter(|entry| entry.known.len() > entry.dots.len() + SPARE_RANGES);
-        let scattered: Vec<_> = scattered
-            .map(|entry| (entry.source.clone(), entry.epoch))
+            .filter(|entry| entry.known.len() > entry.dots.len() + SPARE_RANGES)
+            .map(SourceEpoch::key)
             .collect();
-        for (source, epoch) in scattered {
-            let held: Vec<_> = self
+
+        for (source, epoch) in scattered_entries {
+            let stored_seqs: Vec<_> = self
                 .at(&source, epoch, 0, u64::MAX)
-                .map(|held| held.seq())
+                .map(|stored| stored.seq())
                 .collect();
+
             self.unlearn(&source, epoch);
-            for seq in held {
-                self.learn(&source, epoch, |known| known.add(seq, seq, usize::MAX));
+            for seq in stored_seqs {
+                self.learn(&source, epoch, |inserter| {
+                    inserter.add(seq, seq, usize::MAX)
+                });
             }
         }
     }

@@ -78,14 +78,16 @@ impl Incoming<'_> {
         state_type: &StateType,
         value: impl FnOnce() -> Bytes,
     ) -> SyncableState {
+        let value = if self.is_deleted() {
+            Value::NIL
+        } else {
+            Value::from_checked(value())
+        };
+
         SyncableState {
             state_type: state_type.clone(),
             key: self.key.into(),
-            value: if self.is_deleted() {
-                Value::NIL
-            } else {
-                Value::from_checked(value())
-            },
+            value,
             version: self.head.version,
             source_node: self.source.clone(),
             timestamp: wall_time(self.head.timestamp_ms),
@@ -119,12 +121,11 @@ impl<'a> RecordRef<'a> {
     /// Whether a peer has the same hash for this record's block.
     pub(in super::super) fn is_in_step(self, peer_hashes: &BlockSums) -> bool {
         let block = block_of(self.seq());
-        let of = (self.source().clone(), self.epoch());
-        peer_hashes
-            .get(&of)
-            .and_then(|sums| sums.get(&block))
-            .copied()
-            == self.entry.dots.sum(block)
+        let entry_key = (self.source().clone(), self.epoch());
+        let peer_hash = peer_hashes
+            .get(&entry_key)
+            .and_then(|hashes| hashes.get(&block));
+        peer_hash.copied() == self.entry.dots.sum(block)
     }
 
     /// The approximate wire size.
@@ -153,8 +154,11 @@ impl<'a> RecordRef<'a> {
 
     /// Whether readers would see no difference, given equal keys.
     pub(super) fn says_the_same(self, other: &Incoming<'_>) -> bool {
-        let same = self.is_same_write(other) && self.is_deleted() == other.is_deleted();
-        same && (self.is_deleted() || self.value() == other.value)
+        if !self.is_same_write(other) || self.is_deleted() != other.is_deleted() {
+            return false;
+        }
+
+        self.is_deleted() || self.value() == other.value
     }
 
     /// Whether both are the same write, regardless of dot and expiry.

@@ -15,38 +15,31 @@ impl RecordTable {
         let Some(slot) = self.find_dot(key, dot) else {
             return;
         };
-        if let Some(record) = self.at_number(slot).map(RecordRef::to_record) {
-            self.rewrite(
-                slot,
-                &Incoming {
-                    proof,
-                    ..record.under(key)
-                },
-            );
-        }
+        let Some(record) = self.at_number(slot).map(RecordRef::to_record) else {
+            return;
+        };
+
+        let signed_record = Incoming {
+            proof,
+            ..record.under(key)
+        };
+        self.rewrite(slot, &signed_record);
     }
 
     /// The chains that signed a source's records, each with the records' epoch.
     pub(in super::super) fn signers_of(&self, source: &NodeId) -> impl Iterator<Item = (u64, u64)> {
-        let entries = self.entries_from(source, 0);
-        entries.flat_map(|entry| {
-            entry
-                .signers
-                .keys()
-                .map(|chain_hash| (entry.epoch, *chain_hash))
+        self.entries_from(source, 0).flat_map(|entry| {
+            let chain_hashes = entry.signers.keys();
+            chain_hashes.map(|chain_hash| (entry.epoch, *chain_hash))
         })
     }
 
     /// The number of a source's records that this chain has not signed.
     pub(in super::super) fn not_signed_by(&self, source: &NodeId, chain_hash: u64) -> usize {
-        let entries = self.entries_from(source, 0);
-        entries
+        self.entries_from(source, 0)
             .map(|entry| {
-                entry.dots.len()
-                    - entry
-                        .signers
-                        .get(&chain_hash)
-                        .map_or(0, |count| *count as usize)
+                let signed_count = entry.signers.get(&chain_hash).copied().unwrap_or(0);
+                entry.dots.len() - signed_count as usize
             })
             .sum()
     }
@@ -54,10 +47,8 @@ impl RecordTable {
     /// Each source with each chain that signed some of its records; a pair may repeat.
     pub(in super::super) fn signers(&self) -> impl Iterator<Item = (&NodeId, u64)> {
         self.entries.iter().flat_map(|entry| {
-            entry
-                .signers
-                .keys()
-                .map(|chain_hash| (&entry.source, *chain_hash))
+            let chain_hashes = entry.signers.keys();
+            chain_hashes.map(|chain_hash| (&entry.source, *chain_hash))
         })
     }
 }
@@ -68,7 +59,7 @@ pub(crate) fn signer_of(proof: &[u8]) -> Option<u64> {
     if proof.is_empty() {
         return None;
     }
-    codec::decode(proof)
-        .ok()
-        .map(|proof: Proof| proof.chain_hash)
+
+    let proof: Proof = codec::decode(proof).ok()?;
+    Some(proof.chain_hash)
 }

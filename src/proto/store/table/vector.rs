@@ -12,11 +12,9 @@ use crate::util::small_map::SmallMap;
 
 impl RecordTable {
     pub(in super::super) fn vector(&self) -> impl Iterator<Item = (&NodeId, u64, &Ranges)> {
-        let entries = self
-            .numbers
+        self.numbers
             .values()
-            .map(|index| &self.entries[*index as usize]);
-        entries
+            .map(|index| &self.entries[*index as usize])
             .filter(|entry| !entry.known.is_empty())
             .map(|entry| (&entry.source, entry.epoch, &entry.known))
     }
@@ -30,8 +28,8 @@ impl RecordTable {
         self.entry(source, epoch).is_some()
     }
 
-    /// Adds an entry, unless the source already has `most` entries beyond the table's first
-    /// `others`.
+    /// Adds an entry, unless the source already has `max_entries` entries beyond the table's first
+    /// `shared_entries`.
     pub(in super::super) fn reserve_entry(
         &mut self,
         source: &NodeId,
@@ -39,14 +37,14 @@ impl RecordTable {
         shared_entries: usize,
         max_entries: usize,
     ) {
-        let entries = self
+        let all_epochs = (source.clone(), 0)..=(source.clone(), u64::MAX);
+        let reserved_count = self
             .numbers
-            .range((source.clone(), 0)..=(source.clone(), u64::MAX));
-        if entries
+            .range(all_epochs)
             .filter(|(_, index)| **index as usize >= shared_entries)
-            .count()
-            < max_entries
-        {
+            .count();
+
+        if reserved_count < max_entries {
             self.entry_number(source, epoch);
         }
     }
@@ -67,12 +65,13 @@ impl RecordTable {
         source: &NodeId,
         epoch: u64,
     ) -> impl Iterator<Item = &SourceEpoch> {
-        let numbers = self
-            .numbers
-            .range((source.clone(), epoch)..=(source.clone(), u64::MAX));
-        numbers.map(|(_, index)| &self.entries[*index as usize])
+        let epochs = (source.clone(), epoch)..=(source.clone(), u64::MAX);
+        self.numbers
+            .range(epochs)
+            .map(|(_, index)| &self.entries[*index as usize])
     }
 
+    /// The index of a source epoch's entry, which is added if necessary.
     #[inline]
     pub(super) fn entry_number(&mut self, source: &NodeId, epoch: u64) -> u32 {
         // The records of a batch share one source epoch.
@@ -81,37 +80,24 @@ impl RecordTable {
         {
             return self.latest;
         }
+
         self.find_or_add_entry(source, epoch)
     }
 
     fn find_or_add_entry(&mut self, source: &NodeId, epoch: u64) -> u32 {
         let end = u32::try_from(self.entries.len()).expect("vector entries are bounded");
-        let next = self.unused.last().copied().unwrap_or(end);
-        let index = *self.numbers.entry((source.clone(), epoch)).or_insert(next);
-        if index == next {
-            let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
-            // Pad to whole words, so that hashing a record needs no unaligned shifts.
-            let mut name = source.as_str().as_bytes().to_vec();
-            name.push(1);
-            name.resize(name.len().next_multiple_of(size_of::<u64>()), 0);
-            hasher.write(&name);
-            hasher.write(&epoch.to_le_bytes());
-            let entry = SourceEpoch {
-                source: source.clone(),
-                epoch,
-                known: Ranges::default(),
-                floor: 0,
-                spent_ms: None,
-                dots: DotIndex::default(),
-                hasher,
-                stays: 0,
-                signers: SmallMap::new(),
-            };
+        let free_index = self.unused.last().copied().unwrap_or(end);
+        let key = (source.clone(), epoch);
+        let index = *self.numbers.entry(key).or_insert(free_index);
+
+        if index == free_index {
+            let entry = SourceEpoch::new(source, epoch, self.hash_key);
             match self.unused.pop() {
                 Some(unused) => self.entries[unused as usize] = entry,
                 None => self.entries.push(entry),
             }
         }
+
         self.latest = index;
         index
     }
@@ -128,10 +114,9 @@ impl RecordTable {
         source: &NodeId,
         epoch: u64,
     ) -> impl Iterator<Item = (u64, &Ranges)> {
-        let entries = self
-            .entries_from(source, epoch)
-            .map(|entry| (entry.epoch, &entry.known));
-        entries.filter(|(_, known)| !known.is_empty())
+        self.entries_from(source, epoch)
+            .map(|entry| (entry.epoch, &entry.known))
+            .filter(|(_, known)| !known.is_empty())
     }
 
     /// The known dots and floor of each source epoch that has a floor.
@@ -153,10 +138,12 @@ impl RecordTable {
         let Some(entry) = self.entry_mut(source, epoch) else {
             return;
         };
-        entry.floor = entry.floor.max(floor.min(entry.known.max().unwrap_or(0)));
+
+        let max_known = entry.known.max().unwrap_or(0);
+        entry.floor = entry.floor.max(floor.min(max_known));
     }
 
-    /// Lets `learn` add dots to a source epoch.
+    /// Lets `insert` add dots to a source epoch.
     pub(in super::super) fn learn<R>(
         &mut self,
         source: &NodeId,
@@ -165,30 +152,56 @@ impl RecordTable {
     ) -> R {
         let index = self.entry_number(source, epoch) as usize;
         let SourceEpoch { known, dots, .. } = &mut self.entries[index];
+
         self.named.take();
-        let key = (self.hash_key, source, epoch);
-        let digest = &mut self.digest;
-        let mut learner = Learner {
+
+        let mut inserter = Learner {
             known,
             held: dots.len(),
-            key,
-            digest,
+            key: (self.hash_key, source, epoch),
+            digest: &mut self.digest,
             last: None,
         };
-        let learnt = insert(&mut learner);
-        learner.count_last();
-        learnt
+        let result = insert(&mut inserter);
+        inserter.count_last();
+        result
     }
 
     pub(super) fn unlearn(&mut self, source: &NodeId, epoch: u64) {
         let index = self.entry_number(source, epoch) as usize;
         let entry = &mut self.entries[index];
         entry.floor = 0;
-        for range in std::mem::take(&mut entry.known).iter() {
+
+        let known = std::mem::take(&mut entry.known);
+        for range in known.iter() {
+            let hash = range_hash((self.hash_key, source, epoch), range);
             self.named.take();
-            self.digest = self
-                .digest
-                .wrapping_sub(range_hash((self.hash_key, source, epoch), range));
+            self.digest = self.digest.wrapping_sub(hash);
+        }
+    }
+}
+
+impl SourceEpoch {
+    fn new(source: &NodeId, epoch: u64, hash_key: (u64, u64)) -> Self {
+        // Pad to whole words, so that hashing a record needs no unaligned shifts.
+        let mut name = source.as_str().as_bytes().to_vec();
+        name.push(1);
+        name.resize(name.len().next_multiple_of(size_of::<u64>()), 0);
+
+        let mut hasher = SipHasher13::new_with_keys(hash_key.0, hash_key.1);
+        hasher.write(&name);
+        hasher.write(&epoch.to_le_bytes());
+
+        Self {
+            source: source.clone(),
+            epoch,
+            known: Ranges::default(),
+            floor: 0,
+            spent_ms: None,
+            dots: DotIndex::default(),
+            hasher,
+            stays: 0,
+            signers: SmallMap::new(),
         }
     }
 }
@@ -210,13 +223,17 @@ impl Learner<'_> {
     #[inline]
     pub(in super::super) fn knows(&self, lo: u64, hi: u64) -> bool {
         // Fast path for dots that arrive in order.
-        self.known.max() >= Some(hi)
-            && matches!(self.known.touching(lo, hi), [(first, last)] if *first <= lo && hi <= *last)
+        if self.known.max() < Some(hi) {
+            return false;
+        }
+
+        matches!(self.known.touching(lo, hi), [(first, last)] if *first <= lo && hi <= *last)
     }
 
-    /// Adds `lo..=hi` unless that would exceed `most` ranges. Returns whether it did.
+    /// Adds `lo..=hi` unless that would exceed `max_ranges` ranges. Returns whether it did.
     #[inline]
     pub(in super::super) fn add(&mut self, lo: u64, hi: u64, max_ranges: usize) -> bool {
+        // Most dots extend the latest range, which needs no hashing.
         if let Some((_, end)) = &mut self.last
             && lo.checked_sub(1) == Some(*end)
             && self.known.lengthen(*end, hi)
@@ -224,6 +241,7 @@ impl Learner<'_> {
             *end = hi;
             return true;
         }
+
         self.add_apart(lo, hi, max_ranges)
     }
 
@@ -233,15 +251,17 @@ impl Learner<'_> {
         if self.known.len() + 1 - touching.len() > max_ranges {
             return false;
         }
+
         let mut replaced_hash = 0_u64;
         for range in touching {
             if self.last == Some(*range) {
-                self.last = None; // it was never counted
+                self.last = None; // not in the digest yet
             } else {
                 replaced_hash = replaced_hash.wrapping_add(range_hash(self.key, *range));
             }
         }
         *self.digest = self.digest.wrapping_sub(replaced_hash);
+
         self.count_last();
         self.last = Some(self.known.insert_range(lo, hi));
         true

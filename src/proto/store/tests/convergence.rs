@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 
 use proptest::prelude::*;
 
-use super::model::*;
+use super::{add_dots, model::*};
 use crate::{
     Options, Value,
     proto::{store::*, testing::support::id},
@@ -36,7 +36,7 @@ enum Step {
     NewEpoch {
         node: usize,
     },
-    /// Takes the unsent writes, which may or may not be delivered.
+    /// Sends the unsent writes, which may or may not be delivered.
     Spread {
         node: usize,
         to: u8,
@@ -64,27 +64,51 @@ enum Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let (node, key) = (|| 0..3_usize, || 0..2_u8);
-    let put_as = (
-        node(),
-        any::<bool>(),
-        key(),
-        1..12_u64,
-        0..3_u64,
-        prop::bool::weighted(0.3),
-    );
+    let node = || 0..3_usize;
+    let key = || 0..2_u8;
+    let index = any::<prop::sample::Index>;
+
+    let ttl_ms = prop::option::weighted(0.3, 1..30_u64);
+    let put = (node(), any::<bool>(), key(), ttl_ms).prop_map(|(node, per_node, key, ttl_ms)| {
+        Step::Put {
+            node,
+            per_node,
+            key,
+            ttl_ms,
+        }
+    });
+
+    let deleted = prop::bool::weighted(0.3);
+    let put_as_fields = (node(), any::<bool>(), key(), 1..12_u64, 0..3_u64, deleted);
+    let put_as =
+        put_as_fields.prop_map(
+            |(node, per_node, key, version, number, deleted)| Step::PutAs {
+                node,
+                per_node,
+                key,
+                version,
+                number,
+                deleted,
+            },
+        );
+
+    let remove = (node(), any::<bool>(), key()).prop_map(|(node, per_node, key)| Step::Remove {
+        node,
+        per_node,
+        key,
+    });
+    let begin_exchange = (node(), node(), any::<bool>())
+        .prop_map(|(from, to, per_node)| Step::Begin { from, to, per_node });
+
     let step = prop_oneof![
-        6 => (node(), any::<bool>(), key(), prop::option::weighted(0.3, 1..30_u64))
-            .prop_map(|(node, per_node, key, ttl_ms)| Step::Put { node, per_node, key, ttl_ms }),
-        6 => put_as.prop_map(|(node, per_node, key, version, number, deleted)| {
-            Step::PutAs { node, per_node, key, version, number, deleted }
-        }),
-        3 => (node(), any::<bool>(), key()).prop_map(|(node, per_node, key)| Step::Remove { node, per_node, key }),
+        6 => put,
+        6 => put_as,
+        3 => remove,
         1 => node().prop_map(|node| Step::NewEpoch { node }),
         8 => (node(), any::<u8>()).prop_map(|(node, to)| Step::Spread { node, to }),
-        4 => (any::<prop::sample::Index>(), node()).prop_map(|(sent, to)| Step::Arrive { sent, to }),
-        4 => (node(), node(), any::<bool>()).prop_map(|(from, to, per_node)| Step::Begin { from, to, per_node }),
-        10 => any::<prop::sample::Index>().prop_map(|exchange| Step::Go { exchange }),
+        4 => (index(), node()).prop_map(|(sent, to)| Step::Arrive { sent, to }),
+        4 => begin_exchange,
+        10 => index().prop_map(|exchange| Step::Go { exchange }),
         2 => (1..20_u64).prop_map(|ms| Step::Pass { ms }),
         1 => Just(Step::Rest),
     ];
@@ -104,7 +128,7 @@ struct Exchange {
 struct World {
     stores: Vec<Store>,
     written: Vec<ModelRecord>,
-    /// How many writes of each type, source and epoch there were.
+    /// The number of writes of each type, source and epoch.
     counts: BTreeMap<(&'static str, usize, u64), u64>,
     sent: Vec<RecordBatch>,
     exchanges: Vec<Exchange>,
@@ -159,6 +183,7 @@ impl World {
             .entry((name_of(state_type), node, epoch))
             .or_insert(0);
         *count += 1;
+
         let dot = (name_of(state_type), NAMES[node].to_owned(), epoch, *count);
         let value = if deleted { Bytes::new() } else { value };
         self.written.push(ModelRecord {
@@ -174,39 +199,33 @@ impl World {
     fn arrive(&mut self, batch: &RecordBatch, to: usize) {
         let is_own = batch.source.as_str() == NAMES[to];
         let outcome = self.stores[to].merge(batch, at(self.ms), &mut Vec::new());
-        assert!(
-            outcome.refused.is_empty() && !outcome.forged && !(is_own && outcome.new_dots),
-            "{outcome:?}"
-        );
+
+        let has_new_own_dots = is_own && outcome.new_dots;
+        assert!(outcome.refused.is_empty(), "{outcome:?}");
+        assert!(!outcome.forged && !has_new_own_dots, "{outcome:?}");
     }
 
-    fn go(&mut self, exchange: usize) {
-        let Exchange {
-            from,
-            to,
-            of: state_type,
-            theirs: peer_vector,
-        } = &mut self.exchanges[exchange];
-        let (from, to, state_type) = (*from, *to, state_type.clone());
-        let (batches, more) = self.stores[from].delta(&state_type, peer_vector, 40, at(self.ms));
+    fn go(&mut self, index: usize) {
+        let exchange = &mut self.exchanges[index];
+        let Exchange { from, to, .. } = *exchange;
+        let state_type = exchange.of.clone();
+
+        let sender = &self.stores[from];
+        let (batches, has_more) = sender.delta(&state_type, &exchange.theirs, 40, at(self.ms));
         for batch in &batches {
-            let known = peer_vector
-                .entry((batch.source.clone(), batch.epoch))
-                .or_default();
-            batch
-                .records
-                .iter()
-                .for_each(|record| _ = known.insert(record.seq));
+            add_dots(&mut exchange.theirs, batch);
         }
+
         for batch in batches {
             self.arrive(&batch, to);
             self.sent.push(batch);
         }
-        if !more {
+
+        if !has_more {
             let claims = self.stores[from].vector(&state_type);
-            let forged = self.stores[to].cover(&state_type, &claims, at(self.ms));
-            assert_eq!(forged, None);
-            self.exchanges.swap_remove(exchange);
+            let forged_epoch = self.stores[to].cover(&state_type, &claims, at(self.ms));
+            assert_eq!(forged_epoch, None);
+            self.exchanges.swap_remove(index);
         }
     }
 
@@ -237,51 +256,24 @@ impl World {
 
     fn pass(&mut self, ms: u64) {
         self.ms += ms;
-        // Expiring records are delivered at once, since a delay would shift their expiry.
+
+        // Expiring records are delivered immediately, since a delay would shift their expiry.
         self.sent
             .retain(|batch| batch.records.iter().all(|record| record.ttl_ms.is_none()));
+
         for store in &mut self.stores {
             store.expire(at(self.ms), &mut Vec::new());
         }
     }
 
-    #[expect(clippy::too_many_lines, reason = "one arm for each step")]
     fn step(&mut self, step: &Step) {
-        let now = self.now();
-        let state_type = |per_node| if per_node { owned() } else { shared() };
         match *step {
             Step::Put {
                 node,
                 per_node,
                 key,
                 ttl_ms,
-            } => {
-                let (state_type, key, value) =
-                    (state_type(per_node), key.to_string(), value(u64::from(key)));
-                let ttl = ttl_ms.map(Duration::from_millis);
-                let options = Options { ttl, urgent: false };
-                let state = self.stores[node].put(
-                    &state_type,
-                    &key,
-                    value.clone(),
-                    options,
-                    now,
-                    &mut Vec::new(),
-                );
-                let latest = self.known(node).iter().map(|record| record.version).max();
-                assert!(
-                    latest.is_none_or(|latest| state.version > latest),
-                    "it must win over all it has seen"
-                );
-                let expires = ttl_ms.map(|ttl| self.ms + ttl);
-                self.note(
-                    node,
-                    &state_type,
-                    &key,
-                    (state.version, false, value),
-                    expires,
-                );
-            }
+            } => self.put(node, &type_for(per_node), key, ttl_ms),
             Step::PutAs {
                 node,
                 per_node,
@@ -290,182 +282,199 @@ impl World {
                 number,
                 deleted,
             } => {
-                let (state_type, key, value) =
-                    (state_type(per_node), key.to_string(), value(number));
-                let encoded = if deleted {
-                    Value::NIL
-                } else {
-                    Value::from_checked(value.clone())
-                };
-                let mut state = SyncableState::new(
-                    state_type.clone(),
-                    key.clone(),
-                    encoded,
-                    version,
-                    id(NAMES[node]),
-                );
-                state.deleted = deleted;
-                let said = (
-                    version,
-                    NAMES[node].to_owned(),
-                    deleted,
-                    if deleted { Bytes::new() } else { value.clone() },
-                );
-                // An expiring record is not replaced at an equal version: nodes where it has
-                // expired would disagree.
-                let wins = self.held(node, &state_type, &key).is_none_or(|held| {
-                    let held_said = (
-                        held.version,
-                        held.dot.1.clone(),
-                        held.deleted,
-                        held.value.clone(),
-                    );
-                    let ends = held.expires.is_some() && held_said.1 == said.1;
-                    if per_node || ends {
-                        version > held.version
-                    } else {
-                        said > held_said
-                    }
-                });
-                assert_eq!(self.stores[node].put_as(state, now, &mut Vec::new()), wins);
-                if wins {
-                    self.note(node, &state_type, &key, (version, deleted, value), None);
-                }
+                let content = (version, deleted, value(number));
+                self.put_as(node, &type_for(per_node), &key.to_string(), content);
             }
             Step::Remove {
                 node,
                 per_node,
                 key,
-            } => {
-                let (state_type, key) = (state_type(per_node), key.to_string());
-                let live = self
-                    .held(node, &state_type, &key)
-                    .is_some_and(|held| held.is_live(self.ms));
-                let removed = self.stores[node].remove(&state_type, &key, now, &mut Vec::new());
-                assert_eq!(removed.is_some(), live);
-                if live {
-                    let version = self.stores[node].clock();
-                    self.note(node, &state_type, &key, (version, true, Bytes::new()), None);
-                }
-            }
-            Step::NewEpoch { node } => {
-                let old = self.stores[node].config.epoch;
-                let mut own: Vec<ModelRecord> =
-                    winners(self.known(node)).into_iter().cloned().collect();
-                own.retain(|record| record.dot.1 == NAMES[node] && record.dot.2 == old);
-                own.sort_by_key(|record| record.dot.clone());
-                self.stores[node].new_epoch(old + 1, now);
-                for w in own {
-                    let state_type = if w.dot.0 == "owned" {
-                        owned()
-                    } else {
-                        shared()
-                    };
-                    self.note(
-                        node,
-                        &state_type,
-                        &w.key,
-                        (w.version, w.deleted, w.value),
-                        w.expires,
-                    );
-                }
-            }
-            Step::Spread { node, to } => {
-                while let Some((batch, _)) = self.stores[node].take_unspread(40, now) {
-                    for other in
-                        (0..NAMES.len()).filter(|other| *other != node && to >> other & 1 == 1)
-                    {
-                        self.arrive(&batch, other);
-                    }
-                    self.sent.push(batch);
-                }
-            }
+            } => self.remove(node, &type_for(per_node), &key.to_string()),
+            Step::NewEpoch { node } => self.new_epoch(node),
+            Step::Spread { node, to } => self.spread(node, to),
             Step::Arrive { sent, to } => {
                 if !self.sent.is_empty() {
                     let batch = sent.get(&self.sent).clone();
                     self.arrive(&batch, to);
                 }
             }
-            Step::Begin { from, to, per_node } if from != to => {
-                self.begin(from, to, state_type(per_node))
+            Step::Begin { from, to, per_node } => {
+                if from != to {
+                    self.begin(from, to, type_for(per_node));
+                }
             }
-            Step::Begin { .. } => {}
             Step::Go { exchange } => {
                 if !self.exchanges.is_empty() {
                     self.go(exchange.index(self.exchanges.len()));
                 }
             }
             Step::Pass { ms } => self.pass(ms),
-            Step::Rest => {
-                self.settle();
-                self.pass(TOMBSTONE_MS);
-                self.pass(TOMBSTONE_MS);
-                for store in &mut self.stores {
-                    store.collect(at(self.ms));
-                }
-                // Only the dots remain of a key whose winner was collected.
-                let gone: BTreeSet<_> = winners(&self.written)
-                    .into_iter()
-                    .filter(|record| !record.is_live(self.ms))
-                    .map(ModelRecord::place)
-                    .collect();
-                self.written
-                    .retain(|record| !gone.contains(&record.place()));
-            }
+            Step::Rest => self.collect_tombstones(),
         }
     }
 
-    /// Checks that each node shows the winners among the writes that it knows.
+    fn put(&mut self, node: usize, state_type: &StateType, key: u8, ttl_ms: Option<u64>) {
+        let now = self.now();
+        let value = value(u64::from(key));
+        let key = key.to_string();
+        let ttl = ttl_ms.map(Duration::from_millis);
+        let options = Options { ttl, urgent: false };
+
+        let store = &mut self.stores[node];
+        let state = store.put(
+            state_type,
+            &key,
+            value.clone(),
+            options,
+            now,
+            &mut Vec::new(),
+        );
+
+        let max_known_version = self.known(node).iter().map(|record| record.version).max();
+        assert!(
+            Some(state.version) > max_known_version,
+            "it must win over all it has seen"
+        );
+
+        let expires = ttl_ms.map(|ttl| self.ms + ttl);
+        let content = (state.version, false, value);
+        self.note(node, state_type, &key, content, expires);
+    }
+
+    fn put_as(
+        &mut self,
+        node: usize,
+        state_type: &StateType,
+        key: &str,
+        (version, deleted, value): (u64, bool, Bytes),
+    ) {
+        let now = self.now();
+        let source = NAMES[node];
+        let (encoded, stored_value) = if deleted {
+            (Value::NIL, Bytes::new())
+        } else {
+            (Value::from_checked(value.clone()), value.clone())
+        };
+        let mut state = SyncableState::new(state_type.clone(), key, encoded, version, id(source));
+        state.deleted = deleted;
+
+        let should_win = match self.held(node, state_type, key) {
+            None => true,
+            Some(stored) if state_type.is_per_node() => version > stored.version,
+            // An expiring record is not replaced at an equal version: nodes where it has
+            // expired would disagree.
+            Some(stored) if stored.expires.is_some() && stored.dot.1 == source => {
+                version > stored.version
+            }
+            Some(stored) => (version, source.to_owned(), deleted, stored_value) > stored.content(),
+        };
+
+        let has_won = self.stores[node].put_as(state, now, &mut Vec::new());
+        assert_eq!(has_won, should_win);
+
+        if has_won {
+            self.note(node, state_type, key, (version, deleted, value), None);
+        }
+    }
+
+    fn remove(&mut self, node: usize, state_type: &StateType, key: &str) {
+        let now = self.now();
+        let stored = self.held(node, state_type, key);
+        let was_live = stored.is_some_and(|stored| stored.is_live(self.ms));
+
+        let removed = self.stores[node].remove(state_type, key, now, &mut Vec::new());
+        assert_eq!(removed.is_some(), was_live);
+
+        if was_live {
+            let version = self.stores[node].clock();
+            self.note(node, state_type, key, (version, true, Bytes::new()), None);
+        }
+    }
+
+    fn new_epoch(&mut self, node: usize) {
+        let now = self.now();
+        let old_epoch = self.stores[node].config.epoch;
+        let mut own_records: Vec<ModelRecord> = winners(self.known(node))
+            .into_iter()
+            .filter(|record| record.dot.1 == NAMES[node] && record.dot.2 == old_epoch)
+            .cloned()
+            .collect();
+        own_records.sort_by_key(|record| record.dot.clone());
+
+        self.stores[node].new_epoch(old_epoch + 1, now);
+
+        for record in own_records {
+            let state_type = type_for(record.dot.0 == "owned");
+            let content = (record.version, record.deleted, record.value);
+            self.note(node, &state_type, &record.key, content, record.expires);
+        }
+    }
+
+    fn spread(&mut self, node: usize, receiver_mask: u8) {
+        let now = self.now();
+        while let Some((batch, _)) = self.stores[node].take_unspread(40, now) {
+            for receiver in nodes_in(receiver_mask) {
+                if receiver != node {
+                    self.arrive(&batch, receiver);
+                }
+            }
+            self.sent.push(batch);
+        }
+    }
+
+    fn collect_tombstones(&mut self) {
+        self.settle();
+        self.pass(TOMBSTONE_MS);
+        self.pass(TOMBSTONE_MS);
+        for store in &mut self.stores {
+            store.collect(at(self.ms));
+        }
+
+        // Only the dots remain of a key whose winner was collected.
+        let collected_keys: BTreeSet<_> = winners(&self.written)
+            .into_iter()
+            .filter(|record| !record.is_live(self.ms))
+            .map(ModelRecord::place)
+            .collect();
+        self.written
+            .retain(|record| !collected_keys.contains(&record.place()));
+    }
+
+    /// Checks that each node has the winners among the writes that it knows.
     fn check(&self) {
         for (node, store) in self.stores.iter().enumerate() {
             store.check();
-            assert_eq!(
-                view_of(store),
-                view(self.known(node), self.ms),
-                "{}",
-                NAMES[node]
-            );
+
+            let expected = view(self.known(node), self.ms);
+            assert_eq!(view_of(store), expected, "{}", NAMES[node]);
         }
     }
 }
 
 #[test]
 fn an_expiring_record_is_not_replaced_at_an_equal_version() {
-    let (mut a, mut late) = (store("a"), store("b"));
-    let mut batches = Vec::new();
-    let mut spread = |a: &mut Store| batches.extend(a.take_unspread(usize::MAX, at(0)));
+    let mut a = store("a");
     let ttl = Some(Duration::from_millis(5));
-    let version = a
-        .put(
-            &shared(),
-            "x",
-            value(1),
-            Options { ttl, urgent: false },
-            at(0),
-            &mut Vec::new(),
-        )
-        .version;
-    spread(&mut a);
-    let again = SyncableState::new(
-        shared(),
-        "x",
-        Value::from_checked(value(2)),
-        version,
-        id("a"),
-    );
-    assert!(!a.put_as(again.clone(), at(0), &mut Vec::new()));
-    let later = SyncableState {
-        version: version + 1,
-        ..again
-    };
-    assert!(a.put_as(later, at(0), &mut Vec::new()));
-    spread(&mut a);
-    // The first expires before the second arrives.
+    let options = Options { ttl, urgent: false };
+    let expiring = a.put(&shared(), "x", value(1), options, at(0), &mut Vec::new());
+    let mut batches = Vec::new();
+    batches.extend(a.take_unspread(usize::MAX, at(0)));
+
+    let other_value = Value::from_checked(value(2));
+    let mut state = SyncableState::new(shared(), "x", other_value, expiring.version, id("a"));
+    assert!(!a.put_as(state.clone(), at(0), &mut Vec::new()));
+
+    state.version += 1;
+    assert!(a.put_as(state, at(0), &mut Vec::new()));
+    batches.extend(a.take_unspread(usize::MAX, at(0)));
+
+    // The first record expires before the second arrives.
+    let mut b = store("b");
     for (batch, _) in &batches {
-        late.merge(batch, at(0), &mut Vec::new());
-        late.expire(at(5), &mut Vec::new());
+        b.merge(batch, at(0), &mut Vec::new());
+        b.expire(at(5), &mut Vec::new());
     }
-    assert_eq!(view_of(&late), view_of(&a));
+    assert_eq!(view_of(&b), view_of(&a));
 }
 
 mod slow {
@@ -479,16 +488,22 @@ mod slow {
                 world.step(&step);
                 world.check();
             }
+
             world.settle();
             world.check();
+
             for (node, store) in world.stores.iter().enumerate() {
                 prop_assert_eq!(view_of(store), view(&world.written, world.ms));
-                for ((name, source, epoch), count) in &world.counts {
-                    let state_type = if *name == "owned" { owned() } else { shared() };
-                    prop_assert_eq!(store.ranges(&state_type, &id(NAMES[*source]), *epoch).to_wire(), [(1, *count)]);
+
+                for ((type_name, source, epoch), count) in &world.counts {
+                    let state_type = type_for(*type_name == "owned");
+                    let known_dots = store.ranges(&state_type, &id(NAMES[*source]), *epoch);
+                    prop_assert_eq!(known_dots.to_wire(), [(1, *count)]);
                 }
+
                 for state_type in [shared(), owned()] {
-                    prop_assert_eq!(store.digest(&state_type), world.stores[0].digest(&state_type), "{}", NAMES[node]);
+                    let expected = world.stores[0].digest(&state_type);
+                    prop_assert_eq!(store.digest(&state_type), expected, "{}", NAMES[node]);
                 }
             }
         });
@@ -497,29 +512,38 @@ mod slow {
     #[test]
     fn the_same_batches_in_any_order_and_any_number_make_the_same_store() {
         let shuffle = || prop::collection::vec(any::<u64>(), 64);
-        proptest!(|(steps in steps(), first in shuffle(), again in shuffle())| {
+
+        proptest!(|(steps in steps(), first_order in shuffle(), second_order in shuffle())| {
             let mut world = World::new();
             for step in steps {
                 if !matches!(step, Step::Pass { .. } | Step::Rest) {
                     world.step(&step);
                 }
             }
-            let arrived = |orders: [&Vec<u64>; 2]| {
-                let mut reader = store("reader");
-                for order in orders {
-                    let mut batches: Vec<_> = world.sent.iter().zip(order.iter().cycle()).collect();
-                    batches.sort_by_key(|(_, place)| Reverse(**place));
-                    for (batch, _) in batches {
-                        reader.merge(batch, at(world.ms), &mut Vec::new());
-                    }
-                }
-                reader.check();
-                reader
-            };
-            let (one, other) = (arrived([&first, &again]), arrived([&again, &first]));
-            prop_assert_eq!(view_of(&one), view_of(&other));
-            prop_assert_eq!(dots_of(&one), dots_of(&other));
-            prop_assert_eq!([one.digest(&shared()), one.digest(&owned())], [other.digest(&shared()), other.digest(&owned())]);
+
+            let reader = merge_in_orders(&world, [&first_order, &second_order]);
+            let other_reader = merge_in_orders(&world, [&second_order, &first_order]);
+
+            prop_assert_eq!(view_of(&reader), view_of(&other_reader));
+            prop_assert_eq!(dots_of(&reader), dots_of(&other_reader));
+            for state_type in [shared(), owned()] {
+                prop_assert_eq!(reader.digest(&state_type), other_reader.digest(&state_type));
+            }
         });
+    }
+
+    /// A new store that has merged all sent batches once for each list of sort keys.
+    fn merge_in_orders(world: &World, orders: [&[u64]; 2]) -> Store {
+        let mut reader = store("reader");
+        for order in orders {
+            let mut batches: Vec<_> = world.sent.iter().zip(order.iter().cycle()).collect();
+            batches.sort_by_key(|(_, sort_key)| Reverse(**sort_key));
+            for (batch, _) in batches {
+                reader.merge(batch, at(world.ms), &mut Vec::new());
+            }
+        }
+
+        reader.check();
+        reader
     }
 }

@@ -9,66 +9,87 @@ use crate::{
     wire::message::{RecordBatch, TypeName, WireRecord},
 };
 
-/// A batch from one of two liars, and the stores that receive it.
-fn lie() -> impl Strategy<Value = (RecordBatch, u8)> {
-    let fate = prop::sample::select(vec![
+/// A batch from one of two malicious sources, and a bit mask of the stores that receive it.
+fn malicious_batch() -> impl Strategy<Value = (RecordBatch, u8)> {
+    let lifetime = prop::sample::select(vec![
         (false, None),
         (false, None),
         (false, Some(u64::MAX)),
         (true, None),
     ]);
-    let record = (1..4_u64, 0..3_u8, 1..4_u64, fate, 0..3_u64);
-    let record = record.prop_map(
-        |(seq, key, version, (deleted, ttl_ms), number)| WireRecord {
-            seq,
-            key: key.to_string().into(),
-            version,
-            timestamp_ms: 0,
-            deleted,
-            ttl_ms,
-            value: if deleted { Bytes::new() } else { value(number) },
-            proof: Bytes::new(),
-        },
-    );
+    let record_fields = (1..4_u64, 0..3_u8, 1..4_u64, lifetime, 0..3_u64);
+    let record =
+        record_fields.prop_map(
+            |(seq, key, version, (deleted, ttl_ms), number)| WireRecord {
+                version,
+                deleted,
+                ttl_ms,
+                value: if deleted { Bytes::new() } else { value(number) },
+                ..permanent_record(seq, &key.to_string(), number)
+            },
+        );
+    let records = prop::collection::vec(record, 1..4);
     let source = prop::sample::select(vec!["x", "y"]);
-    (
-        any::<bool>(),
-        source,
-        prop::collection::vec(record, 1..4),
-        any::<u8>(),
-    )
-        .prop_map(|(per_node, source, records, to)| {
-            let state_type = TypeName::from(&if per_node { owned() } else { shared() });
-            (
-                RecordBatch {
-                    state_type,
-                    source: id(source),
-                    epoch: 1,
-                    records,
-                    carried: Vec::new(),
-                },
-                to,
-            )
-        })
+
+    let batch_fields = (any::<bool>(), source, records, any::<u8>());
+    batch_fields.prop_map(|(per_node, source, records, receiver_mask)| {
+        let batch = batch_from(source, &type_for(per_node), records);
+        (batch, receiver_mask)
+    })
+}
+
+fn permanent_record(seq: u64, key: &str, number: u64) -> WireRecord {
+    WireRecord {
+        seq,
+        key: ByteString::from(key),
+        version: 1,
+        timestamp_ms: 0,
+        deleted: false,
+        ttl_ms: None,
+        value: value(number),
+        proof: Bytes::new(),
+    }
+}
+
+fn batch_from(source: &str, state_type: &StateType, records: Vec<WireRecord>) -> RecordBatch {
+    RecordBatch {
+        state_type: TypeName::from(state_type),
+        source: id(source),
+        epoch: 1,
+        records,
+        carried: Vec::new(),
+    }
+}
+
+/// Merges records of the source `x`.
+fn merge_records(store: &mut Store, state_type: &StateType, records: Vec<WireRecord>) {
+    let batch = batch_from("x", state_type, records);
+    store.merge(&batch, at(0), &mut Vec::new());
 }
 
 #[test]
 fn stores_converge_despite_duplicate_dots() {
-    proptest!(crate::dev::cases::proptest(512), |(lies in prop::collection::vec(lie(), 0..12), order: u64)| {
+    let batches = prop::collection::vec(malicious_batch(), 0..12);
+
+    proptest!(crate::dev::cases::proptest(512), |(batches in batches, order: u64)| {
         let mut world = GcWorld::new();
-        let ends = lies.iter().any(|(batch, _)| batch.records.iter().any(|record| record.ttl_ms.is_some()));
-        for (batch, to) in lies {
-            for store in world.stores.iter_mut().enumerate().filter(|(number, _)| to >> number & 1 == 1) {
-                store.1.merge(&batch, at(0), &mut Vec::new());
+        let mut has_expiring = false;
+        for (batch, receiver_mask) in batches {
+            has_expiring |= batch.records.iter().any(|record| record.ttl_ms.is_some());
+            for receiver in nodes_in(receiver_mask) {
+                world.stores[receiver].merge(&batch, at(0), &mut Vec::new());
             }
         }
+
         world.settle(order);
+
         for store in &world.stores {
             store.check();
+
             // Two expiring records may differ until they expire.
-            prop_assert!(ends || view_of(store) == view_of(&world.stores[0]));
-            for of in [shared(), owned()] {
-                prop_assert_eq!(store.digest(&of), world.stores[0].digest(&of));
+            prop_assert!(has_expiring || view_of(store) == view_of(&world.stores[0]));
+            for state_type in [shared(), owned()] {
+                prop_assert_eq!(store.digest(&state_type), world.stores[0].digest(&state_type));
             }
         }
     });
@@ -76,150 +97,123 @@ fn stores_converge_despite_duplicate_dots() {
 
 #[test]
 fn a_duplicate_dot_resends_one_block_and_not_the_whole_store() {
-    let (mut a, mut b) = (store("a"), store("b"));
-    let record = |seq: u64, number| WireRecord {
-        seq,
-        key: ByteString::from(format!("k{seq}")),
-        version: 1,
-        timestamp_ms: 0,
-        deleted: false,
-        ttl_ms: None,
-        value: value(number),
-        proof: Bytes::new(),
-    };
-    let batch = |number| RecordBatch {
-        state_type: TypeName::from(&shared()),
-        source: id("x"),
-        epoch: 1,
-        records: (1..=10_000)
-            .map(|seq| record(seq, if seq == 5_000 { number } else { 0 }))
-            .collect(),
-        carried: Vec::new(),
-    };
-    a.merge(&batch(1), at(0), &mut Vec::new());
-    b.merge(&batch(2), at(0), &mut Vec::new());
-    let (theirs, held) = (a.vector(&shared()), a.holdings(&shared()));
-    let (mut first, mut told) = (Some(0), 0);
-    while let Some(from) = first {
-        let unheld = b.unheld(
-            &shared(),
-            (&theirs, &held, (&id("a"), 1)),
-            None,
-            from,
-            usize::MAX,
-            at(0),
-        );
-        told += unheld
-            .batches
-            .iter()
-            .map(|batch| batch.records.len())
-            .sum::<usize>();
-        for batch in unheld.batches {
+    let mut a = store("a");
+    let mut b = store("b");
+    merge_records(&mut a, &shared(), records_with_one_variant(1));
+    merge_records(&mut b, &shared(), records_with_one_variant(2));
+
+    let peer_vector = a.vector(&shared());
+    let peer_stored = a.holdings(&shared());
+    let peer = (&peer_vector, &peer_stored, (&id("a"), 1));
+
+    let mut next_page = Some(0);
+    let mut resent_count = 0;
+    while let Some(first) = next_page {
+        let page = b.unheld(&shared(), peer, None, first, usize::MAX, at(0));
+        for batch in page.batches {
+            resent_count += batch.records.len();
             a.heal(&batch, at(0), &mut Vec::new());
         }
-        first = unheld.next;
+        next_page = page.next;
     }
-    assert!((1..=256).contains(&told), "{told} of 10,000");
+
+    assert!(
+        (1..=256).contains(&resent_count),
+        "{resent_count} of 10,000"
+    );
     assert_eq!(view_of(&a), view_of(&b), "the greater value counts");
+}
+
+/// Ten thousand records, of which only the middle one depends on `variant`.
+fn records_with_one_variant(variant: u64) -> Vec<WireRecord> {
+    (1..=10_000)
+        .map(|seq| {
+            let number = if seq == 5_000 { variant } else { 0 };
+            permanent_record(seq, &format!("k{seq}"), number)
+        })
+        .collect()
 }
 
 #[test]
 fn a_record_and_a_tombstone_under_one_dot_differ_unless_it_expires() {
-    let record = |ttl_ms, deleted| WireRecord {
-        seq: 1,
-        key: "k".into(),
-        version: 1,
-        timestamp_ms: 0,
-        deleted,
-        ttl_ms,
-        value: if deleted { Bytes::new() } else { value(1) },
-        proof: Bytes::new(),
+    let permanent = permanent_record(1, "k", 1);
+    let expiring = WireRecord {
+        ttl_ms: Some(1_000),
+        ..permanent.clone()
     };
-    let batch = |record| RecordBatch {
-        state_type: TypeName::from(&owned()),
-        source: id("x"),
-        epoch: 1,
-        records: vec![record],
-        carried: Vec::new(),
+    let tombstone = WireRecord {
+        deleted: true,
+        value: Bytes::new(),
+        ..permanent.clone()
     };
-    let (stays, ends, gone) = (
-        record(None, false),
-        record(Some(1_000), false),
-        record(None, true),
-    );
-    for (held, told, doubled) in [
-        (&stays, &stays, false),
-        (&stays, &gone, true),
-        (&gone, &stays, true),
-        (&ends, &gone, false),
-        (&gone, &ends, false),
-        (&gone, &gone, false),
+
+    for (stored, received, should_differ) in [
+        (&permanent, &permanent, false),
+        (&permanent, &tombstone, true),
+        (&tombstone, &permanent, true),
+        (&expiring, &tombstone, false),
+        (&tombstone, &expiring, false),
+        (&tombstone, &tombstone, false),
     ] {
         let mut a = store("a");
-        a.merge(&batch(held.clone()), at(0), &mut Vec::new());
-        let told = batch(told.clone());
-        assert_eq!(
-            a.is_doubled_by(&owned(), &told, &told.records[0]),
-            doubled,
-            "{held:?}, {told:?}"
-        );
+        merge_records(&mut a, &owned(), vec![stored.clone()]);
+
+        let batch = batch_from("x", &owned(), vec![received.clone()]);
+        let differs = a.is_doubled_by(&owned(), &batch, &batch.records[0]);
+
+        assert_eq!(differs, should_differ, "{stored:?}, {batch:?}");
     }
 }
 
 #[test]
 fn an_expiring_record_is_resent_to_a_peer_that_stores_its_predecessor() {
-    let record = |seq, ttl_ms| WireRecord {
-        seq,
-        key: ByteString::from_static("k"),
-        version: seq,
-        timestamp_ms: 0,
-        deleted: false,
-        ttl_ms,
-        value: value(seq),
-        proof: Bytes::new(),
-    };
-    let of = TypeName::from(&shared());
-    let batch = |record| RecordBatch {
-        state_type: of.clone(),
-        source: id("x"),
-        epoch: 1,
-        records: vec![record],
-        carried: Vec::new(),
-    };
-    // `b` knows the dot from a liar, or stores another record under it.
-    let other = |ttl_ms| {
-        Some(WireRecord {
-            key: "other".into(),
-            ..record(2, ttl_ms)
-        })
-    };
-    for other in [None, other(None), other(Some(60_000))] {
-        let (mut a, mut b) = (store("a"), store("b"));
+    let predecessor = permanent_record(1, "k", 1);
+
+    // `b` knows the dot from a malicious peer, or stores another record under it.
+    let other_records = [
+        None,
+        Some(successor("other", None)),
+        Some(successor("other", Some(60_000))),
+    ];
+
+    for other_record in other_records {
+        let mut a = store("a");
+        let mut b = store("b");
         for store in [&mut a, &mut b] {
-            store.merge(&batch(record(1, None)), at(0), &mut Vec::new());
+            merge_records(store, &shared(), vec![predecessor.clone()]);
         }
-        a.merge(&batch(record(2, Some(60_000))), at(0), &mut Vec::new());
-        if let Some(other) = other {
-            b.merge(&batch(other), at(0), &mut Vec::new());
+
+        merge_records(&mut a, &shared(), vec![successor("k", Some(60_000))]);
+        if let Some(other_record) = other_record {
+            merge_records(&mut b, &shared(), vec![other_record]);
         }
         b.cover(&shared(), &a.vector(&shared()), at(0));
-        let tell = |from: &Store, to: &mut Store| {
-            let theirs = (
-                &to.vector(&shared()),
-                &to.holdings(&shared()),
-                (&id("m"), 1),
-            );
-            let unheld = from.unheld(&shared(), theirs, None, 0, usize::MAX, at(0));
-            unheld
-                .batches
-                .iter()
-                .for_each(|batch| _ = to.heal(batch, at(0), &mut Vec::new()));
-        };
-        tell(&a, &mut b);
-        tell(&b, &mut a);
-        assert_eq!(
-            (view_of(&b), b.digest(&shared())),
-            (view_of(&a), a.digest(&shared()))
-        );
+
+        repair(&a, &mut b);
+        repair(&b, &mut a);
+
+        assert_eq!(view_of(&b), view_of(&a));
+        assert_eq!(b.digest(&shared()), a.digest(&shared()));
+    }
+}
+
+/// A record with the second dot and version.
+fn successor(key: &str, ttl_ms: Option<u64>) -> WireRecord {
+    WireRecord {
+        version: 2,
+        ttl_ms,
+        ..permanent_record(2, key, 2)
+    }
+}
+
+/// Sends the records that `to` is missing although it knows their dots.
+fn repair(from: &Store, to: &mut Store) {
+    let peer_vector = to.vector(&shared());
+    let peer_stored = to.holdings(&shared());
+    let peer = (&peer_vector, &peer_stored, (&id("m"), 1));
+
+    let page = from.unheld(&shared(), peer, None, 0, usize::MAX, at(0));
+    for batch in &page.batches {
+        to.heal(batch, at(0), &mut Vec::new());
     }
 }

@@ -42,6 +42,15 @@ pub(super) fn owned() -> StateType {
     StateType::per_node("owned")
 }
 
+pub(super) fn type_for(per_node: bool) -> StateType {
+    if per_node { owned() } else { shared() }
+}
+
+/// The indexes of the nodes whose bits are set in `mask`.
+pub(super) fn nodes_in(mask: u8) -> impl Iterator<Item = usize> {
+    (0..NAMES.len()).filter(move |node| (mask >> node) & 1 == 1)
+}
+
 pub(super) fn value(number: u64) -> Bytes {
     Value::encode(&number).unwrap().into_bytes()
 }
@@ -69,9 +78,19 @@ impl ModelRecord {
 
     /// Orders by version, source, deleted and value; a register by its dot.
     pub(super) fn rank(&self) -> impl Ord + use<> {
-        let (state_type, source, epoch, seq) = self.dot.clone();
-        let content = (self.version, source, self.deleted, self.value.clone());
-        ((state_type == "shared").then_some(content), epoch, seq)
+        let (type_name, _, epoch, seq) = self.dot;
+        let content = (type_name == "shared").then(|| self.content());
+        (content, epoch, seq)
+    }
+
+    /// The version, source, deleted flag and value.
+    pub(super) fn content(&self) -> (u64, String, bool, Bytes) {
+        (
+            self.version,
+            self.dot.1.clone(),
+            self.deleted,
+            self.value.clone(),
+        )
     }
 
     pub(super) fn is_live(&self, ms: u64) -> bool {
@@ -89,6 +108,7 @@ pub(super) fn winners<'a>(
             *winner = record;
         }
     }
+
     winners.into_values().collect()
 }
 
@@ -96,41 +116,36 @@ pub(super) fn winners<'a>(
 pub(super) type ModelView = BTreeSet<(&'static str, String, String, u64, u64, Bytes)>;
 
 pub(super) fn view<'a>(records: impl IntoIterator<Item = &'a ModelRecord>, ms: u64) -> ModelView {
-    let live = winners(records)
-        .into_iter()
-        .filter(|record| record.is_live(ms));
-    live.map(|w| {
-        (
-            w.dot.0,
-            w.key.clone(),
-            w.dot.1.clone(),
-            w.dot.2,
-            w.version,
-            w.value.clone(),
-        )
-    })
-    .collect()
+    let mut view = ModelView::new();
+    for record in winners(records) {
+        if record.is_live(ms) {
+            let ModelRecord {
+                dot,
+                key,
+                version,
+                value,
+                ..
+            } = record.clone();
+            let (type_name, source, epoch, _) = dot;
+            view.insert((type_name, key, source, epoch, version, value));
+        }
+    }
+
+    view
 }
 
 pub(super) fn view_of(store: &Store) -> ModelView {
-    let state_type = |name, state_type: &StateType| -> Vec<_> {
-        let row = |(state, epoch): (SyncableState, u64)| {
+    let mut view = ModelView::new();
+    for state_type in [shared(), owned()] {
+        let type_name = name_of(&state_type);
+        for (state, epoch) in store.live(&state_type) {
             let source = state.source_node.to_string();
-            (
-                name,
-                state.key,
-                source,
-                epoch,
-                state.version,
-                state.value.into_bytes(),
-            )
-        };
-        store.live(state_type).map(row).collect()
-    };
-    state_type("shared", &shared())
-        .into_iter()
-        .chain(state_type("owned", &owned()))
-        .collect()
+            let value = state.value.into_bytes();
+            view.insert((type_name, state.key, source, epoch, state.version, value));
+        }
+    }
+
+    view
 }
 
 pub(super) fn dots_of(store: &Store) -> BTreeSet<Dot> {
@@ -142,6 +157,7 @@ pub(super) fn dots_of(store: &Store) -> BTreeSet<Dot> {
             }
         }
     }
+
     dots
 }
 
@@ -155,121 +171,188 @@ pub(super) fn name_of(state_type: &StateType) -> &'static str {
 
 /// An arbitrary batch, with colliding dots and some invalid records.
 fn any_batch() -> impl Strategy<Value = RecordBatch> {
-    let record = (
-        prop_oneof![1 => Just(0), 24 => 1..9_u64, 1 => Just(SEQ_MAX + 1)],
-        "[xyz]{1,2}",
-        prop_oneof![24 => 1..5_u64, 1 => Just(u64::MAX)],
-        any::<bool>(),
-        0..3_u64,
-    )
-        .prop_map(|(seq, key, version, deleted, number)| WireRecord {
-            seq,
-            key: key.into(),
-            version,
-            timestamp_ms: 0,
-            deleted,
-            ttl_ms: None,
-            value: value(number),
-            proof: Bytes::new(),
-        });
-    let carried = prop_oneof![3 => Just(Vec::new()), 1 => (1..9_u64, 0..3_u64).prop_map(|(lo, len)| vec![(lo, lo + len)])];
+    let seq = prop_oneof![1 => Just(0), 24 => 1..9_u64, 1 => Just(SEQ_MAX + 1)];
+    let version = prop_oneof![24 => 1..5_u64, 1 => Just(u64::MAX)];
+    let record_fields = (seq, "[xyz]{1,2}", version, any::<bool>(), 0..3_u64);
+    let record = record_fields.prop_map(|(seq, key, version, deleted, number)| WireRecord {
+        seq,
+        key: key.into(),
+        version,
+        timestamp_ms: 0,
+        deleted,
+        ttl_ms: None,
+        value: value(number),
+        proof: Bytes::new(),
+    });
+    let records = prop::collection::vec(record, 0..5);
+
+    let one_range = (1..9_u64, 0..3_u64).prop_map(|(lo, len)| vec![(lo, lo + len)]);
+    let superseded = prop_oneof![3 => Just(Vec::new()), 1 => one_range];
+
     // Records of `a` itself are of its current, a later or an earlier epoch.
     let source = (prop::sample::select(vec!["a", "b", "c"]), 0..3_u64);
-    (
-        any::<bool>(),
-        source,
-        prop::collection::vec(record, 0..5),
-        carried,
+
+    let batch_fields = (any::<bool>(), source, records, superseded);
+    batch_fields.prop_map(
+        |(per_node, (source, epoch), records, superseded)| RecordBatch {
+            state_type: TypeName::from(&type_for(per_node)),
+            source: id(source),
+            epoch,
+            records,
+            carried: superseded,
+        },
     )
-        .prop_map(
-            |(per_node, (source, epoch), records, carried)| RecordBatch {
-                state_type: TypeName::from(&if per_node { owned() } else { shared() }),
-                source: id(source),
-                epoch,
-                records,
-                carried,
+}
+
+/// A naive replica of the store of `a`.
+#[derive(Default)]
+struct ModelStore {
+    dots: BTreeSet<Dot>,
+    records: Vec<ModelRecord>,
+}
+
+impl ModelStore {
+    /// Returns the expected outcome, and the number of accepted records that only changed their
+    /// dot.
+    fn merge(&mut self, batch: &RecordBatch) -> (BatchOutcome, u64) {
+        let type_name = name_of(&StateType::from(&batch.state_type));
+        let dot_for = |seq| (type_name, batch.source.to_string(), batch.epoch, seq);
+        let is_own = batch.source.as_str() == "a" && batch.epoch >= 1;
+        let dots_before = self.dots.clone();
+
+        let mut outcome = BatchOutcome::default();
+        let mut renumbered_count = 0;
+        for record in &batch.records {
+            let dot = dot_for(record.seq);
+            let is_valid = (1..=SEQ_MAX).contains(&record.seq) && record.version < u64::MAX;
+            if is_own {
+                outcome.forged = true;
+                outcome.refused.push(record.seq);
+            } else if !dots_before.contains(&dot) && !is_valid {
+                outcome.refused.push(record.seq);
+            } else if self.dots.contains(&dot) {
+                outcome.known += 1;
+            } else {
+                let is_renumbered = self.insert(dot, record, &mut outcome);
+                renumbered_count += u64::from(is_renumbered);
+            }
+        }
+
+        if !is_own && outcome.refused.is_empty() {
+            for seq in batch.carried.iter().flat_map(|(lo, hi)| *lo..=*hi) {
+                outcome.new_dots |= self.dots.insert(dot_for(seq));
+            }
+        }
+
+        (outcome, renumbered_count)
+    }
+
+    /// Adds a record with a new dot. Returns whether it replaced one with the same content.
+    fn insert(&mut self, dot: Dot, wire: &WireRecord, outcome: &mut BatchOutcome) -> bool {
+        self.dots.insert(dot.clone());
+        outcome.new_dots = true;
+
+        let record = ModelRecord {
+            dot,
+            key: wire.key.to_string(),
+            version: wire.version,
+            deleted: wire.deleted,
+            value: if wire.deleted {
+                Bytes::new()
+            } else {
+                wire.value.clone()
             },
-        )
+            expires: None,
+        };
+        let previous = winners(&self.records)
+            .into_iter()
+            .find(|winner| winner.place() == record.place());
+        let has_same_content =
+            previous.is_some_and(|previous| previous.content() == record.content());
+
+        self.records.push(record.clone());
+        let has_won = winners(&self.records).contains(&&record);
+        if has_won {
+            outcome.accepted += 1;
+        } else {
+            outcome.superseded += 1;
+        }
+
+        has_won && has_same_content
+    }
 }
 
 #[test]
 fn a_merge_keeps_the_greatest_record_of_each_key_and_knows_each_dot_once() {
-    proptest!(crate::dev::cases::proptest(1_024), |(batches in prop::collection::vec(any_batch(), 0..16))| {
+    let batches = prop::collection::vec(any_batch(), 0..16);
+
+    proptest!(crate::dev::cases::proptest(1_024), |(batches in batches)| {
         let mut store = store("a");
-        let (mut dots, mut records) = (BTreeSet::new(), Vec::<ModelRecord>::new());
+        let mut model = ModelStore::default();
+
         for batch in batches {
-            let name = name_of(&StateType::from(&batch.state_type));
-            let own = batch.source.as_str() == "a" && batch.epoch >= 1;
-            let (before, mut expected, mut renumbered) = (dots.clone(), BatchOutcome::default(), 0);
-            for record in &batch.records {
-                let dot = (name, batch.source.to_string(), batch.epoch, record.seq);
-                let valid = (1..=SEQ_MAX).contains(&record.seq) && record.version < u64::MAX;
-                if own {
-                    expected.forged = true;
-                    expected.refused.push(record.seq);
-                } else if !before.contains(&dot) && !valid {
-                    expected.refused.push(record.seq);
-                } else if !dots.insert(dot.clone()) {
-                    expected.known += 1;
-                } else {
-                    expected.new_dots = true;
-                    let (key, version, deleted) = (record.key.to_string(), record.version, record.deleted);
-                    let value = if deleted { Bytes::new() } else { record.value.clone() };
-                    let written = ModelRecord { dot, key, version, deleted, value, expires: None };
-                    let before = winners(&records).into_iter().find(|held| held.place() == written.place());
-                    let said = |state_type: &ModelRecord| (state_type.version, state_type.dot.1.clone(), state_type.deleted, state_type.value.clone());
-                    let same = before.is_some_and(|before| said(before) == said(&written));
-                    records.push(written.clone());
-                    let won = winners(&records).contains(&&written);
-                    // The same value under another dot causes no effect.
-                    renumbered += u64::from(won && same);
-                    *if won { &mut expected.accepted } else { &mut expected.superseded } += 1;
-                }
-            }
-            if !own && expected.refused.is_empty() {
-                for seq in batch.carried.iter().flat_map(|(lo, hi)| *lo..=*hi) {
-                    let dot = (name, batch.source.to_string(), batch.epoch, seq);
-                    expected.new_dots |= dots.insert(dot);
-                }
-            }
+            let (expected, renumbered_count) = model.merge(&batch);
+
             let mut effects = Vec::new();
             let outcome = store.merge(&batch, at(0), &mut effects);
             store.check();
+
+            // The same value under another dot causes no effect.
             prop_assert_eq!(&outcome, &expected);
-            let applied: usize = effects.iter().map(|effect| match effect {
-                Effect::Apply(delivery) => delivery.len(),
-                Effect::Change(_) => 0,
-            }).sum();
-            prop_assert_eq!(applied as u64 + renumbered, outcome.accepted);
-            prop_assert_eq!(dots_of(&store), dots.clone());
-            prop_assert_eq!(view_of(&store), view(&records, 0));
-            prop_assert_eq!(store.clock(), records.iter().map(|w| w.version).max().unwrap_or(0));
+            prop_assert_eq!(delivered_count(&effects) + renumbered_count, outcome.accepted);
+
+            let max_version = model.records.iter().map(|record| record.version).max();
+            prop_assert_eq!(dots_of(&store), model.dots.clone());
+            prop_assert_eq!(view_of(&store), view(&model.records, 0));
+            prop_assert_eq!(store.clock(), max_version.unwrap_or(0));
         }
     });
 }
 
+/// The number of records for the provider.
+fn delivered_count(effects: &[Effect]) -> u64 {
+    effects
+        .iter()
+        .map(|effect| match effect {
+            Effect::Apply(delivery) => delivery.len() as u64,
+            Effect::Change(_) => 0,
+        })
+        .sum()
+}
+
 #[test]
 fn a_claim_of_coverage_adds_its_dots_to_those_known_and_nothing_else() {
+    let batches = prop::collection::vec(any_batch(), 0..4);
     let claim = (any::<bool>(), 0..3_usize, 0..3_u64, 1..20_u64, 0..5_u64);
-    proptest!(|(batches in prop::collection::vec(any_batch(), 0..4), claims in prop::collection::vec(claim, 0..6))| {
+    let claims = prop::collection::vec(claim, 0..6);
+
+    proptest!(|(batches in batches, claims in claims)| {
         let mut store = store("a");
         for batch in &batches {
             store.merge(batch, at(0), &mut Vec::new());
         }
-        let before = view_of(&store);
-        for (per_node, source, epoch, lo, len) in claims {
-            let state_type = if per_node { owned() } else { shared() };
-            let mut dots = dots_of(&store);
-            let ranges = Ranges::from_wire(&[(lo, lo + len)]).unwrap();
-            let own = NAMES[source] == "a" && epoch >= 1;
-            let forged = store.cover(&state_type, &Vector::from([((id(NAMES[source]), epoch), ranges)]), at(0));
-            store.check();
-            prop_assert_eq!(forged, own.then_some(epoch));
-            if !own {
-                dots.extend((lo..=lo + len).map(|seq| (name_of(&state_type), NAMES[source].to_owned(), epoch, seq)));
+        let view_before = view_of(&store);
+
+        for (per_node, node, epoch, lo, len) in claims {
+            let state_type = type_for(per_node);
+            let source = NAMES[node];
+            let is_own = source == "a" && epoch >= 1;
+
+            let mut expected_dots = dots_of(&store);
+            if !is_own {
+                for seq in lo..=lo + len {
+                    expected_dots.insert((name_of(&state_type), source.to_owned(), epoch, seq));
+                }
             }
-            prop_assert_eq!(dots_of(&store), dots);
-            prop_assert_eq!(view_of(&store), before.clone());
+
+            let ranges = Ranges::from_wire(&[(lo, lo + len)]).unwrap();
+            let vector = Vector::from([((id(source), epoch), ranges)]);
+            let forged_epoch = store.cover(&state_type, &vector, at(0));
+            store.check();
+
+            prop_assert_eq!(forged_epoch, is_own.then_some(epoch));
+            prop_assert_eq!(dots_of(&store), expected_dots);
+            prop_assert_eq!(view_of(&store), view_before.clone());
         }
     });
 }

@@ -4,7 +4,7 @@
 
 use proptest::prelude::*;
 
-use super::model::*;
+use super::{add_dots, model::*};
 use crate::{
     Options,
     proto::{store::*, testing::support::id},
@@ -36,19 +36,41 @@ enum Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let (node, key) = (|| 0..NAMES.len(), || 0..3_u8);
+    let node = || 0..NAMES.len();
+    let write_fields = || (node(), any::<bool>(), 0..3_u8);
+
+    let put = write_fields().prop_map(|(node, per_node, key)| Step::Put {
+        node,
+        per_node,
+        key,
+    });
+    let remove = write_fields().prop_map(|(node, per_node, key)| Step::Remove {
+        node,
+        per_node,
+        key,
+    });
+
+    let slices = prop_oneof![1 => 0..3_usize, 2 => Just(99)];
+    let exchange_fields = (node(), node(), any::<bool>(), slices);
+    let exchange = exchange_fields.prop_map(|(from, to, per_node, slices)| Step::Exchange {
+        from,
+        to,
+        per_node,
+        slices,
+    });
+
     let step = prop_oneof![
-        8 => (node(), any::<bool>(), key()).prop_map(|(node, per_node, key)| Step::Put { node, per_node, key }),
-        6 => (node(), any::<bool>(), key()).prop_map(|(node, per_node, key)| Step::Remove { node, per_node, key }),
+        8 => put,
+        6 => remove,
         4 => (node(), any::<u8>()).prop_map(|(node, to)| Step::Spread { node, to }),
-        8 => (node(), node(), any::<bool>(), prop_oneof![1 => 0..3_usize, 2 => Just(99)])
-            .prop_map(|(from, to, per_node, slices)| Step::Exchange { from, to, per_node, slices }),
+        8 => exchange,
         4 => node().prop_map(|node| Step::Forget { node }),
     ];
     prop::collection::vec(step, 0..60)
 }
 
-/// Type, key, and of a per-node type its owner.
+/// The key under which writes compete: whether the type is per-node, the key, and the owner if it
+/// is.
 type Place = (bool, String, Option<usize>);
 
 /// A write, and the values under its key that the writer knew.
@@ -63,7 +85,7 @@ struct Write {
 pub(super) struct GcWorld {
     pub(super) stores: Vec<Store>,
     writes: Vec<Write>,
-    /// Under which dots each value has been known.
+    /// Each value with its key, by the dots under which it has been known.
     values: BTreeMap<Dot, (Place, Bytes)>,
 }
 
@@ -74,6 +96,7 @@ impl GcWorld {
             store.config.tombstone_ttl = Duration::ZERO;
             store
         });
+
         Self {
             stores: stores.collect(),
             writes: Vec::new(),
@@ -81,94 +104,78 @@ impl GcWorld {
         }
     }
 
-    fn of(per_node: bool) -> StateType {
-        if per_node { owned() } else { shared() }
-    }
-
     /// The values under a key that a node knows, visible or not.
     fn known(&self, node: usize, conflict_key: &Place) -> BTreeSet<Bytes> {
         let dots = dots_of(&self.stores[node]);
-        let known = self
-            .values
+        self.values
             .iter()
-            .filter(|(dot, (state_type, _))| state_type == conflict_key && dots.contains(*dot));
-        known.map(|(_, (_, value))| value.clone()).collect()
+            .filter(|(dot, (key, _))| key == conflict_key && dots.contains(*dot))
+            .map(|(_, (_, value))| value.clone())
+            .collect()
     }
 
-    /// Notes under which dots a node's own values are known by now.
+    /// Remembers the dots under which a node's own values are known by now.
     fn number(&mut self, node: usize) {
+        let source = id(NAMES[node]);
+        let epoch = self.stores[node].config.epoch;
+
         for (per_node, state_type) in [(false, shared()), (true, owned())] {
-            let (me, epoch) = (id(NAMES[node]), self.stores[node].config.epoch);
             let Some(table) = self.stores[node].tables.get(&state_type) else {
                 continue;
             };
-            for held in table
-                .at(&me, epoch, 0, u64::MAX)
-                .filter(|held| !held.is_deleted())
-            {
-                let conflict_key = (per_node, held.key().to_owned(), per_node.then_some(node));
-                let dot = (
-                    name_of(&state_type),
-                    NAMES[node].to_owned(),
-                    epoch,
-                    held.seq(),
-                );
-                self.values
-                    .insert(dot, (conflict_key, Bytes::copy_from_slice(held.value())));
+
+            let type_name = name_of(&state_type);
+            let records = table.at(&source, epoch, 0, u64::MAX);
+            for stored in records.filter(|stored| !stored.is_deleted()) {
+                let conflict_key = (per_node, stored.key().to_owned(), per_node.then_some(node));
+                let dot = (type_name, NAMES[node].to_owned(), epoch, stored.seq());
+                let value = Bytes::copy_from_slice(stored.value());
+                self.values.insert(dot, (conflict_key, value));
             }
         }
     }
 
-    fn write(&mut self, node: usize, per_node: bool, key: u8, put: bool) {
-        let (state_type, key) = (Self::of(per_node), key.to_string());
+    /// Writes a unique value to a key, or without `is_put` removes the key.
+    fn write(&mut self, node: usize, per_node: bool, key: u8, is_put: bool) {
+        let state_type = type_for(per_node);
+        let key = key.to_string();
         let conflict_key = (per_node, key.clone(), per_node.then_some(node));
         let seen = self.known(node, &conflict_key);
+
         let store = &mut self.stores[node];
-        let value = put.then(|| value(1_000 + self.writes.len() as u64));
-        let done = match &value {
-            Some(value) => {
-                store.put(
-                    &state_type,
-                    &key,
-                    value.clone(),
-                    Options::default(),
-                    at(0),
-                    &mut Vec::new(),
-                );
-                true
+        let effects = &mut Vec::new();
+        let value = is_put.then(|| value(1_000 + self.writes.len() as u64));
+        if let Some(value) = value.clone() {
+            store.put(&state_type, &key, value, Options::default(), at(0), effects);
+        } else {
+            let removed = store.remove(&state_type, &key, at(0), effects);
+            if removed.is_none() {
+                return;
             }
-            None => store
-                .remove(&state_type, &key, at(0), &mut Vec::new())
-                .is_some(),
-        };
-        if done {
-            let rank = (store.clock(), NAMES[node].to_owned());
-            self.writes.push(Write {
-                place: conflict_key,
-                rank,
-                value,
-                seen,
-            });
-            self.number(node);
         }
+
+        let rank = (store.clock(), NAMES[node].to_owned());
+        self.writes.push(Write {
+            place: conflict_key,
+            rank,
+            value,
+            seen,
+        });
+        self.number(node);
     }
 
     /// Sends the delta in slices, then the bygone dots and the coverage.
     fn exchange(&mut self, from: usize, to: usize, state_type: &StateType, slices: usize) {
         let initial_vector = self.stores[to].vector(state_type);
         let mut peer_vector = initial_vector.clone();
+
         for _ in 0..slices {
             let (batches, has_more) = self.stores[from].delta(state_type, &peer_vector, 30, at(0));
             for batch in batches {
-                let known = peer_vector
-                    .entry((batch.source.clone(), batch.epoch))
-                    .or_default();
-                batch
-                    .records
-                    .iter()
-                    .for_each(|record| _ = known.insert(record.seq));
+                add_dots(&mut peer_vector, &batch);
                 self.stores[to].merge(&batch, at(0), &mut Vec::new());
             }
+
             if !has_more {
                 self.conclude(from, to, state_type, &initial_vector, &peer_vector);
                 return;
@@ -186,27 +193,27 @@ impl GcWorld {
     ) {
         let mut skipped_sources = BTreeSet::new();
         if self.stores[from].is_below_floor(state_type, peer_vector) {
-            let (dots, next) = self.stores[from].bygone(state_type, initial_vector, None);
+            let (bygone, next) = self.stores[from].bygone(state_type, initial_vector, None);
             assert_eq!(next, None);
-            for dots in dots {
+
+            for dots in bygone {
                 // Only the owner reports on a register.
                 if state_type.is_per_node() && dots.source != id(NAMES[from]) {
                     skipped_sources.insert(dots.source);
                     continue;
                 }
+
+                let entry = (&dots.source, dots.epoch);
                 for range in Ranges::from_wire(&dots.ranges).unwrap().iter() {
-                    self.stores[to].drop_bygone(
-                        state_type,
-                        (&dots.source, dots.epoch),
-                        range,
-                        false,
-                    );
+                    self.stores[to].drop_bygone(state_type, entry, range, false);
                 }
             }
         }
+
         let mut claims = self.stores[from].vector(state_type);
         claims.retain(|(source, _), _| !skipped_sources.contains(source));
         self.stores[to].cover(state_type, &claims, at(0));
+
         for (source, epoch) in claims.keys() {
             let floor = self.stores[from].floor(state_type, source, *epoch);
             self.stores[to].raise_floor(state_type, source, *epoch, floor);
@@ -215,27 +222,25 @@ impl GcWorld {
 
     /// Repairs divergence between stores with equal vectors.
     fn heal(&mut self, from: usize, to: usize, state_type: &StateType) {
-        let peer_vector = self.stores[to].vector(state_type);
-        if peer_vector == self.stores[from].vector(state_type)
-            && self.stores[to].digest(state_type) != self.stores[from].digest(state_type)
-        {
-            let held = self.stores[to].holdings(state_type);
-            let they = (&id(NAMES[to]), self.stores[to].config.epoch);
-            let unheld = self.stores[from].unheld(
-                state_type,
-                (&peer_vector, &held, they),
-                None,
-                0,
-                usize::MAX,
-                at(0),
-            );
-            assert_eq!(unheld.next, None);
-            for range in unheld.gone.values().flat_map(Ranges::iter) {
-                self.stores[from].drop_bygone(state_type, they, range, true);
-            }
-            for batch in unheld.batches {
-                self.stores[to].heal(&batch, at(0), &mut Vec::new());
-            }
+        let sender = &self.stores[from];
+        let receiver = &self.stores[to];
+        let peer_vector = receiver.vector(state_type);
+        let have_equal_vectors = peer_vector == sender.vector(state_type);
+        if !have_equal_vectors || receiver.digest(state_type) == sender.digest(state_type) {
+            return;
+        }
+
+        let peer_stored = receiver.holdings(state_type);
+        let peer_entry = (&id(NAMES[to]), receiver.config.epoch);
+        let peer = (&peer_vector, &peer_stored, peer_entry);
+        let page = sender.unheld(state_type, peer, None, 0, usize::MAX, at(0));
+        assert_eq!(page.next, None);
+
+        for range in page.gone.values().flat_map(Ranges::iter) {
+            self.stores[from].drop_bygone(state_type, peer_entry, range, true);
+        }
+        for batch in page.batches {
+            self.stores[to].heal(&batch, at(0), &mut Vec::new());
         }
     }
 
@@ -253,10 +258,8 @@ impl GcWorld {
             } => self.write(node, per_node, key, false),
             Step::Spread { node, to } => {
                 while let Some((batch, _)) = self.stores[node].take_unspread(40, at(0)) {
-                    for other in
-                        (0..NAMES.len()).filter(|other| *other != node && to >> other & 1 == 1)
-                    {
-                        self.stores[other].merge(&batch, at(0), &mut Vec::new());
+                    for receiver in nodes_in(to).filter(|receiver| *receiver != node) {
+                        self.stores[receiver].merge(&batch, at(0), &mut Vec::new());
                     }
                 }
             }
@@ -266,12 +269,12 @@ impl GcWorld {
                 per_node,
                 slices,
             } if from != to => {
-                self.exchange(from, to, &Self::of(per_node), slices);
+                self.exchange(from, to, &type_for(per_node), slices);
             }
             Step::Exchange { .. } => {}
             Step::Forget { node } => {
                 for (from, per_node) in self.was_forgotten(node) {
-                    self.exchange(from, node, &Self::of(per_node), 99);
+                    self.exchange(from, node, &type_for(per_node), 99);
                 }
                 self.stores[node].collect(at(0));
             }
@@ -280,34 +283,46 @@ impl GcWorld {
 
     /// The other sources whose tombstones a node stores.
     fn was_forgotten(&self, node: usize) -> BTreeSet<(usize, bool)> {
-        let mut was_forgotten = BTreeSet::new();
+        let mut writers = BTreeSet::new();
         for per_node in [false, true] {
-            let Some(table) = self.stores[node].tables.get(&Self::of(per_node)) else {
+            let Some(table) = self.stores[node].tables.get(&type_for(per_node)) else {
                 continue;
             };
-            for (_, held) in table.from(0).filter(|(_, held)| held.is_deleted()) {
-                let writer = NAMES
-                    .iter()
-                    .position(|name| *name == held.source().as_str());
-                was_forgotten.extend(
-                    writer
-                        .filter(|writer| *writer != node)
-                        .map(|writer| (writer, per_node)),
-                );
+
+            for (_, stored) in table.from(0).filter(|(_, stored)| stored.is_deleted()) {
+                let source = stored.source().as_str();
+                let writer = NAMES.iter().position(|name| *name == source);
+                if let Some(writer) = writer
+                    && writer != node
+                {
+                    writers.insert((writer, per_node));
+                }
             }
         }
-        was_forgotten
+
+        writers
     }
 
     /// Syncs all pairs repeatedly.
     pub(super) fn settle(&mut self, seed: u64) {
         let mut rng = fastrand::Rng::with_seed(seed);
         for _ in 0..150 {
-            let (from, to) = (rng.usize(..NAMES.len()), rng.usize(..NAMES.len()));
-            for state_type in [shared(), owned()].iter().filter(|_| from != to) {
-                self.exchange(from, to, state_type, 99);
-                self.heal(from, to, state_type);
+            let from = rng.usize(..NAMES.len());
+            let to = rng.usize(..NAMES.len());
+            if from == to {
+                continue;
             }
+
+            for state_type in [shared(), owned()] {
+                self.exchange(from, to, &state_type, 99);
+                self.heal(from, to, &state_type);
+            }
+        }
+    }
+
+    fn check(&self) {
+        for store in &self.stores {
+            store.check();
         }
     }
 }
@@ -321,33 +336,70 @@ mod slow {
             let mut world = GcWorld::new();
             for step in steps {
                 world.step(&step);
-                world.stores.iter().for_each(Store::check);
+                world.check();
             }
+
             world.settle(order);
-            world.stores.iter().for_each(Store::check);
-            for store in &world.stores {
-                prop_assert_eq!(view_of(store), view_of(&world.stores[0]));
-                for state_type in [shared(), owned()] {
-                    prop_assert_eq!(store.vector(&state_type), world.stores[0].vector(&state_type));
-                    prop_assert_eq!(store.digest(&state_type), world.stores[0].digest(&state_type));
-                }
-            }
-            let shown: BTreeSet<Bytes> = view_of(&world.stores[0]).into_iter().map(|row| row.5).collect();
-            for write in &world.writes {
-                let back = write.seen.intersection(&shown).next();
-                prop_assert!(back.is_none(), "{:?} came back, which {:?} had seen", back, write);
-            }
-            let mut last: BTreeMap<&Place, &Write> = BTreeMap::new();
-            for write in &world.writes {
-                let held = last.entry(&write.place).or_insert(write);
-                if write.rank > held.rank {
-                    *held = write;
-                }
-            }
-            for write in last.values() {
-                let kept = write.value.as_ref().is_none_or(|value| shown.contains(value));
-                prop_assert!(kept, "{:?} is gone", write);
-            }
+            world.check();
+
+            check_convergence(&world.stores)?;
+
+            let rows = view_of(&world.stores[0]).into_iter();
+            let visible_values = rows.map(|(.., value)| value).collect();
+            check_no_resurrection(&world.writes, &visible_values)?;
+            check_no_loss(&world.writes, &visible_values)?;
         });
+    }
+
+    fn check_convergence(stores: &[Store]) -> Result<(), TestCaseError> {
+        for store in stores {
+            prop_assert_eq!(view_of(store), view_of(&stores[0]));
+            for state_type in [shared(), owned()] {
+                prop_assert_eq!(store.vector(&state_type), stores[0].vector(&state_type));
+                prop_assert_eq!(store.digest(&state_type), stores[0].digest(&state_type));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Checks that no value is visible that a write has knowingly replaced.
+    fn check_no_resurrection(
+        writes: &[Write],
+        visible_values: &BTreeSet<Bytes>,
+    ) -> Result<(), TestCaseError> {
+        for write in writes {
+            let resurrected = write.seen.intersection(visible_values).next();
+            prop_assert!(
+                resurrected.is_none(),
+                "{:?} came back, which {:?} had seen",
+                resurrected,
+                write
+            );
+        }
+
+        Ok(())
+    }
+
+    /// Checks that the value of each key's winning write is visible.
+    fn check_no_loss(
+        writes: &[Write],
+        visible_values: &BTreeSet<Bytes>,
+    ) -> Result<(), TestCaseError> {
+        let mut winners: BTreeMap<&Place, &Write> = BTreeMap::new();
+        for write in writes {
+            let winner = winners.entry(&write.place).or_insert(write);
+            if write.rank > winner.rank {
+                *winner = write;
+            }
+        }
+
+        for write in winners.values() {
+            if let Some(value) = &write.value {
+                prop_assert!(visible_values.contains(value), "{:?} is gone", write);
+            }
+        }
+
+        Ok(())
     }
 }
