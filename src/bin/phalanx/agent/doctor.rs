@@ -122,14 +122,14 @@ fn open_ports(settings: &AgentSettings) -> Vec<String> {
         if address.ip().to_canonical().is_loopback() {
             continue;
         }
-        let what = match setting {
+        let capability = match setting {
             "metrics" => "read the metrics",
             "ui" => "read all shared state",
             "haproxy-peer" => "read and write the fleet's stick tables",
             _ => "use up any client's rate limit",
         };
         warnings.push(format!(
-            "{setting}: {address} is open without authentication, so whoever reaches it can {what}; use localhost or a firewall"
+            "{setting}: {address} is open without authentication, so whoever reaches it can {capability}; use localhost or a firewall"
         ));
     }
     warnings

@@ -120,10 +120,10 @@ pub(super) fn target(path: &str) -> io::Result<PathAndQuery> {
         return Ok(target);
     }
     let mut encoded = String::new();
-    for c in path.chars() {
-        match c {
-            '"' | '<' | '>' | '`' => _ = write!(encoded, "%{:02X}", u32::from(c)),
-            c => encoded.push(c),
+    for character in path.chars() {
+        match character {
+            '"' | '<' | '>' | '`' => _ = write!(encoded, "%{:02X}", u32::from(character)),
+            character => encoded.push(character),
         }
     }
     encoded.parse::<PathAndQuery>().map_err(io::Error::other)

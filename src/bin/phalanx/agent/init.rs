@@ -36,8 +36,8 @@ pub(crate) fn run_as_init() -> io::Result<ExitCode> {
 /// Reaps the processes that have ended. Returns the agent's exit code as a shell has it, if that is
 /// among them.
 fn reap(agent: Pid) -> Option<ExitCode> {
-    let mut ended = std::iter::from_fn(|| wait(WaitOptions::NOHANG).ok()?);
-    let (_, status) = ended.find(|(process, _)| *process == agent)?;
+    let mut exited = std::iter::from_fn(|| wait(WaitOptions::NOHANG).ok()?);
+    let (_, status) = exited.find(|(process, _)| *process == agent)?;
     let code = status
         .exit_status()
         .unwrap_or_else(|| 128 + status.terminating_signal().unwrap_or(0));

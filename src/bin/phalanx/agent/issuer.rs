@@ -37,10 +37,10 @@ impl IssuerSettings {
                     .into(),
             );
         }
-        let refused = |error: phalanx::Error| format!("[issuer]: {error}");
-        let mut issuer = Issuer::from_pem_files(&self.cert, &self.key).map_err(refused)?;
+        let describe = |error: phalanx::Error| format!("[issuer]: {error}");
+        let mut issuer = Issuer::from_pem_files(&self.cert, &self.key).map_err(describe)?;
         if let Some(lifetime) = self.lifetime {
-            issuer = issuer.with_lifetime(lifetime.span).map_err(refused)?;
+            issuer = issuer.with_lifetime(lifetime.span).map_err(describe)?;
         }
         if let Some(grace) = self.grace {
             issuer = issuer.with_grace(grace.span);

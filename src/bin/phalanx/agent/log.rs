@@ -46,32 +46,36 @@ impl Log {
             .spawn(move || write_all(&lines, io::stderr()))
             .map_err(|error| failed(&error))?;
         let (filter, handle) = reload::Layer::new(targets);
-        let end = queue.clone();
-        let lines = tracing_subscriber::fmt::layer()
+        let flush_queue = queue.clone();
+        let layer = tracing_subscriber::fmt::layer()
             .with_writer(move || queue.clone())
             .with_ansi(false);
         let registry = tracing_subscriber::registry().with(filter);
-        let begun = if is_journal {
-            tracing::subscriber::set_global_default(registry.with(lines.event_format(ForJournal)))
+        let installed = if is_journal {
+            tracing::subscriber::set_global_default(registry.with(layer.event_format(ForJournal)))
         } else {
-            tracing::subscriber::set_global_default(registry.with(lines))
+            tracing::subscriber::set_global_default(registry.with(layer))
         };
-        begun.map_err(|error| failed(&error))?;
+        installed.map_err(|error| failed(&error))?;
         Ok(Self {
             filter: handle,
-            queue: end,
+            queue: flush_queue,
         })
     }
 
     /// Replaces the filter, and describes the change if there is one.
     pub(super) fn follow(&self, targets: Targets) -> Result<Option<String>, String> {
-        let Some(before) = self.filter.clone_current() else {
+        let Some(current) = self.filter.clone_current() else {
             return Ok(None);
         };
-        if before == targets {
+        if current == targets {
             return Ok(None);
         }
-        let change = format!("log: {:?} to {:?}", before.to_string(), targets.to_string());
+        let change = format!(
+            "log: {:?} to {:?}",
+            current.to_string(),
+            targets.to_string()
+        );
         self.filter
             .reload(targets)
             .map_err(|error| format!("the log cannot be changed: {error}"))?;
@@ -85,8 +89,8 @@ impl Drop for Log {
         let queue = self.queue.clone();
         let (done, written) = sync_channel(1);
         // A separate thread, because sending blocks while the queue is full.
-        let last = thread::Builder::new().spawn(move || queue.send_end(done));
-        if last.is_ok() {
+        let flusher = thread::Builder::new().spawn(move || queue.send_end(done));
+        if flusher.is_ok() {
             let _ = written.recv_timeout(LAST_LINES);
         }
     }
@@ -122,10 +126,10 @@ impl Queue {
 
     /// Queues the count of dropped lines and the flush marker. Blocks while the queue is full.
     fn send_end(&self, done: SyncSender<()>) {
-        let missed = self.missed.swap(0, SeqCst);
+        let dropped = self.missed.swap(0, SeqCst);
         // Sending fails only if the writer has ended, and then nothing is left to flush.
-        if missed > 0 {
-            let _ = self.waiting.send(self.missing(missed));
+        if dropped > 0 {
+            let _ = self.waiting.send(self.missing(dropped));
         }
         let _ = self.waiting.send(Item::End(done));
     }
@@ -144,9 +148,9 @@ impl Write for Queue {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         let line = one_line(text);
         // Report dropped lines at the position of the gap.
-        let missed = self.missed.swap(0, SeqCst);
-        if missed > 0 && self.waiting.try_send(self.missing(missed)).is_err() {
-            self.missed.fetch_add(missed + 1, SeqCst);
+        let dropped = self.missed.swap(0, SeqCst);
+        if dropped > 0 && self.waiting.try_send(self.missing(dropped)).is_err() {
+            self.missed.fetch_add(dropped + 1, SeqCst);
         } else if self.waiting.try_send(Item::Line(line)).is_err() {
             self.missed.fetch_add(1, SeqCst);
         }
@@ -228,10 +232,10 @@ mod tests {
             .write_all(" WARN error=3 faults:\n  a\r\n\u{1b}[2Jb\u{2028}c\td\n".as_bytes())
             .unwrap();
         drop(queue);
-        let mut read = Vec::new();
-        write_all(&lines, &mut read);
+        let mut output = Vec::new();
+        write_all(&lines, &mut output);
         let text = " WARN error=3 faults:\\n  a\\r\\n\\u{1b}[2Jb\\u{2028}c\td\n";
-        assert_eq!(String::from_utf8(read).unwrap(), text);
+        assert_eq!(String::from_utf8(output).unwrap(), text);
     }
 
     #[test]
@@ -239,17 +243,17 @@ mod tests {
         let (mut queue, lines) = Queue::new(3, "<4>");
         let mut write = |number: u8| queue.write_all(format!("{number}\n").as_bytes()).unwrap();
         (1..=6).for_each(&mut write);
-        let mut read = Vec::new();
+        let mut output = Vec::new();
         for _ in 0..2 {
             let Ok(Item::Line(line)) = lines.recv() else {
                 panic!("two lines wait at least")
             };
-            read.extend(line);
+            output.extend(line);
         }
         write(7);
         drop(queue);
-        write_all(&lines, &mut read);
+        write_all(&lines, &mut output);
         let text = "1\n2\n3\n<4>3 lines are missing here: the log was not read in time\n7\n";
-        assert_eq!(String::from_utf8(read).unwrap(), text);
+        assert_eq!(String::from_utf8(output).unwrap(), text);
     }
 }

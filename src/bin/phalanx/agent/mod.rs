@@ -76,8 +76,11 @@ impl Service {
     }
 }
 
-async fn has_ended(ended: &watch::Receiver<bool>) {
-    let _ = ended.clone().wait_for(|ended| *ended).await; // a dropped sender also means shutdown
+async fn has_ended(shutdown: &watch::Receiver<bool>) {
+    let _ = shutdown
+        .clone()
+        .wait_for(|is_shut_down| *is_shut_down)
+        .await; // a dropped sender also means shutdown
 }
 
 /// A client's request to the main task, with a channel for the result.
@@ -119,11 +122,11 @@ impl StopCause {
 
 /// Sends an order to the main task and waits for the result.
 async fn ordered<T>(
-    orders: mpsc::Sender<Order>,
-    order: fn(oneshot::Sender<T>) -> Order,
+    requests: mpsc::Sender<Order>,
+    make_request: fn(oneshot::Sender<T>) -> Order,
 ) -> Result<T, String> {
     let (done, answer) = oneshot::channel();
-    let _ = orders.send(order(done)).await; // a failure drops `done`, which is reported below
+    let _ = requests.send(make_request(done)).await; // a failure drops `done`, which is reported below
     answer.await.map_err(|_| "the agent is ending".to_owned())
 }
 
@@ -137,10 +140,10 @@ pub(crate) fn run(options: &AgentOptions, socket: Option<PathBuf>) -> Result<(),
         .build()
         .map_err(no_threads)?;
     let node = NodeThread::spawn().map_err(no_threads)?;
-    let ended = runtime.block_on(serve(&start, &log, &node));
+    let exit_action = runtime.block_on(serve(&start, &log, &node));
     runtime.shutdown_timeout(THREADS_END);
     node.join();
-    match ended? {
+    match exit_action? {
         Ended::ForGood => Ok(()),
         Ended::ToRestart => Err(restart()),
     }
@@ -172,11 +175,11 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     let fleet = attach_fleet(&cluster, settings, &memory_file)?;
     let names = Names::new(&fleet);
     let rules = LimitRules::attach(&cluster).map_err(|error| error.to_string())?;
-    let (orders, mut ordered) = mpsc::channel(1);
-    let (end, ended) = watch::channel(false);
+    let (requests, mut request_receiver) = mpsc::channel(1);
+    let (shutdown_sender, shutdown) = watch::channel(false);
     // Created before the start, so that the history has every event.
     let control =
-        commands(&cluster, &fleet, &options.config, &orders, &ended).with_limit_rules(&rules);
+        commands(&cluster, &fleet, &options.config, &requests, &shutdown).with_limit_rules(&rules);
     // Opened before the start, so that a duplicate agent fails without disturbing the cluster.
     let socket = ControlSocket::open_with(&settings.socket(), settings.socket_readers()?)
         .map_err(|error| error.to_string())?;
@@ -194,7 +197,7 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
         shared_pools,
         memory_file: &memory_file,
     };
-    let balancers = Balancers::new(&cluster, &fleet, &names, setup, &ended).await;
+    let balancers = Balancers::new(&cluster, &fleet, &names, setup, &shutdown).await;
     let stick_tables = match settings.haproxy_peer {
         Some(peer) => Some(StickTables::bind(&cluster, peer).await?),
         None => None,
@@ -213,48 +216,48 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
         cluster: cluster.clone(),
         fleet,
         control: serving.service().clone(),
-        ended,
+        ended: shutdown,
     };
     let files_written = balancers.files_written();
-    let last_look = balancers.last_look();
+    let final_update = balancers.last_look();
     let mut services = spawn_services(&service, settings, names, balancers, stick_tables, sites);
 
     // Outlasts the ports, so that the stop hands buckets over.
     let _keeper = limit_ports.as_ref().map(LimitPorts::limits);
-    let limiting = limit_ports.map(LimitPorts::listen).transpose();
-    let issuing = serve_issuer(&cluster, issuer);
-    let ready = match (&limiting, &issuing) {
-        (Err(fault), _) | (_, Err(fault)) => Err(fault.clone()),
+    let limit_tasks = limit_ports.map(LimitPorts::listen).transpose();
+    let issuer_result = serve_issuer(&cluster, issuer);
+    let ready = match (&limit_tasks, &issuer_result) {
+        (Err(error), _) | (_, Err(error)) => Err(error.clone()),
         (Ok(_), Ok(())) => write_ready_file(settings, &started),
     };
     let reload = || reload::reload(&cluster, &service.fleet, start, log);
     let outcome = match &ready {
         Ok(_) => tokio::select! {
-            outcome = supervise(&cluster, &mut signals, &mut ordered, reload) => outcome,
+            outcome = supervise(&cluster, &mut signals, &mut request_receiver, reload) => outcome,
             never = notify_ready(files_written, &started) => match never {},
         },
-        Err(fault) => Err(fault.clone()),
+        Err(error) => Err(error.clone()),
     };
 
-    let how = outcome.as_ref().map_or(Ended::ForGood, StopCause::ended);
-    if how == Ended::ForGood {
+    let exit_action = outcome.as_ref().map_or(Ended::ForGood, StopCause::ended);
+    if exit_action == Ended::ForGood {
         notify::systemd("STOPPING=1");
     }
     drop(ready);
-    if let Ok(Some(mut tasks)) = limiting {
+    if let Ok(Some(mut tasks)) = limit_tasks {
         tasks.shutdown().await; // first, because a node that has left owns no share
     }
-    last_look.await;
+    final_update.await;
     let stopped = cluster.stop().await.map_err(|error| error.to_string());
-    drop(ordered);
+    drop(request_receiver);
     let result = match outcome {
         Ok(cause) => {
             cause.confirm();
-            stopped.map(|()| how)
+            stopped.map(|()| exit_action)
         }
-        Err(fault) => Err(fault),
+        Err(error) => Err(error),
     };
-    end.send_replace(true);
+    shutdown_sender.send_replace(true);
     let all_ended = async {
         serving.close().await;
         while services.join_next().await.is_some() {}
@@ -306,11 +309,11 @@ fn bind_issuer(
     settings: &AgentSettings,
     config: &Config,
 ) -> Result<Option<(Issuer, UdpSocket)>, String> {
-    let Some(own) = &settings.issuer else {
+    let Some(issuer_settings) = &settings.issuer else {
         return Ok(None);
     };
-    let issuer = own.load(config)?;
-    let socket = own.bind(&issuer, config.bind_address)?;
+    let issuer = issuer_settings.load(config)?;
+    let socket = issuer_settings.bind(&issuer, config.bind_address)?;
     Ok(Some((issuer, socket)))
 }
 
@@ -338,7 +341,7 @@ fn attach_fleet(
 async fn supervise(
     cluster: &Cluster,
     signals: &mut Signals,
-    ordered: &mut mpsc::Receiver<Order>,
+    request_receiver: &mut mpsc::Receiver<Order>,
     reload: impl Fn() -> Result<Reloaded, String>,
 ) -> Result<StopCause, String> {
     loop {
@@ -347,7 +350,7 @@ async fn supervise(
                 Signalled::End => return Ok(StopCause::Signal),
                 Signalled::Reload => _ = reload(), // the outcome is in the log
             },
-            order = ordered.recv() => match order {
+            order = request_receiver.recv() => match order {
                 Some(Order::Reload(done)) => {
                     let reloaded = reload();
                     let _ = done.send(reloaded); // the client may have gone
@@ -415,25 +418,25 @@ fn commands(
     cluster: &Cluster,
     fleet: &Fleet,
     config: &Path,
-    orders: &mpsc::Sender<Order>,
-    ended: &watch::Receiver<bool>,
+    requests: &mpsc::Sender<Order>,
+    shutdown: &watch::Receiver<bool>,
 ) -> Control {
-    let reload = orders.clone();
-    let leave = orders.clone();
-    let ended = ended.clone();
+    let reload_requests = requests.clone();
+    let leave_requests = requests.clone();
+    let shutdown = shutdown.clone();
     Control::new(cluster)
         .with_fleet(fleet)
         .with_config_file(std::path::absolute(config).unwrap_or_else(|_| config.into()))
         .on_reload(move || {
-            let orders = reload.clone();
-            async move { ordered(orders, Order::Reload).await? }
+            let requests = reload_requests.clone();
+            async move { ordered(requests, Order::Reload).await? }
         })
         .on_leave(move || {
-            let orders = leave.clone();
-            let ended = ended.clone();
+            let requests = leave_requests.clone();
+            let shutdown = shutdown.clone();
             async move {
-                if ordered(orders, Order::Leave).await.is_err() {
-                    has_ended(&ended).await; // the node is already leaving
+                if ordered(requests, Order::Leave).await.is_err() {
+                    has_ended(&shutdown).await; // the node is already leaving
                 }
                 Ok(())
             }
@@ -481,15 +484,15 @@ mod tests {
     #[tokio::test]
     async fn an_agent_does_not_outlive_its_node() {
         let cluster = Cluster::new(Config::default()).unwrap(); // it never serves
-        let (_orders, mut ordered) = mpsc::channel(1);
+        let (_requests, mut request_receiver) = mpsc::channel(1);
         let mut signals = Signals::new().unwrap();
-        let ended = supervise(&cluster, &mut signals, &mut ordered, || {
+        let ended = supervise(&cluster, &mut signals, &mut request_receiver, || {
             Ok(Reloaded::default())
         });
-        let fault = timeout(Duration::from_secs(30), ended)
+        let error = timeout(Duration::from_secs(30), ended)
             .await
             .unwrap()
             .unwrap_err();
-        assert!(fault.contains("stopped unexpectedly"), "{fault}");
+        assert!(error.contains("stopped unexpectedly"), "{error}");
     }
 }

@@ -26,16 +26,16 @@ impl NodeThread {
     pub(super) fn spawn() -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
-        let (end, ended) = oneshot::channel();
+        let (shutdown, shutdown_requested) = oneshot::channel();
         let thread = thread::Builder::new()
             .name("phalanx-node".into())
             .spawn(move || {
-                let _ = runtime.block_on(ended); // a dropped sender also means the end
+                let _ = runtime.block_on(shutdown_requested); // a dropped sender also means the end
                 runtime.shutdown_timeout(THREADS_END);
             })?;
         Ok(Self {
             runtime: handle,
-            end,
+            end: shutdown,
             thread,
         })
     }

@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn the_rules_of_health_are_those_of_the_library() {
-        for (text, read) in [
+        for (text, expected) in [
             ("", "Majority true 1 2"),
             (
                 "rule = 'any'\nper-zone = false\nunhealthy-max = '50%'\ncheckers = 3",
@@ -178,14 +178,14 @@ mod tests {
             ("rule = 2\nunhealthy-max = 0.25", "AtLeast(2) true 0.25 2"),
             ("rule = '75%'\nunhealthy-max = 1", "Fraction(0.75) true 1 2"),
         ] {
-            assert_eq!(rules(text).as_deref(), Ok(read));
+            assert_eq!(rules(text).as_deref(), Ok(expected));
         }
-        for (text, says) in [
+        for (text, expected) in [
             ("rule = 'most'", "\"majority\""),
             ("rule = 0", "number"),
             ("unhealthy-max = 50", "50%"),
         ] {
-            assert!(rules(text).unwrap_err().contains(says), "{text}");
+            assert!(rules(text).unwrap_err().contains(expected), "{text}");
         }
     }
 

@@ -20,8 +20,8 @@ pub(super) fn reload(
             tracing::info!(needs_restart = ?outcome.needs_restart, "the configuration was reloaded");
             log_standing_drains(fleet.drains());
         }
-        Err(fault) => tracing::warn!(
-            fault,
+        Err(error) => tracing::warn!(
+            fault = error,
             advice = "correct the file, and reload",
             "the reload failed; the configuration is unchanged"
         ),
@@ -60,22 +60,22 @@ fn apply(cluster: &Cluster, start: &Start<'_>, log: &Log) -> Result<Reloaded, St
 /// Resets the settings that need a restart to their running values. `update_config` refuses one
 /// that this list lacks.
 fn without_fixed_changes(config: Config, cluster: &Cluster) -> Config {
-    let kept = cluster.config();
-    let mut now = config;
-    now.enabled = kept.enabled;
-    now.bind_address = kept.bind_address;
-    now.bind_port = kept.bind_port;
-    if now.state_dir != kept.state_dir {
+    let running = cluster.config();
+    let mut reloadable = config;
+    reloadable.enabled = running.enabled;
+    reloadable.bind_address = running.bind_address;
+    reloadable.bind_port = running.bind_port;
+    if reloadable.state_dir != running.state_dir {
         // `persist-state` is invalid without a directory, so both change together.
-        now.state_dir = kept.state_dir;
-        now.persist_state = kept.persist_state;
+        reloadable.state_dir = running.state_dir;
+        reloadable.persist_state = running.persist_state;
     }
-    now.zone = kept.zone;
-    now.sign = kept.sign;
-    now.sign_types = kept.sign_types;
-    now.roles = kept.roles;
-    now.guard_types = kept.guard_types;
-    now.tls.shared_certificate = kept.tls.shared_certificate;
-    now.names = kept.names;
-    now
+    reloadable.zone = running.zone;
+    reloadable.sign = running.sign;
+    reloadable.sign_types = running.sign_types;
+    reloadable.roles = running.roles;
+    reloadable.guard_types = running.guard_types;
+    reloadable.tls.shared_certificate = running.tls.shared_certificate;
+    reloadable.names = running.names;
+    reloadable
 }

@@ -54,8 +54,8 @@ impl<'de> Deserialize<'de> for GivenDuration {
 }
 
 impl From<GivenDuration> for Duration {
-    fn from(given: GivenDuration) -> Self {
-        given.span
+    fn from(configured: GivenDuration) -> Self {
+        configured.span
     }
 }
 
@@ -63,10 +63,10 @@ impl From<GivenDuration> for Duration {
 /// caller's message.
 pub(super) fn within<T: PartialOrd>(
     range: impl RangeBounds<T>,
-    given: Option<impl Into<T>>,
+    configured: Option<impl Into<T>>,
     default: T,
 ) -> Result<T, T> {
-    let value: T = given.map_or(default, Into::into);
+    let value: T = configured.map_or(default, Into::into);
     if range.contains(&value) {
         Ok(value)
     } else {
@@ -133,7 +133,7 @@ pub(super) fn one_or_more<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
         }
 
         fn visit_map<A: de::MapAccess<'de>>(self, table: A) -> Result<Vec<T>, A::Error> {
-            T::deserialize(de::value::MapAccessDeserializer::new(table)).map(|one| vec![one])
+            T::deserialize(de::value::MapAccessDeserializer::new(table)).map(|table| vec![table])
         }
 
         fn visit_seq<A: de::SeqAccess<'de>>(self, mut tables: A) -> Result<Vec<T>, A::Error> {

@@ -163,11 +163,11 @@ impl AgentSettings {
     /// Reads the settings and validates the node's too. Reports all errors, the node's first.
     fn of_start(path: &Path) -> Result<Self, String> {
         match (Config::load(path), Self::read(path)) {
-            (Ok(_), read) => read,
-            (Err(of_node), Err(of_agent)) if Self::are_in(path).is_some() => {
-                Err(format!("{of_node}\n  {of_agent}"))
+            (Ok(_), result) => result,
+            (Err(node_error), Err(agent_error)) if Self::are_in(path).is_some() => {
+                Err(format!("{node_error}\n  {agent_error}"))
             }
-            (Err(of_node), _) => Err(of_node.to_string()),
+            (Err(node_error), _) => Err(node_error.to_string()),
         }
     }
 
@@ -243,7 +243,7 @@ impl AgentSettings {
             limits_wait: options.limits_wait.or(self.limits_wait),
             limits_trusted_proxies: match options.limits_trusted_proxies.as_slice() {
                 [] => self.limits_trusted_proxies,
-                given => given.into(),
+                networks => networks.into(),
             },
             ..self
         }
@@ -371,13 +371,14 @@ impl AgentSettings {
             .ports()
             .filter(|(_, address)| address.port() != 0)
             .collect();
-        for (index, &(one, at)) in ports.iter().enumerate() {
-            for &(other, other_at) in &ports[index + 1..] {
-                let is_one_site = one == "metrics" && other == "ui" && at == other_at;
-                if overlap(at, other_at) && !is_one_site {
-                    let port = at.port();
+        for (index, &(first, first_address)) in ports.iter().enumerate() {
+            for &(second, second_address) in &ports[index + 1..] {
+                let is_one_site =
+                    first == "metrics" && second == "ui" && first_address == second_address;
+                if overlap(first_address, second_address) && !is_one_site {
+                    let port = first_address.port();
                     return Some(format!(
-                        "{one} and {other} both use port {port}; give each a port of its own"
+                        "{first} and {second} both use port {port}; give each a port of its own"
                     ));
                 }
             }
@@ -521,9 +522,9 @@ fn check_tables(text: &str) -> Result<(), String> {
 }
 
 /// Whether two sockets cannot both listen at these addresses.
-fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
-    let has_wildcard = one.ip().is_unspecified() || other.ip().is_unspecified();
+fn overlap(first: SocketAddr, second: SocketAddr) -> bool {
+    let has_wildcard = first.ip().is_unspecified() || second.ip().is_unspecified();
     let has_common_ip =
-        one.ip() == other.ip() || (has_wildcard && one.is_ipv4() == other.is_ipv4());
-    has_common_ip && one.port() == other.port()
+        first.ip() == second.ip() || (has_wildcard && first.is_ipv4() == second.is_ipv4());
+    has_common_ip && first.port() == second.port()
 }

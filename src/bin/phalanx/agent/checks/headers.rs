@@ -13,10 +13,10 @@ const HEADERS_MAX: usize = 100;
 const FRAMING: [&str; 3] = ["content-length", "te", "transfer-encoding"];
 
 /// Reads the keys `headers` and `host`.
-pub(super) fn read(given: Option<toml::Value>, host: Option<String>) -> Result<HeaderMap, String> {
-    let given = match given {
+pub(super) fn read(table: Option<toml::Value>, host: Option<String>) -> Result<HeaderMap, String> {
+    let table = match table {
         None => toml::Table::new(),
-        Some(toml::Value::Table(given)) if given.len() <= HEADERS_MAX => given,
+        Some(toml::Value::Table(table)) if table.len() <= HEADERS_MAX => table,
         Some(_) => {
             return Err(format!(
                 "headers are a table such as {{ X-Token = \"…\" }}, of up to {HEADERS_MAX}"
@@ -25,7 +25,7 @@ pub(super) fn read(given: Option<toml::Value>, host: Option<String>) -> Result<H
     };
     let mut headers = HeaderMap::new();
     let host = host.map(|host| (HOST.to_string(), toml::Value::from(host)));
-    for (name, value) in host.into_iter().chain(given) {
+    for (name, value) in host.into_iter().chain(table) {
         let name = HeaderName::try_from(name)
             .map_err(|_| "a header's name has only letters, digits and dashes")?;
         if FRAMING.contains(&name.as_str()) {
@@ -46,8 +46,8 @@ pub(super) fn read(given: Option<toml::Value>, host: Option<String>) -> Result<H
     Ok(headers)
 }
 
-fn value_of(name: &HeaderName, given: &toml::Value) -> Option<HeaderValue> {
-    let text = given.as_str()?.trim_matches(' ');
+fn value_of(name: &HeaderName, raw: &toml::Value) -> Option<HeaderValue> {
+    let text = raw.as_str()?.trim_matches(' ');
     if *name == HOST && !is_word(text) {
         return None;
     }

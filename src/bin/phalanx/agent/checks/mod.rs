@@ -47,7 +47,7 @@ pub(super) async fn run(
     fleet: Fleet,
     names: Names,
     checks: Vec<CheckSettings>,
-    mut ended: watch::Receiver<bool>,
+    mut stopped: watch::Receiver<bool>,
 ) {
     let has_checks = !checks.is_empty();
     let plan = AgentChecks {
@@ -62,7 +62,7 @@ pub(super) async fn run(
         }
     };
     tokio::select! {
-        _ = ended.wait_for(|ended| *ended) => {} // also if the sender was dropped
+        _ = stopped.wait_for(|stopped| *stopped) => {} // also if the sender was dropped
         () = run_checks(fleet, Arc::new(plan)), if has_checks => {}
         () = sweeping => {}
     }
@@ -161,8 +161,8 @@ fn check_by(
     name: &str,
     entry: &Backend,
 ) -> Option<BackendCheck> {
-    let given = given_address(settings, name);
-    let address = match given.map(|text| split(text)) {
+    let configured = given_address(settings, name);
+    let address = match configured.map(|text| split(text)) {
         Some((host, port)) => format!("{host}:{}", port.or(settings.port).unwrap_or_default()),
         None => entry.address.clone()?,
     };
@@ -172,16 +172,16 @@ fn check_by(
         entry.pool.as_ref()
     };
     let CheckSettings {
-        interval: every,
+        interval,
         rise,
         fall,
         ..
     } = *settings;
     Some(BackendCheck {
         address,
-        is_listed: given.is_none(),
-        every,
-        first_pause: every / 2 + phase(name, every),
+        is_listed: configured.is_none(),
+        every: interval,
+        first_pause: interval / 2 + phase(name, interval),
         rise,
         fall,
         group: (table, pool.cloned()),
@@ -190,10 +190,10 @@ fn check_by(
 }
 
 /// An offset within the interval, which spreads the checks over time.
-fn phase(name: &str, every: Duration) -> Duration {
+fn phase(name: &str, interval: Duration) -> Duration {
     let mut hasher = DefaultHasher::new();
     name.hash(&mut hasher);
     std::process::id().hash(&mut hasher);
-    every
+    interval
         .mul_f64(f64::from(u32::try_from(hasher.finish() >> 32).unwrap_or(0)) / f64::from(u32::MAX))
 }

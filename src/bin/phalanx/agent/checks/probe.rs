@@ -50,12 +50,12 @@ pub(super) async fn check(
     host: &str,
     settings: &CheckSettings,
 ) -> Result<(), CheckFailure> {
-    let secure = secure(host, settings).map_err(CheckFailure::Own)?;
+    let tls = secure(host, settings).map_err(CheckFailure::Own)?;
     let request =
         request(address, host, settings).map_err(|error| CheckFailure::Own(error.to_string()))?;
     let deadline = clock::now() + settings.timeout;
     let stream = connect(address, settings.timeout).await?;
-    match timeout_at(deadline, ask(stream, secure, request, &settings.how)).await {
+    match timeout_at(deadline, ask(stream, tls, request, &settings.how)).await {
         Ok(answer) => answer.map_err(|error| CheckFailure::Backend(describe(&error))),
         Err(_) => Err(CheckFailure::Backend(late(settings.timeout))),
     }
@@ -79,8 +79,8 @@ fn request(
 ) -> hyper::http::Result<Request<Bytes>> {
     // Servers refuse a `Host` that differs from the name in the handshake.
     let name = settings.server_name().filter(|name| !name.contains(':'));
-    let named = name.map(|name| format!("{name}:{}", address.port()));
-    let host = settings.host().or(named.as_deref()).unwrap_or(host);
+    let tls_host = name.map(|name| format!("{name}:{}", address.port()));
+    let host = settings.host().or(tls_host.as_deref()).unwrap_or(host);
     let mut request = match &settings.how {
         CheckProtocol::Tcp => return Ok(Request::default()),
         CheckProtocol::Http { path, .. } => Request::get(path.clone())
@@ -136,16 +136,16 @@ fn late(limit: Duration) -> String {
 
 async fn ask(
     stream: TcpStream,
-    secure: Option<(TlsConnector, ServerName<'static>)>,
+    tls: Option<(TlsConnector, ServerName<'static>)>,
     request: Request<Bytes>,
-    how: &CheckProtocol,
+    protocol: &CheckProtocol,
 ) -> io::Result<()> {
     _ = stream.set_nodelay(true); // a request follows the handshake at once
-    let mut stream: Box<dyn HttpStream> = match secure {
+    let mut stream: Box<dyn HttpStream> = match tls {
         Some((connector, name)) => Box::new(Box::pin(connector.connect(name, stream)).await?),
         None => Box::new(stream),
     };
-    match how {
+    match protocol {
         CheckProtocol::Tcp => {
             _ = stream.shutdown().await; // the connection alone has passed the check
             Ok(())
@@ -170,23 +170,23 @@ async fn ask(
 async fn judge(
     mut reply: HttpReply,
     expected: &[RangeInclusive<u16>],
-    wanted: Option<&str>,
+    needle: Option<&str>,
 ) -> io::Result<()> {
     let status = reply.response.status().as_u16();
     if !expected.iter().any(|range| range.contains(&status)) {
         return Err(invalid(&format!("HTTP status {status}")));
     }
-    let Some(wanted) = wanted.map(str::as_bytes) else {
+    let Some(needle) = needle.map(str::as_bytes) else {
         return Ok(());
     };
     let mut body = Vec::new();
     while let Some(frame) = reply.frame().await? {
-        let searched = body.len().saturating_sub(wanted.len());
+        let searched = body.len().saturating_sub(needle.len());
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
         body.truncate(BODY_LEN_MAX);
         if body[searched..]
-            .windows(wanted.len())
-            .any(|part| part == wanted)
+            .windows(needle.len())
+            .any(|part| part == needle)
         {
             return Ok(());
         }
@@ -244,14 +244,14 @@ mod tests {
     }
 
     async fn found(answer: &[u8]) -> Result<(), String> {
-        let (found, request) = exchange("http = '/health'", answer).await;
+        let (result, request) = exchange("http = '/health'", answer).await;
         let headers =
             "Host: shop.example\r\nUser-Agent: phalanx-check\r\nAccept: */*\r\nConnection: close";
         assert_eq!(
             request,
             format!("GET /health HTTP/1.1\r\n{headers}\r\n\r\n")
         );
-        found
+        result
     }
 
     #[tokio::test]
@@ -278,8 +278,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_expected_text_is_sought_in_the_beginning_of_the_body() {
-        let after = |length| format!("200 OK\n\n{}well", "a".repeat(length));
-        for (answer, fault) in [
+        let text_after = |length| format!("200 OK\n\n{}well", "a".repeat(length));
+        for (answer, expected_error) in [
             (
                 "200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nwe\r\n2\r\nll\r\n",
                 None,
@@ -290,18 +290,18 @@ mod tests {
                 Some("the body lacks the expected text"),
             ),
             ("500 Error\r\n\r\nwell", Some("HTTP status 500")),
-            (&after(BODY_LEN_MAX - 4), None),
+            (&text_after(BODY_LEN_MAX - 4), None),
             (
-                &after(BODY_LEN_MAX - 3),
+                &text_after(BODY_LEN_MAX - 3),
                 Some("the first 64 KiB of the body lack the expected text"),
             ),
         ] {
-            let (found, _) = exchange(
+            let (result, _) = exchange(
                 "http = '/'\nbody = 'well'",
                 format!("HTTP/1.1 {answer}").as_bytes(),
             )
             .await;
-            assert_eq!(found.err().as_deref(), fault, "{answer:.80}");
+            assert_eq!(result.err().as_deref(), expected_error, "{answer:.80}");
         }
     }
 

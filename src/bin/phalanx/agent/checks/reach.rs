@@ -68,8 +68,8 @@ impl Reached {
 }
 
 /// Up to `most` of the addresses, at even distances.
-fn spread(addresses: &[SocketAddr], most: usize) -> Vec<SocketAddr> {
-    let step = addresses.len().div_ceil(most).max(1);
+fn spread(addresses: &[SocketAddr], max: usize) -> Vec<SocketAddr> {
+    let step = addresses.len().div_ceil(max).max(1);
     addresses.iter().step_by(step).copied().collect()
 }
 
@@ -77,9 +77,9 @@ impl Reach {
     /// Takes note of a backend's check, or that it has none any more.
     pub(super) fn set_backend(&self, name: &str, address: Option<&str>) {
         let addresses = &mut lock(&self.0).addresses;
-        let before = addresses.remove(name).flatten();
+        let previous = addresses.remove(name).flatten();
         if let Some(address) = address {
-            addresses.insert(name.into(), address.parse().ok().or(before));
+            addresses.insert(name.into(), address.parse().ok().or(previous));
         }
     }
 
@@ -87,11 +87,11 @@ impl Reach {
     /// node's own.
     async fn probe_for_lost_route(&self, silent: SocketAddr, settings: &CheckSettings) -> bool {
         let controls = {
-            let mut reached = lock(&self.0);
-            if reached.at.is_some_and(|at| at.elapsed() < settings.timeout) {
+            let mut state = lock(&self.0);
+            if state.at.is_some_and(|at| at.elapsed() < settings.timeout) {
                 return false;
             }
-            reached.controls(silent)
+            state.controls(silent)
         };
         let mut answers: JoinSet<_> = controls
             .iter()
@@ -115,20 +115,20 @@ impl Reach {
     ) -> Health {
         address.set_port(settings.port.unwrap_or(address.port()));
         let host = format!("{host}:{}", address.port());
-        let found = probe::check(address, &host, settings).await;
+        let result = probe::check(address, &host, settings).await;
         {
-            let mut reached = lock(&self.0);
-            if let Some(known) = reached.addresses.get_mut(name) {
-                *known = Some(address);
+            let mut state = lock(&self.0);
+            if let Some(stored) = state.addresses.get_mut(name) {
+                *stored = Some(address);
             }
             if matches!(
-                found,
+                result,
                 Ok(()) | Err(CheckFailure::Backend(_) | CheckFailure::Refused(_))
             ) {
-                reached.at = Some(clock::now());
+                state.at = Some(clock::now());
             }
         }
-        match found {
+        match result {
             Ok(()) => Health::healthy(),
             Err(CheckFailure::Silent(_)) if self.probe_for_lost_route(address, settings).await => {
                 no_result("it reaches no backend")

@@ -153,17 +153,17 @@ impl Table {
         }
     }
 
-    fn take_tls(&mut self, how: &CheckProtocol) -> Result<Option<CheckTls>, String> {
+    fn take_tls(&mut self, protocol: &CheckProtocol) -> Result<Option<CheckTls>, String> {
         let is_https = self.https.is_some();
-        let given = self.tls.take().unwrap_or(toml::Value::Boolean(is_https));
-        let Some(mut tls) = CheckTls::from_value(given)? else {
+        let raw = self.tls.take().unwrap_or(toml::Value::Boolean(is_https));
+        let Some(mut tls) = CheckTls::from_value(raw)? else {
             return if is_https {
                 Err("https contradicts tls = false; use http".into())
             } else {
                 Ok(None)
             };
         };
-        tls.alpn = match how {
+        tls.alpn = match protocol {
             CheckProtocol::Tcp => None,
             CheckProtocol::Http { .. } => Some("http/1.1"),
             CheckProtocol::Grpc { .. } => Some("h2"),
@@ -176,9 +176,9 @@ impl TryFrom<Table> for CheckSettings {
     type Error = String;
 
     fn try_from(mut table: Table) -> Result<Self, String> {
-        let how = table.take_protocol()?;
-        let tls = table.take_tls(&how)?;
-        let of = match (table.pool, table.backends) {
+        let protocol = table.take_protocol()?;
+        let tls = table.take_tls(&protocol)?;
+        let selection = match (table.pool, table.backends) {
             (None, None) => Selection::All,
             (Some(pool), None) => Selection::Pool(pool),
             (None, Some(Names::Listed(names))) => {
@@ -201,7 +201,7 @@ impl TryFrom<Table> for CheckSettings {
             Duration::from_secs(1).min(interval),
         )?;
         let warnings = warnings(
-            &of,
+            &selection,
             [("interval", table.interval), ("timeout", table.timeout)],
         );
         if timeout > interval {
@@ -216,8 +216,8 @@ impl TryFrom<Table> for CheckSettings {
             return Err("port 0 cannot be reached".into());
         }
         let settings = Self {
-            of,
-            how,
+            of: selection,
+            how: protocol,
             tls,
             headers,
             port,
@@ -248,7 +248,7 @@ impl CheckSettings {
             return Ok(());
         };
         tls.load_files(dir)
-            .map_err(|fault| format!("[[check]] {fault}"))
+            .map_err(|error| format!("[[check]] {error}"))
     }
 
     /// The given `Host` header.
@@ -271,7 +271,7 @@ impl CheckSettings {
         match &self.of {
             Selection::All => entry.address.is_some(),
             Selection::Pool(pool) => {
-                entry.address.is_some() && entry.pools().any(|own| own == pool)
+                entry.address.is_some() && entry.pools().any(|name| name == pool)
             }
             Selection::These(names) => names.contains_key(name),
         }
@@ -289,16 +289,16 @@ pub(super) fn split(address: &str) -> (&str, Option<u16>) {
 /// Brings an address into the form that [`split`] reads. One that resolves to nothing gives no
 /// result, so it blames no backend.
 fn address_of(text: &str, port: Option<u16>) -> Result<String, String> {
-    let (host, own_port) = split(text);
-    if text.contains('/') || own_port.or(port).is_none() {
+    let (host, explicit_port) = split(text);
+    if text.contains('/') || explicit_port.or(port).is_none() {
         return Err(format!(
             "address {}: use HOST:PORT or [IPV6]:PORT",
             shown::quoted(text)
         ));
     }
     let is_ipv6 = |host: &str| host.parse::<Ipv6Addr>().is_ok();
-    Ok(match (own_port, text.rsplit_once(':')) {
-        (Some(own_port), _) if is_ipv6(host) => format!("[{host}]:{own_port}"),
+    Ok(match (explicit_port, text.rsplit_once(':')) {
+        (Some(explicit_port), _) if is_ipv6(host) => format!("[{host}]:{explicit_port}"),
         _ if is_ipv6(text) && port.is_some() => format!("[{text}]"),
         (None, Some((host, _service))) if !text.ends_with(']') => host.into(), // `port` replaces it
         _ => text.into(),
@@ -361,35 +361,35 @@ fn status_range(text: &str) -> Option<RangeInclusive<u16>> {
     is_valid.then_some(first..=last)
 }
 
-fn span(name: &str, given: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
+fn span(name: &str, raw: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
     within(
         Duration::from_millis(50)..=Duration::from_secs(3_600),
-        given,
+        raw,
         default,
     )
-    .map_err(|span| {
+    .map_err(|duration| {
         format!(
             "{name} = {}: use seconds from 0.05 to 3600, or a unit as in \"500ms\"",
-            span.as_secs_f64()
+            duration.as_secs_f64()
         )
     })
 }
 
-fn warnings(of: &Selection, spans: [(&str, Option<GivenDuration>); 2]) -> Vec<String> {
+fn warnings(selection: &Selection, durations: [(&str, Option<GivenDuration>); 2]) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (name, given) in spans {
-        if let Some(given) = given
-            && given.is_bare
-            && given.span >= SUSPICIOUS
+    for (name, raw) in durations {
+        if let Some(raw) = raw
+            && raw.is_bare
+            && raw.span >= SUSPICIOUS
         {
-            let seconds = given.span.as_secs();
+            let seconds = raw.span.as_secs();
             let minutes = (seconds + 30) / 60;
             warnings.push(format!(
                 "[[check]] has {name} = {seconds}, which is seconds: {minutes} minutes; write \"{seconds}ms\" or \"{seconds}s\""
             ));
         }
     }
-    let Selection::These(names) = of else {
+    let Selection::These(names) = selection else {
         return warnings;
     };
     for address in names.values().flatten() {
@@ -403,8 +403,8 @@ fn warnings(of: &Selection, spans: [(&str, Option<GivenDuration>); 2]) -> Vec<St
     warnings
 }
 
-fn times(name: &str, given: Option<u32>, default: u32) -> Result<u32, String> {
-    within(1..=100, given, default).map_err(|times| format!("{name} = {times}: use 1 to 100"))
+fn times(name: &str, raw: Option<u32>, default: u32) -> Result<u32, String> {
+    within(1..=100, raw, default).map_err(|count| format!("{name} = {count}: use 1 to 100"))
 }
 
 #[cfg(test)]
@@ -493,7 +493,7 @@ mod tests {
 
     #[test]
     fn the_addresses_that_earlier_versions_took_keep_their_meaning() {
-        for (text, port, meant) in [
+        for (text, port, expected) in [
             ("::1:80", None, "[::1]:80"),
             ("fd00::7:80", Some(81), "[fd00::7]:80"),
             ("::1", Some(80), "[::1]"),
@@ -501,13 +501,13 @@ mod tests {
             ("[::1]:http", Some(80), "[::1]"),
             ("db:5432", None, "db:5432"),
         ] {
-            assert_eq!(address_of(text, port).unwrap(), meant);
+            assert_eq!(address_of(text, port).unwrap(), expected);
         }
     }
 
     #[test]
     fn what_makes_no_sense_is_refused_with_what_would() {
-        for (text, says) in [
+        for (text, expected) in [
             ("pool = \"web\"", "either http"),
             ("http = \"/\"\ntcp = true", "either http"),
             ("tcp = true\nstatus = 200", "belong to checks with http"),
@@ -555,8 +555,8 @@ mod tests {
             ("tcp = true\nport = 0", "port 0"),
             ("tcp = true\nintervall = 2", "unknown field"),
         ] {
-            let refused = read(text).unwrap_err();
-            assert!(refused.contains(says), "{text}: {refused}");
+            let error = read(text).unwrap_err();
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

@@ -140,18 +140,18 @@ impl CheckTls {
             empty => empty.insert(self.load(self.read()?)?),
         };
         if loaded.looked_at.elapsed() >= LOOK {
-            let fault = self.reload(loaded).err();
-            if fault != loaded.logged
-                && let Some(fault) = &fault
+            let error = self.reload(loaded).err();
+            if error != loaded.logged
+                && let Some(error) = &error
             {
                 tracing::warn!(
-                    %fault,
+                    fault = %error,
                     advice = "correct the file; checks go on with the previous files",
                     "cannot reload the TLS files of a check"
                 );
             }
             loaded.looked_at = clock::now();
-            loaded.logged = fault;
+            loaded.logged = error;
         }
         self.check_validity(loaded.validity.as_ref())?;
         Ok(Arc::clone(&loaded.config))
@@ -206,13 +206,13 @@ impl CheckTls {
         config.alpn_protocols.extend(self.alpn.map(Vec::from));
         // A resumed session would hide a certificate that has expired.
         config.resumption = Resumption::disabled();
-        let at = clock::now();
+        let now = clock::now();
         Ok(Loaded {
             config: config.into(),
             validity,
             contents,
-            at,
-            looked_at: at,
+            at: now,
+            looked_at: now,
             logged: None,
         })
     }
@@ -227,7 +227,7 @@ impl CheckTls {
         let chain = certificates(cert).ok_or_else(no_certificate)?;
         // rustls would compare the keys too, but refuses the certificates of version 1 that
         // `openssl x509 -req` makes.
-        let (_, own) = parse_x509_certificate(&chain[0]).map_err(|_| no_certificate())?;
+        let (_, leaf) = parse_x509_certificate(&chain[0]).map_err(|_| no_certificate())?;
         let key = PrivateKeyDer::from_pem_slice(key)
             .ok()
             .and_then(|key| provider.key_provider.load_private_key(key).ok());
@@ -240,7 +240,7 @@ impl CheckTls {
         })?;
         if key
             .public_key()
-            .is_some_and(|public| *public != *own.public_key().raw)
+            .is_some_and(|public| *public != *leaf.public_key().raw)
         {
             return Err(fault(
                 "key",
@@ -248,7 +248,7 @@ impl CheckTls {
                 "it is not the key of the first certificate in tls.cert",
             ));
         }
-        let validity = own.validity().clone();
+        let validity = leaf.validity().clone();
         Ok((CertifiedKey::new(chain, key), validity))
     }
 
@@ -312,23 +312,23 @@ fn read(key: &str, path: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, String> {
 
 /// The certificates of a file; `None` if it has none, or a damaged one.
 fn certificates(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
-    let mut all = Vec::new();
+    let mut certificates = Vec::new();
     for der in CertificateDer::pem_slice_iter(pem) {
         let der = der.ok()?;
         parse_x509_certificate(&der).ok()?;
-        all.push(der);
+        certificates.push(der);
     }
     // The parser passes over a block that is indented, or that begins on the last line of another.
-    let begun = pem
+    let block_count = pem
         .split(|byte| *byte == b'-')
         .filter(|label| *label == b"BEGIN CERTIFICATE")
         .count();
-    (begun > 0 && all.len() == begun).then_some(all)
+    (block_count > 0 && certificates.len() == block_count).then_some(certificates)
 }
 
-fn fault(key: &str, path: Option<&Path>, what: &str) -> String {
+fn fault(key: &str, path: Option<&Path>, reason: &str) -> String {
     format!(
-        "tls.{key} {}: {what}",
+        "tls.{key} {}: {reason}",
         path.map(shown::path).unwrap_or_default()
     )
 }

@@ -35,10 +35,10 @@ impl BackendVerifier {
     ) -> Option<Self> {
         let mut store = RootCertStore::empty();
         store.add_parsable_certificates(roots.iter().cloned());
-        let usual =
+        let verifier =
             WebPkiServerVerifier::builder_with_provider(store.into(), Arc::clone(provider)).build();
         Some(Self {
-            usual: Some(usual.ok()?),
+            usual: Some(verifier.ok()?),
             roots,
             ..Self::accepting_all(provider)
         })
@@ -58,46 +58,46 @@ impl BackendVerifier {
 impl ServerCertVerifier for BackendVerifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some(usual) = &self.usual else {
+        let Some(verifier) = &self.usual else {
             return Ok(ServerCertVerified::assertion());
         };
-        if self.roots.contains(shown)
-            && parse_x509_certificate(shown).is_ok_and(|(_, it)| covers(it.validity(), now))
+        if self.roots.contains(presented)
+            && parse_x509_certificate(presented).is_ok_and(|(_, it)| covers(it.validity(), now))
         {
-            verify_server_name(&shown.try_into()?, name)?;
+            verify_server_name(&presented.try_into()?, name)?;
             return Ok(ServerCertVerified::assertion());
         }
-        usual.verify_server_cert(shown, intermediates, name, ocsp, now)
+        verifier.verify_server_cert(presented, intermediates, name, ocsp, now)
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(usual) = &self.usual else {
+        let Some(verifier) = &self.usual else {
             return Ok(HandshakeSignatureValid::assertion());
         };
-        usual.verify_tls12_signature(message, shown, signature)
+        verifier.verify_tls12_signature(message, presented, signature)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(usual) = &self.usual else {
+        let Some(verifier) = &self.usual else {
             return Ok(HandshakeSignatureValid::assertion());
         };
-        usual.verify_tls13_signature(message, shown, signature)
+        verifier.verify_tls13_signature(message, presented, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -113,12 +113,12 @@ pub(super) fn covers(validity: &Validity, now: UnixTime) -> bool {
 /// Describes a failure without the current time, which rustls would put in.
 pub(super) fn describe(error: &Error) -> String {
     const UNTRUSTED: &str = "its certificate is not trusted; see tls.ca";
-    let fault = match error {
-        Error::InvalidCertificate(fault) => fault,
+    let certificate_error = match error {
+        Error::InvalidCertificate(certificate_error) => certificate_error,
         Error::InvalidMessage(_) => return "the response is not TLS".into(),
         other => return format!("TLS: {other}"),
     };
-    let text = match fault {
+    let text = match certificate_error {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "its certificate has expired".into()
         }

@@ -69,15 +69,15 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
                 }
                 Reading::Status(head) => {
                     let mut buffer = [0; 4_096];
-                    let mut more = ReadBuf::new(&mut buffer);
-                    ready!(read_leniently(stream, context, &mut more))?;
-                    head.extend(more.filled());
+                    let mut chunk = ReadBuf::new(&mut buffer);
+                    ready!(read_leniently(stream, context, &mut chunk))?;
+                    head.extend(chunk.filled());
                     match status(head) {
                         Ok(Some(code)) => {
                             *reading =
                                 Reading::Substitute(format!("HTTP/1.1 {code} \r\n\r\n").into());
                         }
-                        Ok(None) if more.filled().is_empty() => return Poll::Ready(Ok(())),
+                        Ok(None) if chunk.filled().is_empty() => return Poll::Ready(Ok(())),
                         Ok(None) if head.len() < HEAD_LEN_MAX => {}
                         _ => return Poll::Ready(Err(not_http())),
                     }
@@ -128,8 +128,8 @@ pub(super) fn not_http() -> io::Error {
 fn status(head: &[u8]) -> Result<Option<u16>, ()> {
     let mut rest = head;
     loop {
-        let begins = rest.len().min(7);
-        if rest[..begins] != b"HTTP/1."[..begins] {
+        let prefix_len = rest.len().min(7);
+        if rest[..prefix_len] != b"HTTP/1."[..prefix_len] {
             return Err(());
         }
         let Some(end) = rest.iter().position(|byte| *byte == b'\n') else {
@@ -143,7 +143,7 @@ fn status(head: &[u8]) -> Result<Option<u16>, ()> {
             100..=199 => {}
             code => return Ok(Some(code)),
         }
-        let Some(end) = rest.windows(4).position(|four| four == b"\r\n\r\n") else {
+        let Some(end) = rest.windows(4).position(|window| window == b"\r\n\r\n") else {
             return Ok(None);
         };
         rest = &rest[end + 4..];
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn the_status_is_that_of_the_last_answer_however_it_comes() {
         let early = "HTTP/1.1 103 Early Hints\r\nlink: </a>\r\n\r\nHTTP/1.1 204 No Content\r\n";
-        for (head, found) in [
+        for (head, expected) in [
             ("", Ok(None)),
             ("HTT", Ok(None)),
             ("HTTP/1.1 20", Ok(None)),
@@ -169,7 +169,7 @@ mod tests {
             ("HTTP/1.1 OK\r\n", Err(())),
             ("HTTP/1.1\n", Err(())),
         ] {
-            assert_eq!(status(head.as_bytes()), found, "{head:?}");
+            assert_eq!(status(head.as_bytes()), expected, "{head:?}");
         }
     }
 }

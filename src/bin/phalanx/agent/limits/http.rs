@@ -138,26 +138,26 @@ fn client(headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<IpAddr, &'static
 
 /// The answer has no body: nginx does not read one, and would close the connection instead of
 /// reusing it.
-fn answer(ruling: Option<Ruling>, denial: StatusCode) -> Response<String> {
+fn answer(strictest: Option<Ruling>, denial_status: StatusCode) -> Response<String> {
     let mut response = Response::default();
-    let Some(ruling) = ruling else {
+    let Some(strictest) = strictest else {
         return response;
     };
     let headers = response.headers_mut();
-    headers.insert("x-ratelimit-limit", ruling.rate.count().into());
-    headers.insert("x-ratelimit-remaining", ruling.remaining().into());
-    headers.insert("x-ratelimit-reset", ruling.reset().into());
-    if let Some(seconds) = ruling.retry_after() {
+    headers.insert("x-ratelimit-limit", strictest.rate.count().into());
+    headers.insert("x-ratelimit-remaining", strictest.remaining().into());
+    headers.insert("x-ratelimit-reset", strictest.reset().into());
+    if let Some(seconds) = strictest.retry_after() {
         headers.insert(RETRY_AFTER, seconds.into());
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        *response.status_mut() = denial;
+        *response.status_mut() = denial_status;
     }
     response
 }
 
-fn bad_request(fault: String) -> Response<String> {
-    tracing::debug!(fault, "a rate limit check is invalid");
-    let mut response = Response::new(fault + "\n");
+fn bad_request(reason: String) -> Response<String> {
+    tracing::debug!(fault = reason, "a rate limit check is invalid");
+    let mut response = Response::new(reason + "\n");
     *response.status_mut() = StatusCode::BAD_REQUEST;
     let headers = response.headers_mut();
     headers.insert(
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn an_invalid_check_is_refused_with_a_remedy() {
-        for (path, fault) in [
+        for (path, expected) in [
             ("/", USAGE),
             ("/check/", USAGE),
             ("/check/cost=1", USAGE),
@@ -242,7 +242,7 @@ mod tests {
             ("/check/edge", "let the balancer set it"),
         ] {
             let error = parsed(path, &[("x-user", "ann"), ("x-user", "bob")]).unwrap_err();
-            assert!(error.contains(fault), "{path}: {error}");
+            assert!(error.contains(expected), "{path}: {error}");
         }
     }
 }

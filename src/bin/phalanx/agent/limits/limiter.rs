@@ -81,25 +81,25 @@ impl Limiter {
         keys: &[KeyCheck],
         timeout: Option<Duration>,
     ) -> Vec<Option<Ruling>> {
-        let arrived = clock::now();
+        let arrived_at = clock::now();
         let wait = wait(self.wait, self.limits.usual_wait(), timeout);
-        self.warn_if_short(wait, arrived);
-        let draws = self.draws(keys, |key, unlimited| self.count_uncharged(key, unlimited));
+        self.warn_if_short(wait, arrived_at);
+        let buckets = self.draws(keys, |key, unlimited| self.count_uncharged(key, unlimited));
         let (dry_runs, enforced): (Vec<_>, Vec<_>) =
-            draws.into_iter().partition(|draw| draw.is_dry_run);
+            buckets.into_iter().partition(|bucket| bucket.is_dry_run);
         let decisions = self.take(&enforced, wait).await;
         if decisions.iter().all(Decision::is_allowed) {
-            self.take(&dry_runs, wait.saturating_sub(clock::now() - arrived))
+            self.take(&dry_runs, wait.saturating_sub(clock::now() - arrived_at))
                 .await;
         } else {
             self.charge_debts(&dry_runs);
         }
         let mut rulings: Vec<Option<Ruling>> = keys.iter().map(|_| None).collect();
-        for (draw, decision) in enforced.iter().zip(decisions) {
-            for key in &draw.keys {
+        for (bucket, decision) in enforced.iter().zip(decisions) {
+            for key in &bucket.keys {
                 let ruling = Ruling {
-                    rule: Arc::clone(&draw.rule),
-                    rate: draw.charge.rate,
+                    rule: Arc::clone(&bucket.rule),
+                    rate: bucket.charge.rate,
                     decision,
                 };
                 if rulings[*key]
@@ -128,9 +128,9 @@ impl Limiter {
         if !is_short(wait, round_trip) {
             return;
         }
-        let mut warned = lock(&self.warned);
-        if warned.is_none_or(|at| now >= at + WARN_AGAIN) {
-            *warned = Some(now);
+        let mut warned_at = lock(&self.warned);
+        if warned_at.is_none_or(|at| now >= at + WARN_AGAIN) {
+            *warned_at = Some(now);
             tracing::warn!(
                 ?round_trip,
                 ?wait,
@@ -141,12 +141,12 @@ impl Limiter {
     }
 
     /// Charges the costs of a denied request that may have been reported after its response.
-    fn charge_debts(&self, draws: &[BucketDraw]) {
-        for draw in draws
+    fn charge_debts(&self, buckets: &[BucketDraw]) {
+        for bucket in buckets
             .iter()
-            .filter(|draw| draw.allows_debt && draw.charge.cost > 1)
+            .filter(|bucket| bucket.allows_debt && bucket.charge.cost > 1)
         {
-            self.limits.spend(&draw.charge);
+            self.limits.spend(&bucket.charge);
         }
     }
 
@@ -160,20 +160,24 @@ impl Limiter {
 
     /// The buckets of a request. One that several keys lead to is charged once, with the highest of
     /// their costs. `uncharged` gets each unlimited rule, and `None` for each key without a rule.
-    fn draws(&self, keys: &[KeyCheck], uncharged: impl Fn(&str, Option<&str>)) -> Vec<BucketDraw> {
-        let mut draws = BTreeMap::new();
-        for (at, KeyCheck { key, cost, rate }) in keys.iter().enumerate() {
+    fn draws(
+        &self,
+        keys: &[KeyCheck],
+        on_uncharged: impl Fn(&str, Option<&str>),
+    ) -> Vec<BucketDraw> {
+        let mut buckets = BTreeMap::new();
+        for (index, KeyCheck { key, cost, rate }) in keys.iter().enumerate() {
             let mut rules = self.rules.applying(key);
             if let Some(rate) = rate {
                 rules.retain(|(_, rule)| rule.shared);
                 rules.push((OVERRIDE.into(), LimitRule::new("*", *rate).into()));
             }
             if rules.is_empty() {
-                uncharged(key, None);
+                on_uncharged(key, None);
             }
             for (name, rule) in rules {
                 if rule.is_unlimited() {
-                    uncharged(key, Some(&name));
+                    on_uncharged(key, Some(&name));
                     continue;
                 }
                 // Two routes may give one key different overrides, which are not one limit that
@@ -182,7 +186,7 @@ impl Limiter {
                     OVERRIDE => Charge::new(rule.bucket(&name, key), rule.rate),
                     _ => rule.charge(&name, key),
                 };
-                let draw = draws
+                let bucket = buckets
                     .entry((charge.key.clone(), charge.rate))
                     .or_insert_with(|| BucketDraw {
                         rule: name,
@@ -191,27 +195,27 @@ impl Limiter {
                         charge: charge.cost(0),
                         keys: Vec::new(),
                     });
-                draw.charge.cost = draw.charge.cost.max(*cost);
-                draw.keys.push(at);
+                bucket.charge.cost = bucket.charge.cost.max(*cost);
+                bucket.keys.push(index);
             }
         }
-        draws.into_values().collect()
+        buckets.into_values().collect()
     }
 
     /// Charges all buckets or none, and counts the outcome.
-    async fn take(&self, draws: &[BucketDraw], wait: Duration) -> Vec<Decision> {
-        if draws.is_empty() {
+    async fn take(&self, buckets: &[BucketDraw], wait: Duration) -> Vec<Decision> {
+        if buckets.is_empty() {
             return Vec::new();
         }
         // A cost of 0 is denied if the bucket is empty, so it takes one token and puts it back.
-        let charges: Vec<_> = draws
+        let charges: Vec<_> = buckets
             .iter()
-            .map(|draw| draw.charge.clone().cost(draw.charge.cost.max(1)))
+            .map(|bucket| bucket.charge.clone().cost(bucket.charge.cost.max(1)))
             .collect();
         let mut decisions = self.limits.check_all(&charges, wait).await;
         let is_allowed = decisions.iter().all(Decision::is_allowed);
         if !is_allowed {
-            self.charge_debts(draws);
+            self.charge_debts(buckets);
         }
         for (
             BucketDraw {
@@ -221,7 +225,7 @@ impl Limiter {
                 ..
             },
             decision,
-        ) in draws.iter().zip(&mut decisions)
+        ) in buckets.iter().zip(&mut decisions)
         {
             match decision {
                 Decision::Denied { .. } if *is_dry_run => {
@@ -285,9 +289,10 @@ impl Ruling {
     }
 }
 
-fn whole_seconds(span: Duration) -> u64 {
-    span.as_secs()
-        .saturating_add(u64::from(span.subsec_nanos() > 0))
+fn whole_seconds(duration: Duration) -> u64 {
+    duration
+        .as_secs()
+        .saturating_add(u64::from(duration.subsec_nanos() > 0))
 }
 
 #[cfg(test)]
@@ -336,12 +341,12 @@ mod tests {
             let decision = Decision::Denied {
                 retry_after: Duration::from_millis(millis),
             };
-            let ruling = Ruling {
+            let rule_decision = Ruling {
                 rule: "a".into(),
                 rate: Rate::per_second(1),
                 decision,
             };
-            assert_eq!(ruling.retry_after(), Some(seconds));
+            assert_eq!(rule_decision.retry_after(), Some(seconds));
         }
     }
 }

@@ -65,14 +65,14 @@ impl Dialect {
 
     async fn serve(self, stream: TcpStream, limiter: Arc<Limiter>, proxies: Arc<[IpNetwork]>) {
         let _ = stream.set_nodelay(true); // best effort
-        let served = match self {
+        let result = match self {
             Self::Http => http::serve(stream, &limiter, &proxies).await,
             #[cfg(feature = "envoy-limits")]
             Self::Envoy => envoy::serve(stream, limiter).await,
             #[cfg(not(feature = "envoy-limits"))]
             Self::Envoy => Ok(()), // the settings refuse this port
         };
-        if let Err(error) = served {
+        if let Err(error) = result {
             tracing::debug!(%error, port = self.setting(), "a balancer's connection failed");
         }
     }
@@ -107,9 +107,9 @@ impl LimitPorts {
         settings: LimitSettings,
     ) -> Result<Option<Self>, String> {
         let mut sockets = Vec::new();
-        for (dialect, address) in ports {
-            let socket = dialect.bind(address)?;
-            sockets.push((dialect, address, socket));
+        for (protocol, address) in ports {
+            let socket = protocol.bind(address)?;
+            sockets.push((protocol, address, socket));
         }
         if sockets.is_empty() {
             return Ok(None);
@@ -142,13 +142,13 @@ impl LimitPorts {
         let meter = LimitMeter::new(&cluster.node_id());
         let limiter = Arc::new(Limiter::new(limits, rules, meter, settings.wait));
         let proxies: Arc<[IpNetwork]> = settings.trusted_proxies.into();
-        for (dialect, address, socket) in sockets {
+        for (protocol, address, socket) in sockets {
             let listener = socket
                 .listen(BACKLOG)
-                .map_err(|error| dialect.cannot_listen(address, &error))?;
+                .map_err(|error| protocol.cannot_listen(address, &error))?;
             tracing::info!(
                 "{} at {}",
-                dialect.setting(),
+                protocol.setting(),
                 listener.local_addr().unwrap_or(address)
             );
             let cluster = cluster.clone();
@@ -156,7 +156,7 @@ impl LimitPorts {
             let proxies = Arc::clone(&proxies);
             tasks.spawn(boxed(async move {
                 let _ = cluster.wait_synced(RULES_WITHIN).await; // a node that is alone answers too
-                accept(&listener, dialect, &limiter, &proxies).await;
+                accept(&listener, protocol, &limiter, &proxies).await;
             }));
         }
         Ok(tasks)
@@ -165,7 +165,7 @@ impl LimitPorts {
 
 async fn accept(
     listener: &TcpListener,
-    dialect: Dialect,
+    protocol: Dialect,
     limiter: &Arc<Limiter>,
     proxies: &Arc<[IpNetwork]>,
 ) {
@@ -175,7 +175,7 @@ async fn accept(
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(boxed(dialect.serve(stream, Arc::clone(limiter), Arc::clone(proxies))));
+                    connections.spawn(boxed(protocol.serve(stream, Arc::clone(limiter), Arc::clone(proxies))));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "a balancer's connection could not be accepted");

@@ -43,19 +43,19 @@ struct Fetched {
 }
 
 pub(super) async fn run(service: Service, settings: SourceSettings) {
-    let (answers, answered) = watch::channel(None);
-    let again = Notify::new();
-    let asking = async {
+    let (result_sender, results) = watch::channel(None);
+    let refetch = Notify::new();
+    let fetching = async {
         let mut tcp_history = TcpHistory::NEW;
         loop {
             let fetched = fetch(&settings, &mut tcp_history).await;
-            answers.send_replace(Some(Arc::new(fetched)));
-            let _ = timeout(settings.interval, again.notified()).await; // either is a reason to ask
+            result_sender.send_replace(Some(Arc::new(fetched)));
+            let _ = timeout(settings.interval, refetch.notified()).await; // either is a reason to ask
         }
     };
     tokio::select! {
-        () = asking => {}
-        () = follow(&service, &settings, answered, &again) => {}
+        () = fetching => {}
+        () = follow(&service, &settings, results, &refetch) => {}
         () = service.stopped() => {}
     }
 }
@@ -104,55 +104,58 @@ fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredB
     // In DNS, a weight of 0 means "seldom", or "alike" if all have it. In the list it would switch
     // the backend off.
     let has_weights = answer.found.values().any(|weight| *weight > 0);
-    let mut found = Vec::new();
-    for (at, weight) in &answer.found {
-        let address = SocketAddr::new(at.ip(), settings.port.unwrap_or(at.port()));
+    let mut backends = Vec::new();
+    for (record_address, weight) in &answer.found {
+        let address = SocketAddr::new(
+            record_address.ip(),
+            settings.port.unwrap_or(record_address.port()),
+        );
         let mut backend = settings.backend_at(address.to_string());
         if has_weights && backend.weight.is_none() {
             backend.weight = Some(u32::from(*weight).max(1));
         }
-        found.push(backend);
+        backends.push(backend);
     }
     // `port` can make two records one backend.
-    found.dedup_by(|later, first| later.name == first.name);
-    Ok(found)
+    backends.dedup_by(|later, first| later.name == first.name);
+    Ok(backends)
 }
 
 impl Fetched {
     /// The backends that were found. Fails if a listed address is missing, and a failed query may
     /// be the cause.
     fn whole(&self, follower: &SourceFollower) -> Result<&[DeclaredBackend], String> {
-        let found = self.found.as_ref()?;
+        let backends = self.found.as_ref()?;
         if self.v4_fault.is_none() && !self.may_be_shortened {
-            return Ok(found);
+            return Ok(backends);
         }
 
-        let answered: BTreeSet<SocketAddr> = found
+        let answered: BTreeSet<SocketAddr> = backends
             .iter()
             .filter_map(|backend| backend.address.as_ref()?.parse().ok())
             .collect();
         let mut missing = follower.listed_addresses();
         missing.retain(|address| !answered.contains(address));
 
-        if let Some(fault) = &self.v4_fault
+        if let Some(error) = &self.v4_fault
             && missing.iter().any(SocketAddr::is_ipv4)
         {
-            return Err(format!("only one of A and AAAA was answered: {fault}"));
+            return Err(format!("only one of A and AAAA was answered: {error}"));
         }
         if self.may_be_shortened && !missing.is_empty() {
             return Err(
                 "the query over TCP has failed, and the answer over UDP may be shortened".into(),
             );
         }
-        Ok(found)
+        Ok(backends)
     }
 }
 
 async fn follow(
     service: &Service,
     settings: &SourceSettings,
-    mut answered: watch::Receiver<Option<Arc<Fetched>>>,
-    again: &Notify,
+    mut results: watch::Receiver<Option<Arc<Fetched>>>,
+    refetch: &Notify,
 ) {
     let mut candidate = SourceCandidate::new(&service.control, &settings.name);
     let mut follower =
@@ -166,34 +169,34 @@ async fn follow(
         of_returns: None,
         claim: None,
     };
-    let _ = answered.changed().await; // the sender lives as long as this future
+    let _ = results.changed().await; // the sender lives as long as this future
     loop {
-        let Some(fetched) = answered.borrow_and_update().clone() else {
+        let Some(fetched) = results.borrow_and_update().clone() else {
             return;
         };
-        let found = fetched.whole(&follower);
-        let mut is_due = true;
+        let backends = fetched.whole(&follower);
+        let mut needs_step = true;
         loop {
-            let size = found
+            let size = backends
                 .as_ref()
-                .map(|found| found.len())
+                .map(|backends| backends.len())
                 .map_err(String::as_str);
-            let trouble = follower.trouble();
-            let claim = candidate.update(size, &trouble);
-            if claim.is_some_and(|at| fetched.began < at) && claim != log.claim {
-                again.notify_one();
+            let difference = follower.trouble();
+            let claim = candidate.update(size, &difference);
+            if claim.is_some_and(|claimed_at| fetched.began < claimed_at) && claim != log.claim {
+                refetch.notify_one();
             }
-            log.note(claim, size.err(), &trouble);
-            match (claim, &found) {
+            log.note(claim, size.err(), &difference);
+            match (claim, &backends) {
                 // An answer from before the claim may be older than the previous writer's.
-                (Some(at), Ok(found)) if is_due && fetched.began >= at => {
-                    is_due = follower.step(found).await;
+                (Some(claimed_at), Ok(backends)) if needs_step && fetched.began >= claimed_at => {
+                    needs_step = follower.step(backends).await;
                     log.warn_of_returns(follower.returning());
                 }
                 (None, _) => follower.stand_by(),
                 _ => {}
             }
-            if timeout(TICK, answered.changed()).await.is_ok() {
+            if timeout(TICK, results.changed()).await.is_ok() {
                 break;
             }
         }
@@ -226,24 +229,24 @@ impl SourceLog<'_> {
         }
     }
 
-    fn note(&mut self, claim: Option<Instant>, fault: Option<&str>, trouble: &str) {
+    fn note(&mut self, claim: Option<Instant>, error: Option<&str>, difference: &str) {
         let source = self.source;
-        if fault.is_none() && self.of_fault.is_some() {
+        if error.is_none() && self.of_fault.is_some() {
             tracing::info!(source, "the source answers again");
         }
-        if renew_warning(&mut self.of_fault, fault.is_some()) {
+        if renew_warning(&mut self.of_fault, error.is_some()) {
             tracing::warn!(
                 source,
-                fault,
+                fault = error,
                 advice = "repair the name server or the command; `phalanx sources` shows whether another agent has taken \
                           over",
                 "a source fails; this agent leaves its backends as they are"
             );
         }
-        if renew_warning(&mut self.of_trouble, !trouble.is_empty()) {
+        if renew_warning(&mut self.of_trouble, !difference.is_empty()) {
             tracing::warn!(
                 source,
-                reason = trouble,
+                reason = difference,
                 advice = "the floor keeps a backend that has gone, another writer has its name, or the list is full; see \
                           docs/backends.md",
                 "the list differs from a source"
@@ -263,7 +266,7 @@ impl SourceLog<'_> {
             (
                 "phalanx_source_failing",
                 "1 while a source fails at this agent",
-                fault.is_some(),
+                error.is_some(),
             ),
             (
                 "phalanx_source_writing",
@@ -279,12 +282,12 @@ impl SourceLog<'_> {
 }
 
 /// Notes whether a condition holds. Returns whether to warn of it now.
-fn renew_warning(warned_at: &mut Option<Instant>, holds: bool) -> bool {
-    if !holds {
+fn renew_warning(warned_at: &mut Option<Instant>, is_active: bool) -> bool {
+    if !is_active {
         *warned_at = None;
         return false;
     }
-    let is_due = warned_at.is_none_or(|at| at.elapsed() >= WARN_AGAIN);
+    let is_due = warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARN_AGAIN);
     if is_due {
         *warned_at = Some(clock::now());
     }

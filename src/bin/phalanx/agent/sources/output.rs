@@ -21,8 +21,8 @@ pub(super) fn read(
     output: &[u8],
     settings: &SourceSettings,
 ) -> Result<Vec<DeclaredBackend>, String> {
-    let text = decoded(output).map_err(|fault| format!("the command's output, {fault}"))?;
-    let mut found = BTreeMap::<String, DeclaredBackend>::new();
+    let text = decoded(output).map_err(|reason| format!("the command's output, {reason}"))?;
+    let mut backends = BTreeMap::<String, DeclaredBackend>::new();
     for (number, line) in (1_usize..).zip(text.lines()) {
         let words: Vec<_> = line
             .split_whitespace()
@@ -31,7 +31,7 @@ pub(super) fn read(
         if words.is_empty() {
             continue;
         }
-        let at_line = |fault| format!("the command's output, line {number}: {fault}");
+        let at_line = |reason| format!("the command's output, line {number}: {reason}");
         if let [name, address, ..] = words[..]
             && let (Ok(name), Ok(address)) = (name.parse::<IpAddr>(), address.parse::<IpAddr>())
             && name != address
@@ -40,27 +40,29 @@ pub(super) fn read(
                 "it has several addresses; print each on a line of its own".into(),
             ));
         }
-        let new = backend(&words, settings).map_err(at_line)?;
+        let parsed = backend(&words, settings).map_err(at_line)?;
         // Kubernetes lists an endpoint twice while it moves between slices.
-        let first = found.entry(new.name.clone()).or_insert_with(|| new.clone());
-        if first.address != new.address {
+        let first = backends
+            .entry(parsed.name.clone())
+            .or_insert_with(|| parsed.clone());
+        if first.address != parsed.address {
             return Err(at_line(format!(
                 "{} has another address above",
-                shown::bare(&new.name)
+                shown::bare(&parsed.name)
             )));
         }
-        if found.len() > BACKENDS_MAX {
+        if backends.len() > BACKENDS_MAX {
             return Err(format!(
                 "the command prints more than {BACKENDS_MAX} backends, which is the limit"
             ));
         }
     }
-    if found.is_empty() && !settings.allow_empty {
+    if backends.is_empty() && !settings.allow_empty {
         return Err(
             "the command prints no backend; set allow-empty = true if that can be right".into(),
         );
     }
-    Ok(found.into_values().collect())
+    Ok(backends.into_values().collect())
 }
 
 fn backend(words: &[&str], settings: &SourceSettings) -> Result<DeclaredBackend, String> {
@@ -85,17 +87,17 @@ fn backend(words: &[&str], settings: &SourceSettings) -> Result<DeclaredBackend,
     }
     let mut labels = Vec::new();
     for pair in pairs {
-        let wrong = |remedy| format!("{}: {remedy}", shown::quoted(pair));
-        match pair.split_once('=').ok_or_else(|| wrong(FORM))? {
+        let invalid = |remedy| format!("{}: {remedy}", shown::quoted(pair));
+        match pair.split_once('=').ok_or_else(|| invalid(FORM))? {
             (_, "") => {} // a template has found no value
             ("weight", weight) => {
-                backend.weight = Some(weight.parse().map_err(|_| wrong("use a whole number"))?);
+                backend.weight = Some(weight.parse().map_err(|_| invalid("use a whole number"))?);
             }
             ("zone", zone) => backend.zone = Some(zone.into()),
             (label, text) => labels.push((label.into(), text.into())),
         }
     }
     backend.labels.extend(labels);
-    backend.check().map_err(|(_, fault)| fault)?;
+    backend.check().map_err(|(_, reason)| reason)?;
     Ok(backend)
 }

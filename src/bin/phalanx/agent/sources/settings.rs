@@ -86,14 +86,14 @@ impl TryFrom<SourceTable> for SourceSettings {
             .ok_or("a source needs a pool, such as pool = \"web\"")?;
         let name = table.name.as_ref().unwrap_or(pool).clone();
         let kind = table.kind()?;
-        check_name(&name).map_err(|fault| format!("{fault}, in the source's key name"))?;
+        check_name(&name).map_err(|reason| format!("{reason}, in the source's key name"))?;
         let mut common = DeclaredBackend::default();
         common.name.clone_from(&name);
         common.pools = table.pool;
         common.labels = table.labels;
         common.weight = table.weight;
         common.zone = table.zone;
-        common.check().map_err(|(_, fault)| fault)?;
+        common.check().map_err(|(_, reason)| reason)?;
         Ok(Self {
             name,
             kind,
@@ -126,8 +126,8 @@ impl SourceTable {
         }
     }
 
-    fn dns(&self, written: &str) -> Result<SourceKind, String> {
-        let name = written.strip_suffix('.').unwrap_or(written);
+    fn dns(&self, raw_name: &str) -> Result<SourceKind, String> {
+        let name = raw_name.strip_suffix('.').unwrap_or(raw_name);
         let is_label = |label: &str| label.len() <= 63 && check_name(label).is_ok();
         if name.len() > 253 || !name.split('.').all(is_label) || name.parse::<IpAddr>().is_ok() {
             return Err(format!(
@@ -165,7 +165,7 @@ impl SourceTable {
             .map(name_server)
             .collect::<Result<_, _>>()?;
         Ok(SourceKind::Dns {
-            name: written.to_ascii_lowercase(),
+            name: raw_name.to_ascii_lowercase(),
             records,
             servers,
             tcp: self.tcp,
@@ -181,19 +181,19 @@ fn name_server(text: &str) -> Result<SocketAddr, String> {
         .map_err(|_| format!("name-server = {}: use IP or IP:PORT", shown::quoted(text)))
 }
 
-fn span(key: &str, given: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
+fn span(key: &str, raw: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
     within(
         Duration::from_millis(100)..=Duration::from_secs(24 * 3_600),
-        given,
+        raw,
         default,
     )
-    .map_err(|span| format!("{key} of {span:?}: use \"100ms\" to \"24h\""))
+    .map_err(|duration| format!("{key} of {duration:?}: use \"100ms\" to \"24h\""))
 }
 
-fn hold(given: Option<GivenDuration>) -> Result<Duration, String> {
+fn hold(raw: Option<GivenDuration>) -> Result<Duration, String> {
     let range = Duration::ZERO..=Duration::from_secs(24 * 3_600);
-    within(range, given, Duration::ZERO)
-        .map_err(|span| format!("hold-obsolete of {span:?}: use at most \"24h\""))
+    within(range, raw, Duration::ZERO)
+        .map_err(|duration| format!("hold-obsolete of {duration:?}: use at most \"24h\""))
 }
 
 impl SourceSettings {

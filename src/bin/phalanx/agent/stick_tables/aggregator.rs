@@ -148,14 +148,14 @@ impl Aggregator {
     }
 
     fn flush(&mut self, now: Millis) -> Vec<(String, Option<StickRecord>)> {
-        let written = ClockReading {
+        let reading = ClockReading {
             run: self.run,
             time: now,
         };
         let mut records = Vec::new();
         if !self.tables.is_empty() && self.next_clock <= now {
             self.next_clock = now + CLOCK_RENEWAL;
-            records.push((CLOCK_KEY.into(), Some(StickRecord::Clock(written))));
+            records.push((CLOCK_KEY.into(), Some(StickRecord::Clock(reading))));
         }
         for ((balancer, name), shared) in &mut self.tables {
             shared.review_sessions(balancer, now);
@@ -163,7 +163,7 @@ impl Aggregator {
                 let table = shared.table.layout().family();
                 let types = shared.table.layout().summed_types();
                 let page = EntryPage {
-                    written,
+                    written: reading,
                     balancer: balancer.clone(),
                     table,
                     types,

@@ -36,18 +36,18 @@ impl Estimate {
 impl AgentClocks {
     /// Takes the reading of a clock record, which also names the node's current run.
     pub(super) fn renew(&mut self, node: &NodeId, reading: ClockReading, now: Millis) {
-        if let Some(known) = self
+        if let Some(estimate) = self
             .0
             .get_mut(node)
-            .filter(|known| known.run == reading.run)
+            .filter(|estimate| estimate.run == reading.run)
         {
             // Lets the minimum rise, to follow a slow clock or one that stood still with its
             // suspended host.
             let excess = now
                 .saturating_sub(reading.time)
-                .saturating_sub(known.offset);
-            known.offset = known.offset.saturating_add(excess / 8);
-            known.heard = now;
+                .saturating_sub(estimate.offset);
+            estimate.offset = estimate.offset.saturating_add(excess / 8);
+            estimate.heard = now;
             self.refine(node, reading, now);
         } else {
             let offset = now.saturating_sub(reading.time);
@@ -64,24 +64,24 @@ impl AgentClocks {
 
     /// Takes a reading of any age.
     pub(super) fn refine(&mut self, node: &NodeId, reading: ClockReading, now: Millis) {
-        if let Some(known) = self
+        if let Some(estimate) = self
             .0
             .get_mut(node)
-            .filter(|known| known.run == reading.run)
+            .filter(|estimate| estimate.run == reading.run)
         {
             let offset = now.saturating_sub(reading.time);
-            known.is_corrected |= offset.saturating_add(TOLERANCE) < known.offset;
-            known.offset = known.offset.min(offset);
+            estimate.is_corrected |= offset.saturating_add(TOLERANCE) < estimate.offset;
+            estimate.offset = estimate.offset.min(offset);
         }
     }
 
     /// The time on the clock of a node's run, or `None` if the entries of that run do not count.
     pub(super) fn time_at(&self, node: &NodeId, run: u64, now: Millis) -> Option<Millis> {
-        let known = self
+        let estimate = self
             .0
             .get(node)
-            .filter(|known| known.counts && known.run == run)?;
-        Some(now.saturating_sub(known.offset))
+            .filter(|estimate| estimate.counts && estimate.run == run)?;
+        Some(now.saturating_sub(estimate.offset))
     }
 
     /// Returns the nodes whose entries must be added up again.
@@ -91,15 +91,15 @@ impl AgentClocks {
         now: Millis,
     ) -> Vec<NodeId> {
         let mut changed = Vec::new();
-        for (node, known) in &mut self.0 {
-            let counts = known.is_heard(now) && is_member(node);
-            if known.is_corrected || known.counts != counts {
+        for (node, estimate) in &mut self.0 {
+            let is_counted = estimate.is_heard(now) && is_member(node);
+            if estimate.is_corrected || estimate.counts != is_counted {
                 changed.push(node.clone());
             }
-            known.counts = counts;
-            known.is_corrected = false;
+            estimate.counts = is_counted;
+            estimate.is_corrected = false;
         }
-        self.0.retain(|_, known| known.is_heard(now));
+        self.0.retain(|_, estimate| estimate.is_heard(now));
         changed
     }
 }

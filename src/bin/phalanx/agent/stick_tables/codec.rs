@@ -248,8 +248,8 @@ impl<'a> Reader<'a> {
         for shift in [0, 4, 11, 18, 25, 32, 39, 46, 53, 60] {
             let [byte] = self.array()?;
             number += u128::from(byte) << shift;
-            let mark = if shift == 0 { 240 } else { 128 };
-            if byte < mark {
+            let continuation = if shift == 0 { 240 } else { 128 };
+            if byte < continuation {
                 return T::try_from(number).map_err(|_| PeerFault::Invalid);
             }
         }
@@ -322,8 +322,8 @@ impl PeerWriter {
 
     pub(super) fn update(&mut self, table: &TableLayout, update: &EntryUpdate) {
         let mut body = Self::default();
-        for word in [update.id, update.lifetime].into_iter().flatten() {
-            body.0.extend(word.to_be_bytes());
+        for field in [update.id, update.lifetime].into_iter().flatten() {
+            body.0.extend(field.to_be_bytes());
         }
         if table.key_type == STRING {
             body.string(&update.key);
@@ -353,12 +353,12 @@ impl PeerWriter {
     }
 
     fn number(&mut self, mut number: u64) {
-        let mut mark = 240;
+        let mut continuation = 240;
         let mut bits = 4;
-        while number >= u64::from(mark) {
-            self.0.push(number.to_le_bytes()[0] | mark);
-            number = (number - u64::from(mark)) >> bits;
-            mark = 128;
+        while number >= u64::from(continuation) {
+            self.0.push(number.to_le_bytes()[0] | continuation);
+            number = (number - u64::from(continuation)) >> bits;
+            continuation = 128;
             bits = 7;
         }
         self.0.push(number.to_le_bytes()[0]);

@@ -58,7 +58,7 @@ struct Page {
 
 impl Page {
     fn rewrite_by(&mut self, time: Millis) {
-        self.rewrite = self.rewrite.map(|due| due.min(time));
+        self.rewrite = self.rewrite.map(|rewrite_at| rewrite_at.min(time));
     }
 }
 
@@ -224,8 +224,8 @@ impl LocalTable {
         while !keys.is_empty() {
             let number = self.emptiest_page(capacity);
             let page = &mut self.pages[number];
-            let room = capacity - page.keys.len();
-            for key in keys.drain(keys.len().saturating_sub(room)..) {
+            let free = capacity - page.keys.len();
+            for key in keys.drain(keys.len().saturating_sub(free)..) {
                 if let Some(slot) = self.slots.get_mut(&key) {
                     slot.page = Some(number);
                 }

@@ -115,11 +115,11 @@ impl StickTables {
     }
 
     /// Serves until the agent stops.
-    pub(super) async fn run(self, mut ended: watch::Receiver<bool>) {
+    pub(super) async fn run(self, mut shutdown: watch::Receiver<bool>) {
         tokio::select! {
             () = self.publish() => {}
             () = self.accept() => {}
-            _ = ended.wait_for(|ended| *ended) => {}
+            _ = shutdown.wait_for(|is_shut_down| *is_shut_down) => {}
         }
     }
 
@@ -145,8 +145,8 @@ impl StickTables {
     /// stays in `unsent`.
     fn write_unsent(&self, unsent: &mut BTreeMap<String, Option<StickRecord>>) {
         while let Some(first) = unsent.first_entry() {
-            let has_room = self.write(first.key(), first.get().as_ref());
-            if !has_room {
+            let has_capacity = self.write(first.key(), first.get().as_ref());
+            if !has_capacity {
                 return;
             }
             first.remove();
@@ -185,7 +185,7 @@ impl StickTables {
                 },
                 Some(closed) = connections.join_next() => {
                     // Each kind of fault is logged once: a client can repeat a fault at will.
-                    if let Ok(Some(fault)) = closed && !logged.contains(&fault) {
+                    if let Ok(Some(error)) = closed && !logged.contains(&error) {
                         tracing::warn!(
                             %fault,
                             advice = "check HAProxy's peers section; each kind of fault is logged once",
@@ -213,13 +213,13 @@ impl Shared {
     async fn serve(self: Arc<Self>, id: u64, mut stream: TcpStream) -> Option<PeerFault> {
         let _ = stream.set_nodelay(true); // only latency depends on it
         let (reader, writer) = stream.split();
-        let ended = tokio::select! {
-            ended = self.read_from(id, reader) => ended,
-            ended = self.write_to(id, writer) => ended,
+        let result = tokio::select! {
+            result = self.read_from(id, reader) => result,
+            result = self.write_to(id, writer) => result,
         };
         self.with(|aggregator, now| aggregator.close(id, now));
-        tracing::debug!(?ended, "a connection to [haproxy-peer] has ended");
-        ended.err()?.downcast().ok()
+        tracing::debug!(ended = ?result, "a connection to [haproxy-peer] has ended");
+        result.err()?.downcast().ok()
     }
 
     async fn read_from(&self, id: u64, mut reader: ReadHalf<'_>) -> io::Result<()> {

@@ -20,23 +20,23 @@ impl KeyQueue {
     }
 
     /// Queues the key for `due`, unless it is queued for an earlier time.
-    pub(super) fn push(&mut self, key: &StickKey, due: Millis) {
-        if self.times.get(key).is_none_or(|queued| *queued > due) {
+    pub(super) fn push(&mut self, key: &StickKey, due_at: Millis) {
+        if self.times.get(key).is_none_or(|queued| *queued > due_at) {
             self.remove(key);
-            self.times.insert(key.clone(), due);
-            self.order.insert((due, key.clone()));
+            self.times.insert(key.clone(), due_at);
+            self.order.insert((due_at, key.clone()));
         }
     }
 
     pub(super) fn remove(&mut self, key: &StickKey) {
-        if let Some((key, due)) = self.times.remove_entry(key) {
-            self.order.remove(&(due, key));
+        if let Some((key, due_at)) = self.times.remove_entry(key) {
+            self.order.remove(&(due_at, key));
         }
     }
 
     pub(super) fn pop_due(&mut self, now: Millis) -> Option<StickKey> {
-        let (due, _) = self.order.first()?;
-        if *due > now {
+        let (due_at, _) = self.order.first()?;
+        if *due_at > now {
             return None;
         }
         let (_, key) = self.order.pop_first()?;

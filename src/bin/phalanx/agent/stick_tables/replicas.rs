@@ -50,7 +50,7 @@ impl TableReplicas {
         key: String,
         record: Option<StickRecord>,
         now: Millis,
-        changed: impl FnMut(&TableFamily, &StickKey),
+        on_change: impl FnMut(&TableFamily, &StickKey),
     ) {
         let old = match record {
             Some(StickRecord::Clock(reading)) => {
@@ -60,7 +60,7 @@ impl TableReplicas {
             Some(StickRecord::Page(page)) => {
                 let page = Arc::new(page);
                 self.clocks.refine(&node, page.written, now);
-                self.index(&node, &page, changed);
+                self.index(&node, &page, on_change);
                 self.pages.insert((node.clone(), key), page)
             }
             None => self.pages.remove(&(node.clone(), key)),
@@ -75,17 +75,20 @@ impl TableReplicas {
         &mut self,
         is_member: impl Fn(&NodeId) -> bool,
         now: Millis,
-        mut changed: impl FnMut(&TableFamily, &StickKey),
+        mut on_change: impl FnMut(&TableFamily, &StickKey),
     ) {
-        while self.replaced.front().is_some_and(|(due, ..)| *due <= now)
+        while self
+            .replaced
+            .front()
+            .is_some_and(|(expires_at, ..)| *expires_at <= now)
             && let Some((_, node, page)) = self.replaced.pop_front()
         {
-            self.unindex(&node, &page, now, &mut changed);
+            self.unindex(&node, &page, now, &mut on_change);
         }
         for node in self.clocks.review(is_member, now) {
             for (_, page) in self.pages.iter().filter(|((writer, _), _)| *writer == node) {
                 for entry in &page.entries {
-                    changed(&page.table, &entry.key);
+                    on_change(&page.table, &entry.key);
                 }
             }
         }
@@ -137,7 +140,7 @@ impl TableReplicas {
         &mut self,
         node: &NodeId,
         page: &Arc<EntryPage>,
-        mut changed: impl FnMut(&TableFamily, &StickKey),
+        mut on_change: impl FnMut(&TableFamily, &StickKey),
     ) {
         let index = self
             .tables
@@ -151,7 +154,7 @@ impl TableReplicas {
                 continue;
             }
             if old.is_none_or(|(old, position)| old.entries[*position] != *entry) {
-                changed(&page.table, &entry.key);
+                on_change(&page.table, &entry.key);
             }
             index.insert(entry.key.clone(), (page.clone(), position));
         }
@@ -162,7 +165,7 @@ impl TableReplicas {
         node: &NodeId,
         page: &Arc<EntryPage>,
         now: Millis,
-        mut changed: impl FnMut(&TableFamily, &StickKey),
+        mut on_change: impl FnMut(&TableFamily, &StickKey),
     ) {
         let Some(sources) = self.tables.get_mut(&page.table) else {
             return;
@@ -178,7 +181,7 @@ impl TableReplicas {
             {
                 index.remove(key);
                 if time.is_none_or(|time| time < *expires) {
-                    changed(&page.table, key);
+                    on_change(&page.table, key);
                 }
             }
         }

@@ -114,13 +114,13 @@ impl PeerSession {
     }
 
     /// Queues the sum of a key, if this HAProxy has a table for it.
-    pub(super) fn queue(&mut self, family: &TableFamily, key: &StickKey, due: Millis) {
+    pub(super) fn queue(&mut self, family: &TableFamily, key: &StickKey, due_at: Millis) {
         let all = self
             .tables
             .values_mut()
             .filter_map(|table| table.sums.as_mut());
         for sums in all.filter(|sums| sums.family == *family) {
-            sums.queue(key, due);
+            sums.queue(key, due_at);
         }
     }
 
@@ -142,7 +142,7 @@ impl PeerSession {
                 sums.write_due(*id, name, replicas, now, &mut out);
             }
         }
-        if self.resync.is_some_and(|due| due <= now) {
+        if self.resync.is_some_and(|due_at| due_at <= now) {
             self.resync = None;
             out.signal(PeerSignal::ResyncRequest);
         }
@@ -218,8 +218,8 @@ impl PeerSession {
     ) -> Result<Option<SessionEvent<'_>>, PeerFault> {
         self.current = id;
         // HAProxy repeats the definition whenever it changes between tables.
-        if let Some(known) = self.current_layout() {
-            return if *known == layout {
+        if let Some(defined) = self.current_layout() {
+            return if *defined == layout {
                 Ok(None)
             } else {
                 Err(PeerFault::Invalid)
@@ -293,7 +293,7 @@ impl Sums {
         }
     }
 
-    fn queue(&mut self, key: &StickKey, due: Millis) {
+    fn queue(&mut self, key: &StickKey, due_at: Millis) {
         // HAProxy would cut a longer string, and so overwrite another key's sum. `key_len` includes
         // a closing NUL.
         let fits = self
@@ -301,7 +301,7 @@ impl Sums {
             .key_len
             .map_or(key.len() < self.layout.key_len, |len| key.len() == len);
         if fits && self.waiting.len() < WAITING_MAX {
-            self.waiting.push(key, due);
+            self.waiting.push(key, due_at);
         }
     }
 

@@ -48,22 +48,25 @@ pub(super) fn render(service: &Service) -> String {
 }
 
 fn write_unused(page: &mut GaugePage, service: &Service) {
-    let mut all = service.fleet.unused_backends(&service.cluster);
-    all.cold_sort_by_key(|(.., unused)| unused.cause); // the bound drops the failing ones last
-    let causes: Vec<_> = all
+    let mut backends = service.fleet.unused_backends(&service.cluster);
+    backends.cold_sort_by_key(|(.., unused)| unused.cause); // the bound drops the failing ones last
+    let causes: Vec<_> = backends
         .iter()
         .map(|(.., unused)| unused.cause.to_string())
         .collect();
-    let samples = all.iter().zip(&causes).map(|((node, name, _), cause)| {
-        (
-            [
-                ("agent", node.as_str()),
-                ("backend", name.as_str()),
-                ("cause", cause.as_str()),
-            ],
-            1,
-        )
-    });
+    let samples = backends
+        .iter()
+        .zip(&causes)
+        .map(|((node, name, _), cause)| {
+            (
+                [
+                    ("agent", node.as_str()),
+                    ("backend", name.as_str()),
+                    ("cause", cause.as_str()),
+                ],
+                1,
+            )
+        });
     page.gauge(
         "phalanx_backend_unused",
         "1 for each backend that gets no requests at an agent's balancer",
@@ -72,17 +75,20 @@ fn write_unused(page: &mut GaugePage, service: &Service) {
 }
 
 fn write_balancers(page: &mut GaugePage, service: &Service) {
-    let me = service.cluster.node_id();
+    let local_id = service.cluster.node_id();
     let rows = service.control.known_balancers();
-    let (own, others): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.node_id == me.as_str());
-    let own: Vec<_> = own
+    let (local, others): (Vec<_>, Vec<_>) = rows
+        .iter()
+        .partition(|row| row.node_id == local_id.as_str());
+    let local: Vec<_> = local
         .iter()
         .map(|row| (row.balancer.as_str(), row.condition.to_string()))
         .collect();
     page.gauge(
         "phalanx_balancer_condition",
         "1 for the current condition of each balancer of this node",
-        own.iter()
+        local
+            .iter()
             .map(|(name, condition)| ([("balancer", *name), ("condition", condition.as_str())], 1)),
     );
     // An agent that is gone cannot be scraped, so the others report its balancers.

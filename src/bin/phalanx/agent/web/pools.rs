@@ -78,7 +78,7 @@ pub(super) fn message(mut list: BackendList, words: &[String]) -> Value {
 /// Pools and conditions take turns, so that a thousand dead backends hide neither another pool nor
 /// a drain.
 fn most_wanted_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<BackendRow> {
-    let mut turns = BTreeMap::<_, usize>::new();
+    let mut group_sizes = BTreeMap::<_, usize>::new();
     let mut ranked = Vec::new();
     for backend in backends {
         let class = (
@@ -86,13 +86,13 @@ fn most_wanted_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<Backend
             backend.is_ready(),
             !has_remark(&backend),
         );
-        let turn = turns
+        let rank = group_sizes
             .entry((class, backend.pools.first().cloned(), backend.condition()))
             .or_default();
-        *turn += 1;
-        ranked.push((class, *turn, backend));
+        *rank += 1;
+        ranked.push((class, *rank, backend));
     }
-    ranked.cold_sort_by_key(|(class, turn, _)| (*class, *turn));
+    ranked.cold_sort_by_key(|(class, rank, _)| (*class, *rank));
     ranked.into_iter().map(|(.., backend)| backend).collect()
 }
 
@@ -111,14 +111,20 @@ fn matches(backend: &BackendRow, words: &[String]) -> bool {
             .cloned(),
     );
     if backend.entry.address.is_none() {
-        let servers = backend.balancers.iter().flat_map(|at| &at.servers);
+        let servers = backend
+            .balancers
+            .iter()
+            .flat_map(|balancer| &balancer.servers);
         fields.extend(
             servers
                 .filter_map(|server| server.address)
                 .map(|address| address.to_string()),
         );
     }
-    let mut answers = backend.balancers.iter().filter_map(|at| at.answer.as_ref());
+    let mut answers = backend
+        .balancers
+        .iter()
+        .filter_map(|balancer| balancer.answer.as_ref());
     if answers.any(|answer| matches!(answer, DrainAnswer::Unknown { .. })) {
         fields.push("unknown".into());
     }
@@ -129,8 +135,9 @@ fn matches(backend: &BackendRow, words: &[String]) -> bool {
 fn has_remark(backend: &BackendRow) -> bool {
     let mut balancers = backend.balancers.iter();
     !backend.why.is_empty()
-        || balancers
-            .any(|at| at.differs.is_some() || at.unusable.is_some() || !at.unused.is_empty())
+        || balancers.any(|balancer| {
+            balancer.differs.is_some() || balancer.unusable.is_some() || !balancer.unused.is_empty()
+        })
 }
 
 /// Counts the backends of each pool. The first `matching` backends match the filter.
@@ -139,20 +146,20 @@ fn has_remark(backend: &BackendRow) -> bool {
 /// that length.
 fn pools(backends: &[BackendRow], matching: usize) -> Vec<PoolCounts<'_>> {
     let mut pools = BTreeMap::<Option<&String>, PoolCounts<'_>>::new();
-    for (place, backend) in backends.iter().enumerate() {
+    for (index, backend) in backends.iter().enumerate() {
         for name in backend
             .pools
             .iter()
             .map(Some)
             .chain(backend.pools.is_empty().then_some(None))
         {
-            if place < BACKENDS_MAX || pools.len() < BACKENDS_MAX || pools.contains_key(&name) {
+            if index < BACKENDS_MAX || pools.len() < BACKENDS_MAX || pools.contains_key(&name) {
                 let pool = pools.entry(name).or_insert_with(|| PoolCounts {
                     name,
                     ..PoolCounts::default()
                 });
                 pool.add(backend);
-                pool.matching += usize::from(place < matching);
+                pool.matching += usize::from(index < matching);
             }
         }
     }
@@ -167,23 +174,23 @@ impl<'a> PoolCounts<'a> {
         } else {
             *self.conditions.entry(backend.condition()).or_default() += 1;
         }
-        for at in backend.balancers.iter().filter(|at| !at.silent) {
+        for balancer in backend.balancers.iter().filter(|balancer| !balancer.silent) {
             let is_elsewhere = self
                 .name
-                .is_some_and(|pool| at.servers.iter().all(|server| server.pool != *pool));
-            if is_elsewhere && !at.servers.is_empty() {
+                .is_some_and(|pool| balancer.servers.iter().all(|server| server.pool != *pool));
+            if is_elsewhere && !balancer.servers.is_empty() {
                 continue;
             }
             let counts = self
                 .at
-                .entry(&at.node_id)
+                .entry(&balancer.node_id)
                 .or_default()
-                .entry(&at.balancer)
+                .entry(&balancer.balancer)
                 .or_default();
             counts.count += 1;
-            if at.is_failing() {
+            if balancer.is_failing() {
                 counts.failing += 1;
-            } else if at.obeys || at.why_unused().is_some() {
+            } else if balancer.obeys || balancer.why_unused().is_some() {
                 counts.out += 1;
             }
         }
@@ -219,11 +226,11 @@ mod tests {
 
     #[test]
     fn pools_count_the_backends_that_are_left_out() {
-        let works = json!([{ "node_id": "lb-1", "balancer": "nginx" }]);
-        let kept = json!([{ "node_id": "lb-1", "balancer": "nginx", "kept": true }]);
+        let working = json!([{ "node_id": "lb-1", "balancer": "nginx" }]);
+        let failing = json!([{ "node_id": "lb-1", "balancer": "nginx", "kept": true }]);
         let groups = [
-            backends(BACKENDS_MAX, "web", "ready", &works),
-            backends(2, "web", "ready", &kept),
+            backends(BACKENDS_MAX, "web", "ready", &working),
+            backends(2, "web", "ready", &failing),
         ];
         let message = message_of(&groups, &[]);
         let count = BACKENDS_MAX + 2;

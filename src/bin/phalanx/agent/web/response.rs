@@ -98,16 +98,19 @@ impl Body for Content {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let next = match &mut *self {
-            Self::Whole(whole) => Poll::Ready(whole.take()),
-            Self::Live { pieces, progress } => {
-                let piece = pieces.poll_recv(context);
-                if piece.is_ready() {
+            Self::Whole(content) => Poll::Ready(content.take()),
+            Self::Live {
+                pieces: chunks,
+                progress,
+            } => {
+                let chunk = chunks.poll_recv(context);
+                if chunk.is_ready() {
                     progress.send_replace(());
                 }
-                piece
+                chunk
             }
         };
-        next.map(|piece| piece.map(|piece| Ok(Frame::data(piece))))
+        next.map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -132,17 +135,20 @@ mod tests {
 
     #[test]
     fn a_piece_that_nobody_has_taken_is_no_progress() {
-        let (sender, pieces) = mpsc::channel(1);
-        let (progress, mut moved) = watch::channel(());
-        let mut content = Content::Live { pieces, progress };
+        let (sender, chunks) = mpsc::channel(1);
+        let (progress, mut progress_receiver) = watch::channel(());
+        let mut content = Content::Live {
+            pieces: chunks,
+            progress,
+        };
         let mut read =
             || Pin::new(&mut content).poll_frame(&mut Context::from_waker(Waker::noop()));
         assert!(read().is_pending());
         sender.try_send(Bytes::from_static(b"view")).unwrap();
-        assert!(!moved.has_changed().unwrap());
+        assert!(!progress_receiver.has_changed().unwrap());
         assert!(read().is_ready());
-        assert!(moved.has_changed().unwrap());
-        moved.mark_unchanged();
-        assert!(read().is_pending() && !moved.has_changed().unwrap());
+        assert!(progress_receiver.has_changed().unwrap());
+        progress_receiver.mark_unchanged();
+        assert!(read().is_pending() && !progress_receiver.has_changed().unwrap());
     }
 }

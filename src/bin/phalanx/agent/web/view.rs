@@ -102,11 +102,11 @@ impl LiveView {
     /// Routes a request. Returns `None` for an unknown path.
     pub(super) async fn answer(
         &self,
-        asked: &Uri,
+        uri: &Uri,
         service: &Service,
         progress: watch::Sender<()>,
     ) -> Option<HttpAnswer> {
-        Some(match asked.path() {
+        Some(match uri.path() {
             "/" => HttpAnswer::ok("text/html; charset=utf-8", include_str!("page/index.html")),
             "/style.css" => {
                 HttpAnswer::ok("text/css; charset=utf-8", include_str!("page/style.css"))
@@ -114,10 +114,10 @@ impl LiveView {
             "/icon.svg" => HttpAnswer::ok("image/svg+xml", include_str!("page/icon.svg")),
             "/state" => {
                 let turn = Arc::clone(&self.tables).acquire_owned().await.ok();
-                table(service, asked.query().unwrap_or_default(), turn).await
+                table(service, uri.query().unwrap_or_default(), turn).await
             }
             "/explain" => {
-                let node = NodeId::new(field(asked.query().unwrap_or_default(), "node")).ok();
+                let node = NodeId::new(field(uri.query().unwrap_or_default(), "node")).ok();
                 let why = node
                     .and_then(|node| service.cluster.explain(&node))
                     .map(|why| why.to_string());
@@ -125,7 +125,7 @@ impl LiveView {
             }
             "/live" => match Arc::clone(&self.readers).try_acquire_owned() {
                 Ok(place) => {
-                    let filter = field(asked.query().unwrap_or_default(), "find").to_lowercase();
+                    let filter = field(uri.query().unwrap_or_default(), "find").to_lowercase();
                     let words = filter
                         .split_whitespace()
                         .take(WORDS_MAX)
@@ -159,39 +159,39 @@ impl LiveView {
 fn live(
     service: Service,
     words: Vec<String>,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 ) -> mpsc::Receiver<Bytes> {
-    let (pieces, content) = mpsc::channel(AHEAD);
+    let (chunks, receiver) = mpsc::channel(AHEAD);
     tokio::spawn(boxed(async move {
         let stream = PageStream {
-            pieces: pieces.clone(),
+            pieces: chunks.clone(),
             changes: 0,
             left_out: 0,
         };
         tokio::select! {
             _ = stream.run(&service) => {}
-            _ = send_backends(&pieces, &service, &words) => {}
-            () = pieces.closed() => {}
+            _ = send_backends(&chunks, &service, &words) => {}
+            () = chunks.closed() => {}
             () = service.stopped() => {}
         }
-        drop(place);
+        drop(permit);
     }));
-    content
+    receiver
 }
 
 /// Sends the backends and the balancers periodically. Runs apart from the snapshots, because it
 /// waits for other nodes.
 async fn send_backends(
-    pieces: &mpsc::Sender<Bytes>,
+    chunks: &mpsc::Sender<Bytes>,
     service: &Service,
     words: &[String],
 ) -> Option<()> {
     loop {
         // Asked together, both are answered from one query of the nodes.
-        let (of_backends, of_balancers) =
+        let (backend_list, balancer_list) =
             tokio::join!(service.control.backends(), service.control.balancers());
-        send(pieces, "backends", &pools::message(of_backends, words)).await?;
-        send(pieces, "balancers", &balancers(of_balancers)).await?;
+        send(chunks, "backends", &pools::message(backend_list, words)).await?;
+        send(chunks, "balancers", &balancers(balancer_list)).await?;
         let nodes = service.cluster.cluster_size();
         sleep(BACKENDS_EVERY * u32::try_from(1 + nodes / NODES_PER_LOOK).unwrap_or(u32::MAX)).await;
     }
@@ -273,11 +273,11 @@ impl PageStream {
             source_node,
             ..
         } = &**record;
-        let done = if *removed { "removed" } else { "wrote" };
+        let verb = if *removed { "removed" } else { "wrote" };
         let message = json!({
             "kind": event.kind.as_str(),
             "timestamp": moment(event.timestamp),
-            "text": format!("{source_node} {done} {state_type} {key}"),
+            "text": format!("{source_node} {verb} {state_type} {key}"),
             "node_id": event.node_id.as_ref().map(NodeId::as_str),
             "state_type": state_type.as_str(),
         });
@@ -293,8 +293,8 @@ impl PageStream {
     }
 }
 
-async fn send(pieces: &mpsc::Sender<Bytes>, name: &str, data: &Value) -> Option<()> {
-    pieces
+async fn send(chunks: &mpsc::Sender<Bytes>, name: &str, data: &Value) -> Option<()> {
+    chunks
         .send(format!("event: {name}\ndata: {data}\n\n").into())
         .await
         .ok()
@@ -335,16 +335,16 @@ fn message(event: &EventRow) -> Value {
         }
         EventDetail::Backend { state, .. } => message.state = Some(*state),
         EventDetail::Order {
-            what,
+            what: label,
             who,
-            why,
+            why: reason,
             node_id,
             signer,
             ..
         } => {
-            message.what = Some(what.as_str());
+            message.what = Some(label.as_str());
             message.who = Some(who.as_str());
-            message.why = Some(why.as_str());
+            message.why = Some(reason.as_str());
             message.node_id = node_id.as_ref();
             message.signer = signer.as_ref();
         }
@@ -360,7 +360,7 @@ async fn next(events: &mut EventStream) -> Option<ClusterEvent> {
 /// A snapshot of the cluster.
 fn view(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Value {
     let cluster = &service.cluster;
-    let me = cluster.node_id();
+    let local_id = cluster.node_id();
     let stats = cluster.stats();
     let types = cluster.state_types().into_iter();
     let lost = stats
@@ -370,7 +370,7 @@ fn view(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Value {
         .filter(|(_, zone)| zone.unreachable);
     json!({
         "cluster": service.control.cluster_name(),
-        "node_id": me.as_str(),
+        "node_id": local_id.as_str(),
         "status": stats.status.as_str(),
         "summary": service.control.summary(),
         "nodes": node_rows(service, nodes),
@@ -381,14 +381,17 @@ fn view(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Value {
 }
 
 fn node_rows(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Vec<Value> {
-    let me = service.cluster.node_id();
+    let local_id = service.cluster.node_id();
     let mut explained = 0;
     let mut rows = Vec::new();
     for (id, node) in nodes {
-        let is_self = *id == me;
-        let why = if node.status != NodeStatus::Alive && !is_self && explained < EXPLAINED_MAX {
+        let is_self = *id == local_id;
+        let member = if node.status != NodeStatus::Alive && !is_self && explained < EXPLAINED_MAX {
             explained += 1;
-            service.cluster.explain(id).map(|why| why.member)
+            service
+                .cluster
+                .explain(id)
+                .map(|explanation| explanation.member)
         } else {
             None
         };
@@ -402,8 +405,8 @@ fn node_rows(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Vec<Value
             "heard_ms": millis(node.last_seen.elapsed().unwrap_or_default()),
             "probe": node.last_probe.map(|probe| probe.outcome),
             "probed_ms": node.last_probe.map(|probe| millis(probe.at.elapsed().unwrap_or_default())),
-            "since_ms": why.as_ref().map(|why| millis(why.since)),
-            "why": why.map(|why| why.cause),
+            "since_ms": member.as_ref().map(|member| millis(member.since)),
+            "why": member.map(|member| member.cause),
         }));
     }
     rows
@@ -464,7 +467,7 @@ fn row(record: &SyncableState) -> Value {
         other => other.to_string(),
     };
     let is_long = value.chars().nth(VALUE_LEN_MAX).is_some();
-    let shown: String = value
+    let truncated: String = value
         .chars()
         .take(VALUE_LEN_MAX)
         .chain(is_long.then_some('…'))
@@ -472,7 +475,7 @@ fn row(record: &SyncableState) -> Value {
     json!({
         "key": record.key,
         "source": record.source_node.as_str(),
-        "value": shown,
+        "value": truncated,
         "age_ms": millis(record.timestamp.elapsed().unwrap_or_default()),
     })
 }
@@ -485,13 +488,17 @@ fn field(query: &str, name: &str) -> String {
     let value = value.unwrap_or_default().replace('+', " ");
     let mut bytes = Vec::new();
     let mut rest = value.as_str();
-    while let Some((plain, coded)) = rest.split_once('%') {
+    while let Some((plain, encoded)) = rest.split_once('%') {
         bytes.extend_from_slice(plain.as_bytes());
-        let byte = coded
+        let byte = encoded
             .get(..2)
             .and_then(|digits| u8::from_str_radix(digits, 16).ok());
         bytes.push(byte.unwrap_or(b'%'));
-        rest = if byte.is_some() { &coded[2..] } else { coded };
+        rest = if byte.is_some() {
+            &encoded[2..]
+        } else {
+            encoded
+        };
     }
     bytes.extend_from_slice(rest.as_bytes());
     String::from_utf8_lossy(&bytes).into_owned()

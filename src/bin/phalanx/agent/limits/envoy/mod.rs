@@ -140,17 +140,17 @@ async fn decide(
         keys.push(charge(request, descriptor));
     }
     limiter.refund(&refunds);
-    let mut decided = limiter.check(&charges, timeout).await.into_iter();
-    let mut rulings = Vec::with_capacity(request.descriptors.len());
+    let mut charge_decisions = limiter.check(&charges, timeout).await.into_iter();
+    let mut decisions = Vec::with_capacity(request.descriptors.len());
     for descriptor in &request.descriptors {
-        let ruling = if descriptor.is_negative_hits {
+        let decision = if descriptor.is_negative_hits {
             None
         } else {
-            decided.next().flatten()
+            charge_decisions.next().flatten()
         };
-        rulings.push(ruling);
+        decisions.push(decision);
     }
-    Ok(response(&rulings))
+    Ok(response(&decisions))
 }
 
 /// Translates a descriptor. An override with an unknown unit leaves the rules in force.
@@ -179,8 +179,8 @@ fn charge(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> KeyCh
     }
 }
 
-fn response(rulings: &[Option<Ruling>]) -> RateLimitResponse {
-    let retry_after = rulings
+fn response(decisions: &[Option<Ruling>]) -> RateLimitResponse {
+    let retry_after = decisions
         .iter()
         .flatten()
         .filter_map(Ruling::retry_after)
@@ -192,7 +192,7 @@ fn response(rulings: &[Option<Ruling>]) -> RateLimitResponse {
             LimitCode::Ok
         }
         .into(),
-        statuses: rulings.iter().map(Option::as_ref).map(status).collect(),
+        statuses: decisions.iter().map(Option::as_ref).map(status).collect(),
         response_headers_to_add: retry_after.map(retry_after_header).into_iter().collect(),
     }
 }
@@ -205,29 +205,29 @@ fn retry_after_header(seconds: u64) -> ResponseHeader {
 }
 
 /// The result for one descriptor, from which Envoy makes its `X-RateLimit` headers.
-fn status(ruling: Option<&Ruling>) -> DescriptorStatus {
-    let Some(ruling) = ruling else {
+fn status(strictest: Option<&Ruling>) -> DescriptorStatus {
+    let Some(strictest) = strictest else {
         return DescriptorStatus {
             code: LimitCode::Ok.into(),
             ..DescriptorStatus::default()
         };
     };
-    let code = if ruling.decision.is_allowed() {
+    let code = if strictest.decision.is_allowed() {
         LimitCode::Ok
     } else {
         LimitCode::OverLimit
     };
-    let (requests_per_unit, unit) = per_unit(ruling.rate);
+    let (requests_per_unit, unit) = per_unit(strictest.rate);
     DescriptorStatus {
         code: code.into(),
         current_limit: Some(CurrentLimit {
-            name: ruling.rule.to_string(),
+            name: strictest.rule.to_string(),
             requests_per_unit,
             unit: unit.into(),
         }),
-        limit_remaining: ruling.remaining().try_into().unwrap_or(u32::MAX),
+        limit_remaining: strictest.remaining().try_into().unwrap_or(u32::MAX),
         duration_until_reset: Some(WholeSeconds {
-            seconds: i32::try_from(ruling.reset()).unwrap_or(i32::MAX).into(),
+            seconds: i32::try_from(strictest.reset()).unwrap_or(i32::MAX).into(),
         }),
     }
 }

@@ -176,7 +176,7 @@ fn each_kind_of_bad_input_is_refused() {
     let after_hello = |bytes: &[u8]| [HELLO, bytes].concat();
     let mut tables = PeerWriter::default();
     (0..=TABLES_MAX as u64).for_each(|id| tables.define(id, &layout(&format!("/t{id}"))));
-    for (bytes, fault) in [
+    for (bytes, expected) in [
         (b"GET /".to_vec(), PeerFault::Hello),
         (b"HAProxyS 3.0\n".to_vec(), PeerFault::Hello),
         (b"HAProxyS 2.1".repeat(100), PeerFault::Hello),
@@ -191,6 +191,10 @@ fn each_kind_of_bad_input_is_refused() {
         (after_hello(&[1, 0]), PeerFault::Refused),
         (after_hello(&tables.0), PeerFault::TooManyTables),
     ] {
-        assert_eq!(aggregator().receive(0, &bytes, 0), Err(fault), "{bytes:?}");
+        assert_eq!(
+            aggregator().receive(0, &bytes, 0),
+            Err(expected),
+            "{bytes:?}"
+        );
     }
 }

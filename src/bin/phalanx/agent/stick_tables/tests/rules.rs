@@ -172,7 +172,7 @@ fn a_stopped_haproxy_leaves_the_sums_and_no_records() {
 fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
     let mut fleet = Simulation::new(3, 1_000);
     fleet.arrival = 30;
-    let (mut counts, mut seen) = ([[0; 3]; 40], [0; 40]);
+    let (mut counts, mut previous) = ([[0; 3]; 40], [0; 40]);
     for tick in 0..700 {
         for _ in 0..if tick < 600 { 8 } else { 0 } {
             let (key, host) = (fleet.rng.u8(..40), fleet.rng.usize(..3));
@@ -180,16 +180,16 @@ fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
             fleet.hosts[host].count(key.into(), 0, counts[usize::from(key)][host]);
         }
         fleet.pass(TICK);
-        for ((key, seen), counts) in (0..).zip(&mut seen).zip(counts) {
+        for ((key, previous), counts) in (0..).zip(&mut previous).zip(counts) {
             let sum = fleet.sums(0, key)[1];
             assert!(
-                (*seen..=counts.iter().sum()).contains(&sum),
-                "{sum} after {seen}, of {counts:?}"
+                (*previous..=counts.iter().sum()).contains(&sum),
+                "{sum} after {previous}, of {counts:?}"
             );
-            *seen = sum;
+            *previous = sum;
         }
     }
-    assert_eq!(seen, counts.map(|counts| counts.iter().sum::<u64>()));
+    assert_eq!(previous, counts.map(|counts| counts.iter().sum::<u64>()));
 }
 
 #[test]
