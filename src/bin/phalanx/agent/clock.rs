@@ -1,4 +1,4 @@
-//! The program's clock, for dealing with other programs. Unlike the protocol core, it is never
+//! The command's clock, for dealing with other programs. Unlike the protocol core, it is never
 //! simulated.
 
 use std::time::SystemTime;

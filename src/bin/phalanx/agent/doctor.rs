@@ -14,7 +14,7 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(crate) struct AgentDiagnosis {
-    /// The things that keep the agent from starting.
+    /// The problems that keep the agent from starting.
     pub(crate) faults: Vec<String>,
     /// The set-ups of balancers in which the agent starts, but can prove no drain.
     pub(crate) balancer_faults: Vec<String>,
@@ -23,96 +23,127 @@ pub(crate) struct AgentDiagnosis {
     pub(crate) is_running: bool,
 }
 
-/// A file without `[agent]` may be another program's, so only its balancers can have faults. The
-/// ports and the socket of an agent that already runs with this file are no faults.
+/// A file without `[agent]` may be another program's, so only its balancers can have errors. The
+/// ports and the socket of an agent that already runs with this file are not errors.
 pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
-    let mut found = AgentDiagnosis::default();
+    let mut diagnosis = AgentDiagnosis::default();
     let Some(has_table) = AgentSettings::are_in(config) else {
-        return found;
+        return diagnosis;
     };
+
     let settings = match AgentSettings::read(config) {
         Ok(settings) => settings,
-        Err(fault) if has_table => {
-            return AgentDiagnosis {
-                faults: vec![fault],
-                ..found
-            };
+        Err(error) if has_table => {
+            diagnosis.faults.push(error);
+            return diagnosis;
         }
-        Err(fault) => {
-            return AgentDiagnosis {
-                warnings: vec![format!("phalanx agent refuses this file: {fault}")],
-                ..found
-            };
+        Err(error) => {
+            let warning = format!("phalanx agent refuses this file: {error}");
+            diagnosis.warnings.push(warning);
+            return diagnosis;
         }
     };
-    found.warnings = settings.warnings();
-    found.warnings.extend(open_ports(&settings));
-    found
-        .warnings
-        .extend(systemd_unit::ordering_cycles(Path::new("/")));
-    match tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-    {
-        Ok(runtime) => {
-            let tried = runtime.block_on(settings.balancers.examine());
-            found.balancer_faults = tried.faults;
-            found.warnings.extend(tried.warnings);
-        }
-        Err(error) => found
-            .warnings
-            .push(format!("the balancers cannot be tried: {error}")),
-    }
+
+    diagnosis.warnings = settings.warnings();
+    diagnosis.warnings.extend(open_ports(&settings));
+    let cycles = systemd_unit::ordering_cycles(Path::new("/"));
+    diagnosis.warnings.extend(cycles);
+
+    diagnosis.check_balancers(&settings);
     if !has_table {
-        return found;
+        return diagnosis;
     }
+
     let socket = settings.socket();
-    // The unit gives the agent root's default socket, which is not the default in a shell of the
-    // service's user.
-    found.is_running = client::runs_by(config, &socket)
-        || default_sockets(0)
-            .iter()
-            .any(|other| *other != socket && client::runs_by(config, other));
-    // The node's own faults are reported with its settings.
-    if let Ok(of_node) = Config::load(config) {
-        if let Err(fault) = read_config(config, &settings) {
-            found.faults.push(fault);
+    diagnosis.is_running = is_agent_running(config, &socket);
+    diagnosis.check_node(config, &settings);
+
+    // Opening the socket creates its directory.
+    if let Some(path) = settings.ready_file()
+        && path.parent() != socket.parent()
+        && let Err(error) = ReadyFile::check(path)
+    {
+        diagnosis.faults.push(error);
+    }
+
+    diagnosis.faults.extend(settings.port_used_twice());
+    diagnosis.faults.extend(settings.socket_readers().err());
+    if !diagnosis.is_running {
+        diagnosis.check_listeners(&socket, &settings);
+    }
+
+    diagnosis
+}
+
+impl AgentDiagnosis {
+    fn check_balancers(&mut self, settings: &AgentSettings) {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        match runtime {
+            Ok(runtime) => {
+                let findings = runtime.block_on(settings.balancers.examine());
+                self.balancer_faults = findings.faults;
+                self.warnings.extend(findings.warnings);
+            }
+            Err(error) => {
+                let warning = format!("the balancers cannot be tried: {error}");
+                self.warnings.push(warning);
+            }
         }
-        if let Some(own) = &settings.issuer
-            && let Ok(issuer) = own.load(&of_node)
+    }
+
+    /// Checks the agent's additions to the node's configuration, and the issuer's certificate.
+    fn check_node(&mut self, config: &Path, settings: &AgentSettings) {
+        // The node's own errors are reported with its settings.
+        let Ok(node_config) = Config::load(config) else {
+            return;
+        };
+
+        if let Err(error) = read_config(config, settings) {
+            self.faults.push(error);
+        }
+
+        if let Some(issuer_settings) = &settings.issuer
+            && let Ok(issuer) = issuer_settings.load(&node_config)
         {
             let info = issuer.info();
             let now = super::clock::wall_now();
             let findings = if now > info.not_after {
-                &mut found.faults
+                &mut self.faults
             } else {
-                &mut found.warnings
+                &mut self.warnings
             };
             findings.extend(info.warning(now));
         }
     }
-    // Opening the socket creates its directory.
-    if let Some(path) = settings.ready_file()
-        && path.parent() != socket.parent()
-        && let Err(fault) = ReadyFile::check(path)
-    {
-        found.faults.push(fault);
-    }
-    found.faults.extend(settings.port_used_twice());
-    found.faults.extend(settings.socket_readers().err());
-    if !found.is_running {
-        if let Err(error) = ControlSocket::check(&socket) {
-            found.faults.push(error.to_string());
+
+    /// Checks that the control socket and the TCP ports are free.
+    fn check_listeners(&mut self, socket: &Path, settings: &AgentSettings) {
+        if let Err(error) = ControlSocket::check(socket) {
+            self.faults.push(error.to_string());
         }
+
         for (setting, address) in settings.ports() {
             if let Err(error) = std::net::TcpListener::bind(address) {
-                found.faults.push(format!(
-                    "{setting}: cannot listen at {address} ({error}); choose another port, or stop the program that has it"
-                ));
+                self.faults.push(format!(
+    "{setting}: cannot listen at {address} ({error}); choose another port, or stop the program that has it"
+));
             }
         }
     }
-    found
+}
+
+fn is_agent_running(config: &Path, socket: &Path) -> bool {
+    if client::runs_by(config, socket) {
+        return true;
+    }
+
+    // The systemd unit gives the agent root's default socket, which is not the default in a shell
+    // of the service's user.
+    default_sockets(0)
+        .iter()
+        .any(|other| other != socket && client::runs_by(config, other))
 }
 
 /// A warning for each TCP port that other hosts can reach. None of them has a password or TLS.
@@ -122,6 +153,7 @@ fn open_ports(settings: &AgentSettings) -> Vec<String> {
         if address.ip().to_canonical().is_loopback() {
             continue;
         }
+
         let capability = match setting {
             "metrics" => "read the metrics",
             "ui" => "read all shared state",

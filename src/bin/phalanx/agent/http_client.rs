@@ -54,11 +54,8 @@ pub(super) struct HttpReply {
 impl HttpReply {
     /// Returns the next part of the body, or the trailers; `None` at the end.
     pub(super) async fn frame(&mut self) -> io::Result<Option<Frame<Bytes>>> {
-        self.response
-            .frame()
-            .await
-            .transpose()
-            .map_err(|_| invalid("the response is incomplete"))
+        let frame = self.response.frame().await.transpose();
+        frame.map_err(|_| invalid("the response is incomplete"))
     }
 }
 
@@ -84,33 +81,41 @@ pub(super) async fn send(
     let tasks = Arc::default();
     let request = request.map(Full::new);
     let spawner = Spawner(Arc::downgrade(&tasks));
-    let response = async {
-        if mode == HttpMode::Http2 {
-            let (mut sender, connection) =
-                http2::handshake(spawner.clone(), TokioIo::new(stream)).await?;
-            spawner.execute(connection);
-            return sender.send_request(request).await;
-        }
-        let (mut sender, connection) = http1::Builder::new()
-            .title_case_headers(true)
-            .allow_spaces_after_header_name_in_responses(true)
-            .allow_obsolete_multiline_headers_in_responses(true)
-            .ignore_invalid_headers_in_responses(true)
-            .max_headers(HEADERS_MAX)
-            .handshake(TokioIo::new(TolerantStream::new(
-                stream,
-                mode == HttpMode::StatusOnly,
-            )))
-            .await?;
-        let response = sender.send_request(request);
-        spawner.execute(connection);
-        response.await
-    };
-    let response = response.await.map_err(|error| cause(&error, mode))?;
+
+    let response = handshake_and_send(stream, mode, request, &spawner).await;
+    let response = response.map_err(|error| cause(&error, mode))?;
     Ok(HttpReply {
         response,
         _tasks: tasks,
     })
+}
+
+async fn handshake_and_send(
+    stream: Box<dyn HttpStream>,
+    mode: HttpMode,
+    request: Request<Full<Bytes>>,
+    spawner: &Spawner,
+) -> hyper::Result<Response<Incoming>> {
+    if mode == HttpMode::Http2 {
+        let io = TokioIo::new(stream);
+        let (mut sender, connection) = http2::handshake(spawner.clone(), io).await?;
+        spawner.execute(connection);
+        return sender.send_request(request).await;
+    }
+
+    let stream = TolerantStream::new(stream, mode == HttpMode::StatusOnly);
+    let (mut sender, connection) = http1::Builder::new()
+        .title_case_headers(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .ignore_invalid_headers_in_responses(true)
+        .max_headers(HEADERS_MAX)
+        .handshake(TokioIo::new(stream))
+        .await?;
+
+    let response = sender.send_request(request);
+    spawner.execute(connection);
+    response.await
 }
 
 /// The target of a request for a path that begins with `/`. Encodes the characters that hyper
@@ -119,6 +124,7 @@ pub(super) fn target(path: &str) -> io::Result<PathAndQuery> {
     if let Ok(target) = path.parse() {
         return Ok(target);
     }
+
     let mut encoded = String::new();
     for character in path.chars() {
         match character {
@@ -129,13 +135,13 @@ pub(super) fn target(path: &str) -> io::Result<PathAndQuery> {
     encoded.parse::<PathAndQuery>().map_err(io::Error::other)
 }
 
-/// The error of the socket or of TLS behind one of hyper's, or else a text that does not depend on
+/// Returns the socket or TLS error behind one of hyper's, or else a message that does not depend on
 /// timing.
 fn cause(error: &hyper::Error, mode: HttpMode) -> io::Error {
-    match error
+    let source = error
         .source()
-        .and_then(|source| source.downcast_ref::<io::Error>())
-    {
+        .and_then(|source| source.downcast_ref::<io::Error>());
+    match source {
         Some(cause) if cause.kind() == io::ErrorKind::InvalidData => invalid(&cause.to_string()),
         _ if mode == HttpMode::Http2 => invalid("no response over HTTP/2"),
         Some(cause) => cause.kind().into(),

@@ -37,6 +37,7 @@ impl IssuerSettings {
                     .into(),
             );
         }
+
         let describe = |error: phalanx::Error| format!("[issuer]: {error}");
         let mut issuer = Issuer::from_pem_files(&self.cert, &self.key).map_err(describe)?;
         if let Some(lifetime) = self.lifetime {
@@ -45,19 +46,16 @@ impl IssuerSettings {
         if let Some(grace) = self.grace {
             issuer = issuer.with_grace(grace.span);
         }
+
         Ok(issuer)
     }
 
     pub(super) fn bind(&self, issuer: &Issuer, host: IpAddr) -> Result<UdpSocket, String> {
-        let port = issuer
-            .info()
-            .address
-            .rsplit(':')
-            .next()
-            .and_then(|port| port.parse().ok());
-        let address = self
-            .listen
-            .unwrap_or(SocketAddr::new(host, port.unwrap_or_default()));
+        let info = issuer.info();
+        let port = info.address.rsplit(':').next();
+        let port = port.and_then(|port| port.parse().ok()).unwrap_or_default();
+        let address = self.listen.unwrap_or(SocketAddr::new(host, port));
+
         UdpSocket::bind(address).map_err(|error| {
             format!("[issuer]: cannot listen at {address} ({error}); set listen, or stop the program that has the port")
         })

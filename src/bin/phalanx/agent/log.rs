@@ -39,24 +39,29 @@ impl Log {
     /// Installs the global subscriber.
     pub(super) fn begin(targets: Targets) -> Result<Self, String> {
         let failed = |error: &dyn fmt::Display| format!("cannot start the log: {error}");
+
         let is_journal = is_journal();
-        let (queue, lines) = Queue::new(WAITING_MAX, if is_journal { "<4>" } else { "" });
+        let warning_prefix = if is_journal { "<4>" } else { "" };
+        let (queue, lines) = Queue::new(WAITING_MAX, warning_prefix);
         let writer = thread::Builder::new().name("phalanx-log".into());
         writer
             .spawn(move || write_all(&lines, io::stderr()))
             .map_err(|error| failed(&error))?;
+
         let (filter, handle) = reload::Layer::new(targets);
         let flush_queue = queue.clone();
         let layer = tracing_subscriber::fmt::layer()
             .with_writer(move || queue.clone())
             .with_ansi(false);
         let registry = tracing_subscriber::registry().with(filter);
+
         let installed = if is_journal {
             tracing::subscriber::set_global_default(registry.with(layer.event_format(ForJournal)))
         } else {
             tracing::subscriber::set_global_default(registry.with(layer))
         };
         installed.map_err(|error| failed(&error))?;
+
         Ok(Self {
             filter: handle,
             queue: flush_queue,
@@ -71,6 +76,7 @@ impl Log {
         if current == targets {
             return Ok(None);
         }
+
         let change = format!(
             "log: {:?} to {:?}",
             current.to_string(),
@@ -88,6 +94,7 @@ impl Drop for Log {
     fn drop(&mut self) {
         let queue = self.queue.clone();
         let (done, written) = sync_channel(1);
+
         // A separate thread, because sending blocks while the queue is full.
         let flusher = thread::Builder::new().spawn(move || queue.send_end(done));
         if flusher.is_ok() {
@@ -113,15 +120,13 @@ struct Queue {
 
 impl Queue {
     fn new(size: usize, priority: &'static str) -> (Self, Receiver<Item>) {
-        let (waiting, lines) = sync_channel(size);
-        (
-            Self {
-                waiting,
-                missed: Arc::default(),
-                priority,
-            },
-            lines,
-        )
+        let (sender, lines) = sync_channel(size);
+        let queue = Self {
+            waiting: sender,
+            missed: Arc::default(),
+            priority,
+        };
+        (queue, lines)
     }
 
     /// Queues the count of dropped lines and the flush marker. Blocks while the queue is full.
@@ -144,14 +149,22 @@ impl Queue {
 }
 
 impl Write for Queue {
-    /// Takes a whole line, as `tracing_subscriber` writes it.
+    /// Queues a complete line, as `tracing_subscriber` writes it.
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         let line = one_line(text);
+
         // Report dropped lines at the position of the gap.
         let dropped = self.missed.swap(0, SeqCst);
-        if dropped > 0 && self.waiting.try_send(self.missing(dropped)).is_err() {
-            self.missed.fetch_add(dropped + 1, SeqCst);
-        } else if self.waiting.try_send(Item::Line(line)).is_err() {
+        if dropped > 0 {
+            let reported = self.waiting.try_send(self.missing(dropped));
+            if reported.is_err() {
+                self.missed.fetch_add(dropped + 1, SeqCst);
+                return Ok(text.len());
+            }
+        }
+
+        let queued = self.waiting.try_send(Item::Line(line));
+        if queued.is_err() {
             self.missed.fetch_add(1, SeqCst);
         }
         Ok(text.len())
@@ -165,17 +178,22 @@ impl Write for Queue {
 /// Escapes line breaks and control characters, which may come from a peer, a file or an error.
 fn one_line(text: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(text);
-    let is_break = |c: char| c.is_control() && c != '\t' || matches!(c, '\u{2028}' | '\u{2029}');
     let mut line = String::with_capacity(text.len());
-    for c in text.trim_end_matches('\n').chars() {
-        if is_break(c) {
-            line.extend(c.escape_default());
+    for character in text.trim_end_matches('\n').chars() {
+        if needs_escape(character) {
+            line.extend(character.escape_default());
         } else {
-            line.push(c);
+            line.push(character);
         }
     }
+
     line.push('\n');
     line.into_bytes()
+}
+
+fn needs_escape(character: char) -> bool {
+    let is_unicode_separator = matches!(character, '\u{2028}' | '\u{2029}');
+    is_unicode_separator || (character.is_control() && character != '\t')
 }
 
 fn write_all(lines: &Receiver<Item>, mut out: impl Write) {
@@ -190,8 +208,10 @@ fn write_all(lines: &Receiver<Item>, mut out: impl Write) {
 /// Whether standard error goes to the journal, rather than being redirected by the unit.
 fn is_journal() -> bool {
     let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
-    std::fs::metadata("/dev/stderr")
-        .is_ok_and(|file| stream == format!("{}:{}", file.dev(), file.ino()))
+    let Ok(file) = std::fs::metadata("/dev/stderr") else {
+        return false;
+    };
+    stream == format!("{}:{}", file.dev(), file.ino())
 }
 
 struct ForJournal;
@@ -214,6 +234,7 @@ where
             _ => 7,
         };
         write!(writer, "<{priority}>")?;
+
         tracing_subscriber::fmt::format()
             .without_time()
             .with_level(false)
@@ -228,10 +249,10 @@ mod tests {
     #[test]
     fn line_breaks_in_an_event_are_escaped() {
         let (mut queue, lines) = Queue::new(3, "");
-        queue
-            .write_all(" WARN error=3 faults:\n  a\r\n\u{1b}[2Jb\u{2028}c\td\n".as_bytes())
-            .unwrap();
+        let event = " WARN error=3 faults:\n  a\r\n\u{1b}[2Jb\u{2028}c\td\n";
+        queue.write_all(event.as_bytes()).unwrap();
         drop(queue);
+
         let mut output = Vec::new();
         write_all(&lines, &mut output);
         let text = " WARN error=3 faults:\\n  a\\r\\n\\u{1b}[2Jb\\u{2028}c\td\n";
@@ -242,7 +263,10 @@ mod tests {
     fn dropped_lines_are_counted_at_the_gap() {
         let (mut queue, lines) = Queue::new(3, "<4>");
         let mut write = |number: u8| queue.write_all(format!("{number}\n").as_bytes()).unwrap();
-        (1..=6).for_each(&mut write);
+        for number in 1..=6 {
+            write(number);
+        }
+
         let mut output = Vec::new();
         for _ in 0..2 {
             let Ok(Item::Line(line)) = lines.recv() else {
@@ -250,9 +274,11 @@ mod tests {
             };
             output.extend(line);
         }
+
         write(7);
         drop(queue);
         write_all(&lines, &mut output);
+
         let text = "1\n2\n3\n<4>3 lines are missing here: the log was not read in time\n7\n";
         assert_eq!(String::from_utf8(output).unwrap(), text);
     }

@@ -59,6 +59,8 @@ use crate::client::options::AgentOptions;
 
 /// Time allowed at shutdown for requests in progress.
 const LAST_ANSWERS: Duration = Duration::from_secs(3);
+const NODE_STOPPED: &str =
+    "the node stopped unexpectedly, which is a bug; please report it with the log";
 
 /// The node and the shutdown signal, as the web server's tasks see them.
 #[derive(Clone)]
@@ -77,10 +79,8 @@ impl Service {
 }
 
 async fn has_ended(shutdown: &watch::Receiver<bool>) {
-    let _ = shutdown
-        .clone()
-        .wait_for(|is_shut_down| *is_shut_down)
-        .await; // a dropped sender also means shutdown
+    let mut shutdown = shutdown.clone();
+    let _ = shutdown.wait_for(|is_set| *is_set).await; // a dropped sender also means shutdown
 }
 
 /// A client's request to the main task, with a channel for the result.
@@ -115,18 +115,19 @@ impl StopCause {
 
     fn confirm(self) {
         if let Self::Leave(done) = self {
-            let _ = done.send(()); // the client may have gone
+            let _ = done.send(()); // the client may have disconnected
         }
     }
 }
 
-/// Sends an order to the main task and waits for the result.
+/// Sends a request to the main task and waits for the result.
 async fn ordered<T>(
     requests: mpsc::Sender<Order>,
     make_request: fn(oneshot::Sender<T>) -> Order,
 ) -> Result<T, String> {
     let (done, answer) = oneshot::channel();
-    let _ = requests.send(make_request(done)).await; // a failure drops `done`, which is reported below
+    // A failure drops `done`, which is reported below.
+    let _ = requests.send(make_request(done)).await;
     answer.await.map_err(|_| "the agent is ending".to_owned())
 }
 
@@ -134,15 +135,18 @@ async fn ordered<T>(
 pub(crate) fn run(options: &AgentOptions, socket: Option<PathBuf>) -> Result<(), String> {
     let start = Start::new(options, socket)?;
     let log = Log::begin(start.settings.log()?)?;
+
     let no_threads = |error| format!("cannot start threads: {error}; raise the thread limit");
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .map_err(no_threads)?;
     let node = NodeThread::spawn().map_err(no_threads)?;
+
     let exit_action = runtime.block_on(serve(&start, &log, &node));
     runtime.shutdown_timeout(THREADS_END);
     node.join();
+
     match exit_action? {
         Ended::ForGood => Ok(()),
         Ended::ToRestart => Err(restart()),
@@ -167,19 +171,23 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     log_warnings(settings);
     let mut signals =
         Signals::new().map_err(|error| format!("cannot install signal handlers: {error}"))?;
+
     let config = read_config(&options.config, settings)?;
     let host = config.bind_address;
     let memory_file = settings.memory_file(&config);
     let issuer = bind_issuer(settings, &config)?;
+
     let cluster = Cluster::new(config).map_err(|error| error.to_string())?;
     let fleet = attach_fleet(&cluster, settings, &memory_file)?;
     let names = Names::new(&fleet);
     let rules = LimitRules::attach(&cluster).map_err(|error| error.to_string())?;
+
     let (requests, mut request_receiver) = mpsc::channel(1);
     let (shutdown_sender, shutdown) = watch::channel(false);
     // Created before the start, so that the history has every event.
     let control =
         commands(&cluster, &fleet, &options.config, &requests, &shutdown).with_limit_rules(&rules);
+
     // Opened before the start, so that a duplicate agent fails without disturbing the cluster.
     let socket = ControlSocket::open_with(&settings.socket(), settings.socket_readers()?)
         .map_err(|error| error.to_string())?;
@@ -189,6 +197,7 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     let limit_ports =
         LimitPorts::bind(&cluster, &rules, settings.limit_ports(), settings.limits())?;
     let sites = web::sites(settings.metrics, settings.ui)?;
+
     let checks = &settings.checks;
     let shared_pools = settings.policy().shared_pools();
     let setup = BalancerSetup {
@@ -198,10 +207,8 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
         memory_file: &memory_file,
     };
     let balancers = Balancers::new(&cluster, &fleet, &names, setup, &shutdown).await;
-    let stick_tables = match settings.haproxy_peer {
-        Some(peer) => Some(StickTables::bind(&cluster, peer).await?),
-        None => None,
-    };
+    let stick_tables = bind_stick_tables(&cluster, settings).await?;
+
     let started = match node.start(&cluster, signals.end()).await {
         Err(_) if cluster.needs_new_handle() => return Ok(Ended::ToRestart),
         started => started.map_err(|error| error.to_string())?,
@@ -222,14 +229,16 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     let final_update = balancers.last_look();
     let mut services = spawn_services(&service, settings, names, balancers, stick_tables, sites);
 
-    // Outlasts the ports, so that the stop hands buckets over.
+    // This handle outlives the ports, so that stopping the node hands its buckets over.
     let _keeper = limit_ports.as_ref().map(LimitPorts::limits);
+
     let limit_tasks = limit_ports.map(LimitPorts::listen).transpose();
     let issuer_result = serve_issuer(&cluster, issuer);
     let ready = match (&limit_tasks, &issuer_result) {
         (Err(error), _) | (_, Err(error)) => Err(error.clone()),
         (Ok(_), Ok(())) => write_ready_file(settings, &started),
     };
+
     let reload = || reload::reload(&cluster, &service.fleet, start, log);
     let outcome = match &ready {
         Ok(_) => tokio::select! {
@@ -239,8 +248,8 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
         Err(error) => Err(error.clone()),
     };
 
-    let exit_action = outcome.as_ref().map_or(Ended::ForGood, StopCause::ended);
-    if exit_action == Ended::ForGood {
+    let will_restart = matches!(outcome, Ok(StopCause::NewId));
+    if !will_restart {
         notify::systemd("STOPPING=1");
     }
     drop(ready);
@@ -249,14 +258,10 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     }
     final_update.await;
     let stopped = cluster.stop().await.map_err(|error| error.to_string());
+
     drop(request_receiver);
-    let result = match outcome {
-        Ok(cause) => {
-            cause.confirm();
-            stopped.map(|()| exit_action)
-        }
-        Err(error) => Err(error),
-    };
+    let result = confirm_stop(outcome, stopped);
+
     shutdown_sender.send_replace(true);
     let all_ended = async {
         serving.close().await;
@@ -264,6 +269,29 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     };
     let _ = timeout(LAST_ANSWERS, all_ended).await; // remaining tasks end with the runtime
     result
+}
+
+async fn bind_stick_tables(
+    cluster: &Cluster,
+    settings: &AgentSettings,
+) -> Result<Option<StickTables>, String> {
+    let Some(peer) = settings.haproxy_peer else {
+        return Ok(None);
+    };
+    StickTables::bind(cluster, peer).await.map(Some)
+}
+
+/// Answers the client that has requested the stop, if any, and returns what the process does next.
+fn confirm_stop(
+    outcome: Result<StopCause, String>,
+    stopped: Result<(), String>,
+) -> Result<Ended, String> {
+    let cause = outcome?;
+    let exit_action = cause.ended();
+    cause.confirm();
+
+    stopped?;
+    Ok(exit_action)
 }
 
 fn log_warnings(settings: &AgentSettings) {
@@ -285,13 +313,12 @@ fn spawn_services(
     sites: Vec<web::Site>,
 ) -> JoinSet<()> {
     let mut services = JoinSet::new();
-    services.spawn(boxed(checks::run(
-        service.fleet.clone(),
-        names,
-        settings.checks.clone(),
-        service.ended.clone(),
-    )));
+
+    let fleet = service.fleet.clone();
+    let checking = checks::run(fleet, names, settings.checks.clone(), service.ended.clone());
+    services.spawn(boxed(checking));
     services.spawn(boxed(balancers.run()));
+
     if let Some(stick_tables) = stick_tables {
         services.spawn(boxed(stick_tables.run(service.ended.clone())));
     }
@@ -301,6 +328,7 @@ fn spawn_services(
     for site in sites {
         services.spawn(boxed(site.serve(service.clone())));
     }
+
     services
 }
 
@@ -321,6 +349,7 @@ fn serve_issuer(cluster: &Cluster, bound: Option<(Issuer, UdpSocket)>) -> Result
     let Some((issuer, socket)) = bound else {
         return Ok(());
     };
+
     cluster
         .serve_issuer(issuer, socket)
         .map_err(|error| error.to_string())
@@ -337,7 +366,8 @@ fn attach_fleet(
     Ok(fleet)
 }
 
-/// Handles signals and orders until shutdown, and returns its cause. Fails if the node stops first.
+/// Handles signals and requests until shutdown, and returns its cause. Fails if the node stops
+/// first.
 async fn supervise(
     cluster: &Cluster,
     signals: &mut Signals,
@@ -350,10 +380,10 @@ async fn supervise(
                 Signalled::End => return Ok(StopCause::Signal),
                 Signalled::Reload => _ = reload(), // the outcome is in the log
             },
-            order = request_receiver.recv() => match order {
+            request = request_receiver.recv() => match request {
                 Some(Order::Reload(done)) => {
                     let reloaded = reload();
-                    let _ = done.send(reloaded); // the client may have gone
+                    let _ = done.send(reloaded); // the client may have disconnected
                 }
                 Some(Order::Leave(done)) => return Ok(StopCause::Leave(done)),
                 None => return Ok(StopCause::Signal),
@@ -362,7 +392,7 @@ async fn supervise(
                 if cluster.is_running() {
                     return Ok(StopCause::NewId);
                 }
-                return Err("the node stopped unexpectedly, which is a bug; please report it with the log".into());
+                return Err(NODE_STOPPED.into());
             }
         }
     }
@@ -375,10 +405,12 @@ fn write_ready_file(
     let Some(path) = settings.ready_file() else {
         return Ok(None);
     };
-    ReadyFile::write(path, started.node_id.as_str(), &started.address.to_string()).map(Some)
+
+    let address = started.address.to_string();
+    ReadyFile::write(path, started.node_id.as_str(), &address).map(Some)
 }
 
-/// Tells systemd that the agent is ready, once the balancers may start.
+/// Notifies systemd that the agent is ready, once the balancers may start.
 async fn notify_ready(files_written: impl Future<Output = ()>, started: &Started) -> Infallible {
     let Started {
         node_id, address, ..
@@ -393,6 +425,7 @@ async fn notify_ready(files_written: impl Future<Output = ()>, started: &Started
 /// wait for it.
 fn read_config(path: &Path, settings: &AgentSettings) -> Result<Config, String> {
     let mut config = Config::load(path).map_err(|error| error.to_string())?;
+
     if settings.checks.is_empty() && !settings.balancers.has_balancer() {
         let (tag, value) = phalanx::lb::ONLOOKER;
         config
@@ -400,18 +433,20 @@ fn read_config(path: &Path, settings: &AgentSettings) -> Result<Config, String> 
             .entry(tag.into())
             .or_insert_with(|| value.into());
     }
+
     config.token_file = settings.token_file.clone().or(config.token_file);
     if let Some(issuer) = &settings.issuer {
         let (tag, value) = issuer.load(&config)?.tag();
         config.tags.insert(tag, value);
     }
-    if config.enabled {
-        return Ok(config);
+
+    if !config.enabled {
+        return Err(format!(
+            "configuration {}: the node is switched off; set enabled = true under [cluster]",
+            path.display()
+        ));
     }
-    Err(format!(
-        "configuration {}: the node is switched off; set enabled = true under [cluster]",
-        path.display()
-    ))
+    Ok(config)
 }
 
 fn commands(
@@ -424,9 +459,11 @@ fn commands(
     let reload_requests = requests.clone();
     let leave_requests = requests.clone();
     let shutdown = shutdown.clone();
+    let config_file = std::path::absolute(config).unwrap_or_else(|_| config.into());
+
     Control::new(cluster)
         .with_fleet(fleet)
-        .with_config_file(std::path::absolute(config).unwrap_or_else(|_| config.into()))
+        .with_config_file(config_file)
         .on_reload(move || {
             let requests = reload_requests.clone();
             async move { ordered(requests, Order::Reload).await? }
@@ -435,7 +472,8 @@ fn commands(
             let requests = leave_requests.clone();
             let shutdown = shutdown.clone();
             async move {
-                if ordered(requests, Order::Leave).await.is_err() {
+                let result = ordered(requests, Order::Leave).await;
+                if result.is_err() {
                     has_ended(&shutdown).await; // the node is already leaving
                 }
                 Ok(())
@@ -486,13 +524,12 @@ mod tests {
         let cluster = Cluster::new(Config::default()).unwrap(); // it never serves
         let (_requests, mut request_receiver) = mpsc::channel(1);
         let mut signals = Signals::new().unwrap();
-        let ended = supervise(&cluster, &mut signals, &mut request_receiver, || {
-            Ok(Reloaded::default())
-        });
-        let error = timeout(Duration::from_secs(30), ended)
-            .await
-            .unwrap()
-            .unwrap_err();
+
+        let reload = || Ok(Reloaded::default());
+        let supervising = supervise(&cluster, &mut signals, &mut request_receiver, reload);
+        let outcome = timeout(Duration::from_secs(30), supervising).await.unwrap();
+
+        let error = outcome.unwrap_err();
         assert!(error.contains("stopped unexpectedly"), "{error}");
     }
 }

@@ -26,13 +26,16 @@ impl NodeThread {
     pub(super) fn spawn() -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
+
         let (shutdown, shutdown_requested) = oneshot::channel();
         let thread = thread::Builder::new()
             .name("phalanx-node".into())
             .spawn(move || {
-                let _ = runtime.block_on(shutdown_requested); // a dropped sender also means the end
+                // A dropped sender also means shutdown.
+                let _ = runtime.block_on(shutdown_requested);
                 runtime.shutdown_timeout(THREADS_END);
             })?;
+
         Ok(Self {
             runtime: handle,
             end: shutdown,
@@ -44,8 +47,8 @@ impl NodeThread {
         self.runtime.clone()
     }
 
-    /// Starts the node here. Returns `None` if `interrupt` comes first, once the start is rolled
-    /// back.
+    /// Starts the node on its thread. Returns `None` if `interrupt` comes first, once the start is
+    /// rolled back.
     pub(super) async fn start(
         &self,
         cluster: &Cluster,
@@ -54,8 +57,11 @@ impl NodeThread {
         let cluster = cluster.clone();
         let mut task = JoinSet::new();
         task.spawn_on(async move { cluster.start().await }, &self.runtime);
+
         tokio::select! {
-            Some(started) = task.join_next() => started.expect("a start does not panic, and nothing else ends it"),
+            Some(joined) = task.join_next() => {
+                joined.expect("a start does not panic, and nothing else ends it")
+            }
             () = interrupt => {
                 task.shutdown().await;
                 Ok(None)

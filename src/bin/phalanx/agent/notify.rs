@@ -12,10 +12,11 @@ use phalanx::for_command::files::{self, Replacement};
 
 /// Sends a state such as `READY=1` to systemd, if it started the agent (`sd_notify(3)`).
 pub(super) fn systemd(state: &str) {
-    let Some(address) = std::env::var_os("NOTIFY_SOCKET").filter(|address| !address.is_empty())
-    else {
+    let address = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
+    if address.is_empty() {
         return;
-    };
+    }
+
     if let Err(error) = send(&address, state.as_bytes()) {
         tracing::warn!(
             %error,
@@ -34,6 +35,7 @@ fn send(address: &OsStr, state: &[u8]) -> io::Result<()> {
         socket.send_to_addr(state, &SocketAddr::from_abstract_name(name)?)?;
         return Ok(());
     }
+
     socket.send_to(state, address)?;
     Ok(())
 }
@@ -56,17 +58,18 @@ impl ReadyFile {
     /// agent may still run.
     pub(super) fn make_room(path: &Path, host: IpAddr) -> Result<(), String> {
         Self::check(path)?;
+
         let content = files::read_text(path).unwrap_or_default();
         let port = content
             .trim_end()
             .rsplit_once(':')
             .and_then(|(_, port)| port.parse::<u16>().ok());
         if let Some(port) = port
-            && UdpSocket::bind((host, port))
-                .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+            && is_port_in_use(host, port)
         {
             return Ok(());
         }
+
         match files::remove(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(format!(
                 "ready-file {}: an old one cannot be removed ({error}); remove it",
@@ -84,6 +87,10 @@ impl ReadyFile {
             content,
         })
     }
+}
+
+fn is_port_in_use(host: IpAddr, port: u16) -> bool {
+    UdpSocket::bind((host, port)).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
 fn unwritable(path: &Path, error: &io::Error) -> String {
@@ -113,11 +120,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         // The temporary name of `ready`.
         fs::create_dir(dir.path().join(".ready.phalanx-new")).unwrap();
+
         let file = ReadyFile::write(&dir.path().join("ready.lb-1"), "lb-1", "127.0.0.1:1").unwrap();
-        assert_eq!(
-            fs::read_to_string(&file.path).unwrap(),
-            "lb-1 127.0.0.1:1\n"
-        );
+        let content = fs::read_to_string(&file.path).unwrap();
+        assert_eq!(content, "lb-1 127.0.0.1:1\n");
     }
 
     #[test]
@@ -127,8 +133,10 @@ mod tests {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = socket.local_addr().unwrap();
         fs::write(&path, format!("lb-1 {address}\n")).unwrap();
+
         ReadyFile::make_room(&path, address.ip()).unwrap();
         assert!(path.exists());
+
         // Not even root can bind a link-local address without its interface.
         ReadyFile::make_room(&path, "fe80::1".parse().unwrap()).unwrap();
         assert!(!path.exists());

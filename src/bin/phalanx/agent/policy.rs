@@ -74,6 +74,7 @@ fn share<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>, D::E
     if let Some(share) = share_of(&value) {
         return Ok(Some(share));
     }
+
     let value = shown::bare(&value.to_string());
     Err(D::Error::custom(format!(
         "unhealthy-max = {value}: use a share over 0, such as \"50%\""
@@ -93,6 +94,7 @@ impl<'de> Deserialize<'de> for Rule {
                 .map(Self::AtLeast),
             _ => share_of(&value).map(Self::Fraction),
         };
+
         rule.ok_or_else(|| {
             let value = shown::bare(&value.to_string());
             D::Error::custom(format!(
@@ -106,17 +108,23 @@ impl FleetPolicy {
     pub(super) fn rules(&self, memory_file: PathBuf) -> FleetRules {
         let mut rules = FleetRules::default();
         self.health.apply_to(&mut rules.health);
+
         rules.min_ready.health = self.min_ready.unwrap_or(HEALTH_FLOOR);
         rules.min_ready.orders = self.min_ready.unwrap_or_default();
-        let floor = |(name, pool): (&String, &PoolSettings)| Some((name.clone(), pool.min_ready?));
-        rules.min_ready.pools = self.pools.iter().filter_map(floor).collect();
+        for (name, pool) in &self.pools {
+            if let Some(min_ready) = pool.min_ready {
+                rules.min_ready.pools.insert(name.clone(), min_ready);
+            }
+        }
+
         rules.backend_networks.clone_from(&self.networks);
         rules.first_check = Some(FIRST_CHECK);
         rules.observe = self.observe;
         rules.is_agent = true;
         rules.has_no_balancer = !self.has_balancer;
         rules.drains.doubts_leavers = true;
-        // An observer writes no file, and has obeyed nothing that it could remember.
+
+        // An observer writes no file, and has applied no order that it could remember.
         rules.memory_file = (!self.observe).then_some(memory_file);
         rules
     }
@@ -152,18 +160,18 @@ mod tests {
 
     fn rules(health: &str) -> Result<String, String> {
         let health = toml::from_str(health).map_err(|error| error.message().to_owned())?;
+        let policy = FleetPolicy {
+            health,
+            ..FleetPolicy::default()
+        };
+
         let HealthRules {
             rule,
             per_zone,
             unhealthy_max,
             checkers,
             ..
-        } = FleetPolicy {
-            health,
-            ..FleetPolicy::default()
-        }
-        .rules(PathBuf::new())
-        .health;
+        } = policy.rules(PathBuf::new()).health;
         Ok(format!("{rule:?} {per_zone} {unhealthy_max} {checkers}"))
     }
 
@@ -180,6 +188,7 @@ mod tests {
         ] {
             assert_eq!(rules(text).as_deref(), Ok(expected));
         }
+
         for (text, expected) in [
             ("rule = 'most'", "\"majority\""),
             ("rule = 0", "number"),
@@ -192,9 +201,7 @@ mod tests {
     #[test]
     fn without_a_setting_only_health_has_a_floor() {
         let floors = FleetPolicy::default().rules(PathBuf::new()).min_ready;
-        assert_eq!(
-            (floors.health, floors.orders),
-            (MinReady::percent(50), MinReady::NONE)
-        );
+        assert_eq!(floors.health, MinReady::percent(50));
+        assert_eq!(floors.orders, MinReady::NONE);
     }
 }

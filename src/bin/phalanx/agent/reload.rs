@@ -33,35 +33,41 @@ fn apply(cluster: &Cluster, start: &Start<'_>, log: &Log) -> Result<Reloaded, St
     let settings = start.reread()?;
     let targets = settings.log()?;
     let config = read_config(&start.options.config, &start.settings)?;
-    let text = |changes: Vec<_>| changes.iter().map(ToString::to_string).collect::<Vec<_>>();
-    let (updated, mut waiting) = match cluster.update_config(config.clone()) {
+
+    let (updated, mut needs_restart) = match cluster.update_config(config.clone()) {
         // A setting that needs a restart must not block a new certificate.
         Err(Error::NeedsRestart { changes }) => {
-            let mut waiting = text(changes);
-            let now = without_fixed_changes(config.clone(), cluster);
-            let kept = cluster.config();
-            if now.persist_state != config.persist_state {
-                waiting.push(format!(
+            let mut needs_restart = describe(&changes);
+            let reloadable = without_fixed_changes(config.clone(), cluster);
+            let running = cluster.config();
+            if reloadable.persist_state != config.persist_state {
+                needs_restart.push(format!(
                     "persist-state: {} to {}",
-                    kept.persist_state, config.persist_state
+                    running.persist_state, config.persist_state
                 ));
             }
-            (cluster.update_config(now), waiting)
+            (cluster.update_config(reloadable), needs_restart)
         }
         updated => (updated, Vec::new()),
     };
     let updated = updated.map_err(|error| error.to_string())?;
-    let mut changes = text(updated.changes);
+
+    let mut changes = describe(&updated.changes);
     changes.extend(log.follow(targets)?);
-    waiting.extend(start.settings.fixed_changes_to(&settings));
-    Ok(Reloaded::new(changes, waiting))
+    needs_restart.extend(start.settings.fixed_changes_to(&settings));
+    Ok(Reloaded::new(changes, needs_restart))
 }
 
-/// Resets the settings that need a restart to their running values. `update_config` refuses one
-/// that this list lacks.
+fn describe(changes: &[impl ToString]) -> Vec<String> {
+    changes.iter().map(ToString::to_string).collect()
+}
+
+/// Resets the settings that need a restart to their running values. `update_config` refuses any
+/// that is missing from this list.
 fn without_fixed_changes(config: Config, cluster: &Cluster) -> Config {
     let running = cluster.config();
     let mut reloadable = config;
+
     reloadable.enabled = running.enabled;
     reloadable.bind_address = running.bind_address;
     reloadable.bind_port = running.bind_port;
@@ -77,5 +83,6 @@ fn without_fixed_changes(config: Config, cluster: &Cluster) -> Config {
     reloadable.guard_types = running.guard_types;
     reloadable.tls.shared_certificate = running.tls.shared_certificate;
     reloadable.names = running.names;
+
     reloadable
 }

@@ -21,11 +21,11 @@ use crate::{
     shown,
 };
 
-/// A number of seconds, or a text with units.
+/// A number of seconds, or a string with units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct GivenDuration {
     pub(super) span: Duration,
-    /// It has no unit, so its writer may have meant milliseconds.
+    /// The value has no unit, so its author may have intended milliseconds.
     pub(super) is_bare: bool,
 }
 
@@ -38,6 +38,7 @@ impl<'de> Deserialize<'de> for GivenDuration {
                 is_bare: false,
             });
         }
+
         if let Ok(seconds) = text.trim().parse::<f64>()
             && let Ok(span) = Duration::try_from_secs_f64(seconds)
         {
@@ -46,6 +47,7 @@ impl<'de> Deserialize<'de> for GivenDuration {
                 is_bare: true,
             });
         }
+
         Err(D::Error::custom(format!(
             "{} is no duration: use seconds, or a unit as in \"2s\" and \"500ms\"",
             shown::bare(&text)
@@ -74,7 +76,7 @@ pub(super) fn within<T: PartialOrd>(
     }
 }
 
-/// Whether a text can stand in a request line or in `Host`: it is not empty, and has only visible
+/// Whether a string is valid in a request line or in `Host`: it is not empty, and has only visible
 /// ASCII characters.
 pub(super) fn is_word(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())
@@ -85,20 +87,23 @@ pub(super) fn is_pem(value: &toml::Value) -> bool {
     value.as_str().is_some_and(shown::is_pem)
 }
 
-/// Reads a string, or any other value as it is written, so that a number may stand with or without
-/// quotes.
+/// Reads a string, or any other value as it is written, so that a number may be written with or
+/// without quotes.
 pub(super) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let value = toml::Value::deserialize(deserializer)?;
-    Ok(value.as_str().map_or_else(|| value.to_string(), Into::into))
+    match value.as_str() {
+        Some(text) => Ok(text.into()),
+        None => Ok(value.to_string()),
+    }
 }
 
 /// Reads a port, or an address with one.
 pub(super) fn address<'de, T: From<SocketAddr>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<T, D::Error> {
-    web_address(&text(deserializer)?)
-        .map(T::from)
-        .map_err(D::Error::custom)
+    let text = text(deserializer)?;
+    let address = web_address(&text).map_err(D::Error::custom)?;
+    Ok(T::from(address))
 }
 
 /// Resolves a path as the node's are: relative to the configuration's directory, and with `~` for
@@ -133,7 +138,8 @@ pub(super) fn one_or_more<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
         }
 
         fn visit_map<A: de::MapAccess<'de>>(self, table: A) -> Result<Vec<T>, A::Error> {
-            T::deserialize(de::value::MapAccessDeserializer::new(table)).map(|table| vec![table])
+            let deserializer = de::value::MapAccessDeserializer::new(table);
+            Ok(vec![T::deserialize(deserializer)?])
         }
 
         fn visit_seq<A: de::SeqAccess<'de>>(self, mut tables: A) -> Result<Vec<T>, A::Error> {

@@ -44,8 +44,10 @@ pub(super) struct Start<'a> {
 
 impl<'a> Start<'a> {
     pub(super) fn new(options: &'a AgentOptions, socket: Option<PathBuf>) -> Result<Self, String> {
-        let settings = AgentSettings::of_start(&options.config)?.under(options, socket.clone());
+        let settings = AgentSettings::of_start(&options.config)?;
+        let settings = settings.under(options, socket.clone());
         settings.check_limit_ports()?;
+
         Ok(Self {
             options,
             socket,
@@ -55,7 +57,8 @@ impl<'a> Start<'a> {
 
     /// Reads the settings again, with the same command line.
     pub(super) fn reread(&self) -> Result<AgentSettings, String> {
-        Ok(AgentSettings::of_start(&self.options.config)?.under(self.options, self.socket.clone()))
+        let settings = AgentSettings::of_start(&self.options.config)?;
+        Ok(settings.under(self.options, self.socket.clone()))
     }
 }
 
@@ -108,9 +111,8 @@ fn name_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<S
 }
 
 fn wait<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
-    limits_wait(&setting_values::text(deserializer)?)
-        .map(Some)
-        .map_err(D::Error::custom)
+    let text = setting_values::text(deserializer)?;
+    limits_wait(&text).map(Some).map_err(D::Error::custom)
 }
 
 /// The tables that a configuration file can have.
@@ -155,9 +157,8 @@ impl AgentSettings {
     /// Whether the file has an `[agent]` table; `None` if it is unreadable or not TOML.
     pub(super) fn are_in(path: &Path) -> Option<bool> {
         let text = std::fs::read_to_string(path).ok()?;
-        toml::from_str::<toml::Table>(&text)
-            .ok()
-            .map(|tables| tables.contains_key("agent"))
+        let tables: toml::Table = toml::from_str(&text).ok()?;
+        Some(tables.contains_key("agent"))
     }
 
     /// Reads the settings and validates the node's too. Reports all errors, the node's first.
@@ -173,12 +174,33 @@ impl AgentSettings {
 
     /// Reads the settings. Missing tables mean defaults.
     pub(super) fn read(path: &Path) -> Result<Self, String> {
-        let shown = path.display();
+        let display = path.display();
         let text = std::fs::read_to_string(path).map_err(|error| {
-            format!("configuration {shown}: it cannot be read ({error}); check path and rights")
+            format!("configuration {display}: it cannot be read ({error}); check path and rights")
         })?;
-        let in_file = |fault: String| format!("configuration {shown}: {fault}");
+
+        let in_file = |reason: String| format!("configuration {display}: {reason}");
         check_tables(&text).map_err(in_file)?;
+        let file: File = toml::from_str(&text).map_err(|error| {
+            let line = line_number(&text, &error);
+            let reason = shown::whole(error.message().into());
+            format!("configuration {display} line {line}: {reason}; see docs/configuration.md")
+        })?;
+
+        // Paths are relative to the file, like the node's.
+        let dir = path.parent().unwrap_or(Path::new(""));
+        let settings = Self::from_file(file, dir).map_err(in_file)?;
+
+        settings.log()?;
+        settings.check_limit_ports()?;
+        if settings.ui.is_some() {
+            web::has_view()?;
+        }
+        Ok(settings)
+    }
+
+    /// Combines and validates the tables of a file, whose paths are relative to `dir`.
+    fn from_file(file: File, dir: &Path) -> Result<Self, String> {
         let File {
             agent: mut settings,
             check,
@@ -190,41 +212,34 @@ impl AgentSettings {
             health,
             issuer,
             source,
-        } = toml::from_str(&text).map_err(|error| {
-            let line = error
-                .span()
-                .map_or(0, |span| text[..span.start].matches('\n').count() + 1);
-            let fault = shown::whole(error.message().into());
-            format!("configuration {shown} line {line}: {fault}; see docs/configuration.md")
-        })?;
-        // Paths are relative to the file, like the node's.
-        let dir = path.parent().unwrap_or(Path::new(""));
+        } = file;
+
         resolve_paths(dir, [&mut settings.socket, &mut settings.ready_file]);
-        settings.checks = check;
         settings.pools = pool;
         settings.health = health;
+
+        settings.checks = check;
         for check in &mut settings.checks {
-            check.load_files(dir).map_err(in_file)?;
+            check.load_files(dir)?;
         }
-        sources::check_names(&source).map_err(in_file)?;
+
+        sources::check_names(&source)?;
         settings.sources = source;
         for source in &mut settings.sources {
             source.dir = dir.into();
         }
+
         settings.haproxy_peer = haproxy_peer;
         settings.issuer = issuer.map(|issuer| issuer.below(dir));
-        settings.balancers = balancers::BalancerSettings {
+
+        let balancers = balancers::BalancerSettings {
             haproxy,
             envoy,
             template,
-        }
-        .below(dir);
-        settings.balancers.check().map_err(in_file)?;
-        settings.log()?;
-        settings.check_limit_ports()?;
-        if settings.ui.is_some() {
-            web::has_view()?;
-        }
+        };
+        settings.balancers = balancers.below(dir);
+        settings.balancers.check()?;
+
         Ok(settings)
     }
 
@@ -260,16 +275,15 @@ impl AgentSettings {
         }
     }
 
-    /// The file in which the agent remembers that it is frozen, and which orders it has obeyed.
+    /// The file in which the agent remembers that it is frozen, and which orders it has applied.
     /// Without a state directory it lies next to a file that the agent writes anyway.
     pub(super) fn memory_file(&self, config: &Config) -> PathBuf {
-        match &config.state_dir {
-            Some(dir) => dir.join("steering"),
-            None => beside(
-                &self.balancers.first_file().unwrap_or_else(|| self.socket()),
-                "steering",
-            ),
+        if let Some(dir) = &config.state_dir {
+            return dir.join("steering");
         }
+
+        let sibling = self.balancers.first_file().unwrap_or_else(|| self.socket());
+        beside(&sibling, "steering")
     }
 
     pub(super) fn socket(&self) -> PathBuf {
@@ -289,17 +303,13 @@ impl AgentSettings {
     /// Parses the log filter.
     pub(super) fn log(&self) -> Result<Targets, String> {
         let text = self.log.as_deref().unwrap_or("info");
+
         // `Targets` reads a bare word as a module, so a misspelt level would silence the log.
-        let mut levels = text.split(',').map(|part| {
-            part.rsplit_once('=')
-                .map_or(part, |(_, level)| level)
-                .trim()
-        });
-        let has_levels =
-            levels.all(|level| !level.is_empty() && level.parse::<LevelFilter>().is_ok());
+        let has_levels = text.split(',').all(ends_with_level);
         if has_levels && let Ok(targets) = text.parse::<Targets>() {
             return Ok(targets);
         }
+
         Err(format!(
             "log {text:?}: there is no such level; use error, warn, info, debug, trace or info,phalanx::net=debug"
         ))
@@ -334,12 +344,12 @@ impl AgentSettings {
                     .into(),
             );
         }
+
         // Two ports that overlap in another way fail when they are bound, with the system's
         // message.
         for (dialect, address) in self.limit_ports() {
-            if address.port() != 0
-                && self.ports().filter(|(_, other)| *other == address).count() > 1
-            {
+            let uses = self.ports().filter(|(_, other)| *other == address);
+            if address.port() != 0 && uses.count() > 1 {
                 return Err(format!(
                     "{}: another setting uses {address}; give it a port of its own",
                     dialect.setting()
@@ -371,6 +381,7 @@ impl AgentSettings {
             .ports()
             .filter(|(_, address)| address.port() != 0)
             .collect();
+
         for (index, &(first, first_address)) in ports.iter().enumerate() {
             for &(second, second_address) in &ports[index + 1..] {
                 let is_one_site =
@@ -386,7 +397,7 @@ impl AgentSettings {
         None
     }
 
-    /// The settings that are valid, but are probably not what their writer meant.
+    /// Warnings about settings that are valid, but probably not what their author intended.
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings: Vec<_> = self
             .checks
@@ -402,11 +413,13 @@ impl AgentSettings {
     /// The differences from `new` that need a restart.
     pub(super) fn fixed_changes_to(&self, new: &Self) -> Vec<String> {
         let mut changes = Vec::new();
-        for ((key, old), (_, new)) in self.fixed().into_iter().zip(new.fixed()) {
+        let pairs = self.fixed().into_iter().zip(new.fixed());
+        for ((key, old), (_, new)) in pairs {
             if old != new {
                 changes.push(format!("{key}: {old} to {new}"));
             }
         }
+
         let others = [
             ("[[check]]", self.checks != new.checks),
             ("[[source]]", self.sources != new.sources),
@@ -427,6 +440,7 @@ impl AgentSettings {
             ("[pool]", self.pools != new.pools),
             ("[health]", self.health != new.health),
         ];
+
         for (name, differs) in others {
             if differs {
                 changes.push(name.into());
@@ -459,34 +473,51 @@ impl AgentSettings {
             issuer: _,
             token_file: _,
         } = self;
+
         let path = |path: &Path| path.display().to_string();
-        let shown = |value: Option<String>| {
-            value.map_or_else(|| "none".into(), |value| format!("{value:?}"))
-        };
+        let socket = Some(path(&self.socket()));
+        let ready_file = ready_file.as_deref().map(path);
+        let wait = limits_wait.map(|wait| format!("{wait:?}"));
         let proxies = limits_trusted_proxies
             .iter()
             .map(ToString::to_string)
-            .reduce(|all, next| all + ", " + &next);
+            .reduce(|joined, next| joined + ", " + &next);
+
         [
-            ("socket", shown(Some(path(&self.socket())))),
-            ("socket-readers", shown(socket_readers.clone())),
-            ("ready-file", shown(ready_file.as_deref().map(path))),
-            ("metrics", shown(metrics.as_ref().map(ToString::to_string))),
-            ("ui", shown(ui.as_ref().map(ToString::to_string))),
-            (
-                "limits-http",
-                shown(limits_http.as_ref().map(ToString::to_string)),
-            ),
-            (
-                "limits-envoy",
-                shown(limits_envoy.as_ref().map(ToString::to_string)),
-            ),
-            (
-                "limits-wait",
-                shown(limits_wait.map(|wait| format!("{wait:?}"))),
-            ),
-            ("limits-trusted-proxies", shown(proxies)),
+            ("socket", quoted_or_none(socket)),
+            ("socket-readers", quoted_or_none(socket_readers.as_ref())),
+            ("ready-file", quoted_or_none(ready_file)),
+            ("metrics", quoted_or_none(*metrics)),
+            ("ui", quoted_or_none(*ui)),
+            ("limits-http", quoted_or_none(*limits_http)),
+            ("limits-envoy", quoted_or_none(*limits_envoy)),
+            ("limits-wait", quoted_or_none(wait)),
+            ("limits-trusted-proxies", quoted_or_none(proxies)),
         ]
+    }
+}
+
+/// The line of `text` in which an error begins, or 0 if it has no location.
+fn line_number(text: &str, error: &toml::de::Error) -> usize {
+    let Some(span) = error.span() else {
+        return 0;
+    };
+    text[..span.start].matches('\n').count() + 1
+}
+
+/// Whether a directive of a log filter is `LEVEL` or `TARGET=LEVEL`.
+fn ends_with_level(directive: &str) -> bool {
+    let level = match directive.rsplit_once('=') {
+        Some((_, level)) => level.trim(),
+        None => directive.trim(),
+    };
+    !level.is_empty() && level.parse::<LevelFilter>().is_ok()
+}
+
+fn quoted_or_none(value: Option<impl ToString>) -> String {
+    match value {
+        Some(value) => format!("{:?}", value.to_string()),
+        None => "none".into(),
     }
 }
 
@@ -494,30 +525,33 @@ impl AgentSettings {
 /// `[agent]`.
 fn check_tables(text: &str) -> Result<(), String> {
     let tables: toml::Table = toml::from_str(text).unwrap_or_default();
-    if let Some((other, value)) = tables
+
+    let unknown = tables
         .iter()
-        .find(|(name, _)| !TABLES.contains(&name.as_str()))
-    {
+        .find(|(name, _)| !TABLES.contains(&name.as_str()));
+    if let Some((other, value)) = unknown {
         let other = shown::quoted(other);
-        return Err(
-            if value.is_table() || value.get(0).is_some_and(toml::Value::is_table) {
-                format!(
-                    "an agent has no table {other}; use [{}]",
-                    TABLES.join("], [")
-                )
-            } else {
-                format!("{other} stands above [cluster]; write it below that line")
-            },
-        );
+        let is_table = value.is_table() || value.get(0).is_some_and(toml::Value::is_table);
+        if is_table {
+            return Err(format!(
+                "an agent has no table {other}; use [{}]",
+                TABLES.join("], [")
+            ));
+        }
+        return Err(format!(
+            "{other} stands above [cluster]; write it below that line"
+        ));
     }
-    if let Some(own) = tables.get("agent").and_then(toml::Value::as_table)
-        && let Some((key, _)) = own.iter().find(|(_, value)| is_pem(value))
+
+    if let Some(agent) = tables.get("agent").and_then(toml::Value::as_table)
+        && let Some((key, _)) = agent.iter().find(|(_, value)| is_pem(value))
     {
         return Err(format!(
             "{} of [agent] is a key or certificate; take it out",
             shown::quoted(key)
         ));
     }
+
     Ok(())
 }
 

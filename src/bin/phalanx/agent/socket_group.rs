@@ -4,30 +4,28 @@ use std::{fs, os::unix::fs::MetadataExt as _, path::Path, process::Command};
 
 use crate::shown;
 
-/// The id of a group that is given by name or number.
+/// Returns the id of a group that is specified by name or number.
 pub(super) fn id_of(group: &str) -> Result<u32, String> {
-    group
-        .parse()
-        .ok()
-        .or_else(|| local_id(group))
-        .or_else(|| remote_id(group))
-        .ok_or_else(|| {
-            format!(
-                "socket-readers {}: there is no such group; create it, or give its number",
-                shown::quoted(group)
-            )
-        })
+    if let Ok(id) = group.parse() {
+        return Ok(id);
+    }
+    if let Some(id) = local_id(group).or_else(|| remote_id(group)) {
+        return Ok(id);
+    }
+
+    Err(format!(
+        "socket-readers {}: there is no such group; create it, or give its number",
+        shown::quoted(group)
+    ))
 }
 
 /// A warning if the mode of a directory above the socket keeps the group out.
 pub(super) fn closed_directory(socket: &Path, group: u32) -> Option<String> {
     let socket = std::path::absolute(socket).ok()?;
-    let dir = shown::path(
-        socket
-            .ancestors()
-            .skip(1)
-            .find(|dir| is_closed(dir, group))?,
-    );
+    let mut parents = socket.ancestors().skip(1);
+    let closed = parents.find(|dir| is_closed(dir, group))?;
+
+    let dir = shown::path(closed);
     Some(format!(
         "socket-readers: the group cannot enter {dir}; allow it with chmod go+x, or move the socket"
     ))
@@ -42,10 +40,11 @@ fn is_closed(dir: &Path, group: u32) -> bool {
 }
 
 fn local_id(group: &str) -> Option<u32> {
-    find(&fs::read_to_string("/etc/group").ok()?, group)
+    let entries = fs::read_to_string("/etc/group").ok()?;
+    find(&entries, group)
 }
 
-/// `getgrnam` would need `unsafe`. `getent` asks the same sources, such as LDAP.
+/// `getgrnam` would need `unsafe`. `getent` queries the same sources, such as LDAP.
 fn remote_id(group: &str) -> Option<u32> {
     let output = Command::new("getent")
         .args(["group", "--", group])

@@ -14,9 +14,10 @@ const RESPONSE_LEN_MAX: usize = 4_096;
 const SERVICE: u8 = 0x0a;
 const STATUS: u64 = 0x08;
 
-/// The body of a request. An empty name asks about the whole server.
+/// Encodes the body of a request. An empty name queries the whole server.
 pub(super) fn request(service: &str) -> Bytes {
     let mut message = vec![SERVICE];
+
     let mut length = service.len();
     while length >= 0x80 {
         message.push(length.to_le_bytes()[0] | 0x80);
@@ -24,20 +25,23 @@ pub(super) fn request(service: &str) -> Bytes {
     }
     message.push(length.to_le_bytes()[0]);
     message.extend(service.bytes());
+
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
-    [&[0][..], &length.to_be_bytes(), &message].concat().into()
+    let uncompressed: &[u8] = &[0];
+    [uncompressed, &length.to_be_bytes(), &message]
+        .concat()
+        .into()
 }
 
 /// Succeeds if the call succeeds and answers `SERVING`. The server's own message is left out: it
 /// may quote a header.
 pub(super) async fn judge(mut reply: HttpReply) -> io::Result<()> {
-    if reply.response.status() != StatusCode::OK {
-        return Err(invalid(&format!(
-            "HTTP status {}",
-            reply.response.status().as_u16()
-        )));
+    let status = reply.response.status();
+    if status != StatusCode::OK {
+        return Err(invalid(&format!("HTTP status {}", status.as_u16())));
     }
-    // A call that fails at once has its trailers in the head.
+
+    // A call that fails immediately has its trailers in the head.
     let mut code = code_in(reply.response.headers());
     let mut body = Vec::new();
     while code.is_none()
@@ -47,15 +51,16 @@ pub(super) async fn judge(mut reply: HttpReply) -> io::Result<()> {
         code = frame.trailers_ref().and_then(code_in);
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
     }
-    Err(match (code, serving_status(&body)) {
-        (Some(0), Some(1)) => return Ok(()),
-        (Some(0), Some(2)) => invalid("gRPC health NOT_SERVING"),
-        (Some(0), Some(3)) | (Some(5), _) => invalid("gRPC health does not know the service"),
-        (Some(0), Some(_)) => invalid("gRPC health UNKNOWN"),
-        (Some(0) | None, _) => invalid("the response is not gRPC"),
-        (Some(12), _) => invalid("the server has no gRPC health service"),
-        (Some(code), _) => invalid(&format!("gRPC status {code}")),
-    })
+
+    match (code, serving_status(&body)) {
+        (Some(0), Some(1)) => Ok(()),
+        (Some(0), Some(2)) => Err(invalid("gRPC health NOT_SERVING")),
+        (Some(0), Some(3)) | (Some(5), _) => Err(invalid("gRPC health does not know the service")),
+        (Some(0), Some(_)) => Err(invalid("gRPC health UNKNOWN")),
+        (Some(0) | None, _) => Err(invalid("the response is not gRPC")),
+        (Some(12), _) => Err(invalid("the server has no gRPC health service")),
+        (Some(code), _) => Err(invalid(&format!("gRPC status {code}"))),
+    }
 }
 
 fn code_in(headers: &HeaderMap) -> Option<u8> {
@@ -69,10 +74,12 @@ fn serving_status(body: &[u8]) -> Option<u64> {
     if u32::try_from(rest.len()) != Ok(u32::from_be_bytes(*length)) {
         return None;
     }
+
     let mut status = 0;
     while !rest.is_empty() {
         let key = varint(&mut rest)?;
-        let skipped = match key & 7 {
+        let wire_type = key & 7;
+        let skipped = match wire_type {
             0 if key == STATUS => {
                 status = varint(&mut rest)?;
                 0
@@ -86,21 +93,23 @@ fn serving_status(body: &[u8]) -> Option<u64> {
             5 => 4,
             _ => return None,
         };
+
         rest = rest.get(skipped..)?;
     }
+
     Some(status)
 }
 
-/// Takes a number of up to ten bytes from the front of `rest`.
+/// Consumes a number of up to ten bytes from the front of `rest`.
 fn varint(rest: &mut &[u8]) -> Option<u64> {
     let last = rest.iter().take(10).position(|byte| *byte < 0x80)?;
     let bytes = rest.split_off(..=last)?;
-    Some(
-        bytes
-            .iter()
-            .rev()
-            .fold(0, |value, byte| (value << 7) | u64::from(byte & 0x7f)),
-    )
+
+    let value = bytes
+        .iter()
+        .rev()
+        .fold(0, |value, byte| (value << 7) | u64::from(byte & 0x7f));
+    Some(value)
 }
 
 #[cfg(test)]
@@ -112,6 +121,7 @@ mod tests {
         let longer = b"\0\0\0\0\x09\x12\x02\x08\x02\x08\x01\x18\x80\x01";
         assert_eq!(serving_status(longer), Some(1));
         assert!((0..longer.len()).all(|end| serving_status(&longer[..end]).is_none()));
+
         assert_eq!(serving_status(&[0; 5]), Some(0));
         assert_eq!(serving_status(b"\x01\0\0\0\x02\x08\x01"), None);
         assert_eq!(serving_status(b"\0\0\0\0\x02\x12\x7f"), None);
@@ -119,9 +129,7 @@ mod tests {
 
     #[test]
     fn a_long_name_has_a_length_of_two_bytes() {
-        assert_eq!(
-            request(&"a".repeat(200))[..9],
-            *b"\0\0\0\0\xcb\x0a\xc8\x01a"
-        );
+        let body = request(&"a".repeat(200));
+        assert_eq!(body[..9], *b"\0\0\0\0\xcb\x0a\xc8\x01a");
     }
 }

@@ -23,6 +23,7 @@ pub(super) fn read(table: Option<toml::Value>, host: Option<String>) -> Result<H
             ));
         }
     };
+
     let mut headers = HeaderMap::new();
     let host = host.map(|host| (HOST.to_string(), toml::Value::from(host)));
     for (name, value) in host.into_iter().chain(table) {
@@ -33,16 +34,19 @@ pub(super) fn read(table: Option<toml::Value>, host: Option<String>) -> Result<H
                 "header {name}: the check frames its request itself; take it out"
             ));
         }
+
         let Some(mut value) = value_of(&name, &value) else {
             return Err(format!(
                 "header {name}: use a valid text of one line, in quotes"
             ));
         };
         value.set_sensitive(true);
+
         if headers.insert(&name, value).is_some() {
             return Err(format!("header {name}: it is given twice; keep one"));
         }
     }
+
     Ok(headers)
 }
 
@@ -51,5 +55,6 @@ fn value_of(name: &HeaderName, raw: &toml::Value) -> Option<HeaderValue> {
     if *name == HOST && !is_word(text) {
         return None;
     }
+
     HeaderValue::from_str(text).ok()
 }

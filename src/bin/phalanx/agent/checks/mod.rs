@@ -29,10 +29,10 @@ use self::{
 };
 use crate::agent::{Names, sync::lock};
 
-/// The most and the fewest concurrent checks of one pool.
+/// The maximum and the minimum number of concurrent checks of one pool.
 const AT_ONCE_MAX: usize = 256;
 const AT_ONCE_MIN: usize = 2;
-/// Host names that nothing uses any more are forgotten this often.
+/// The interval at which unused host names are forgotten.
 const SWEEP: Duration = Duration::from_secs(600);
 
 struct AgentChecks {
@@ -55,12 +55,14 @@ pub(super) async fn run(
         reach: Reach::default(),
         unknown: Mutex::default(),
     };
+
     let sweeping = async {
         loop {
             tokio::time::sleep(SWEEP).await;
             names.retain(|_| true);
         }
     };
+
     tokio::select! {
         _ = stopped.wait_for(|stopped| *stopped) => {} // also if the sender was dropped
         () = run_checks(fleet, Arc::new(plan)), if has_checks => {}
@@ -72,28 +74,29 @@ pub(super) async fn run(
 pub(super) fn pools(checks: &[CheckSettings]) -> Vec<(String, Vec<String>)> {
     let mut pools = Vec::new();
     for (index, settings) in checks.iter().enumerate() {
-        let Selection::These(names) = &settings.of else {
+        let Selection::These(names) = &settings.selection else {
             continue;
         };
+
         let addressed = names
             .iter()
             .filter(|(_, address)| address.is_some())
             .map(|(name, _)| name.clone());
         pools.push((format!("check-{}", index + 1), addressed.collect()));
     }
+
     pools
 }
 
 impl CheckPlan for AgentChecks {
     fn named(&self) -> Vec<String> {
-        let named = self
-            .tables
-            .iter()
-            .filter_map(|settings| match &settings.of {
-                Selection::These(names) => Some(names.keys()),
-                Selection::All | Selection::Pool(_) => None,
-            });
-        named.flatten().cloned().collect()
+        let mut named = Vec::new();
+        for settings in &self.tables {
+            if let Selection::These(names) = &settings.selection {
+                named.extend(names.keys().cloned());
+            }
+        }
+        named
     }
 
     /// The first table that selects a backend and knows its address wins.
@@ -106,24 +109,31 @@ impl CheckPlan for AgentChecks {
             .peekable();
         let is_selected = selecting.peek().is_some();
         let check = selecting.find_map(|(table, settings)| check_by(table, settings, name, entry));
-        if is_selected && check.is_none() && lock(&self.unknown).insert(name.into()) {
+
+        let has_no_address = is_selected && check.is_none();
+        let is_first_report = has_no_address && lock(&self.unknown).insert(name.into());
+        if is_first_report {
             tracing::info!(
                 backend = name,
                 "not checked: no address in [[check]] or in the shared list"
             );
         }
-        self.reach
-            .set_backend(name, check.as_ref().map(|check| check.address.as_str()));
+
+        let address = check.as_ref().map(|check| check.address.as_str());
+        self.reach.set_backend(name, address);
         check
     }
 
     /// A quarter of the file descriptors is shared out, because the pools that were there earlier
     /// keep their larger shares.
     fn places(&self, pools: usize) -> usize {
-        let descriptors = getrlimit(Resource::Nofile)
-            .current
-            .and_then(|limit| usize::try_from(limit).ok());
-        (descriptors.unwrap_or(usize::MAX) / 4 / pools.max(1)).clamp(AT_ONCE_MIN, AT_ONCE_MAX)
+        let limit = getrlimit(Resource::Nofile).current;
+        let descriptors = limit
+            .and_then(|limit| usize::try_from(limit).ok())
+            .unwrap_or(usize::MAX);
+
+        let share = descriptors / 4 / pools.max(1);
+        share.clamp(AT_ONCE_MIN, AT_ONCE_MAX)
     }
 
     fn probe<'a>(
@@ -134,22 +144,21 @@ impl CheckPlan for AgentChecks {
     ) -> Probing<'a> {
         let settings = &self.tables[check.group.0];
         Box::pin(async move {
-            let mut health = self
-                .reach
-                .check(name, split(&check.address).0, address, settings)
-                .await;
+            let (host, _) = split(&check.address);
+            let mut health = self.reach.check(name, host, address, settings).await;
+
             // The port of the check need not be that of the service.
-            let knows_port =
-                given_address(settings, name).is_none_or(|text| split(text).1.is_some());
+            let configured = given_address(settings, name);
+            let knows_port = configured.is_none_or(|text| split(text).1.is_some());
             health.address = knows_port.then_some(address);
             health
         })
     }
 }
 
-/// A backend's address in a `[[check]]` table. It may lack the port.
+/// A backend's address in a `[[check]]` table. The port may be missing.
 fn given_address<'a>(settings: &'a CheckSettings, name: &str) -> Option<&'a String> {
-    let Selection::These(names) = &settings.of else {
+    let Selection::These(names) = &settings.selection else {
         return None;
     };
     names.get(name)?.as_ref()
@@ -166,11 +175,13 @@ fn check_by(
         Some((host, port)) => format!("{host}:{}", port.or(settings.port).unwrap_or_default()),
         None => entry.address.clone()?,
     };
-    let pool = if let Selection::Pool(pool) = &settings.of {
+
+    let pool = if let Selection::Pool(pool) = &settings.selection {
         Some(pool)
     } else {
         entry.pool.as_ref()
     };
+
     let CheckSettings {
         interval,
         rise,
@@ -194,6 +205,8 @@ fn phase(name: &str, interval: Duration) -> Duration {
     let mut hasher = DefaultHasher::new();
     name.hash(&mut hasher);
     std::process::id().hash(&mut hasher);
-    interval
-        .mul_f64(f64::from(u32::try_from(hasher.finish() >> 32).unwrap_or(0)) / f64::from(u32::MAX))
+
+    let position = u32::try_from(hasher.finish() >> 32).unwrap_or(0);
+    let fraction = f64::from(position) / f64::from(u32::MAX);
+    interval.mul_f64(fraction)
 }

@@ -38,7 +38,8 @@ pub(super) enum CheckFailure {
     Refused(String),
     /// Nothing came back: the backend's host is down, or this one is cut off.
     Silent(String),
-    /// This host could not try: it lacks a file descriptor, a port, memory or a valid certificate.
+    /// This host could not try: it is missing a file descriptor, a port, memory or a valid
+    /// certificate.
     Own(String),
     /// This host has no route to the backend.
     NoRoute(String),
@@ -53,9 +54,11 @@ pub(super) async fn check(
     let tls = secure(host, settings).map_err(CheckFailure::Own)?;
     let request =
         request(address, host, settings).map_err(|error| CheckFailure::Own(error.to_string()))?;
+
     let deadline = clock::now() + settings.timeout;
     let stream = connect(address, settings.timeout).await?;
-    match timeout_at(deadline, ask(stream, tls, request, &settings.how)).await {
+    let exchange = ask(stream, tls, request, &settings.protocol);
+    match timeout_at(deadline, exchange).await {
         Ok(answer) => answer.map_err(|error| CheckFailure::Backend(describe(&error))),
         Err(_) => Err(CheckFailure::Backend(late(settings.timeout))),
     }
@@ -68,8 +71,11 @@ fn secure(
     let Some(tls) = &settings.tls else {
         return Ok(None);
     };
-    let name = tls::server_name(settings.server_name().unwrap_or_else(|| split(host).0))?;
-    Ok(Some((tls.config()?.into(), name)))
+
+    let name = settings.server_name().unwrap_or_else(|| split(host).0);
+    let name = tls::server_name(name)?;
+    let connector = tls.config()?.into();
+    Ok(Some((connector, name)))
 }
 
 fn request(
@@ -81,7 +87,8 @@ fn request(
     let name = settings.server_name().filter(|name| !name.contains(':'));
     let tls_host = name.map(|name| format!("{name}:{}", address.port()));
     let host = settings.host().or(tls_host.as_deref()).unwrap_or(host);
-    let mut request = match &settings.how {
+
+    let mut request = match &settings.protocol {
         CheckProtocol::Tcp => return Ok(Request::default()),
         CheckProtocol::Http { path, .. } => Request::get(path.clone())
             .header(HOST, host)
@@ -102,8 +109,11 @@ fn request(
                 .body(grpc::request(service))?
         }
     };
-    for (name, value) in settings.headers.iter().filter(|(name, _)| **name != HOST) {
-        request.headers_mut().insert(name, value.clone());
+
+    for (name, value) in &settings.headers {
+        if *name != HOST {
+            request.headers_mut().insert(name, value.clone());
+        }
     }
     Ok(request)
 }
@@ -140,11 +150,16 @@ async fn ask(
     request: Request<Bytes>,
     protocol: &CheckProtocol,
 ) -> io::Result<()> {
-    _ = stream.set_nodelay(true); // a request follows the handshake at once
+    _ = stream.set_nodelay(true); // a request follows the handshake immediately
+
     let mut stream: Box<dyn HttpStream> = match tls {
-        Some((connector, name)) => Box::new(Box::pin(connector.connect(name, stream)).await?),
+        Some((connector, name)) => {
+            let handshake = Box::pin(connector.connect(name, stream));
+            Box::new(handshake.await?)
+        }
         None => Box::new(stream),
     };
+
     match protocol {
         CheckProtocol::Tcp => {
             _ = stream.shutdown().await; // the connection alone has passed the check
@@ -166,7 +181,7 @@ async fn ask(
     }
 }
 
-/// Succeeds if a response has an expected status, and `wanted` in the beginning of its body.
+/// Succeeds if a response has an expected status, and `needle` near the start of its body.
 async fn judge(
     mut reply: HttpReply,
     expected: &[RangeInclusive<u16>],
@@ -176,18 +191,20 @@ async fn judge(
     if !expected.iter().any(|range| range.contains(&status)) {
         return Err(invalid(&format!("HTTP status {status}")));
     }
+
     let Some(needle) = needle.map(str::as_bytes) else {
         return Ok(());
     };
+
     let mut body = Vec::new();
     while let Some(frame) = reply.frame().await? {
+        // A match may begin in the previous frame.
         let searched = body.len().saturating_sub(needle.len());
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
         body.truncate(BODY_LEN_MAX);
-        if body[searched..]
-            .windows(needle.len())
-            .any(|part| part == needle)
-        {
+
+        let mut windows = body[searched..].windows(needle.len());
+        if windows.any(|window| window == needle) {
             return Ok(());
         }
         if body.len() == BODY_LEN_MAX {
@@ -197,6 +214,7 @@ async fn judge(
             )));
         }
     }
+
     Err(invalid("the body lacks the expected text"))
 }
 
@@ -204,6 +222,7 @@ fn describe(error: &io::Error) -> String {
     if let Some(error) = error.get_ref().and_then(|inner| inner.downcast_ref()) {
         return verifier::describe(error);
     }
+
     // "connection refused", without the error number.
     if error.raw_os_error().is_some() {
         error.kind().to_string()
@@ -218,25 +237,28 @@ mod tests {
 
     use super::*;
 
-    /// Checks a server that sends `answer` unasked, and closes only if that is empty. Also returns
-    /// the request.
+    /// Checks a server that sends `answer` without waiting for a request, and closes only if that
+    /// is empty. Also returns the request.
     async fn exchange(table: &str, answer: &[u8]) -> (Result<(), String>, String) {
         let settings = toml::from_str(&format!("interval = 30\ntimeout = 30\n{table}")).unwrap();
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+
         let serve = async {
-            let (mut stream, mut request) = (server.accept().await.unwrap().0, Vec::new());
+            let (mut stream, _) = server.accept().await.unwrap();
             _ = if answer.is_empty() {
                 stream.shutdown().await
             } else {
                 stream.write_all(answer).await
             };
+
+            let mut request = Vec::new();
             _ = stream.read_to_end(&mut request).await;
             String::from_utf8_lossy(&request).into()
         };
-        match tokio::join!(
-            check(server.local_addr().unwrap(), "shop.example", &settings),
-            serve
-        ) {
+
+        let address = server.local_addr().unwrap();
+        let checking = check(address, "shop.example", &settings);
+        match tokio::join!(checking, serve) {
             (Ok(()), request) => (Ok(()), request),
             (Err(CheckFailure::Backend(reason)), request) => (Err(reason), request),
             (Err(other), _) => panic!("{other:?}"),
@@ -245,6 +267,7 @@ mod tests {
 
     async fn found(answer: &[u8]) -> Result<(), String> {
         let (result, request) = exchange("http = '/health'", answer).await;
+
         let headers =
             "Host: shop.example\r\nUser-Agent: phalanx-check\r\nAccept: */*\r\nConnection: close";
         assert_eq!(
@@ -270,8 +293,10 @@ mod tests {
     async fn given_headers_replace_the_default_ones() {
         let table = "http = '/<a>?{b}'\nheaders = { host = 'h', User-Agent = 'u', X-Token = 't' }";
         let headers = "Host: h\r\nUser-Agent: u\r\nAccept: */*\r\nConnection: close\r\nX-Token: t";
+
+        let (_, request) = exchange(table, b"").await;
         assert_eq!(
-            exchange(table, b"").await.1,
+            request,
             format!("GET /%3Ca%3E?{{b}} HTTP/1.1\r\n{headers}\r\n\r\n")
         );
     }
@@ -279,6 +304,7 @@ mod tests {
     #[tokio::test]
     async fn the_expected_text_is_sought_in_the_beginning_of_the_body() {
         let text_after = |length| format!("200 OK\n\n{}well", "a".repeat(length));
+
         for (answer, expected_error) in [
             (
                 "200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nwe\r\n2\r\nll\r\n",
@@ -296,30 +322,21 @@ mod tests {
                 Some("the first 64 KiB of the body lack the expected text"),
             ),
         ] {
-            let (result, _) = exchange(
-                "http = '/'\nbody = 'well'",
-                format!("HTTP/1.1 {answer}").as_bytes(),
-            )
-            .await;
+            let response = format!("HTTP/1.1 {answer}");
+            let (result, _) = exchange("http = '/'\nbody = 'well'", response.as_bytes()).await;
             assert_eq!(result.err().as_deref(), expected_error, "{answer:.80}");
         }
     }
 
     #[tokio::test]
     async fn an_unreadable_file_is_no_verdict_on_the_backend() {
-        let (dir, server) = (
-            tempfile::tempdir().unwrap(),
-            TcpListener::bind("127.0.0.1:0").await.unwrap(),
-        );
-        let settings = toml::from_str(&format!(
-            "https = '/'\ntls.ca = '{}/none'",
-            dir.path().display()
-        ))
-        .unwrap();
-        assert!(matches!(
-            check(server.local_addr().unwrap(), "a", &settings).await,
-            Err(CheckFailure::Own(_))
-        ));
+        let dir = tempfile::tempdir().unwrap();
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let table = format!("https = '/'\ntls.ca = '{}/none'", dir.path().display());
+        let settings = toml::from_str(&table).unwrap();
+
+        let result = check(server.local_addr().unwrap(), "a", &settings).await;
+        assert!(matches!(result, Err(CheckFailure::Own(_))));
     }
 
     #[tokio::test]
@@ -340,6 +357,7 @@ mod tests {
             found(b"").await,
             Err("connection closed without a response".into())
         );
+
         let closed = tokio::net::TcpSocket::new_v4().unwrap(); // keeps the port from other tests
         closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let refused = connect(closed.local_addr().unwrap(), Duration::from_secs(60)).await;
@@ -363,6 +381,7 @@ mod tests {
                 "{errno}"
             );
         }
+
         assert!(matches!(
             failure(&Errno::NETUNREACH.into()),
             CheckFailure::NoRoute(_)

@@ -1,7 +1,7 @@
-//! Probes a backend, and blames it only for trouble that is its own.
+//! Probes a backend, and blames it only for its own failures.
 //!
-//! The node's own faults are a name that has never resolved, a lack of file descriptors or ports,
-//! and a missing route. The check then reports no result, and another agent takes over.
+//! The node's own failures are a name that has never resolved, a shortage of file descriptors or
+//! ports, and a missing route. The check then reports no result, and another agent takes over.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Mutex, time::Duration};
 
@@ -14,10 +14,10 @@ use super::{
 };
 use crate::agent::{clock, sync::lock};
 
-/// The number of other hosts that are tried to tell a silent backend from a lost route.
+/// The number of other hosts that are tried to distinguish a silent backend from a lost route.
 const CONTROLS: usize = 4;
-/// Among more backends than this, controls come from a sample of this size, which is kept for a
-/// while. Otherwise each check of a node that is cut off would walk all backends.
+/// With more backends than this, the control hosts come from a cached sample of this size.
+/// Otherwise each check of a node that is cut off would walk all backends.
 const SAMPLE_LEN: usize = 64;
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(1);
 
@@ -36,23 +36,31 @@ struct Reached {
 }
 
 impl Reached {
-    /// Addresses spread over all backends, of two hosts or more if there are so many.
+    /// Returns addresses spread over all backends, on two hosts or more if there are so many.
     fn sample(&mut self) -> &[SocketAddr] {
-        if self.addresses.len() <= SAMPLE_LEN
-            || self
-                .sampled_at
-                .is_none_or(|at| at.elapsed() >= SAMPLE_AGE_MAX)
-        {
-            let known: Vec<SocketAddr> = self.addresses.values().flatten().copied().collect();
-            let mut sample = spread(&known, SAMPLE_LEN);
-            let of_new_host = known
-                .iter()
-                .find(|other| sample.iter().all(|taken| taken.ip() != other.ip()));
-            sample.extend(of_new_host.copied());
-            self.sample = sample;
-            self.sampled_at = Some(clock::now());
+        let is_due = self.addresses.len() <= SAMPLE_LEN || self.is_sample_stale();
+        if is_due {
+            self.resample();
         }
         &self.sample
+    }
+
+    fn is_sample_stale(&self) -> bool {
+        self.sampled_at
+            .is_none_or(|sampled_at| sampled_at.elapsed() >= SAMPLE_AGE_MAX)
+    }
+
+    fn resample(&mut self) {
+        let addresses: Vec<SocketAddr> = self.addresses.values().flatten().copied().collect();
+        let mut sample = spread(&addresses, SAMPLE_LEN);
+
+        let on_another_host = addresses
+            .iter()
+            .find(|address| sample.iter().all(|sampled| sampled.ip() != address.ip()));
+        sample.extend(on_another_host.copied());
+
+        self.sample = sample;
+        self.sampled_at = Some(clock::now());
     }
 
     /// The backends to try when one is silent. They are on other hosts if there are any, and spread
@@ -60,21 +68,23 @@ impl Reached {
     fn controls(&mut self, silent: SocketAddr) -> Vec<SocketAddr> {
         let mut others = self.sample().to_vec();
         others.retain(|other| *other != silent);
+
         if others.iter().any(|other| other.ip() != silent.ip()) {
             others.retain(|other| other.ip() != silent.ip());
         }
+
         spread(&others, CONTROLS)
     }
 }
 
-/// Up to `most` of the addresses, at even distances.
+/// Up to `max` of the addresses, at even distances.
 fn spread(addresses: &[SocketAddr], max: usize) -> Vec<SocketAddr> {
     let step = addresses.len().div_ceil(max).max(1);
     addresses.iter().step_by(step).copied().collect()
 }
 
 impl Reach {
-    /// Takes note of a backend's check, or that it has none any more.
+    /// Stores the address of a backend's check, or removes the backend if it has none any more.
     pub(super) fn set_backend(&self, name: &str, address: Option<&str>) {
         let addresses = &mut lock(&self.0).addresses;
         let previous = addresses.remove(name).flatten();
@@ -88,14 +98,16 @@ impl Reach {
     async fn probe_for_lost_route(&self, silent: SocketAddr, settings: &CheckSettings) -> bool {
         let controls = {
             let mut state = lock(&self.0);
-            if state.at.is_some_and(|at| at.elapsed() < settings.timeout) {
+            let since_last_answer = state.at.map(|answered_at| answered_at.elapsed());
+            if since_last_answer.is_some_and(|elapsed| elapsed < settings.timeout) {
                 return false;
             }
             state.controls(silent)
         };
+
         let mut answers: JoinSet<_> = controls
             .iter()
-            .map(|at| probe::connect(*at, settings.timeout))
+            .map(|address| probe::connect(*address, settings.timeout))
             .collect();
         while let Some(answer) = answers.join_next().await {
             if matches!(answer, Ok(Ok(_) | Err(CheckFailure::Refused(_)))) {
@@ -103,6 +115,7 @@ impl Reach {
                 return false;
             }
         }
+
         !controls.is_empty()
     }
 
@@ -116,18 +129,21 @@ impl Reach {
         address.set_port(settings.port.unwrap_or(address.port()));
         let host = format!("{host}:{}", address.port());
         let result = probe::check(address, &host, settings).await;
+
         {
             let mut state = lock(&self.0);
             if let Some(stored) = state.addresses.get_mut(name) {
                 *stored = Some(address);
             }
-            if matches!(
+            let has_answered = matches!(
                 result,
                 Ok(()) | Err(CheckFailure::Backend(_) | CheckFailure::Refused(_))
-            ) {
+            );
+            if has_answered {
                 state.at = Some(clock::now());
             }
         }
+
         match result {
             Ok(()) => Health::healthy(),
             Err(CheckFailure::Silent(_)) if self.probe_for_lost_route(address, settings).await => {

@@ -23,20 +23,22 @@ use crate::{
     shown,
 };
 
-/// A bare number of seconds from here on was probably meant as milliseconds, which HAProxy and
-/// `[cluster]` count.
+/// A number of seconds without a unit, from this value on, was probably intended as milliseconds,
+/// which HAProxy and `[cluster]` count.
 const SUSPICIOUS: Duration = Duration::from_secs(100);
-/// The most bytes of a body that are searched for the expected text.
+/// The maximum number of bytes of a body that are searched for the expected text.
 pub(super) const BODY_LEN_MAX: usize = 64 << 10;
+const NO_PROTOCOL: &str =
+    "a check needs either http = \"/health\", https = \"/health\", grpc = true or tcp = true";
 
 /// A validated `[[check]]` table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "Table")]
 pub(in crate::agent) struct CheckSettings {
-    pub(super) of: Selection,
-    pub(super) how: CheckProtocol,
+    pub(super) selection: Selection,
+    pub(super) protocol: CheckProtocol,
     pub(super) tls: Option<CheckTls>,
-    /// The given request headers, with `Host`.
+    /// The configured request headers, with `Host`.
     pub(super) headers: HeaderMap,
     /// Overrides the port of the backend's address.
     pub(super) port: Option<u16>,
@@ -45,7 +47,7 @@ pub(in crate::agent) struct CheckSettings {
     /// Consecutive passes that mark a backend healthy; `fall` counts failures likewise.
     pub(super) rise: u32,
     pub(super) fall: u32,
-    /// The values that are valid, but are probably not what their writer meant.
+    /// Warnings about values that are valid, but probably not what their author intended.
     pub(in crate::agent) warnings: Vec<String>,
 }
 
@@ -65,7 +67,7 @@ pub(super) enum CheckProtocol {
         path: PathAndQuery,
         /// The statuses that count as healthy.
         expected: Vec<RangeInclusive<u16>>,
-        /// A text that the body must contain; never empty.
+        /// A string that the body must contain; never empty.
         body: Option<String>,
     },
     Grpc {
@@ -132,12 +134,16 @@ impl Table {
             Some(Service::Whole(true)) => Some(String::new()),
             Some(Service::Named(name)) => Some(name),
         };
+
         match (&self.http, &self.https, service, self.tcp) {
-            (Some(path), None, None, false) | (None, Some(path), None, false) => Ok(CheckProtocol::Http {
-                path: path_of(if self.http.is_some() { "http" } else { "https" }, path)?,
-                expected: expected(self.status.take())?,
-                body: self.body.take().map(body_of).transpose()?,
-            }),
+            (Some(path), None, None, false) | (None, Some(path), None, false) => {
+                let key = if self.http.is_some() { "http" } else { "https" };
+                Ok(CheckProtocol::Http {
+                    path: path_of(key, path)?,
+                    expected: expected(self.status.take())?,
+                    body: self.body.take().map(body_of).transpose()?,
+                })
+            }
             (None, None, ..) if self.status.is_some() || self.body.is_some() => {
                 Err("status and body belong to checks with http or https".into())
             }
@@ -146,10 +152,7 @@ impl Table {
                 Err("host and headers belong to checks with http, https or grpc".into())
             }
             (None, None, None, true) => Ok(CheckProtocol::Tcp),
-            _ => {
-                Err("a check needs either http = \"/health\", https = \"/health\", grpc = true or tcp = true"
-                    .into())
-            }
+            _ => Err(NO_PROTOCOL.into()),
         }
     }
 
@@ -163,6 +166,7 @@ impl Table {
                 Ok(None)
             };
         };
+
         tls.alpn = match protocol {
             CheckProtocol::Tcp => None,
             CheckProtocol::Http { .. } => Some("http/1.1"),
@@ -178,46 +182,31 @@ impl TryFrom<Table> for CheckSettings {
     fn try_from(mut table: Table) -> Result<Self, String> {
         let protocol = table.take_protocol()?;
         let tls = table.take_tls(&protocol)?;
-        let selection = match (table.pool, table.backends) {
-            (None, None) => Selection::All,
-            (Some(pool), None) => Selection::Pool(pool),
-            (None, Some(Names::Listed(names))) => {
-                Selection::These(names.into_iter().map(|name| (name, None)).collect())
-            }
-            (None, Some(Names::Addressed(names))) => {
-                let mut addresses = BTreeMap::new();
-                for (name, address) in names {
-                    addresses.insert(name, Some(address_of(&address, table.port)?));
-                }
-                Selection::These(addresses)
-            }
-            (Some(_), Some(_)) => return Err("a check has a pool or backends, not both".into()),
-        };
-        let headers = headers::read(table.headers, table.host.map(host_of).transpose()?)?;
+        let selection = parse_selection(table.pool, table.backends, table.port)?;
+        let host = table.host.map(host_of).transpose()?;
+        let headers = headers::read(table.headers, host)?;
+
         let interval = span("interval", table.interval, Duration::from_secs(2))?;
-        let timeout = span(
-            "timeout",
-            table.timeout,
-            Duration::from_secs(1).min(interval),
-        )?;
-        let warnings = warnings(
-            &selection,
-            [("interval", table.interval), ("timeout", table.timeout)],
-        );
+        let default_timeout = Duration::from_secs(1).min(interval);
+        let timeout = span("timeout", table.timeout, default_timeout)?;
+        let durations = [("interval", table.interval), ("timeout", table.timeout)];
+        let warnings = warnings(&selection, durations);
         if timeout > interval {
             return Err(format!(
                 "a timeout of {timeout:?} is longer than the interval of {interval:?}: a check would not end before the next"
             ));
         }
+
         let rise = times("rise", table.rise, 2)?;
         let fall = times("fall", table.fall, 3)?;
         let port = table.port;
         if port == Some(0) {
             return Err("port 0 cannot be reached".into());
         }
+
         let settings = Self {
-            of: selection,
-            how: protocol,
+            selection,
+            protocol,
             tls,
             headers,
             port,
@@ -227,21 +216,28 @@ impl TryFrom<Table> for CheckSettings {
             fall,
             warnings,
         };
-        if let Some(name) = settings.server_name() {
-            tls::server_name(name)?;
-        }
-        if matches!(settings.how, CheckProtocol::Grpc { .. })
-            && settings
-                .host()
-                .is_some_and(|host| Authority::try_from(host).is_err())
-        {
-            return Err("the host of a gRPC check is NAME or NAME:PORT".into());
-        }
+
+        settings.validate_names()?;
         Ok(settings)
     }
 }
 
 impl CheckSettings {
+    /// Validates the names that the check sends in the TLS handshake and in a gRPC request.
+    fn validate_names(&self) -> Result<(), String> {
+        if let Some(name) = self.server_name() {
+            tls::server_name(name)?;
+        }
+
+        if matches!(self.protocol, CheckProtocol::Grpc { .. })
+            && let Some(host) = self.host()
+            && Authority::try_from(host).is_err()
+        {
+            return Err("the host of a gRPC check is NAME or NAME:PORT".into());
+        }
+        Ok(())
+    }
+
     /// Reads the files of TLS, whose paths are relative to `dir`.
     pub(in crate::agent) fn load_files(&mut self, dir: &Path) -> Result<(), String> {
         let Some(tls) = &mut self.tls else {
@@ -251,7 +247,7 @@ impl CheckSettings {
             .map_err(|error| format!("[[check]] {error}"))
     }
 
-    /// The given `Host` header.
+    /// The configured `Host` header.
     pub(super) fn host(&self) -> Option<&str> {
         self.headers.get(HOST)?.to_str().ok()
     }
@@ -259,16 +255,18 @@ impl CheckSettings {
     /// The name that each backend's certificate must have; `None` if that is the backend's own, or
     /// without TLS.
     pub(super) fn server_name(&self) -> Option<&str> {
-        self.tls
-            .as_ref()?
-            .server_name
-            .as_deref()
-            .or_else(|| Some(split(self.host()?).0))
+        let tls = self.tls.as_ref()?;
+        if let Some(name) = &tls.server_name {
+            return Some(name);
+        }
+
+        let (host, _) = split(self.host()?);
+        Some(host)
     }
 
     /// Whether this table checks the backend with this entry of the shared list.
     pub(in crate::agent) fn selects(&self, name: &str, entry: &Backend) -> bool {
-        match &self.of {
+        match &self.selection {
             Selection::All => entry.address.is_some(),
             Selection::Pool(pool) => {
                 entry.address.is_some() && entry.pools().any(|name| name == pool)
@@ -280,14 +278,39 @@ impl CheckSettings {
 
 /// Splits an address into its host, which keeps the brackets of IPv6, and its port if it has one.
 pub(super) fn split(address: &str) -> (&str, Option<u16>) {
-    let parts = address
-        .rsplit_once(':')
-        .and_then(|(host, port)| Some((host, Some(port.parse().ok()?))));
-    parts.unwrap_or((address, None))
+    if let Some((host, port)) = address.rsplit_once(':')
+        && let Ok(port) = port.parse()
+    {
+        return (host, Some(port));
+    }
+    (address, None)
 }
 
-/// Brings an address into the form that [`split`] reads. One that resolves to nothing gives no
-/// result, so it blames no backend.
+fn parse_selection(
+    pool: Option<String>,
+    backends: Option<Names>,
+    port: Option<u16>,
+) -> Result<Selection, String> {
+    match (pool, backends) {
+        (None, None) => Ok(Selection::All),
+        (Some(pool), None) => Ok(Selection::Pool(pool)),
+        (None, Some(Names::Listed(names))) => {
+            let addresses = names.into_iter().map(|name| (name, None)).collect();
+            Ok(Selection::These(addresses))
+        }
+        (None, Some(Names::Addressed(names))) => {
+            let mut addresses = BTreeMap::new();
+            for (name, address) in names {
+                addresses.insert(name, Some(address_of(&address, port)?));
+            }
+            Ok(Selection::These(addresses))
+        }
+        (Some(_), Some(_)) => Err("a check has a pool or backends, not both".into()),
+    }
+}
+
+/// Brings an address into the form that [`split`] reads. An address that resolves to nothing gives
+/// no result, so it blames no backend.
 fn address_of(text: &str, port: Option<u16>) -> Result<String, String> {
     let (host, explicit_port) = split(text);
     if text.contains('/') || explicit_port.or(port).is_none() {
@@ -296,6 +319,7 @@ fn address_of(text: &str, port: Option<u16>) -> Result<String, String> {
             shown::quoted(text)
         ));
     }
+
     let is_ipv6 = |host: &str| host.parse::<Ipv6Addr>().is_ok();
     Ok(match (explicit_port, text.rsplit_once(':')) {
         (Some(explicit_port), _) if is_ipv6(host) => format!("[{host}]:{explicit_port}"),
@@ -343,6 +367,7 @@ fn expected(status: Option<Status>) -> Result<Vec<RangeInclusive<u16>>, String> 
         Some(Status::One(code)) => code.to_string(),
         Some(Status::Some(text)) => text,
     };
+
     let ranges: Option<Vec<_>> = text.split(',').map(status_range).collect();
     ranges.ok_or_else(|| {
         format!(
@@ -357,17 +382,14 @@ fn status_range(text: &str) -> Option<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let first: u16 = first.trim().parse().ok()?;
     let last: u16 = last.trim().parse().ok()?;
+
     let is_valid = first >= 100 && first <= last && last <= 599;
     is_valid.then_some(first..=last)
 }
 
 fn span(name: &str, raw: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
-    within(
-        Duration::from_millis(50)..=Duration::from_secs(3_600),
-        raw,
-        default,
-    )
-    .map_err(|duration| {
+    let range = Duration::from_millis(50)..=Duration::from_secs(3_600);
+    within(range, raw, default).map_err(|duration| {
         format!(
             "{name} = {}: use seconds from 0.05 to 3600, or a unit as in \"500ms\"",
             duration.as_secs_f64()
@@ -389,6 +411,7 @@ fn warnings(selection: &Selection, durations: [(&str, Option<GivenDuration>); 2]
             ));
         }
     }
+
     let Selection::These(names) = selection else {
         return warnings;
     };
@@ -418,34 +441,25 @@ mod tests {
     #[test]
     fn what_is_left_out_is_as_in_other_balancers() {
         let settings = read("http = \"/health\"").unwrap();
-        assert_eq!(
-            (settings.of, settings.rise, settings.fall),
-            (Selection::All, 2, 3)
-        );
-        assert_eq!(
-            (settings.interval, settings.timeout),
-            (Duration::from_secs(2), Duration::from_secs(1))
-        );
-        let CheckProtocol::Http { expected, .. } = settings.how else {
+        assert_eq!(settings.selection, Selection::All);
+        assert_eq!(settings.rise, 2);
+        assert_eq!(settings.fall, 3);
+        assert_eq!(settings.interval, Duration::from_secs(2));
+        assert_eq!(settings.timeout, Duration::from_secs(1));
+        let CheckProtocol::Http { expected, .. } = settings.protocol else {
             panic!("it is one over HTTP")
         };
         assert_eq!(expected, [200..=399]);
+
         let quick =
             read("tcp = true\ninterval = 0.2\nbackends = { db = \"10.0.0.7:5432\" }").unwrap();
-        assert_eq!(
-            (quick.how, quick.timeout),
-            (CheckProtocol::Tcp, Duration::from_millis(200))
-        );
-        assert_eq!(
-            quick.of,
-            Selection::These(BTreeMap::from([(
-                "db".into(),
-                Some("10.0.0.7:5432".into())
-            )]))
-        );
-        let CheckProtocol::Http { expected, .. } =
-            read("http = \"/\"\nstatus = \"200-299, 401\"").unwrap().how
-        else {
+        assert_eq!(quick.protocol, CheckProtocol::Tcp);
+        assert_eq!(quick.timeout, Duration::from_millis(200));
+        let addresses = BTreeMap::from([("db".into(), Some("10.0.0.7:5432".into()))]);
+        assert_eq!(quick.selection, Selection::These(addresses));
+
+        let settings = read("http = \"/\"\nstatus = \"200-299, 401\"").unwrap();
+        let CheckProtocol::Http { expected, .. } = settings.protocol else {
             panic!("it is one over HTTP")
         };
         assert_eq!(expected, [200..=299, 401..=401]);
@@ -461,10 +475,8 @@ mod tests {
             ("{ A = \"secret\\r\\nB: c\" }", false),
         ] {
             let settings = read(&format!("http = '/'\nheaders = {headers}"));
-            assert!(
-                settings.is_ok() == is_valid && !format!("{settings:?}").contains("secret"),
-                "{settings:?}"
-            );
+            assert_eq!(settings.is_ok(), is_valid, "{settings:?}");
+            assert!(!format!("{settings:?}").contains("secret"), "{settings:?}");
         }
     }
 
@@ -474,21 +486,18 @@ mod tests {
         entry.address = Some("10.0.0.1:80".into());
         entry.pool = Some("web".into());
         entry.other_pools = vec!["api".into()];
-        let selects = |pool| {
-            read(&format!("tcp = true\npool = '{pool}'"))
-                .unwrap()
-                .selects("a", &entry)
-        };
-        assert_eq!(["web", "api", "db"].map(selects), [true, true, false]);
+
+        for (pool, is_selected) in [("web", true), ("api", true), ("db", false)] {
+            let settings = read(&format!("tcp = true\npool = '{pool}'")).unwrap();
+            assert_eq!(settings.selects("a", &entry), is_selected);
+        }
     }
 
     #[test]
     fn an_ipv6_address_without_a_port_is_not_cut() {
         assert!(read("tcp = true\nport = 80\nbackends = { db = \"[::1]\" }").is_ok());
-        assert_eq!(
-            [split("[::1]"), split("[::1]:80")],
-            [("[::1]", None), ("[::1]", Some(80))]
-        );
+        assert_eq!(split("[::1]"), ("[::1]", None));
+        assert_eq!(split("[::1]:80"), ("[::1]", Some(80)));
     }
 
     #[test]

@@ -38,11 +38,13 @@ use crate::{
     shown,
 };
 
-/// The files are looked at this often, while checks run.
+/// The interval at which the files are polled while checks run.
 const LOOK: Duration = Duration::from_secs(1);
-/// The system's roots are hundreds of files, so they are read again only this often.
+/// The system's roots are hundreds of files, so they are reloaded only at this age.
 const SYSTEM_ROOTS_AGE_MAX: Duration = Duration::from_secs(600);
 const FILE_LEN_MAX: u64 = 4 << 20;
+const NO_CERTIFICATE: &str = "it has no certificate, or a damaged one; use PEM";
+const NO_SYSTEM_ROOTS: &str = "this system has no root certificates; install them, or set tls.ca";
 
 /// The keys `tls.…` of a `[[check]]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -90,7 +92,7 @@ struct Loaded {
     contents: Contents,
     at: Instant,
     looked_at: Instant,
-    /// The fault of the last reload, which is not logged again.
+    /// The error of the last reload, which is not logged again.
     logged: Option<String>,
 }
 
@@ -112,6 +114,7 @@ impl CheckTls {
                 );
             }
         };
+
         if tls.cert.is_some() != tls.key.is_some() {
             return Err(
                 "a client certificate needs both tls.cert and tls.key, which may name one file"
@@ -121,6 +124,7 @@ impl CheckTls {
         if tls.skip_verify && tls.ca.is_some() {
             return Err("tls.skip-verify contradicts tls.ca; take one out".into());
         }
+
         Ok(Some(tls))
     }
 
@@ -137,24 +141,35 @@ impl CheckTls {
         let mut cache = lock(&self.cache.0);
         let loaded = match &mut *cache {
             Some(loaded) => loaded,
-            empty => empty.insert(self.load(self.read()?)?),
-        };
-        if loaded.looked_at.elapsed() >= LOOK {
-            let error = self.reload(loaded).err();
-            if error != loaded.logged
-                && let Some(error) = &error
-            {
-                tracing::warn!(
-                    fault = %error,
-                    advice = "correct the file; checks go on with the previous files",
-                    "cannot reload the TLS files of a check"
-                );
+            empty => {
+                let contents = self.read()?;
+                empty.insert(self.load(contents)?)
             }
-            loaded.looked_at = clock::now();
-            loaded.logged = error;
+        };
+
+        if loaded.looked_at.elapsed() >= LOOK {
+            self.poll_files(loaded);
         }
+
         self.check_validity(loaded.validity.as_ref())?;
         Ok(Arc::clone(&loaded.config))
+    }
+
+    /// Reloads the files, and logs an error unless it is the same as at the last poll.
+    fn poll_files(&self, loaded: &mut Loaded) {
+        let error = self.reload(loaded).err();
+        if error != loaded.logged
+            && let Some(error) = &error
+        {
+            tracing::warn!(
+                fault = %error,
+                advice = "correct the file; checks go on with the previous files",
+                "cannot reload the TLS files of a check"
+            );
+        }
+
+        loaded.looked_at = clock::now();
+        loaded.logged = error;
     }
 
     fn reload(&self, loaded: &mut Loaded) -> Result<(), String> {
@@ -177,14 +192,8 @@ impl CheckTls {
     fn load(&self, contents: Contents) -> Result<Loaded, String> {
         let provider = Arc::new(backend::default_provider());
         let [ca, cert, key] = &contents;
-        let verifier = match &self.ca {
-            None if self.skip_verify => BackendVerifier::accepting_all(&provider),
-            Some(path) => certificates(ca)
-                .and_then(|roots| BackendVerifier::new(roots, &provider))
-                .ok_or_else(|| fault("ca", Some(path), NO_CERTIFICATE))?,
-            None => BackendVerifier::new(rustls_native_certs::load_native_certs().certs, &provider)
-                .ok_or("this system has no root certificates; install them, or set tls.ca")?,
-        };
+        let verifier = self.verifier(ca, &provider)?;
+
         let client = if self.cert.is_some() {
             Some(self.identity(cert, key, &provider)?)
         } else {
@@ -192,6 +201,7 @@ impl CheckTls {
         };
         let (identity, validity) = client.unzip();
         self.check_validity(validity.as_ref())?;
+
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
@@ -199,13 +209,16 @@ impl CheckTls {
             .with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match identity {
             Some(identity) => {
-                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
+                let resolver = Arc::new(SingleCertAndKey::from(identity));
+                builder.with_client_cert_resolver(resolver)
             }
             None => builder.with_no_client_auth(),
         };
+
         config.alpn_protocols.extend(self.alpn.map(Vec::from));
         // A resumed session would hide a certificate that has expired.
         config.resumption = Resumption::disabled();
+
         let now = clock::now();
         Ok(Loaded {
             config: config.into(),
@@ -217,6 +230,23 @@ impl CheckTls {
         })
     }
 
+    fn verifier(
+        &self,
+        ca: &[u8],
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<BackendVerifier, String> {
+        match &self.ca {
+            Some(path) => certificates(ca)
+                .and_then(|roots| BackendVerifier::new(roots, provider))
+                .ok_or_else(|| fault("ca", Some(path), NO_CERTIFICATE)),
+            None if self.skip_verify => Ok(BackendVerifier::accepting_all(provider)),
+            None => {
+                let roots = rustls_native_certs::load_native_certs().certs;
+                BackendVerifier::new(roots, provider).ok_or_else(|| NO_SYSTEM_ROOTS.into())
+            }
+        }
+    }
+
     fn identity(
         &self,
         cert: &[u8],
@@ -225,29 +255,26 @@ impl CheckTls {
     ) -> Result<(CertifiedKey, Validity), String> {
         let no_certificate = || fault("cert", self.cert.as_deref(), NO_CERTIFICATE);
         let chain = certificates(cert).ok_or_else(no_certificate)?;
-        // rustls would compare the keys too, but refuses the certificates of version 1 that
-        // `openssl x509 -req` makes.
         let (_, leaf) = parse_x509_certificate(&chain[0]).map_err(|_| no_certificate())?;
+
         let key = PrivateKeyDer::from_pem_slice(key)
             .ok()
             .and_then(|key| provider.key_provider.load_private_key(key).ok());
-        let key = key.ok_or_else(|| {
-            fault(
-                "key",
-                self.key.as_deref(),
-                "it has no usable private key; use PEM without a passphrase",
-            )
-        })?;
-        if key
+        let Some(key) = key else {
+            let reason = "it has no usable private key; use PEM without a passphrase";
+            return Err(fault("key", self.key.as_deref(), reason));
+        };
+
+        // rustls would compare the keys too, but refuses the certificates of version 1 that
+        // `openssl x509 -req` makes.
+        let is_other_key = key
             .public_key()
-            .is_some_and(|public| *public != *leaf.public_key().raw)
-        {
-            return Err(fault(
-                "key",
-                self.key.as_deref(),
-                "it is not the key of the first certificate in tls.cert",
-            ));
+            .is_some_and(|public| *public != *leaf.public_key().raw);
+        if is_other_key {
+            let reason = "it is not the key of the first certificate in tls.cert";
+            return Err(fault("key", self.key.as_deref(), reason));
         }
+
         let validity = leaf.validity().clone();
         Ok((CertifiedKey::new(chain, key), validity))
     }
@@ -261,23 +288,20 @@ impl CheckTls {
         if covers(validity, UnixTime::now()) {
             return Ok(());
         }
+
         let Validity {
             not_before,
             not_after,
         } = validity;
-        Err(fault(
-            "cert",
-            self.cert.as_deref(),
-            &format!("it is valid only from {not_before} to {not_after}; renew it"),
-        ))
+        let reason = format!("it is valid only from {not_before} to {not_after}; renew it");
+        Err(fault("cert", self.cert.as_deref(), &reason))
     }
 }
 
-const NO_CERTIFICATE: &str = "it has no certificate, or a damaged one; use PEM";
-
-/// The name to ask for and to verify. An IPv6 address may have brackets.
+/// The name to request and to verify. An IPv6 address may have brackets.
 pub(super) fn server_name(host: &str) -> Result<ServerName<'static>, String> {
-    ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|_| {
+    let name = host.trim_matches(['[', ']']).to_owned();
+    ServerName::try_from(name).map_err(|_| {
         format!(
             "{} is no name for a certificate; set tls.server-name to a DNS name or an IP address",
             shown::quoted(host)
@@ -289,22 +313,20 @@ fn read(key: &str, path: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, String> {
     let Some(file) = path else {
         return Ok(Zeroizing::default());
     };
+
     // Opening a FIFO would block.
-    if fs::metadata(file).is_ok_and(|it| !it.is_file() || it.len() > FILE_LEN_MAX) {
-        return Err(fault(
-            key,
-            path,
-            &format!("it is no regular file of up to {} MiB", FILE_LEN_MAX >> 20),
-        ));
+    if let Ok(metadata) = fs::metadata(file)
+        && (!metadata.is_file() || metadata.len() > FILE_LEN_MAX)
+    {
+        let reason = format!("it is no regular file of up to {} MiB", FILE_LEN_MAX >> 20);
+        return Err(fault(key, path, &reason));
     }
-    let unreadable = |error| {
-        fault(
-            key,
-            path,
-            &format!("it cannot be read ({error}); check path and rights"),
-        )
-    };
-    let mut bytes = Zeroizing::new(fs::read(file).map_err(unreadable)?);
+
+    let mut bytes = fs::read(file).map(Zeroizing::new).map_err(|error| {
+        let reason = format!("it cannot be read ({error}); check path and rights");
+        fault(key, path, &reason)
+    })?;
+
     // PEM is ASCII, so this undoes byte order marks and UTF-16.
     bytes.retain(|byte| (1..0x80).contains(byte));
     Ok(bytes)
@@ -318,17 +340,17 @@ fn certificates(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
         parse_x509_certificate(&der).ok()?;
         certificates.push(der);
     }
-    // The parser passes over a block that is indented, or that begins on the last line of another.
+
+    // The parser skips a block that is indented, or that begins on the last line of another.
     let block_count = pem
         .split(|byte| *byte == b'-')
         .filter(|label| *label == b"BEGIN CERTIFICATE")
         .count();
-    (block_count > 0 && certificates.len() == block_count).then_some(certificates)
+    let is_complete = block_count > 0 && certificates.len() == block_count;
+    is_complete.then_some(certificates)
 }
 
 fn fault(key: &str, path: Option<&Path>, reason: &str) -> String {
-    format!(
-        "tls.{key} {}: {reason}",
-        path.map(shown::path).unwrap_or_default()
-    )
+    let path = path.map(shown::path).unwrap_or_default();
+    format!("tls.{key} {path}: {reason}")
 }

@@ -14,7 +14,7 @@ use rustls::{
 };
 use x509_parser::{certificate::Validity, parse_x509_certificate};
 
-/// The usual verifier, which also accepts a certificate that is itself one of the roots.
+/// The webpki verifier, which also accepts a certificate that is itself one of the roots.
 ///
 /// `openssl req -x509` marks a self-signed certificate as an authority. webpki refuses that from a
 /// server; balancers do not.
@@ -35,21 +35,22 @@ impl BackendVerifier {
     ) -> Option<Self> {
         let mut store = RootCertStore::empty();
         store.add_parsable_certificates(roots.iter().cloned());
-        let verifier =
-            WebPkiServerVerifier::builder_with_provider(store.into(), Arc::clone(provider)).build();
+
+        let builder =
+            WebPkiServerVerifier::builder_with_provider(store.into(), Arc::clone(provider));
+        let verifier = builder.build().ok()?;
         Some(Self {
-            usual: Some(verifier.ok()?),
+            usual: Some(verifier),
             roots,
             ..Self::accepting_all(provider)
         })
     }
 
     pub(super) fn accepting_all(provider: &CryptoProvider) -> Self {
+        let algorithms = &provider.signature_verification_algorithms;
         Self {
             usual: None,
-            schemes: provider
-                .signature_verification_algorithms
-                .supported_schemes(),
+            schemes: algorithms.supported_schemes(),
             roots: Vec::new(),
         }
     }
@@ -67,12 +68,15 @@ impl ServerCertVerifier for BackendVerifier {
         let Some(verifier) = &self.usual else {
             return Ok(ServerCertVerified::assertion());
         };
+
         if self.roots.contains(presented)
-            && parse_x509_certificate(presented).is_ok_and(|(_, it)| covers(it.validity(), now))
+            && let Ok((_, parsed)) = parse_x509_certificate(presented)
+            && covers(parsed.validity(), now)
         {
             verify_server_name(&presented.try_into()?, name)?;
             return Ok(ServerCertVerified::assertion());
         }
+
         verifier.verify_server_cert(presented, intermediates, name, ocsp, now)
     }
 
@@ -106,8 +110,8 @@ impl ServerCertVerifier for BackendVerifier {
 }
 
 pub(super) fn covers(validity: &Validity, now: UnixTime) -> bool {
-    (validity.not_before.timestamp()..=validity.not_after.timestamp())
-        .contains(&now.as_secs().cast_signed())
+    let period = validity.not_before.timestamp()..=validity.not_after.timestamp();
+    period.contains(&now.as_secs().cast_signed())
 }
 
 /// Describes a failure without the current time, which rustls would put in.
@@ -118,6 +122,7 @@ pub(super) fn describe(error: &Error) -> String {
         Error::InvalidMessage(_) => return "the response is not TLS".into(),
         other => return format!("TLS: {other}"),
     };
+
     let text = match certificate_error {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "its certificate has expired".into()
@@ -136,5 +141,6 @@ pub(super) fn describe(error: &Error) -> String {
         },
         other => format!("its certificate is invalid: {other}"),
     };
+
     format!("{text} (tls.skip-verify = true accepts any)")
 }

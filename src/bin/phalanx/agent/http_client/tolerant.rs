@@ -1,7 +1,7 @@
 //! Lets hyper talk to the shell scripts and small servers that answer health checks.
 //!
-//! They answer before they are asked, state a wrong length, never end their headers, or close TLS
-//! without notice. Balancers accept that, and hyper alone does not.
+//! Such servers answer before the request arrives, state a wrong length, never end their headers,
+//! or close TLS without notice. Balancers accept that, and hyper alone does not.
 
 use std::{
     io,
@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The most bytes read in search of the final status line.
+/// The maximum number of bytes read in search of the final status line.
 const HEAD_LEN_MAX: usize = 16 * 1024;
 
 pub(super) struct TolerantStream<S> {
@@ -60,11 +60,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
             reader.clone_from(context.waker());
             return Poll::Pending;
         }
+
         loop {
             match reading {
                 Reading::Everything => return read_leniently(stream, context, out),
                 Reading::Substitute(rest) => {
-                    out.put_slice(&rest.split_to(rest.len().min(out.remaining())));
+                    let len = rest.len().min(out.remaining());
+                    out.put_slice(&rest.split_to(len));
                     return Poll::Ready(Ok(()));
                 }
                 Reading::Status(head) => {
@@ -72,10 +74,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
                     let mut chunk = ReadBuf::new(&mut buffer);
                     ready!(read_leniently(stream, context, &mut chunk))?;
                     head.extend(chunk.filled());
+
                     match status(head) {
                         Ok(Some(code)) => {
-                            *reading =
-                                Reading::Substitute(format!("HTTP/1.1 {code} \r\n\r\n").into());
+                            let response = format!("HTTP/1.1 {code} \r\n\r\n");
+                            *reading = Reading::Substitute(response.into());
                         }
                         Ok(None) if chunk.filled().is_empty() => return Poll::Ready(Ok(())),
                         Ok(None) if head.len() < HEAD_LEN_MAX => {}
@@ -108,7 +111,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TolerantStream<S> {
     }
 }
 
-/// Reads, and takes TLS that is closed without notice for the end of the stream.
+/// Reads from the stream, and treats TLS that is closed without notice as the end of the stream.
 fn read_leniently<S: AsyncRead + Unpin>(
     stream: &mut S,
     context: &mut Context<'_>,
@@ -132,6 +135,7 @@ fn status(head: &[u8]) -> Result<Option<u16>, ()> {
         if rest[..prefix_len] != b"HTTP/1."[..prefix_len] {
             return Err(());
         }
+
         let Some(end) = rest.iter().position(|byte| *byte == b'\n') else {
             return Ok(None);
         };
@@ -143,6 +147,7 @@ fn status(head: &[u8]) -> Result<Option<u16>, ()> {
             100..=199 => {}
             code => return Ok(Some(code)),
         }
+
         let Some(end) = rest.windows(4).position(|window| window == b"\r\n\r\n") else {
             return Ok(None);
         };

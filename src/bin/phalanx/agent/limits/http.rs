@@ -21,9 +21,9 @@ use super::{
 };
 use crate::shown;
 
-/// Longer than balancers keep an idle connection, so that none is closed under a request.
+/// Longer than balancers keep an idle connection, so that none is closed during a request.
 const IDLE_MAX: Duration = Duration::from_secs(180);
-/// Room for a client's cookies, if the balancer passes them on.
+/// Large enough for a client's cookies, if the balancer passes them on.
 const REQUEST_LEN_MAX: usize = 64 * 1024;
 const USAGE: &str = "use /check/DOMAIN, then any of /header=NAME, /cost=NUMBER and /status=403";
 
@@ -34,16 +34,10 @@ pub(super) async fn serve(
     proxies: &[IpNetwork],
 ) -> hyper::Result<()> {
     let handler = service_fn(|request: Request<_>| async move {
-        Ok::<_, Infallible>(
-            match parse(request.uri().path(), request.headers(), proxies) {
-                Ok((charge, denial)) => {
-                    let mut rulings = limiter.check(&[charge], None).await;
-                    answer(rulings.pop().flatten(), denial)
-                }
-                Err(fault) => bad_request(fault),
-            },
-        )
+        let response = handle(request.uri().path(), request.headers(), limiter, proxies).await;
+        Ok::<_, Infallible>(response)
     });
+
     http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_MAX)
@@ -52,7 +46,22 @@ pub(super) async fn serve(
         .await
 }
 
-/// Reads the charge, and the status of a denial.
+async fn handle(
+    path: &str,
+    headers: &HeaderMap,
+    limiter: &Limiter,
+    proxies: &[IpNetwork],
+) -> Response<String> {
+    let (key_check, denial_status) = match parse(path, headers, proxies) {
+        Ok(parsed) => parsed,
+        Err(reason) => return bad_request(reason),
+    };
+
+    let mut decisions = limiter.check(&[key_check], None).await;
+    answer(decisions.pop().flatten(), denial_status)
+}
+
+/// Parses the key to check, and the status of a denial.
 fn parse(
     path: &str,
     headers: &HeaderMap,
@@ -66,9 +75,10 @@ fn parse(
         .next()
         .filter(|domain| !domain.is_empty() && !domain.contains('='));
     let domain = domain.ok_or_else(|| format!("path {}: {USAGE}", shown::quoted(path)))?;
+
     let mut entries = Vec::new();
     let mut cost = 1;
-    let mut denial = StatusCode::TOO_MANY_REQUESTS;
+    let mut denial_status = StatusCode::TOO_MANY_REQUESTS;
     for option in segments {
         let invalid = || format!("option {}: {USAGE}", shown::quoted(option));
         match option.split_once('=').ok_or_else(invalid)? {
@@ -78,35 +88,30 @@ fn parse(
                 entries.push((name, value));
             }
             ("cost", number) => cost = number.parse().map_err(|_| invalid())?,
-            ("status", code) => {
-                let code = code
-                    .parse()
-                    .ok()
-                    .filter(|code| (400..600).contains(&StatusCode::as_u16(code)));
-                denial = code.ok_or_else(invalid)?;
-            }
+            ("status", code) => denial_status = parse_error_status(code).ok_or_else(invalid)?,
             _ => return Err(invalid()),
         }
     }
+
     let key = if entries.is_empty() {
-        key::of(
-            domain,
-            [(key::CLIENT, client(headers, proxies)?.to_string())],
-        )
+        let address = client(headers, proxies)?.to_string();
+        key::of(domain, [(key::CLIENT, address)])
     } else {
-        key::of(
-            domain,
-            entries.iter().map(|(name, value)| (name.as_str(), value)),
-        )
+        let entries = entries.iter().map(|(name, value)| (name.as_str(), value));
+        key::of(domain, entries)
     };
-    Ok((
-        KeyCheck {
-            key,
-            cost,
-            rate: None,
-        },
-        denial,
-    ))
+
+    let key_check = KeyCheck {
+        key,
+        cost,
+        rate: None,
+    };
+    Ok((key_check, denial_status))
+}
+
+fn parse_error_status(code: &str) -> Option<StatusCode> {
+    let status: StatusCode = code.parse().ok()?;
+    (400..600).contains(&status.as_u16()).then_some(status)
 }
 
 /// A header's value, empty if it is missing. Two are refused, because the backend might read the
@@ -123,14 +128,16 @@ fn only_value<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<&'a [u8],
 /// one, and each trusted proxy the one before its own. The client may have written the others.
 fn client(headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<IpAddr, &'static str> {
     let lines = headers.get_all("x-forwarded-for").iter().rev();
-    let mut client = None;
     let last_first = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
+
+    let mut client = None;
     for address in last_first.map_while(key::address) {
         client = Some(address);
         if !proxies.iter().any(|network| network.contains(address)) {
             break;
         }
     }
+
     client.ok_or(
         "X-Forwarded-For does not end with an IP address; let the balancer set it to the client's",
     )
@@ -143,10 +150,12 @@ fn answer(strictest: Option<Ruling>, denial_status: StatusCode) -> Response<Stri
     let Some(strictest) = strictest else {
         return response;
     };
+
     let headers = response.headers_mut();
     headers.insert("x-ratelimit-limit", strictest.rate.count().into());
     headers.insert("x-ratelimit-remaining", strictest.remaining().into());
     headers.insert("x-ratelimit-reset", strictest.reset().into());
+
     if let Some(seconds) = strictest.retry_after() {
         headers.insert(RETRY_AFTER, seconds.into());
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -157,17 +166,15 @@ fn answer(strictest: Option<Ruling>, denial_status: StatusCode) -> Response<Stri
 
 fn bad_request(reason: String) -> Response<String> {
     tracing::debug!(fault = reason, "a rate limit check is invalid");
+
     let mut response = Response::new(reason + "\n");
     *response.status_mut() = StatusCode::BAD_REQUEST;
+
+    let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
+    let no_sniffing = HeaderValue::from_static("nosniff");
     let headers = response.headers_mut();
-    headers.insert(
-        CONTENT_TYPE,
-        HeaderValue::from_static("text/plain; charset=utf-8"),
-    );
-    headers.insert(
-        "x-content-type-options",
-        HeaderValue::from_static("nosniff"),
-    );
+    headers.insert(CONTENT_TYPE, content_type);
+    headers.insert("x-content-type-options", no_sniffing);
     response
 }
 
@@ -176,14 +183,12 @@ mod tests {
     use super::*;
 
     fn parsed(path: &str, headers: &[(&str, &str)]) -> Result<(KeyCheck, StatusCode), String> {
-        parse(
-            path,
-            &headers
-                .iter()
-                .map(|(name, value)| (name.parse().unwrap(), value.as_bytes().try_into().unwrap()))
-                .collect(),
-            &["10.0.0.0/8".parse().unwrap()],
-        )
+        let headers = headers
+            .iter()
+            .map(|(name, value)| (name.parse().unwrap(), value.as_bytes().try_into().unwrap()))
+            .collect();
+        let proxies = ["10.0.0.0/8".parse().unwrap()];
+        parse(path, &headers, &proxies)
     }
 
     #[test]
@@ -206,10 +211,8 @@ mod tests {
                 ("x-forwarded-for", "203.0.113.9"),
                 ("x-forwarded-for", list),
             ];
-            assert_eq!(
-                parsed("/check/edge/", &headers).unwrap().0.key,
-                format!("edge/remote_address={client}")
-            );
+            let (key_check, _) = parsed("/check/edge/", &headers).unwrap();
+            assert_eq!(key_check.key, format!("edge/remote_address={client}"));
         }
     }
 
@@ -221,6 +224,7 @@ mod tests {
             cost: 5,
             rate: None,
         };
+
         assert_eq!(
             parsed(path, &[("x-user", "ann")]),
             Ok((charge, StatusCode::FORBIDDEN))

@@ -29,25 +29,31 @@ pub(super) fn of<'a>(
         } else {
             String::from_utf8_lossy(value.as_ref())
         };
-        for c in text.chars() {
-            match c {
-                '=' => key.push_str("%3D"),
-                '%' => key.push_str("%25"),
-                c => key.push(c),
-            }
-        }
+        push_escaped(&mut key, &text);
     }
     key
+}
+
+fn push_escaped(key: &mut String, value: &str) {
+    for character in value.chars() {
+        match character {
+            '=' => key.push_str("%3D"),
+            '%' => key.push_str("%25"),
+            other => key.push(other),
+        }
+    }
 }
 
 /// Reads an address as proxies write it: some add the port, or an IPv6 zone.
 pub(super) fn address(text: &[u8]) -> Option<IpAddr> {
     let text = str::from_utf8(text).ok()?.trim();
     let without_zone = text.split('%').next()?.trim_matches(['[', ']']);
-    without_zone
-        .parse()
-        .ok()
-        .or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))
+    if let Ok(address) = without_zone.parse() {
+        return Some(address);
+    }
+
+    let with_port: SocketAddr = text.parse().ok()?;
+    Some(with_port.ip())
 }
 
 #[cfg(test)]

@@ -13,9 +13,9 @@ use tokio::time::Instant;
 
 use crate::agent::{clock, sync::lock};
 
-/// The pause between two warnings that the wait is too short.
+/// The minimum interval between two warnings that the wait is too short.
 const WARN_AGAIN: Duration = Duration::from_secs(600);
-/// Stands for the rule's name if the balancer supplies the rate.
+/// Replaces the rule's name if the balancer supplies the rate.
 const OVERRIDE: &str = "(override)";
 
 pub(super) struct Limiter {
@@ -30,7 +30,7 @@ pub(super) struct Limiter {
 #[derive(Debug, PartialEq)]
 pub(super) struct KeyCheck {
     pub(super) key: String,
-    /// A cost of 0 takes nothing, but is denied if the bucket is empty.
+    /// A cost of 0 consumes nothing, but is denied if the bucket is empty.
     pub(super) cost: u64,
     /// Replaces the rules that are not shared.
     pub(super) rate: Option<Rate>,
@@ -48,7 +48,7 @@ pub(super) struct Ruling {
     pub(super) decision: Decision,
 }
 
-/// A bucket that a request draws on.
+/// The charge of a request to one bucket.
 struct BucketDraw {
     rule: Arc<str>,
     is_dry_run: bool,
@@ -74,7 +74,7 @@ impl Limiter {
         }
     }
 
-    /// Decides a request whose balancer gives up after `timeout`. Returns a ruling for each key
+    /// Decides a request whose balancer gives up after `timeout`. Returns a decision for each key
     /// that has a limit.
     pub(super) async fn check(
         &self,
@@ -84,36 +84,23 @@ impl Limiter {
         let arrived_at = clock::now();
         let wait = wait(self.wait, self.limits.usual_wait(), timeout);
         self.warn_if_short(wait, arrived_at);
+
         let buckets = self.draws(keys, |key, unlimited| self.count_uncharged(key, unlimited));
         let (dry_runs, enforced): (Vec<_>, Vec<_>) =
             buckets.into_iter().partition(|bucket| bucket.is_dry_run);
+
         let decisions = self.take(&enforced, wait).await;
         if decisions.iter().all(Decision::is_allowed) {
-            self.take(&dry_runs, wait.saturating_sub(clock::now() - arrived_at))
-                .await;
+            let remaining_wait = wait.saturating_sub(clock::now() - arrived_at);
+            self.take(&dry_runs, remaining_wait).await;
         } else {
             self.charge_debts(&dry_runs);
         }
-        let mut rulings: Vec<Option<Ruling>> = keys.iter().map(|_| None).collect();
-        for (bucket, decision) in enforced.iter().zip(decisions) {
-            for key in &bucket.keys {
-                let ruling = Ruling {
-                    rule: Arc::clone(&bucket.rule),
-                    rate: bucket.charge.rate,
-                    decision,
-                };
-                if rulings[*key]
-                    .as_ref()
-                    .is_none_or(|held| ruling.is_stricter_than(held))
-                {
-                    rulings[*key] = Some(ruling);
-                }
-            }
-        }
-        rulings
+
+        strictest_per_key(keys, &enforced, decisions)
     }
 
-    /// Counts a key that draws on no bucket, because its rule is `unlimited` or it has none.
+    /// Counts a key that is charged to no bucket, because its rule is `unlimited` or it has none.
     fn count_uncharged(&self, key: &str, unlimited: Option<&str>) {
         if let Some(rule) = unlimited {
             self.meter.count(rule, CheckOutcome::Allowed);
@@ -128,8 +115,9 @@ impl Limiter {
         if !is_short(wait, round_trip) {
             return;
         }
+
         let mut warned_at = lock(&self.warned);
-        if warned_at.is_none_or(|at| now >= at + WARN_AGAIN) {
+        if warned_at.is_none_or(|warned_at| now >= warned_at + WARN_AGAIN) {
             *warned_at = Some(now);
             tracing::warn!(
                 ?round_trip,
@@ -142,11 +130,10 @@ impl Limiter {
 
     /// Charges the costs of a denied request that may have been reported after its response.
     fn charge_debts(&self, buckets: &[BucketDraw]) {
-        for bucket in buckets
-            .iter()
-            .filter(|bucket| bucket.allows_debt && bucket.charge.cost > 1)
-        {
-            self.limits.spend(&bucket.charge);
+        for bucket in buckets {
+            if bucket.allows_debt && bucket.charge.cost > 1 {
+                self.limits.spend(&bucket.charge);
+            }
         }
     }
 
@@ -158,8 +145,9 @@ impl Limiter {
         }
     }
 
-    /// The buckets of a request. One that several keys lead to is charged once, with the highest of
-    /// their costs. `uncharged` gets each unlimited rule, and `None` for each key without a rule.
+    /// Returns the charges of a request. A bucket that several keys lead to is charged once, with
+    /// the highest of their costs. `on_uncharged` gets each unlimited rule, and `None` for each key
+    /// without a rule.
     fn draws(
         &self,
         keys: &[KeyCheck],
@@ -172,6 +160,7 @@ impl Limiter {
                 rules.retain(|(_, rule)| rule.shared);
                 rules.push((OVERRIDE.into(), LimitRule::new("*", *rate).into()));
             }
+
             if rules.is_empty() {
                 on_uncharged(key, None);
             }
@@ -180,25 +169,27 @@ impl Limiter {
                     on_uncharged(key, Some(&name));
                     continue;
                 }
+
                 // Two routes may give one key different overrides, which are not one limit that
                 // keeps changing.
                 let charge = match &*name {
                     OVERRIDE => Charge::new(rule.bucket(&name, key), rule.rate),
                     _ => rule.charge(&name, key),
                 };
-                let bucket = buckets
-                    .entry((charge.key.clone(), charge.rate))
-                    .or_insert_with(|| BucketDraw {
-                        rule: name,
-                        is_dry_run: rule.dry_run,
-                        allows_debt: rule.debt,
-                        charge: charge.cost(0),
-                        keys: Vec::new(),
-                    });
+
+                let bucket_id = (charge.key.clone(), charge.rate);
+                let bucket = buckets.entry(bucket_id).or_insert_with(|| BucketDraw {
+                    rule: name,
+                    is_dry_run: rule.dry_run,
+                    allows_debt: rule.debt,
+                    charge: charge.cost(0),
+                    keys: Vec::new(),
+                });
                 bucket.charge.cost = bucket.charge.cost.max(*cost);
                 bucket.keys.push(index);
             }
         }
+
         buckets.into_values().collect()
     }
 
@@ -207,28 +198,23 @@ impl Limiter {
         if buckets.is_empty() {
             return Vec::new();
         }
+
         // A cost of 0 is denied if the bucket is empty, so it takes one token and puts it back.
         let charges: Vec<_> = buckets
             .iter()
             .map(|bucket| bucket.charge.clone().cost(bucket.charge.cost.max(1)))
             .collect();
+
         let mut decisions = self.limits.check_all(&charges, wait).await;
         let is_allowed = decisions.iter().all(Decision::is_allowed);
         if !is_allowed {
             self.charge_debts(buckets);
         }
-        for (
-            BucketDraw {
-                rule,
-                is_dry_run,
-                charge,
-                ..
-            },
-            decision,
-        ) in buckets.iter().zip(&mut decisions)
-        {
+
+        for (bucket, decision) in buckets.iter().zip(&mut decisions) {
+            let BucketDraw { rule, charge, .. } = bucket;
             match decision {
-                Decision::Denied { .. } if *is_dry_run => {
+                Decision::Denied { .. } if bucket.is_dry_run => {
                     self.meter.count(rule, CheckOutcome::WouldDeny);
                 }
                 Decision::Denied { .. } => self.meter.count(rule, CheckOutcome::Denied),
@@ -242,27 +228,53 @@ impl Limiter {
                 Decision::Allowed { .. } => {}
             }
         }
+
         decisions
     }
 }
 
-/// The longest wait for other nodes. A quarter of the balancer's `timeout` is left for the way
-/// there and back.
+/// Returns, for each key, the strictest decision of the buckets that it leads to.
+fn strictest_per_key(
+    keys: &[KeyCheck],
+    buckets: &[BucketDraw],
+    decisions: Vec<Decision>,
+) -> Vec<Option<Ruling>> {
+    let mut strictest: Vec<Option<Ruling>> = keys.iter().map(|_| None).collect();
+    for (bucket, decision) in buckets.iter().zip(decisions) {
+        for &index in &bucket.keys {
+            let candidate = Ruling {
+                rule: Arc::clone(&bucket.rule),
+                rate: bucket.charge.rate,
+                decision,
+            };
+
+            let current = strictest[index].as_ref();
+            if current.is_none_or(|current| candidate.is_stricter_than(current)) {
+                strictest[index] = Some(candidate);
+            }
+        }
+    }
+    strictest
+}
+
+/// The longest wait for other nodes. A quarter of the balancer's `timeout` is reserved for the
+/// round trip to the balancer.
 fn wait(setting: Option<Duration>, usual: Duration, timeout: Option<Duration>) -> Duration {
     let wait = setting.unwrap_or(usual);
     timeout.map_or(wait, |timeout| wait.min(timeout / 4 * 3))
 }
 
-/// Whether answers may miss the wait. A wait of zero is the operator's choice not to ask keepers.
+/// Whether answers may miss the wait. A wait of zero is the operator's choice not to query keepers.
 fn is_short(wait: Duration, round_trip: Duration) -> bool {
     !wait.is_zero() && round_trip > wait / 4 * 3
 }
 
 impl Ruling {
-    /// Whether this ruling denies for longer, or else leaves fewer tokens.
+    /// Whether this decision denies for longer, or else leaves fewer tokens.
     fn is_stricter_than(&self, other: &Self) -> bool {
-        (Reverse(self.retry_after()), self.remaining())
-            < (Reverse(other.retry_after()), other.remaining())
+        let leniency = (Reverse(self.retry_after()), self.remaining());
+        let other_leniency = (Reverse(other.retry_after()), other.remaining());
+        leniency < other_leniency
     }
 
     pub(super) fn remaining(&self) -> u64 {
@@ -284,15 +296,16 @@ impl Ruling {
     /// The `X-RateLimit-Reset` in seconds: until the bucket is full, or until a denied request
     /// would pass.
     pub(super) fn reset(&self) -> u64 {
-        self.retry_after()
-            .unwrap_or_else(|| whole_seconds(self.rate.time_to_fill(self.remaining())))
+        if let Some(seconds) = self.retry_after() {
+            return seconds;
+        }
+        whole_seconds(self.rate.time_to_fill(self.remaining()))
     }
 }
 
 fn whole_seconds(duration: Duration) -> u64 {
-    duration
-        .as_secs()
-        .saturating_add(u64::from(duration.subsec_nanos() > 0))
+    let has_fraction = duration.subsec_nanos() > 0;
+    duration.as_secs().saturating_add(u64::from(has_fraction))
 }
 
 #[cfg(test)]
@@ -310,10 +323,8 @@ mod tests {
             (Some(500), 120, Some(400), 300),
             (Some(0), 120, None, 0),
         ] {
-            assert_eq!(
-                wait(setting.map(ms), ms(usual), timeout.map(ms)),
-                ms(expected)
-            );
+            let actual = wait(setting.map(ms), ms(usual), timeout.map(ms));
+            assert_eq!(actual, ms(expected));
         }
     }
 
@@ -325,13 +336,9 @@ mod tests {
             (200, 240, true),
             (0, 240, false),
         ] {
-            assert_eq!(
-                is_short(
-                    Duration::from_millis(wait),
-                    Duration::from_millis(round_trip)
-                ),
-                expected
-            );
+            let wait = Duration::from_millis(wait);
+            let round_trip = Duration::from_millis(round_trip);
+            assert_eq!(is_short(wait, round_trip), expected);
         }
     }
 

@@ -25,10 +25,12 @@ use self::limiter::Limiter;
 /// Connections per port. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 8_192;
 const BACKLOG: u32 = 4_096;
-/// The longest that checks wait for the rules after a start. Without rules, everything is allowed.
+/// The time limit for checks that wait for the rules after a start. Without rules, everything is
+/// allowed.
 const RULES_WITHIN: Duration = Duration::from_secs(1);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// The settings of `[agent]` that bear on a check.
+/// The settings of `[agent]` that affect a check.
 pub(super) struct LimitSettings {
     /// The longest wait for other nodes. `None` follows the round trip.
     pub(super) wait: Option<Duration>,
@@ -72,6 +74,7 @@ impl Dialect {
             #[cfg(not(feature = "envoy-limits"))]
             Self::Envoy => Ok(()), // the settings refuse this port
         };
+
         if let Err(error) = result {
             tracing::debug!(%error, port = self.setting(), "a balancer's connection failed");
         }
@@ -99,7 +102,7 @@ pub(super) struct LimitPorts {
 }
 
 impl LimitPorts {
-    /// Returns `None` without ports: an agent that no balancer asks must not own a share.
+    /// Returns `None` without ports: an agent that no balancer queries must not own a share.
     pub(super) fn bind(
         cluster: &Cluster,
         rules: &LimitRules,
@@ -111,9 +114,11 @@ impl LimitPorts {
             let socket = protocol.bind(address)?;
             sockets.push((protocol, address, socket));
         }
+
         if sockets.is_empty() {
             return Ok(None);
         }
+
         let limits = Limits::attach(cluster).map_err(|error| error.to_string())?;
         Ok(Some(Self {
             cluster: cluster.clone(),
@@ -138,19 +143,18 @@ impl LimitPorts {
             settings,
             sockets,
         } = self;
-        let mut tasks = JoinSet::new();
         let meter = LimitMeter::new(&cluster.node_id());
         let limiter = Arc::new(Limiter::new(limits, rules, meter, settings.wait));
         let proxies: Arc<[IpNetwork]> = settings.trusted_proxies.into();
+
+        let mut tasks = JoinSet::new();
         for (protocol, address, socket) in sockets {
             let listener = socket
                 .listen(BACKLOG)
                 .map_err(|error| protocol.cannot_listen(address, &error))?;
-            tracing::info!(
-                "{} at {}",
-                protocol.setting(),
-                listener.local_addr().unwrap_or(address)
-            );
+            let bound_address = listener.local_addr().unwrap_or(address);
+            tracing::info!("{} at {}", protocol.setting(), bound_address);
+
             let cluster = cluster.clone();
             let limiter = Arc::clone(&limiter);
             let proxies = Arc::clone(&proxies);
@@ -159,6 +163,7 @@ impl LimitPorts {
                 accept(&listener, protocol, &limiter, &proxies).await;
             }));
         }
+
         Ok(tasks)
     }
 }
@@ -171,15 +176,17 @@ async fn accept(
 ) {
     let mut connections = JoinSet::new();
     loop {
+        let has_capacity = connections.len() < CONNECTIONS_MAX;
         tokio::select! {
             Some(_) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+            accepted = listener.accept(), if has_capacity => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(boxed(protocol.serve(stream, Arc::clone(limiter), Arc::clone(proxies))));
+                    let serving = protocol.serve(stream, Arc::clone(limiter), Arc::clone(proxies));
+                    connections.spawn(boxed(serving));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "a balancer's connection could not be accepted");
-                    sleep(Duration::from_millis(10)).await; // probably out of file descriptors
+                    sleep(ACCEPT_RETRY_DELAY).await; // probably out of file descriptors
                 }
             },
         }

@@ -15,91 +15,97 @@ use crate::{
 
 /// The longest output, in bytes: 400 for each backend of a full list.
 const OUTPUT_MAX: usize = 8 << 20;
-/// The bytes that are kept of the end of the standard error, and the characters of its last line
-/// that are shown.
+/// The number of bytes retained from the end of the standard error.
 const ERRORS_MAX: usize = 16 << 10;
-const SHOWN_MAX: usize = 300;
-/// Once the command has ended, a pipe that is silent for this long counts as closed. A child in the
-/// background may keep it open, as the master of `ssh`'s `ControlPersist` does.
+/// The maximum number of characters that a message quotes from the last line.
+const ERROR_LINE_LEN_MAX: usize = 300;
+/// Once the command has exited, a pipe that stays silent for this timeout counts as closed. A child
+/// in the background may keep it open, as the master of `ssh`'s `ControlPersist` does.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// Returns the output of a command that succeeds within `limit`. Dropping the future ends the
+/// Returns the output of a command that succeeds within `timeout`. Dropping the future ends the
 /// command.
-pub(super) async fn run(line: &str, dir: &Path, limit: Duration) -> Result<Vec<u8>, String> {
-    match output_of(line, dir, limit).await {
+pub(super) async fn run(line: &str, dir: &Path, timeout: Duration) -> Result<Vec<u8>, String> {
+    match output_of(line, dir, timeout).await {
         Ok(output) => Ok(output),
         Err(ShellError::TimedOut(_)) => Err(format!(
-            "there was no answer within the timeout of {limit:?}"
+            "there was no answer within the timeout of {timeout:?}"
         )),
         Err(ShellError::Io(error)) => Err(format!("the command failed: {error}")),
     }
 }
 
-async fn output_of(line: &str, dir: &Path, limit: Duration) -> Result<Vec<u8>, ShellError> {
+async fn output_of(line: &str, dir: &Path, timeout: Duration) -> Result<Vec<u8>, ShellError> {
     let mut command = ShellCommand::start(line, dir, Stdio::piped(), Stdio::piped())?;
     let pipes = command.child.stdout.take().zip(command.child.stderr.take());
-    let Some((out, err)) = pipes else {
+    let Some((stdout, stderr)) = pipes else {
         return Err(ShellError::Io(io::ErrorKind::BrokenPipe.into()));
     };
-    let ended = command.ended();
-    let reading = async { tokio::try_join!(bounded(out, &ended), last_line(err, &ended)) };
-    let (status, (output, last_error)) = command.finish(limit, reading).await?;
+
+    let exited = command.ended();
+    let reading = async { tokio::try_join!(bounded(stdout, &exited), last_line(stderr, &exited)) };
+    let (status, (output, last_error)) = command.finish(timeout, reading).await?;
+
     if !status.success() {
-        return Err(ShellError::Io(io::Error::other(format!(
-            "{status}{last_error}"
-        ))));
+        let error = io::Error::other(format!("{status}{last_error}"));
+        return Err(ShellError::Io(error));
     }
     Ok(output)
 }
 
 async fn bounded(
     mut pipe: impl AsyncRead + Unpin,
-    ended: &watch::Receiver<bool>,
+    exited: &watch::Receiver<bool>,
 ) -> io::Result<Vec<u8>> {
     let mut output = Vec::new();
     while output.len() <= OUTPUT_MAX {
         tokio::select! {
             biased;
-            read = pipe.read_buf(&mut output) => if read? == 0 { return Ok(output) },
-            () = quiet_after_end(ended) => return Ok(output),
+            read = pipe.read_buf(&mut output) => {
+                if read? == 0 {
+                    return Ok(output);
+                }
+            }
+            () = quiet_after_end(exited) => return Ok(output),
         }
     }
+
     Err(io::Error::other(format!(
         "it prints more than {} MiB",
         OUTPUT_MAX >> 20
     )))
 }
 
-/// The last line after a colon, or nothing. A child that goes on writing there after the command's
-/// end is not waited for.
+/// Returns a colon and the last line, or an empty string. Does not wait for a child that continues
+/// to write after the command has exited.
 async fn last_line(
     mut pipe: impl AsyncRead + Unpin,
-    ended: &watch::Receiver<bool>,
+    exited: &watch::Receiver<bool>,
 ) -> io::Result<String> {
-    let mut said = Vec::new();
+    let mut text = Vec::new();
     let reading = async {
-        while pipe.read_buf(&mut said).await? > 0 {
-            let surplus = said.len().saturating_sub(ERRORS_MAX);
-            said.drain(..surplus);
+        while pipe.read_buf(&mut text).await? > 0 {
+            let surplus = text.len().saturating_sub(ERRORS_MAX);
+            text.drain(..surplus);
         }
         io::Result::Ok(())
     };
     tokio::select! {
         biased;
         read = reading => read?,
-        () = quiet_after_end(ended) => {}
+        () = quiet_after_end(exited) => {}
     }
-    let said = shown::whole(String::from_utf8_lossy(&said).into());
-    Ok(said
-        .trim()
-        .lines()
-        .next_back()
-        .map(|line| format!(": {line:.SHOWN_MAX$}"))
-        .unwrap_or_default())
+
+    let text = shown::whole(String::from_utf8_lossy(&text).into());
+    let Some(line) = text.trim().lines().next_back() else {
+        return Ok(String::new());
+    };
+    Ok(format!(": {line:.ERROR_LINE_LEN_MAX$}"))
 }
 
-async fn quiet_after_end(ended: &watch::Receiver<bool>) {
-    let _ = ended.clone().wait_for(|ended| *ended).await; // the sender outlives this future
+async fn quiet_after_end(exited: &watch::Receiver<bool>) {
+    let mut exited = exited.clone();
+    let _ = exited.wait_for(|has_exited| *has_exited).await; // the sender outlives this future
     sleep(QUIET).await;
 }
 
@@ -110,10 +116,9 @@ mod tests {
     #[tokio::test]
     async fn the_last_line_of_long_errors_is_shown() {
         let errors = format!("{}no such host\n", "trying again\n".repeat(ERRORS_MAX / 4));
-        let (_running, ended) = watch::channel(false);
-        assert_eq!(
-            last_line(errors.as_bytes(), &ended).await.unwrap(),
-            ": no such host"
-        );
+        let (_running, exited) = watch::channel(false);
+
+        let line = last_line(errors.as_bytes(), &exited).await.unwrap();
+        assert_eq!(line, ": no such host");
     }
 }

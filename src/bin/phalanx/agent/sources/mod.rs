@@ -1,4 +1,4 @@
-//! Runs the `[[source]]` tables: asks DNS or a command at intervals, and lets the elected agent
+//! Runs the `[[source]]` tables: queries DNS or a command at intervals, and lets the elected agent
 //! follow the answer.
 //!
 //! An error is never an empty list: the agent then changes nothing, and lets another agent take
@@ -28,15 +28,15 @@ use crate::{
     client::protocol::{BACKENDS_MAX, DeclaredBackend},
 };
 
-/// The interval at which the election and the drains are looked at.
+/// The interval at which the election and the drains are polled.
 const TICK: Duration = Duration::from_millis(500);
-/// A lasting fault is logged again after this long.
+/// The interval at which a persistent error is logged again.
 const WARN_AGAIN: Duration = Duration::from_secs(600);
 
 struct Fetched {
     began: Instant,
     found: Result<Vec<DeclaredBackend>, String>,
-    /// The fault of a question for IPv4 addresses, if IPv6 addresses were found in their place.
+    /// The error of a query for IPv4 addresses, if IPv6 addresses were found in their place.
     v4_fault: Option<String>,
     /// The answer is a datagram that the name server may have shortened.
     may_be_shortened: bool,
@@ -45,14 +45,17 @@ struct Fetched {
 pub(super) async fn run(service: Service, settings: SourceSettings) {
     let (result_sender, results) = watch::channel(None);
     let refetch = Notify::new();
+
     let fetching = async {
         let mut tcp_history = TcpHistory::NEW;
         loop {
             let fetched = fetch(&settings, &mut tcp_history).await;
             result_sender.send_replace(Some(Arc::new(fetched)));
-            let _ = timeout(settings.interval, refetch.notified()).await; // either is a reason to ask
+            // The next fetch follows the interval or a notification, whichever comes first.
+            let _ = timeout(settings.interval, refetch.notified()).await;
         }
     };
+
     tokio::select! {
         () = fetching => {}
         () = follow(&service, &settings, results, &refetch) => {}
@@ -101,6 +104,7 @@ fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredB
             "DNS has more than {BACKENDS_MAX} addresses, which is the limit"
         ));
     }
+
     // In DNS, a weight of 0 means "seldom", or "alike" if all have it. In the list it would switch
     // the backend off.
     let has_weights = answer.found.values().any(|weight| *weight > 0);
@@ -116,6 +120,7 @@ fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredB
         }
         backends.push(backend);
     }
+
     // `port` can make two records one backend.
     backends.dedup_by(|later, first| later.name == first.name);
     Ok(backends)
@@ -158,9 +163,8 @@ async fn follow(
     refetch: &Notify,
 ) {
     let mut candidate = SourceCandidate::new(&service.control, &settings.name);
-    let mut follower =
-        SourceFollower::new(&service.control, &settings.name, settings.drain_timeout)
-            .with_hold(settings.hold_obsolete);
+    let follower = SourceFollower::new(&service.control, &settings.name, settings.drain_timeout);
+    let mut follower = follower.with_hold(settings.hold_obsolete);
     let mut log = SourceLog {
         service,
         source: &settings.name,
@@ -169,23 +173,27 @@ async fn follow(
         of_returns: None,
         claim: None,
     };
+
     let _ = results.changed().await; // the sender lives as long as this future
     loop {
         let Some(fetched) = results.borrow_and_update().clone() else {
             return;
         };
         let backends = fetched.whole(&follower);
+
         let mut needs_step = true;
         loop {
-            let size = backends
-                .as_ref()
-                .map(|backends| backends.len())
-                .map_err(String::as_str);
+            let size = match &backends {
+                Ok(backends) => Ok(backends.len()),
+                Err(error) => Err(error.as_str()),
+            };
             let difference = follower.trouble();
             let claim = candidate.update(size, &difference);
-            if claim.is_some_and(|claimed_at| fetched.began < claimed_at) && claim != log.claim {
+            let predates_claim = claim.is_some_and(|claimed_at| fetched.began < claimed_at);
+            if predates_claim && claim != log.claim {
                 refetch.notify_one();
             }
+
             log.note(claim, size.err(), &difference);
             match (claim, &backends) {
                 // An answer from before the claim may be older than the previous writer's.
@@ -196,29 +204,32 @@ async fn follow(
                 (None, _) => follower.stand_by(),
                 _ => {}
             }
-            if timeout(TICK, results.changed()).await.is_ok() {
+
+            let next_result = timeout(TICK, results.changed()).await;
+            if next_result.is_ok() {
                 break;
             }
         }
     }
 }
 
-/// Tells the operator of a source's condition, by the log and by gauges.
+/// Reports a source's condition to the operator, in the log and in gauges.
 struct SourceLog<'a> {
     service: &'a Service,
     source: &'a str,
-    /// The last warning that the source fails, while it does.
+    /// The time of the last warning that the source fails, while it does.
     of_fault: Option<Instant>,
-    /// The last warning that the list differs from the source, while it does.
+    /// The time of the last warning that the list differs from the source, while it does.
     of_trouble: Option<Instant>,
-    /// The last warning that backends keep returning, while they do.
+    /// The time of the last warning that backends keep returning, while they do.
     of_returns: Option<Instant>,
     claim: Option<Instant>,
 }
 
 impl SourceLog<'_> {
     fn warn_of_returns(&mut self, backend: Option<&str>) {
-        if renew_warning(&mut self.of_returns, backend.is_some()) {
+        let should_warn = renew_warning(&mut self.of_returns, backend.is_some());
+        if should_warn {
             tracing::warn!(
                 source = self.source,
                 backend,
@@ -231,10 +242,13 @@ impl SourceLog<'_> {
 
     fn note(&mut self, claim: Option<Instant>, error: Option<&str>, difference: &str) {
         let source = self.source;
+
         if error.is_none() && self.of_fault.is_some() {
             tracing::info!(source, "the source answers again");
         }
-        if renew_warning(&mut self.of_fault, error.is_some()) {
+
+        let should_warn = renew_warning(&mut self.of_fault, error.is_some());
+        if should_warn {
             tracing::warn!(
                 source,
                 fault = error,
@@ -243,7 +257,9 @@ impl SourceLog<'_> {
                 "a source fails; this agent leaves its backends as they are"
             );
         }
-        if renew_warning(&mut self.of_trouble, !difference.is_empty()) {
+
+        let should_warn = renew_warning(&mut self.of_trouble, !difference.is_empty());
+        if should_warn {
             tracing::warn!(
                 source,
                 reason = difference,
@@ -252,6 +268,7 @@ impl SourceLog<'_> {
                 "the list differs from a source"
             );
         }
+
         match (self.claim, claim) {
             (None, Some(_)) => {
                 tracing::info!(source, "this agent now writes the source's backends");
@@ -262,31 +279,29 @@ impl SourceLog<'_> {
             _ => {}
         }
         self.claim = claim;
-        for (name, meaning, value) in [
-            (
-                "phalanx_source_failing",
-                "1 while a source fails at this agent",
-                error.is_some(),
-            ),
-            (
-                "phalanx_source_writing",
-                "1 while this agent writes a source's backends",
-                claim.is_some(),
-            ),
-        ] {
-            describe_gauge!(name, meaning);
-            let node = self.service.cluster.node_id().to_string();
-            gauge!(name, "node_id" => node, "source" => source.to_owned()).set(u32::from(value));
-        }
+
+        let meaning = "1 while a source fails at this agent";
+        self.set_gauge("phalanx_source_failing", meaning, error.is_some());
+        let meaning = "1 while this agent writes a source's backends";
+        self.set_gauge("phalanx_source_writing", meaning, claim.is_some());
+    }
+
+    fn set_gauge(&self, name: &'static str, meaning: &'static str, value: bool) {
+        describe_gauge!(name, meaning);
+
+        let node = self.service.cluster.node_id().to_string();
+        let gauge = gauge!(name, "node_id" => node, "source" => self.source.to_owned());
+        gauge.set(u32::from(value));
     }
 }
 
-/// Notes whether a condition holds. Returns whether to warn of it now.
+/// Tracks whether a condition is active. Returns whether to warn of it now.
 fn renew_warning(warned_at: &mut Option<Instant>, is_active: bool) -> bool {
     if !is_active {
         *warned_at = None;
         return false;
     }
+
     let is_due = warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARN_AGAIN);
     if is_due {
         *warned_at = Some(clock::now());

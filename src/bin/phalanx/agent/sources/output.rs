@@ -22,6 +22,7 @@ pub(super) fn read(
     settings: &SourceSettings,
 ) -> Result<Vec<DeclaredBackend>, String> {
     let text = decoded(output).map_err(|reason| format!("the command's output, {reason}"))?;
+
     let mut backends = BTreeMap::<String, DeclaredBackend>::new();
     for (number, line) in (1_usize..).zip(text.lines()) {
         let words: Vec<_> = line
@@ -31,25 +32,22 @@ pub(super) fn read(
         if words.is_empty() {
             continue;
         }
+
         let at_line = |reason| format!("the command's output, line {number}: {reason}");
-        if let [name, address, ..] = words[..]
-            && let (Ok(name), Ok(address)) = (name.parse::<IpAddr>(), address.parse::<IpAddr>())
-            && name != address
-        {
-            return Err(at_line(
-                "it has several addresses; print each on a line of its own".into(),
-            ));
+        if begins_with_two_addresses(&words) {
+            let reason = "it has several addresses; print each on a line of its own";
+            return Err(at_line(reason.into()));
         }
+
         let parsed = backend(&words, settings).map_err(at_line)?;
+
         // Kubernetes lists an endpoint twice while it moves between slices.
         let first = backends
             .entry(parsed.name.clone())
             .or_insert_with(|| parsed.clone());
         if first.address != parsed.address {
-            return Err(at_line(format!(
-                "{} has another address above",
-                shown::bare(&parsed.name)
-            )));
+            let name = shown::bare(&parsed.name);
+            return Err(at_line(format!("{name} has another address above")));
         }
         if backends.len() > BACKENDS_MAX {
             return Err(format!(
@@ -57,6 +55,7 @@ pub(super) fn read(
             ));
         }
     }
+
     if backends.is_empty() && !settings.allow_empty {
         return Err(
             "the command prints no backend; set allow-empty = true if that can be right".into(),
@@ -65,26 +64,32 @@ pub(super) fn read(
     Ok(backends.into_values().collect())
 }
 
+/// Whether a line has two different IP addresses where a name and an address belong.
+fn begins_with_two_addresses(words: &[&str]) -> bool {
+    let [first, second, ..] = words else {
+        return false;
+    };
+    match (first.parse::<IpAddr>(), second.parse::<IpAddr>()) {
+        (Ok(first), Ok(second)) => first != second,
+        _ => false,
+    }
+}
+
 fn backend(words: &[&str], settings: &SourceSettings) -> Result<DeclaredBackend, String> {
-    let (place, pairs) =
-        words.split_at(words.iter().take_while(|word| !word.contains('=')).count());
-    let (name, address) = match *place {
+    let positional_len = words.iter().take_while(|word| !word.contains('=')).count();
+    let (positional, pairs) = words.split_at(positional_len);
+    let (name, address) = match *positional {
         [address] => (None, address),
         [name, address] => (Some(name), address),
         _ => return Err(format!("it is not a backend; {FORM}")),
     };
-    let with_port = address
-        .parse::<IpAddr>()
-        .ok()
-        .zip(settings.port)
-        .map(SocketAddr::from);
-    let parsed = with_port.or_else(|| address.parse().ok());
-    let mut backend =
-        settings.backend_at(parsed.map_or_else(|| address.into(), |address| address.to_string()));
+
+    let mut backend = settings.backend_at(normalize_address(address, settings.port));
     if let Some(name) = name {
         check_name(name)?;
         backend.name = name.into();
     }
+
     let mut labels = Vec::new();
     for pair in pairs {
         let invalid = |remedy| format!("{}: {remedy}", shown::quoted(pair));
@@ -97,7 +102,22 @@ fn backend(words: &[&str], settings: &SourceSettings) -> Result<DeclaredBackend,
             (label, text) => labels.push((label.into(), text.into())),
         }
     }
+
     backend.labels.extend(labels);
     backend.check().map_err(|(_, reason)| reason)?;
     Ok(backend)
+}
+
+/// Adds the source's port to an IP address without one. Leaves a host name as it is.
+fn normalize_address(address: &str, port: Option<u16>) -> String {
+    if let Ok(ip) = address.parse::<IpAddr>()
+        && let Some(port) = port
+    {
+        return SocketAddr::new(ip, port).to_string();
+    }
+
+    match address.parse::<SocketAddr>() {
+        Ok(parsed) => parsed.to_string(),
+        Err(_) => address.into(),
+    }
 }

@@ -17,12 +17,12 @@ use crate::{
     shown,
 };
 
-/// Every agent asks, so ten of them put two questions a second to a name server or API.
+/// Every agent fetches, so ten of them send two queries a second to a name server or API.
 const INTERVAL: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// `phalanx drain --wait` has the same default.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
-/// A backend's name has room for a source's name and any host name.
+/// Long enough for a backend's name to contain a source's name and any host name.
 const NAME_LEN_MAX: usize = 200;
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -87,6 +87,7 @@ impl TryFrom<SourceTable> for SourceSettings {
         let name = table.name.as_ref().unwrap_or(pool).clone();
         let kind = table.kind()?;
         check_name(&name).map_err(|reason| format!("{reason}, in the source's key name"))?;
+
         let mut common = DeclaredBackend::default();
         common.name.clone_from(&name);
         common.pools = table.pool;
@@ -94,6 +95,7 @@ impl TryFrom<SourceTable> for SourceSettings {
         common.weight = table.weight;
         common.zone = table.zone;
         common.check().map_err(|(_, reason)| reason)?;
+
         Ok(Self {
             name,
             kind,
@@ -111,14 +113,13 @@ impl TryFrom<SourceTable> for SourceSettings {
 
 impl SourceTable {
     fn kind(&self) -> Result<SourceKind, String> {
+        let has_dns_keys = self.r#type.is_some() || !self.name_server.is_empty() || self.tcp;
         match (&self.dns, &self.command) {
             (Some(_), None) if self.allow_empty => {
                 Err("allow-empty is for a command; take it out".into())
             }
             (Some(name), None) => self.dns(name),
-            (None, Some(_))
-                if self.r#type.is_some() || !self.name_server.is_empty() || self.tcp =>
-            {
+            (None, Some(_)) if has_dns_keys => {
                 Err("type, name-server and tcp are for dns; take them out".into())
             }
             (None, Some(line)) if !line.trim().is_empty() => Ok(SourceKind::Command(line.clone())),
@@ -128,19 +129,15 @@ impl SourceTable {
 
     fn dns(&self, raw_name: &str) -> Result<SourceKind, String> {
         let name = raw_name.strip_suffix('.').unwrap_or(raw_name);
-        let is_label = |label: &str| label.len() <= 63 && check_name(label).is_ok();
-        if name.len() > 253 || !name.split('.').all(is_label) || name.parse::<IpAddr>().is_ok() {
+        if !is_dns_name(name) {
             return Err(format!(
                 "dns = {}: use a full name, and give its port as port = 80",
                 shown::quoted(name)
             ));
         }
-        let records = match self
-            .r#type
-            .as_deref()
-            .map(str::to_ascii_uppercase)
-            .as_deref()
-        {
+
+        let record_type = self.r#type.as_deref().map(str::to_ascii_uppercase);
+        let records = match record_type.as_deref() {
             None if !name.starts_with('_') => DnsRecords::Addresses,
             None | Some("SRV") => DnsRecords::Srv,
             Some("A") => DnsRecords::A,
@@ -152,12 +149,14 @@ impl SourceTable {
                 ));
             }
         };
+
         if records != DnsRecords::Srv && self.port.is_none() {
             return Err(
                 "A and AAAA records have no port; add one as port = 80, or set type = \"SRV\""
                     .into(),
             );
         }
+
         let servers = self
             .name_server
             .iter()
@@ -173,6 +172,11 @@ impl SourceTable {
     }
 }
 
+fn is_dns_name(name: &str) -> bool {
+    let is_label = |label: &str| label.len() <= 63 && check_name(label).is_ok();
+    name.len() <= 253 && name.split('.').all(is_label) && name.parse::<IpAddr>().is_err()
+}
+
 fn name_server(text: &str) -> Result<SocketAddr, String> {
     if let Ok(ip) = text.parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, 53));
@@ -182,12 +186,9 @@ fn name_server(text: &str) -> Result<SocketAddr, String> {
 }
 
 fn span(key: &str, raw: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
-    within(
-        Duration::from_millis(100)..=Duration::from_secs(24 * 3_600),
-        raw,
-        default,
-    )
-    .map_err(|duration| format!("{key} of {duration:?}: use \"100ms\" to \"24h\""))
+    let range = Duration::from_millis(100)..=Duration::from_secs(24 * 3_600);
+    within(range, raw, default)
+        .map_err(|duration| format!("{key} of {duration:?}: use \"100ms\" to \"24h\""))
 }
 
 fn hold(raw: Option<GivenDuration>) -> Result<Duration, String> {
@@ -200,12 +201,10 @@ impl SourceSettings {
     /// A backend of this source, named after its address. Every balancer accepts the characters of
     /// that name.
     pub(super) fn backend_at(&self, address: String) -> DeclaredBackend {
+        let suffix = address.replace(['[', ']'], "").replace([':', '%'], "-");
+
         let mut backend = self.common.clone();
-        backend.name = format!(
-            "{}-{}",
-            self.name,
-            address.replace(['[', ']'], "").replace([':', '%'], "-")
-        );
+        backend.name = format!("{}-{}", self.name, suffix);
         backend.address = Some(address);
         backend
     }
@@ -218,6 +217,7 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
     if is_plain && (1..=NAME_LEN_MAX).contains(&name.len()) {
         return Ok(());
     }
+
     Err(format!(
         "the name {}: use 1 to {NAME_LEN_MAX} of A-Z a-z 0-9 . _ -",
         shown::quoted(name)
@@ -228,7 +228,8 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
 pub(in crate::agent) fn check_names(sources: &[SourceSettings]) -> Result<(), String> {
     let mut names = BTreeSet::new();
     for source in sources {
-        if !names.insert(&source.name) {
+        let is_new = names.insert(&source.name);
+        if !is_new {
             return Err(format!(
                 "two sources are called {}; give each its own name",
                 source.name

@@ -1,9 +1,11 @@
-//! Decides what an answer by datagram is worth after a query over TCP has failed. Does no I/O.
+//! Decides whether an answer by datagram is complete after a query over TCP has failed. Does no
+//! I/O.
 //!
 //! Some name servers shorten a datagram without marking it as truncated. Following such an answer
 //! would drain the backends that it omits.
 
-/// After this many lookups without TCP, and none with it, the name server is taken to have none.
+/// The number of lookups without TCP, and none with it, after which the name server is assumed not
+/// to support TCP.
 const FAILURES_MAX: u8 = 3;
 
 /// The results of one source's queries over TCP since the agent started.
@@ -16,13 +18,14 @@ pub(super) enum TcpHistory {
 impl TcpHistory {
     pub(super) const NEW: Self = Self::Failed { times: 0 };
 
-    /// Records a lookup that was answered. Returns whether its answer can be taken as complete.
+    /// Records a lookup that was answered. Returns whether its answer counts as complete.
     pub(super) fn on_answer(&mut self, is_fallback: bool) -> bool {
+        if !is_fallback {
+            *self = Self::Worked;
+            return true;
+        }
+
         match self {
-            _ if !is_fallback => {
-                *self = Self::Worked;
-                true
-            }
             Self::Failed { times } => {
                 *times = times.saturating_add(1);
                 *times >= FAILURES_MAX

@@ -17,17 +17,16 @@ use super::{
 
 /// The time for which a disconnected HAProxy's entries count. It redials within about two seconds.
 const RECONNECT: Millis = 3_000;
-/// Two processes that share a name for longer than this are not the old and the new one of a
-/// reload.
+/// Two processes that share a name beyond this timeout are not the old and the new one of a reload.
 const OVERLAP_MAX: Millis = 10_000;
 
 pub(super) struct Aggregator {
     node: NodeId,
     run: u64,
     max_keys: usize,
-    /// By an id that rises with each connection.
+    /// The sessions, by an id that rises with each connection.
     sessions: BTreeMap<u64, PeerSession>,
-    /// By the names of HAProxy and table, which survive a reload.
+    /// The tables, by the names of HAProxy and table, which survive a reload.
     tables: BTreeMap<(String, String), Shared>,
     replicas: TableReplicas,
     next_clock: Millis,
@@ -67,6 +66,7 @@ impl Aggregator {
                     if self.tables.len() == TABLES_MAX && !self.tables.contains_key(&names) {
                         return Err(PeerFault::TooManyTables);
                     }
+
                     let shared = self
                         .tables
                         .entry(names)
@@ -74,10 +74,11 @@ impl Aggregator {
                     shared.attach(id, layout, now);
                 }
                 SessionEvent::Updated(layout, update) => {
-                    let feeds = |shared: &&mut Shared| {
-                        shared.table.layout() == layout && shared.sessions.contains(&id)
-                    };
-                    if let Some(shared) = self.tables.values_mut().find(feeds) {
+                    let shared = self
+                        .tables
+                        .values_mut()
+                        .find(|shared| shared.is_fed_by(id, layout));
+                    if let Some(shared) = shared {
                         shared.update(id, update, now);
                     }
                 }
@@ -85,13 +86,12 @@ impl Aggregator {
             }
             Ok(())
         })?;
+
         if is_resynced {
-            for shared in self
-                .tables
-                .values_mut()
-                .filter(|shared| shared.sessions.contains(&id))
-            {
-                shared.table.drop_before(id, now);
+            for shared in self.tables.values_mut() {
+                if shared.sessions.contains(&id) {
+                    shared.table.drop_before(id, now);
+                }
             }
             report_tables(session);
         }
@@ -109,14 +109,15 @@ impl Aggregator {
     pub(super) fn close(&mut self, id: u64, now: Millis) {
         self.sessions.remove(&id);
         for shared in self.tables.values_mut() {
-            if shared.sessions.remove(&id) {
+            let was_attached = shared.sessions.remove(&id);
+            if was_attached {
                 shared.changed = Some(now);
             }
         }
     }
 
-    /// Applies a record from the cluster, or its removal. This node's own records are known, or of
-    /// an earlier run.
+    /// Applies a record from the cluster, or its removal. This node's own records are skipped: they
+    /// are already applied, or belong to an earlier run.
     pub(super) fn apply(
         &mut self,
         node: NodeId,
@@ -139,6 +140,7 @@ impl Aggregator {
         for (key, record) in records.iter().cloned() {
             self.replicate(self.node.clone(), key, record, now);
         }
+
         self.replicas.tick(is_member, now, |table, key| {
             for session in self.sessions.values_mut() {
                 session.queue(table, key, now);
@@ -152,11 +154,13 @@ impl Aggregator {
             run: self.run,
             time: now,
         };
+
         let mut records = Vec::new();
         if !self.tables.is_empty() && self.next_clock <= now {
             self.next_clock = now + CLOCK_RENEWAL;
             records.push((CLOCK_KEY.into(), Some(StickRecord::Clock(reading))));
         }
+
         for ((balancer, name), shared) in &mut self.tables {
             shared.review_sessions(balancer, now);
             for (number, entries) in shared.table.flush(now) {
@@ -173,6 +177,7 @@ impl Aggregator {
                 records.push((format!("{balancer} {name} {number}"), record));
             }
         }
+
         self.tables
             .retain(|_, shared| !shared.sessions.is_empty() || !shared.table.is_empty());
         records
@@ -197,6 +202,10 @@ impl Shared {
         }
     }
 
+    fn is_fed_by(&self, session: u64, layout: &TableLayout) -> bool {
+        self.table.layout() == layout && self.sessions.contains(&session)
+    }
+
     fn attach(&mut self, session: u64, layout: &TableLayout, now: Millis) {
         self.sessions.insert(session);
         self.changed = Some(now);
@@ -210,6 +219,7 @@ impl Shared {
         if self.sessions.last() == Some(&session) {
             self.table.update(session, update, now);
         }
+
         if self.table.is_full() && !self.was_full {
             self.was_full = true;
             tracing::warn!(
@@ -221,25 +231,27 @@ impl Shared {
     }
 
     fn review_sessions(&mut self, balancer: &str, now: Millis) {
-        let patience = if self.sessions.is_empty() {
+        let Some(changed_at) = self.changed else {
+            return;
+        };
+        let timeout = if self.sessions.is_empty() {
             RECONNECT
         } else {
             OVERLAP_MAX
         };
-        if self
-            .changed
-            .is_some_and(|changed| now - changed >= patience)
-        {
-            self.changed = None;
-            match self.sessions.len() {
-                0 => self.table.clear(now),
-                1 => {}
-                _ => tracing::warn!(
-                    balancer,
-                    advice = "rename one; only the newest counts",
-                    "several HAProxies have the same localpeer"
-                ),
-            }
+        if now - changed_at < timeout {
+            return;
+        }
+
+        self.changed = None;
+        match self.sessions.len() {
+            0 => self.table.clear(now),
+            1 => {}
+            _ => tracing::warn!(
+                balancer,
+                advice = "rename one; only the newest counts",
+                "several HAProxies have the same localpeer"
+            ),
         }
     }
 }

@@ -20,7 +20,7 @@ pub(super) struct AgentClocks(BTreeMap<NodeId, Estimate>);
 
 struct Estimate {
     run: u64,
-    /// Local time minus the agent's: the least value seen, which includes the least delay.
+    /// Local time minus the agent's: the minimum seen, which includes the shortest delay.
     offset: Millis,
     heard: Millis,
     counts: bool,
@@ -34,53 +34,51 @@ impl Estimate {
 }
 
 impl AgentClocks {
-    /// Takes the reading of a clock record, which also names the node's current run.
+    /// Handles the reading of a clock record, which also names the node's current run.
     pub(super) fn renew(&mut self, node: &NodeId, reading: ClockReading, now: Millis) {
-        if let Some(estimate) = self
-            .0
-            .get_mut(node)
-            .filter(|estimate| estimate.run == reading.run)
-        {
-            // Lets the minimum rise, to follow a slow clock or one that stood still with its
-            // suspended host.
-            let excess = now
-                .saturating_sub(reading.time)
-                .saturating_sub(estimate.offset);
-            estimate.offset = estimate.offset.saturating_add(excess / 8);
-            estimate.heard = now;
-            self.refine(node, reading, now);
-        } else {
-            let offset = now.saturating_sub(reading.time);
+        let Some(estimate) = self.estimate_mut(node, reading.run) else {
             let estimate = Estimate {
                 run: reading.run,
-                offset,
+                offset: now.saturating_sub(reading.time),
                 heard: now,
                 counts: false,
                 is_corrected: true,
             };
             self.0.insert(node.clone(), estimate);
-        }
+            return;
+        };
+
+        // Let the minimum rise, to follow a slow clock or one that stood still with its suspended
+        // host.
+        let offset = now.saturating_sub(reading.time);
+        let excess = offset.saturating_sub(estimate.offset);
+        estimate.offset = estimate.offset.saturating_add(excess / 8);
+        estimate.heard = now;
+
+        self.refine(node, reading, now);
     }
 
-    /// Takes a reading of any age.
+    /// Improves the estimate with a reading of any age.
     pub(super) fn refine(&mut self, node: &NodeId, reading: ClockReading, now: Millis) {
-        if let Some(estimate) = self
-            .0
-            .get_mut(node)
-            .filter(|estimate| estimate.run == reading.run)
-        {
-            let offset = now.saturating_sub(reading.time);
-            estimate.is_corrected |= offset.saturating_add(TOLERANCE) < estimate.offset;
-            estimate.offset = estimate.offset.min(offset);
-        }
+        let Some(estimate) = self.estimate_mut(node, reading.run) else {
+            return;
+        };
+
+        let offset = now.saturating_sub(reading.time);
+        estimate.is_corrected |= offset.saturating_add(TOLERANCE) < estimate.offset;
+        estimate.offset = estimate.offset.min(offset);
+    }
+
+    fn estimate_mut(&mut self, node: &NodeId, run: u64) -> Option<&mut Estimate> {
+        self.0.get_mut(node).filter(|estimate| estimate.run == run)
     }
 
     /// The time on the clock of a node's run, or `None` if the entries of that run do not count.
     pub(super) fn time_at(&self, node: &NodeId, run: u64, now: Millis) -> Option<Millis> {
-        let estimate = self
-            .0
-            .get(node)
-            .filter(|estimate| estimate.counts && estimate.run == run)?;
+        let estimate = self.0.get(node)?;
+        if !estimate.counts || estimate.run != run {
+            return None;
+        }
         Some(now.saturating_sub(estimate.offset))
     }
 
@@ -99,6 +97,7 @@ impl AgentClocks {
             estimate.counts = is_counted;
             estimate.is_corrected = false;
         }
+
         self.0.retain(|_, estimate| estimate.is_heard(now));
         changed
     }

@@ -48,7 +48,7 @@ pub(super) enum PeerFault {
 /// A message without a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerSignal {
-    /// Asks for every entry of every table.
+    /// Requests every entry of every table.
     ResyncRequest = 0,
     ResyncFinished = 1,
     /// Ends a resync whose sender is still learning its own tables.
@@ -67,12 +67,12 @@ pub(super) enum PeerMessage {
     Other,
 }
 
-/// The whole state of one entry.
+/// The complete state of one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct EntryUpdate {
-    /// `None` stands for the previous id plus one.
+    /// `None` means the previous id plus one.
     pub(super) id: Option<u32>,
-    /// Milliseconds until the entry expires. HAProxy sends it only in a resync; `None` stands for
+    /// Milliseconds until the entry expires. HAProxy sends it only in a resync; `None` means
     /// the table's `expire`.
     pub(super) lifetime: Option<u32>,
     pub(super) key: StickKey,
@@ -80,16 +80,14 @@ pub(super) struct EntryUpdate {
     pub(super) numbers: Vec<u64>,
 }
 
-/// Takes the opening lines from `input` and returns the sender's name, or `None` if they are
+/// Consumes the opening lines from `input` and returns the sender's name, or `None` if they are
 /// incomplete.
 pub(super) fn decode_hello(input: &mut &[u8]) -> Result<Option<String>, PeerFault> {
-    if input
-        .iter()
-        .zip(b"HAProxyS 2.")
-        .any(|(byte, expected)| byte != expected)
-    {
+    let mut prefix = input.iter().zip(b"HAProxyS 2.");
+    if prefix.any(|(byte, expected)| byte != expected) {
         return Err(PeerFault::Hello);
     }
+
     let head = &input[..input.len().min(HELLO_MAX)];
     let lines: Vec<_> = head.splitn(4, |byte| *byte == b'\n').collect();
     let [_version, _receiver, sender, rest] = lines[..] else {
@@ -99,18 +97,14 @@ pub(super) fn decode_hello(input: &mut &[u8]) -> Result<Option<String>, PeerFaul
             Err(PeerFault::Hello)
         };
     };
+
     *input = &input[head.len() - rest.len()..];
-    name(
-        sender
-            .split(|byte| *byte == b' ')
-            .next()
-            .unwrap_or_default(),
-    )
-    .map(Some)
+    let first_word = sender.split(|byte| *byte == b' ').next();
+    name(first_word.unwrap_or_default()).map(Some)
 }
 
-/// Takes one message from `input`, or nothing if it is incomplete. `table` is the sender's current
-/// table.
+/// Consumes one message from `input`, or nothing if it is incomplete. `table` is the sender's
+/// current table.
 pub(super) fn decode(
     input: &mut &[u8],
     table: Option<&TableLayout>,
@@ -121,7 +115,8 @@ pub(super) fn decode(
         frame => frame?,
     };
     *input = reader.0;
-    Ok(Some(match (class, kind) {
+
+    let message = match (class, kind) {
         (CONTROL, 0) => PeerMessage::Signal(PeerSignal::ResyncRequest),
         (CONTROL, 1) => PeerMessage::Signal(PeerSignal::ResyncFinished),
         (CONTROL, 2) => PeerMessage::Signal(PeerSignal::ResyncPartial),
@@ -131,10 +126,12 @@ pub(super) fn decode(
         (TABLE, DEFINE) => PeerMessage::Define(body.number()?, body.layout()?),
         (TABLE, SWITCH) => PeerMessage::Switch(body.number()?),
         (TABLE, UPDATE | NEXT_UPDATE | TIMED_UPDATE | NEXT_TIMED_UPDATE) => {
-            PeerMessage::Update(body.update(kind, table.ok_or(PeerFault::Invalid)?)?)
+            let table = table.ok_or(PeerFault::Invalid)?;
+            PeerMessage::Update(body.update(kind, table)?)
         }
         _ => PeerMessage::Other,
-    }))
+    };
+    Ok(Some(message))
 }
 
 fn name(bytes: &[u8]) -> Result<String, PeerFault> {
@@ -163,12 +160,14 @@ impl<'a> Reader<'a> {
         let key_len = self.number()?;
         let bits = self.number::<u64>()?;
         let expire = self.number()?;
+
         let mut types = Vec::new();
         for id in 0..DATA_TYPES {
             if bits & (1 << id) != 0 {
                 types.push(self.stored_type(id)?);
             }
         }
+
         Ok(TableLayout {
             name,
             key_type,
@@ -194,6 +193,7 @@ impl<'a> Reader<'a> {
         if repeated_id != id || elements > ELEMENTS_MAX {
             return Err(PeerFault::Invalid);
         }
+
         Ok(StoredType {
             id,
             elements,
@@ -212,6 +212,7 @@ impl<'a> Reader<'a> {
         } else {
             None
         };
+
         let key = if table.key_type == STRING {
             self.string()?
         } else {
@@ -220,7 +221,9 @@ impl<'a> Reader<'a> {
         if key.len() > table.key_len {
             return Err(PeerFault::Invalid);
         }
-        let mut numbers = Vec::with_capacity(table.types.iter().map(|stored| stored.width()).sum());
+
+        let width = table.types.iter().map(|stored| stored.width()).sum();
+        let mut numbers = Vec::with_capacity(width);
         for stored in &table.types {
             for _ in 0..stored.width() {
                 if stored.id == SERVER_KEY {
@@ -233,6 +236,7 @@ impl<'a> Reader<'a> {
                 }
             }
         }
+
         Ok(EntryUpdate {
             id,
             lifetime,
@@ -302,14 +306,14 @@ impl PeerWriter {
         body.string(table.name.as_bytes());
         body.number(table.key_type.into());
         body.number(table.key_len as u64);
-        body.number(table.types.iter().map(|stored| 1 << stored.id).sum());
+        let type_bits = table.types.iter().map(|stored| 1 << stored.id).sum();
+        body.number(type_bits);
         body.number(table.expire.into());
-        for stored in table
-            .types
-            .iter()
-            .filter(|stored| stored.is_array() || stored.is_rate())
-        {
-            body.number(stored.id.into());
+
+        for stored in &table.types {
+            if stored.is_array() || stored.is_rate() {
+                body.number(stored.id.into());
+            }
             if stored.is_array() {
                 body.number(stored.elements.into());
             }
@@ -317,6 +321,7 @@ impl PeerWriter {
                 body.number(stored.period.into());
             }
         }
+
         self.frame(DEFINE, &body);
     }
 
@@ -325,6 +330,7 @@ impl PeerWriter {
         for field in [update.id, update.lifetime].into_iter().flatten() {
             body.0.extend(field.to_be_bytes());
         }
+
         if table.key_type == STRING {
             body.string(&update.key);
         } else {
@@ -333,6 +339,7 @@ impl PeerWriter {
         for number in &update.numbers {
             body.number(*number);
         }
+
         let kind = match (update.id, update.lifetime) {
             (Some(_), None) => UPDATE,
             (None, None) => NEXT_UPDATE,

@@ -21,7 +21,7 @@ pub(super) const ELEMENTS_MAX: u8 = 100;
 /// The only key type of variable length.
 pub(super) const STRING: u8 = 6;
 
-/// The endings of the names of tables that receive sums: with and without the receiver's own
+/// The suffixes of the names of tables that receive sums: with and without the receiver's own
 /// counts.
 const FLEET: &str = "_fleet";
 const OTHERS: &str = "_others";
@@ -53,16 +53,14 @@ impl StoredType {
 
     /// The greatest count that HAProxy stores without truncating it.
     pub(super) fn count_max(self) -> u64 {
-        if matches!(self.id, 13 | 15) {
-            u64::MAX
-        } else {
-            u32::MAX.into()
-        } // bytes_in_cnt, bytes_out_cnt
+        let is_64_bit = matches!(self.id, 13 | 15); // bytes_in_cnt, bytes_out_cnt
+        if is_64_bit { u64::MAX } else { u32::MAX.into() }
     }
 
-    /// The count of numbers that this type takes in an entry.
+    /// The count of numbers that this type occupies in an entry.
     pub(super) fn width(self) -> usize {
-        usize::from(self.elements) * if self.is_rate() { 3 } else { 1 }
+        let numbers_per_element = if self.is_rate() { 3 } else { 1 };
+        usize::from(self.elements) * numbers_per_element
     }
 }
 
@@ -73,11 +71,11 @@ pub(super) fn find<'a>(
     numbers: &'a [u64],
 ) -> Option<(StoredType, &'a [u64])> {
     let index = types.iter().position(|stored| stored.id == id)?;
-    let start: usize = types[..index].iter().map(|stored| stored.width()).sum();
-    Some((
-        types[index],
-        numbers.get(start..start + types[index].width())?,
-    ))
+    let stored = types[index];
+
+    let start: usize = types[..index].iter().map(|earlier| earlier.width()).sum();
+    let numbers = numbers.get(start..start + stored.width())?;
+    Some((stored, numbers))
 }
 
 /// A table as one HAProxy declares it.

@@ -19,7 +19,7 @@ use super::{
 const PAGE_ENTRIES_MAX: usize = 256;
 /// Half the limit on a record's value.
 const PAGE_BYTES_MAX: usize = 128 * 1_024;
-/// Up to this many pages, changes get an empty one.
+/// Below this number of pages, changes get an empty one.
 const SPARSE_PAGES: usize = 256;
 /// Limits on the work of one flush. The rest waits, and further changes of a waiting entry cost
 /// nothing.
@@ -59,6 +59,10 @@ struct Page {
 impl Page {
     fn rewrite_by(&mut self, time: Millis) {
         self.rewrite = self.rewrite.map(|rewrite_at| rewrite_at.min(time));
+    }
+
+    fn is_due(&self, now: Millis) -> bool {
+        self.rewrite.is_some_and(|rewrite_at| rewrite_at <= now)
     }
 }
 
@@ -101,12 +105,14 @@ impl LocalTable {
     pub(super) fn update(&mut self, session: u64, update: EntryUpdate, now: Millis) {
         let origin = (session, update.id);
         let expires = self.expiry_of(session, &update, now);
+
         let mut key = update.key;
         let mut page = None;
         if let Some(old) = self.slots.get(&key) {
             key = old.entry.key.clone();
             page = old.page;
             self.expiry.remove(&(old.entry.expires, key.clone()));
+
             // The published copy must not outlive its successor, or a node that joins later would
             // count it.
             if old.entry.expires > expires
@@ -117,20 +123,22 @@ impl LocalTable {
         } else if self.is_full() {
             self.remove_first(now);
         }
+
         let is_resync = update.lifetime.is_some();
-        self.changed
-            .push(&key, if is_resync { now } else { now - HEAD_START });
+        let due_at = if is_resync { now } else { now - HEAD_START };
+        self.changed.push(&key, due_at);
         self.expiry.insert((expires, key.clone()));
-        let entry = StickEntry {
+
+        let entry = Arc::new(StickEntry {
             key: key.clone(),
             received: now,
             expires,
             numbers: update.numbers.into(),
-        };
+        });
         self.slots.insert(
             key,
             Slot {
-                entry: entry.into(),
+                entry,
                 page,
                 origin,
             },
@@ -146,6 +154,7 @@ impl LocalTable {
         for (_, slot) in &stale {
             self.unlink(slot, now);
         }
+
         if !stale.is_empty() {
             // Any page may have an older copy of a dropped entry.
             for page in &mut self.pages {
@@ -161,20 +170,16 @@ impl LocalTable {
     /// Returns the pages to publish, with their numbers. The record of an empty page is to be
     /// removed.
     pub(super) fn flush(&mut self, now: Millis) -> Vec<(usize, Vec<Arc<StickEntry>>)> {
-        while self
-            .expiry
-            .first()
-            .is_some_and(|(expires, _)| *expires <= now)
+        while let Some((expires, _)) = self.expiry.first()
+            && *expires <= now
         {
             self.remove_first(now);
         }
+
         let mut numbers = self.place_changes(now);
-        let is_due = |number: &usize| self.pages[*number].rewrite.is_some_and(|due| due <= now);
-        numbers.extend(
-            (0..self.pages.len())
-                .filter(is_due)
-                .take(REWRITES_PER_FLUSH),
-        );
+        let due_pages = (0..self.pages.len()).filter(|number| self.pages[*number].is_due(now));
+        numbers.extend(due_pages.take(REWRITES_PER_FLUSH));
+
         let mut written = Vec::with_capacity(numbers.len());
         for number in numbers {
             let page = &mut self.pages[number];
@@ -190,23 +195,25 @@ impl LocalTable {
 
     fn expiry_of(&self, session: u64, update: &EntryUpdate, now: Millis) -> Millis {
         // HAProxy keeps an entry as long as a connection tracks it.
-        if layout::find(CONN_CUR, &self.types, &update.numbers).is_some_and(|(_, open)| open != [0])
-        {
+        let connections = layout::find(CONN_CUR, &self.types, &update.numbers);
+        if connections.is_some_and(|(_, open)| open != [0]) {
             return now + 2 * FOREVER;
         }
+
         if self.layout.expire == 0 {
             return now + FOREVER;
         }
-        let expires = now + Millis::from(update.lifetime.unwrap_or(self.layout.expire));
-        // After a resync HAProxy repeats its unacknowledged updates, without their lifetimes.
-        let repeated = self
-            .slots
-            .get(&update.key)
-            .filter(|old| old.origin == (session, update.id));
-        repeated.map_or(expires, |old| old.entry.expires.min(expires))
+
+        let lifetime = update.lifetime.unwrap_or(self.layout.expire);
+        let expires = now + Millis::from(lifetime);
+        match self.slots.get(&update.key) {
+            // After a resync HAProxy repeats its unacknowledged updates, without their lifetimes.
+            Some(old) if old.origin == (session, update.id) => old.entry.expires.min(expires),
+            _ => expires,
+        }
     }
 
-    /// Moves changed entries to the emptiest pages, and returns the numbers of those.
+    /// Moves changed entries to the emptiest pages, and returns the numbers of these pages.
     fn place_changes(&mut self, now: Millis) -> BTreeSet<usize> {
         let mut keys = Vec::new();
         while keys.len() < CHANGES_PER_FLUSH
@@ -214,18 +221,21 @@ impl LocalTable {
         {
             keys.push(key);
         }
+
         for key in &keys {
             if let Some(page) = self.slots.get(key).and_then(|slot| slot.page) {
                 self.leave_page(page, key, now);
             }
         }
+
         let mut numbers = BTreeSet::new();
         let capacity = self.page_capacity();
         while !keys.is_empty() {
             let number = self.emptiest_page(capacity);
             let page = &mut self.pages[number];
             let free = capacity - page.keys.len();
-            for key in keys.drain(keys.len().saturating_sub(free)..) {
+            let start = keys.len().saturating_sub(free);
+            for key in keys.drain(start..) {
                 if let Some(slot) = self.slots.get_mut(&key) {
                     slot.page = Some(number);
                 }
@@ -244,7 +254,10 @@ impl LocalTable {
         } else {
             capacity / 4
         };
-        match self.pages.iter().map(|page| page.keys.len()).zip(0..).min() {
+
+        let sizes = self.pages.iter().map(|page| page.keys.len());
+        let emptiest = sizes.zip(0..).min();
+        match emptiest {
             Some((len, number)) if len <= resent_max => number,
             _ => {
                 self.pages.push(Page::default());
@@ -254,14 +267,13 @@ impl LocalTable {
     }
 
     fn page_capacity(&self) -> usize {
-        // MessagePack takes up to 9 bytes for a number, and 2 for a byte of the key.
-        let numbers = 3 + self
-            .types
-            .iter()
-            .map(|stored| stored.width())
-            .sum::<usize>();
-        (PAGE_BYTES_MAX / (9 * numbers + 2 * self.layout.key_len.min(PAGE_BYTES_MAX)))
-            .clamp(1, PAGE_ENTRIES_MAX)
+        let width: usize = self.types.iter().map(|stored| stored.width()).sum();
+        let numbers = 3 + width;
+        let key_len = self.layout.key_len.min(PAGE_BYTES_MAX);
+
+        // MessagePack needs up to 9 bytes for a number, and 2 for a byte of the key.
+        let entry_len_max = 9 * numbers + 2 * key_len;
+        (PAGE_BYTES_MAX / entry_len_max).clamp(1, PAGE_ENTRIES_MAX)
     }
 
     fn remove_first(&mut self, now: Millis) {
@@ -276,6 +288,7 @@ impl LocalTable {
     fn unlink(&mut self, Slot { entry, page, .. }: &Slot, now: Millis) {
         self.expiry.remove(&(entry.expires, entry.key.clone()));
         self.changed.remove(&entry.key);
+
         let Some(page) = *page else { return };
         self.leave_page(page, &entry.key, now);
         if entry.expires > now {

@@ -2,7 +2,8 @@
 //! with the fleet's sums.
 //!
 //! `NAME_others` gets the sums without HAProxy's own counts. A rule that adds it to `NAME` sees its
-//! own requests at once, whereas a flood passes a rule on `NAME_fleet` until the next sum arrives.
+//! own requests immediately, whereas a flood passes a rule on `NAME_fleet` until the next sum
+//! arrives.
 //!
 //! When an agent dies, its counts leave the other balancers' sums. HAProxy does not send
 //! `clear table`, so the sums keep those counts until they change or expire.
@@ -58,10 +59,10 @@ use super::{clock, sync::lock};
 /// The interval at which changes are published and sums are sent. A count waits for one at each
 /// end.
 const TICK: Duration = Duration::from_millis(20);
-/// The pause after a short read. HAProxy writes once for each request, and each read costs a
+/// The delay after a short read. HAProxy writes once for each request, and each read costs a
 /// wake-up.
 const READ_PAUSE: Duration = Duration::from_millis(5);
-/// The limit on each read and write. An idle HAProxy sends a heartbeat every three seconds.
+/// The time limit on each read and write. An idle HAProxy sends a heartbeat every three seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// The longest wait for the other agents' entries, without which a restarted agent would lower
 /// HAProxy's sums.
@@ -93,20 +94,18 @@ impl StickTables {
                 settings.listen
             )
         })?;
-        let aggregator = Aggregator::new(
-            cluster.node_id(),
-            cluster.next_version(),
-            settings.max_keys(),
-        )
-        .into();
+
+        let run = cluster.next_version();
+        let aggregator = Aggregator::new(cluster.node_id(), run, settings.max_keys());
         let shared = Arc::new(Shared {
-            aggregator,
+            aggregator: Mutex::new(aggregator),
             started: clock::now(),
             ticked: Notify::new(),
         });
         cluster
             .register_provider(shared.clone())
             .map_err(|error| error.to_string())?;
+
         Ok(Self {
             cluster: cluster.clone(),
             listener,
@@ -124,21 +123,23 @@ impl StickTables {
     }
 
     async fn publish(&self) {
-        let cluster = &self.cluster;
         let mut unsent = BTreeMap::new();
-        // A stopping node knows no members, which must not set every sum to zero.
-        let is_member = |node: &NodeId| {
-            cluster.is_alive(node) || cluster.is_suspected(node) || !cluster.is_running()
-        };
         loop {
             let records = self
                 .shared
-                .with(|aggregator, now| aggregator.tick(is_member, now));
+                .with(|aggregator, now| aggregator.tick(|node| self.is_member(node), now));
             unsent.extend(records);
+
             self.shared.ticked.notify_waiters();
             self.write_unsent(&mut unsent);
             sleep(TICK).await;
         }
+    }
+
+    fn is_member(&self, node: &NodeId) -> bool {
+        let cluster = &self.cluster;
+        // A stopping node knows no members, which must not set every sum to zero.
+        cluster.is_alive(node) || cluster.is_suspected(node) || !cluster.is_running()
     }
 
     /// Writes records in the order of their keys, until the node's send queue is full. The rest
@@ -166,6 +167,7 @@ impl StickTables {
         } else {
             self.cluster.remove(&state_type, key)
         };
+
         let Err(error) = written else { return true };
         tracing::debug!(%error, key, "a record was not written");
         !matches!(error, Error::Overloaded { .. })
@@ -173,25 +175,27 @@ impl StickTables {
 
     async fn accept(&self) {
         let _ = self.cluster.wait_synced(SYNC_MAX).await; // a node that is alone serves too
+
         let mut connections = JoinSet::new();
         let mut logged = Vec::new();
         for id in 0.. {
+            let has_capacity = connections.len() < CONNECTIONS_MAX;
             tokio::select! {
-                accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                accepted = self.listener.accept(), if has_capacity => match accepted {
                     Ok((stream, _)) => {
                         connections.spawn(self.shared.clone().serve(id, stream));
                     }
                     Err(_) => sleep(TICK).await, // probably out of file descriptors
                 },
                 Some(closed) = connections.join_next() => {
-                    // Each kind of fault is logged once: a client can repeat a fault at will.
+                    // Each kind of error is logged once: a client can repeat an error at will.
                     if let Ok(Some(error)) = closed && !logged.contains(&error) {
                         tracing::warn!(
-                            %fault,
+                            fault = %error,
                             advice = "check HAProxy's peers section; each kind of fault is logged once",
                             "a connection to [haproxy-peer] was refused"
                         );
-                        logged.push(fault);
+                        logged.push(error);
                     }
                 }
             }
@@ -204,19 +208,19 @@ impl Shared {
     fn with<T>(&self, call: impl FnOnce(&mut Aggregator, Millis) -> T) -> T {
         let mut aggregator = lock(&self.aggregator);
         let elapsed = clock::now() - self.started;
-        call(
-            &mut aggregator,
-            elapsed.as_millis().try_into().unwrap_or(Millis::MAX),
-        )
+        let now = elapsed.as_millis().try_into().unwrap_or(Millis::MAX);
+        call(&mut aggregator, now)
     }
 
     async fn serve(self: Arc<Self>, id: u64, mut stream: TcpStream) -> Option<PeerFault> {
         let _ = stream.set_nodelay(true); // only latency depends on it
         let (reader, writer) = stream.split();
+
         let result = tokio::select! {
             result = self.read_from(id, reader) => result,
             result = self.write_to(id, writer) => result,
         };
+
         self.with(|aggregator, now| aggregator.close(id, now));
         tracing::debug!(ended = ?result, "a connection to [haproxy-peer] has ended");
         result.err()?.downcast().ok()
@@ -224,16 +228,21 @@ impl Shared {
 
     async fn read_from(&self, id: u64, mut reader: ReadHalf<'_>) -> io::Result<()> {
         let mut buffer = vec![0; 16 * 1_024];
-        while let len @ 1.. = timeout(SILENCE_MAX, reader.read(&mut buffer)).await?? {
-            self.with(|aggregator, now| aggregator.receive(id, &buffer[..len], now))
-                .map_err(io::Error::other)?;
+        loop {
+            let len = timeout(SILENCE_MAX, reader.read(&mut buffer)).await??;
+            if len == 0 {
+                return Ok(());
+            }
+
+            let received = self.with(|aggregator, now| aggregator.receive(id, &buffer[..len], now));
+            received.map_err(io::Error::other)?;
+
             if len < buffer.len() {
                 sleep(READ_PAUSE).await;
             } else {
                 yield_now().await;
             }
         }
-        Ok(())
     }
 
     async fn write_to(&self, id: u64, mut writer: WriteHalf<'_>) -> io::Result<()> {
@@ -261,16 +270,13 @@ impl StateProvider for Shared {
 
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
         let applied = states.len();
-        for SyncableState {
-            source_node,
-            key,
-            value,
-            ..
-        } in states
-        {
-            let record = value.decode().ok(); // an unreadable record counts as a removal
-            self.with(|aggregator, now| aggregator.apply(source_node, key, record, now));
+        for state in states {
+            let record = state.value.decode().ok(); // an unreadable record counts as a removal
+            self.with(|aggregator, now| {
+                aggregator.apply(state.source_node, state.key, record, now);
+            });
         }
+
         Applied {
             applied,
             ..Applied::default()

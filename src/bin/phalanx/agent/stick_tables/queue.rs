@@ -19,7 +19,7 @@ impl KeyQueue {
         self.times.len()
     }
 
-    /// Queues the key for `due`, unless it is queued for an earlier time.
+    /// Queues the key for `due_at`, unless it is queued for an earlier time.
     pub(super) fn push(&mut self, key: &StickKey, due_at: Millis) {
         if self.times.get(key).is_none_or(|queued| *queued > due_at) {
             self.remove(key);
@@ -39,6 +39,7 @@ impl KeyQueue {
         if *due_at > now {
             return None;
         }
+
         let (_, key) = self.order.pop_first()?;
         self.times.remove(&key);
         Some(key)

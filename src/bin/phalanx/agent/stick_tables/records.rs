@@ -18,7 +18,7 @@ pub(super) const PAGE_RENEWAL: Millis = 300_000;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum StickRecord {
-    /// A reading that is known to be recent, because the record's life is short.
+    /// A reading that is known to be recent, because the record's time to live is short.
     Clock(ClockReading),
     Page(EntryPage),
 }
@@ -78,11 +78,7 @@ impl From<Fields> for StickEntry {
 
 impl From<StickEntry> for Fields {
     fn from(entry: StickEntry) -> Self {
-        (
-            entry.key,
-            entry.received,
-            entry.expires.saturating_sub(entry.received),
-            entry.numbers,
-        )
+        let lifetime = entry.expires.saturating_sub(entry.received);
+        (entry.key, entry.received, lifetime, entry.numbers)
     }
 }

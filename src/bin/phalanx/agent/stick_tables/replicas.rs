@@ -26,7 +26,7 @@ type Index = HashMap<StickKey, (Arc<EntryPage>, usize)>;
 pub(super) struct TableReplicas {
     local: NodeId,
     clocks: AgentClocks,
-    /// By writer and record key.
+    /// The pages, by writer and record key.
     pages: BTreeMap<(NodeId, String), Arc<EntryPage>>,
     replaced: VecDeque<(Millis, NodeId, Arc<EntryPage>)>,
     tables: BTreeMap<TableFamily, BTreeMap<Source, Index>>,
@@ -65,6 +65,7 @@ impl TableReplicas {
             }
             None => self.pages.remove(&(node.clone(), key)),
         };
+
         if let Some(page) = old {
             self.replaced.push_back((now + GRACE, node, page));
         }
@@ -85,6 +86,7 @@ impl TableReplicas {
         {
             self.unindex(&node, &page, now, &mut on_change);
         }
+
         for node in self.clocks.review(is_member, now) {
             for (_, page) in self.pages.iter().filter(|((writer, _), _)| *writer == node) {
                 for entry in &page.entries {
@@ -117,12 +119,14 @@ impl TableReplicas {
             if *node == self.local && except == Some(balancer.as_str()) {
                 continue;
             }
+
             let Some((page, position)) = index.get(key) else {
                 continue;
             };
             let Some(time) = self.clocks.time_at(node, *run, now) else {
                 continue;
             };
+
             let entry = &page.entries[*position];
             if entry.expires > time {
                 summands.push(Summand {
@@ -142,18 +146,18 @@ impl TableReplicas {
         page: &Arc<EntryPage>,
         mut on_change: impl FnMut(&TableFamily, &StickKey),
     ) {
-        let index = self
-            .tables
-            .entry(page.table.clone())
-            .or_default()
-            .entry(source(node, page))
-            .or_default();
+        let sources = self.tables.entry(page.table.clone()).or_default();
+        let index = sources.entry(source(node, page)).or_default();
+
         for (position, entry) in page.entries.iter().enumerate() {
             let old = index.get(&entry.key);
-            if old.is_some_and(|(old, _)| old.written.time > page.written.time) {
+            let is_outdated = old.is_some_and(|(old, _)| old.written.time > page.written.time);
+            if is_outdated {
                 continue;
             }
-            if old.is_none_or(|(old, position)| old.entries[*position] != *entry) {
+
+            let has_changed = old.is_none_or(|(old, position)| old.entries[*position] != *entry);
+            if has_changed {
                 on_change(&page.table, &entry.key);
             }
             index.insert(entry.key.clone(), (page.clone(), position));
@@ -173,18 +177,22 @@ impl TableReplicas {
         let Some(index) = sources.get_mut(&source(node, page)) else {
             return;
         };
+
         let time = self.clocks.time_at(node, page.written.run, now);
         for StickEntry { key, expires, .. } in page.entries.iter().map(Arc::as_ref) {
-            if index
+            let is_newest = index
                 .get(key)
-                .is_some_and(|(newest, _)| Arc::ptr_eq(newest, page))
-            {
-                index.remove(key);
-                if time.is_none_or(|time| time < *expires) {
-                    on_change(&page.table, key);
-                }
+                .is_some_and(|(newest, _)| Arc::ptr_eq(newest, page));
+            if !is_newest {
+                continue;
+            }
+
+            index.remove(key);
+            if time.is_none_or(|time| time < *expires) {
+                on_change(&page.table, key);
             }
         }
+
         sources.retain(|_, index| !index.is_empty());
         if sources.is_empty() {
             self.tables.remove(&page.table);

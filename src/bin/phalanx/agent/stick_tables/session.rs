@@ -15,7 +15,7 @@ use super::{
 pub(super) const TABLES_MAX: usize = 256;
 /// HAProxy closes a connection that is silent for five seconds.
 const HEARTBEAT: Millis = 2_000;
-/// The pause before a partial resync is repeated. HAProxy never pushes the entries that it inherits
+/// The delay before a partial resync is repeated. HAProxy never pushes the entries that it inherits
 /// in a reload.
 const RESYNC_RETRY: Millis = 500;
 /// Sums computed for each table in one call, during which other connections wait.
@@ -23,7 +23,7 @@ const SUMS_PER_TRANSMIT: usize = 512;
 /// The limit on a table's waiting sums. Further keys are skipped until they change again.
 const WAITING_MAX: usize = 2_000_000;
 
-/// The news in a message from HAProxy.
+/// A change that a message from HAProxy reports.
 pub(super) enum SessionEvent<'a> {
     Defined(&'a TableLayout),
     Updated(&'a TableLayout, EntryUpdate),
@@ -38,7 +38,7 @@ pub(super) struct PeerSession {
     unread: Vec<u8>,
     unsent: PeerWriter,
     replies: Vec<PeerSignal>,
-    /// By HAProxy's id, which the agent uses for its own messages too.
+    /// The tables, by HAProxy's id, which the agent uses for its own messages too.
     tables: BTreeMap<u64, Table>,
     current: u64,
     /// The time at which the next request for a resync is due.
@@ -85,6 +85,7 @@ impl PeerSession {
     ) -> Result<(), PeerFault> {
         let buffer = [&self.unread, bytes].concat();
         let mut input = &buffer[..];
+
         if self.name.is_none()
             && let Some(name) = codec::decode_hello(&mut input)?
         {
@@ -92,6 +93,7 @@ impl PeerSession {
             self.name = Some(name);
             self.resync = Some(now);
         }
+
         if let Some(name) = self.name.clone() {
             while let Some(message) = codec::decode(&mut input, self.current_layout())? {
                 let event = match message {
@@ -109,18 +111,19 @@ impl PeerSession {
                 }
             }
         }
+
         self.unread = input.into();
         Ok(())
     }
 
     /// Queues the sum of a key, if this HAProxy has a table for it.
     pub(super) fn queue(&mut self, family: &TableFamily, key: &StickKey, due_at: Millis) {
-        let all = self
-            .tables
-            .values_mut()
-            .filter_map(|table| table.sums.as_mut());
-        for sums in all.filter(|sums| sums.family == *family) {
-            sums.queue(key, due_at);
+        for table in self.tables.values_mut() {
+            if let Some(sums) = &mut table.sums
+                && sums.family == *family
+            {
+                sums.queue(key, due_at);
+            }
         }
     }
 
@@ -130,10 +133,12 @@ impl PeerSession {
         let Some(name) = &self.name else {
             return Vec::new();
         };
+
         let mut out = std::mem::take(&mut self.unsent);
         for signal in self.replies.drain(..) {
             out.signal(signal);
         }
+
         for (id, table) in &mut self.tables {
             if let Some(update) = table.unacknowledged.take() {
                 out.ack(*id, update);
@@ -142,6 +147,7 @@ impl PeerSession {
                 sums.write_due(*id, name, replicas, now, &mut out);
             }
         }
+
         if self.resync.is_some_and(|due_at| due_at <= now) {
             self.resync = None;
             out.signal(PeerSignal::ResyncRequest);
@@ -150,6 +156,7 @@ impl PeerSession {
             self.heartbeat = now + HEARTBEAT;
             out.signal(PeerSignal::Heartbeat);
         }
+
         out.0
     }
 
@@ -161,11 +168,13 @@ impl PeerSession {
             return;
         }
         self.has_new_tables = false;
+
         let sources: Vec<_> = self
             .layouts()
             .filter(|layout| !layout.receives_sums())
             .cloned()
             .collect();
+
         for table in self.tables.values_mut() {
             let Some(sums) = &mut table.sums else {
                 continue;
@@ -173,10 +182,11 @@ impl PeerSession {
             let source = sources
                 .iter()
                 .find(|source| table.layout.takes_sums_of(source));
-            // HAProxy has defined all its tables once it has sent all entries.
-            let is_free = source.map_or(self.is_resynced, |source| {
-                source.stores(CONN_CUR) && !source.stores(GPT0)
-            });
+            let is_free = match source {
+                Some(source) => source.stores(CONN_CUR) && !source.stores(GPT0),
+                // HAProxy has defined all its tables once it has sent all entries.
+                None => self.is_resynced,
+            };
             if table.layout.stores(GPT0) && is_free != sums.layout.stores(GPT0) {
                 sums.fill(table.layout.clone(), is_free, replicas, now);
             }
@@ -203,6 +213,7 @@ impl PeerSession {
             }
             PeerSignal::ResyncConfirm | PeerSignal::Heartbeat => return None,
         };
+
         if !self.replies.contains(&reply) {
             self.replies.push(reply);
         }
@@ -217,6 +228,7 @@ impl PeerSession {
         now: Millis,
     ) -> Result<Option<SessionEvent<'_>>, PeerFault> {
         self.current = id;
+
         // HAProxy repeats the definition whenever it changes between tables.
         if let Some(defined) = self.current_layout() {
             return if *defined == layout {
@@ -228,38 +240,41 @@ impl PeerSession {
         if self.tables.len() == TABLES_MAX {
             return Err(PeerFault::TooManyTables);
         }
+
         self.has_new_tables = true;
-        let sums = layout
-            .receives_sums()
-            .then(|| Sums::new(layout.clone(), replicas, now));
+        let sums = if layout.receives_sums() {
+            Some(Sums::new(layout.clone(), replicas, now))
+        } else {
+            None
+        };
         let table = self.tables.entry(id).or_insert(Table {
             layout,
             last_update: 0,
             unacknowledged: None,
             sums,
         });
-        Ok(table
-            .layout
-            .is_shared()
-            .then_some(SessionEvent::Defined(&table.layout)))
+
+        let event = SessionEvent::Defined(&table.layout);
+        Ok(table.layout.is_shared().then_some(event))
     }
 
     fn on_update(&mut self, mut update: EntryUpdate, now: Millis) -> Option<SessionEvent<'_>> {
         let table = self.tables.get_mut(&self.current)?;
         table.last_update = update.id.unwrap_or(table.last_update.wrapping_add(1));
         update.id = Some(table.last_update);
+
         // The ids in a resync are not in order, and HAProxy would resume from an acknowledged one.
         if update.lifetime.is_none() {
             table.unacknowledged = update.id;
         }
+
         if let Some(sums) = &mut table.sums {
-            // A sum from an earlier session, whose summands may be gone.
+            // A sum from an earlier session, whose summands may no longer exist.
             sums.queue(&update.key, now);
         }
-        table
-            .layout
-            .is_shared()
-            .then_some(SessionEvent::Updated(&table.layout, update))
+
+        let event = SessionEvent::Updated(&table.layout, update);
+        table.layout.is_shared().then_some(event)
     }
 }
 
@@ -287,6 +302,7 @@ impl Sums {
             .types
             .retain(|stored| stored.is_summed() || (stored.id == GPT0 && uses_gpt0));
         self.layout = layout;
+
         let family = self.family.clone();
         for key in replicas.keys(&family) {
             self.queue(key, now);
@@ -296,10 +312,10 @@ impl Sums {
     fn queue(&mut self, key: &StickKey, due_at: Millis) {
         // HAProxy would cut a longer string, and so overwrite another key's sum. `key_len` includes
         // a closing NUL.
-        let fits = self
-            .family
-            .key_len
-            .map_or(key.len() < self.layout.key_len, |len| key.len() == len);
+        let fits = match self.family.key_len {
+            Some(len) => key.len() == len,
+            None => key.len() < self.layout.key_len,
+        };
         if fits && self.waiting.len() < WAITING_MAX {
             self.waiting.push(key, due_at);
         }
@@ -316,6 +332,7 @@ impl Sums {
         if self.layout.types.is_empty() {
             return;
         }
+
         let except = self.layout.omits_own_counts().then_some(balancer);
         for written in 0..SUMS_PER_TRANSMIT {
             let Some(key) = self.waiting.pop_due(now) else {
@@ -324,23 +341,19 @@ impl Sums {
             if written == 0 {
                 out.define(id, &self.layout);
             }
-            let EntrySum {
-                numbers,
-                lifetime,
-                valid_for,
-            } = EntrySum::new(
-                &self.layout,
-                &replicas.summands(&self.family, &key, except, now),
-            );
-            if let Some(time) = valid_for {
+
+            let summands = replicas.summands(&self.family, &key, except, now);
+            let sum = EntrySum::new(&self.layout, &summands);
+            if let Some(time) = sum.valid_for {
                 self.waiting.push(&key, now + Millis::from(time.max(1)));
             }
+
             self.last_update = self.last_update.wrapping_add(1);
             let update = EntryUpdate {
                 id: Some(self.last_update),
-                lifetime: Some(lifetime),
+                lifetime: Some(sum.lifetime),
                 key,
-                numbers,
+                numbers: sum.numbers,
             };
             out.update(&self.layout, &update);
         }

@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use crate::agent::setting_values::address;
 
-/// Room for a table of `size 200k`.
+/// Enough for a table of `size 200k`.
 const MAX_KEYS: usize = 250_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -19,7 +19,8 @@ pub(in crate::agent) struct StickTableSettings {
 }
 
 impl StickTableSettings {
-    /// The entries shared of each table. HAProxy reports neither a table's size nor its evictions.
+    /// The maximum number of entries shared of each table. HAProxy reports neither a table's size
+    /// nor its evictions.
     pub(super) fn max_keys(self) -> usize {
         self.max_keys.map_or(MAX_KEYS, NonZeroUsize::get)
     }

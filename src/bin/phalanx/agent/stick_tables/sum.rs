@@ -22,6 +22,19 @@ pub(super) struct Summand<'a> {
     pub(super) lifetime: u64,
 }
 
+impl Summand<'_> {
+    fn count(&self, id: u8, element: usize) -> Option<u64> {
+        let (_, numbers) = layout::find(id, self.types, self.numbers)?;
+        numbers.get(element).copied()
+    }
+
+    fn rate(&self, id: u8, element: usize) -> Option<Rate> {
+        let (stored, numbers) = layout::find(id, self.types, self.numbers)?;
+        let (triples, _) = numbers.as_chunks();
+        Rate::after(self.age, *triples.get(element)?, stored.period)
+    }
+}
+
 /// An entry of a table that receives sums. Times are in milliseconds.
 pub(super) struct EntrySum {
     pub(super) numbers: Vec<u64>,
@@ -43,42 +56,47 @@ impl EntrySum {
             lifetime,
             valid_for: None,
         };
-        for summand in summands
-            .iter()
-            .filter(|summand| summand.lifetime < longest || table.expire == 0)
-        {
-            sum.expire_in(summand.lifetime);
+
+        for summand in summands {
+            if summand.lifetime < longest || table.expire == 0 {
+                sum.expire_in(summand.lifetime);
+            }
         }
         if table.expire != 0 && longest > table.expire.into() {
             sum.expire_in((table.expire / 2).into());
         }
+
         for stored in &table.types {
-            // HAProxy ignores a peer's conn_cur unless the table is `recv-only`, which needs
-            // version 3.2.
-            let id = if stored.id == GPT0 {
-                CONN_CUR
-            } else {
-                stored.id
-            };
-            let found = summands
-                .iter()
-                .filter_map(|one| Some((layout::find(id, one.types, one.numbers)?, one.age)));
-            for element in 0..usize::from(stored.elements) {
-                if stored.is_rate() {
-                    let rates = found.clone().filter_map(|((source, numbers), delay)| {
-                        Rate::after(delay, *numbers.as_chunks().0.get(element)?, source.period)
-                    });
-                    sum.push_rate(stored.period, &rates.collect::<Vec<_>>());
-                } else {
-                    let counts = found
-                        .clone()
-                        .filter_map(|((_, numbers), _)| numbers.get(element).copied());
-                    sum.numbers
-                        .push(counts.fold(0, u64::saturating_add).min(stored.count_max()));
-                }
-            }
+            sum.push_type(*stored, summands);
         }
         sum
+    }
+
+    /// Appends the sum of each element of one data type.
+    fn push_type(&mut self, stored: StoredType, summands: &[Summand<'_>]) {
+        // HAProxy ignores a peer's conn_cur unless the table is `recv-only`, which needs version
+        // 3.2.
+        let id = if stored.id == GPT0 {
+            CONN_CUR
+        } else {
+            stored.id
+        };
+
+        for element in 0..usize::from(stored.elements) {
+            if stored.is_rate() {
+                let rates: Vec<_> = summands
+                    .iter()
+                    .filter_map(|summand| summand.rate(id, element))
+                    .collect();
+                self.push_rate(stored.period, &rates);
+            } else {
+                let counts = summands
+                    .iter()
+                    .filter_map(|summand| summand.count(id, element));
+                let total = counts.fold(0, u64::saturating_add);
+                self.numbers.push(total.min(stored.count_max()));
+            }
+        }
     }
 
     /// Appends the sum of `rates`, each scaled to `period`.
@@ -87,33 +105,35 @@ impl EntrySum {
             .iter()
             .map(|rate| rate.remaining)
             .fold(period, u32::min);
+
         let mut current = 0;
         let mut previous = 0;
         for rate in rates {
             let from = u128::from(rate.period);
             let to = u128::from(period);
-            let at_end =
-                rate.current * from + rate.previous * u128::from(rate.remaining - remaining);
+            let previous_at_end = rate.previous * u128::from(rate.remaining - remaining);
+            let at_end = rate.current * from + previous_at_end;
             current += FRACTIONS * at_end * to / (from * from);
             previous += FRACTIONS * rate.previous * to * to / (from * from);
         }
-        let rounded = |fractions: u128| narrow((fractions + FRACTIONS / 2) / FRACTIONS);
+
+        let current = round_to_events(current);
+        let previous = round_to_events(previous);
+
         // HAProxy reads the rate into 32 bits, where an overflow would look like a low rate.
-        let room = u128::from(u32::MAX - rounded(current)) * u128::from(period)
-            / u128::from(remaining.max(1));
-        let triple = [
-            period - remaining,
-            rounded(current),
-            rounded(previous).min(narrow(room)),
-        ];
+        let headroom = u128::from(u32::MAX - current);
+        let previous_max = narrow(headroom * u128::from(period) / u128::from(remaining.max(1)));
+        let triple = [period - remaining, current, previous.min(previous_max)];
         self.numbers.extend(triple.map(u64::from));
+
         if rates.len() > 1 || rates.iter().any(|rate| rate.period != period) {
             self.expire_in(remaining.into());
         }
     }
 
     fn expire_in(&mut self, time: u64) {
-        self.valid_for = Some(narrow(time).min(self.valid_for.unwrap_or(u32::MAX)));
+        let valid_for = self.valid_for.unwrap_or(u32::MAX);
+        self.valid_for = Some(valid_for.min(narrow(time)));
     }
 }
 
@@ -130,16 +150,19 @@ impl Rate {
     fn after(delay: u64, [age, current, previous]: [u64; 3], period: u32) -> Option<Self> {
         // The age is negative, in 32 bits, if the thread that sent it lags behind the one that
         // began the period.
-        let age = if age > u64::from(u32::MAX - 1_000) {
+        let is_negative = age > u64::from(u32::MAX - 1_000);
+        let age = if is_negative {
             delay
         } else {
             age.saturating_add(delay)
         };
+
         let (current, previous) = match age.checked_div(period.into())? {
             0 => (narrow(current).into(), narrow(previous).into()),
             1 => (0, narrow(current).into()),
             _ => return None,
         };
+
         let remaining = period - narrow(age % u64::from(period));
         (current + previous > 0).then_some(Self {
             period,
@@ -148,6 +171,10 @@ impl Rate {
             previous,
         })
     }
+}
+
+fn round_to_events(fractions: u128) -> u32 {
+    narrow((fractions + FRACTIONS / 2) / FRACTIONS)
 }
 
 fn narrow(number: impl TryInto<u32>) -> u32 {

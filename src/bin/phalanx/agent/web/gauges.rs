@@ -1,8 +1,9 @@
-//! The gauges of backends, pools, drains, balancers and limit rules, written anew for each scrape.
+//! The gauges of backends, pools, drains, balancers and limit rules, rendered again for each
+//! scrape.
 //!
-//! The recorder keeps a series for ever. These bypass it, so that a removed pool or balancer leaves
-//! the page, and its alert ends. All values come from this node's replica: a scrape asks no other
-//! node.
+//! The recorder keeps a series indefinitely. These gauges bypass it, so that a removed pool or
+//! balancer leaves the page, and its alert ends. All values come from this node's replica: a scrape
+//! queries no other node.
 
 use std::fmt::{Display, Write as _};
 
@@ -15,41 +16,47 @@ use crate::agent::Service;
 /// Renders the gauges in Prometheus's text format.
 pub(super) fn render(service: &Service) -> String {
     let mut page = GaugePage::new(service.cluster.node_id().as_str());
+
     let version = [("version", env!("CARGO_PKG_VERSION"))];
     page.gauge(
         "phalanx_build_info",
         "Always 1; the label has the agent's version",
         [(version, 1)],
     );
+
     page.gauges(&gauges::of_fleet(&service.fleet));
     write_unused(&mut page, service);
+
     let cannot_save = [([], u8::from(service.fleet.cannot_save()))];
     page.gauge(
         "phalanx_state_unsaved",
         "1 while a node with persist-state cannot write its file",
         cannot_save,
     );
+
     write_balancers(&mut page, service);
+
+    let left_drained = service.control.left_by_rolls();
+    let samples = left_drained
+        .iter()
+        .map(|name| ([("backend", name.as_str())], 1));
     page.gauge(
         "phalanx_roll_stopped",
         "1 for each backend that a stopped roll has left drained",
-        service
-            .control
-            .left_by_rolls()
-            .iter()
-            .map(|name| ([("backend", name.as_str())], 1)),
+        samples,
     );
-    page.gauge(
-        "phalanx_limit_rules",
-        "Rules of rate limits",
-        [([], service.control.limits().rules.len())],
-    );
+
+    let rule_count = [([], service.control.limits().rules.len())];
+    page.gauge("phalanx_limit_rules", "Rules of rate limits", rule_count);
+
     page.finish()
 }
 
 fn write_unused(page: &mut GaugePage, service: &Service) {
     let mut backends = service.fleet.unused_backends(&service.cluster);
-    backends.cold_sort_by_key(|(.., unused)| unused.cause); // the bound drops the failing ones last
+    // This order makes the bound on series drop the failing backends last.
+    backends.cold_sort_by_key(|(.., unused)| unused.cause);
+
     let causes: Vec<_> = backends
         .iter()
         .map(|(.., unused)| unused.cause.to_string())
@@ -58,15 +65,14 @@ fn write_unused(page: &mut GaugePage, service: &Service) {
         .iter()
         .zip(&causes)
         .map(|((node, name, _), cause)| {
-            (
-                [
-                    ("agent", node.as_str()),
-                    ("backend", name.as_str()),
-                    ("cause", cause.as_str()),
-                ],
-                1,
-            )
+            let labels = [
+                ("agent", node.as_str()),
+                ("backend", name.as_str()),
+                ("cause", cause.as_str()),
+            ];
+            (labels, 1)
         });
+
     page.gauge(
         "phalanx_backend_unused",
         "1 for each backend that gets no requests at an agent's balancer",
@@ -80,33 +86,36 @@ fn write_balancers(page: &mut GaugePage, service: &Service) {
     let (local, others): (Vec<_>, Vec<_>) = rows
         .iter()
         .partition(|row| row.node_id == local_id.as_str());
+
     let local: Vec<_> = local
         .iter()
         .map(|row| (row.balancer.as_str(), row.condition.to_string()))
         .collect();
+    let samples = local.iter().map(|(name, condition)| {
+        let labels = [("balancer", *name), ("condition", condition.as_str())];
+        (labels, 1)
+    });
     page.gauge(
         "phalanx_balancer_condition",
         "1 for the current condition of each balancer of this node",
-        local
-            .iter()
-            .map(|(name, condition)| ([("balancer", *name), ("condition", condition.as_str())], 1)),
+        samples,
     );
-    // An agent that is gone cannot be scraped, so the others report its balancers.
+
+    // An agent that has left or died cannot be scraped, so the others report its balancers.
     let unattended = others
         .iter()
         .filter(|row| row.condition == BalancerCondition::Unattended);
+    let samples = unattended.map(|row| {
+        let labels = [
+            ("agent", row.node_id.as_str()),
+            ("balancer", row.balancer.as_str()),
+        ];
+        (labels, 1)
+    });
     page.gauge(
         "phalanx_balancer_unattended",
         "1 for each balancer of another node whose agent has left or is dead",
-        unattended.map(|row| {
-            (
-                [
-                    ("agent", row.node_id.as_str()),
-                    ("balancer", row.balancer.as_str()),
-                ],
-                1,
-            )
-        }),
+        samples,
     );
 }
 
@@ -127,18 +136,12 @@ impl GaugePage {
     }
 
     fn gauges(&mut self, gauges: &[FleetGauge]) {
-        for FleetGauge {
-            name,
-            meaning,
-            label,
-            samples,
-            ..
-        } in gauges
-        {
-            let samples = samples
-                .iter()
-                .map(|(text, value)| (label.map(|label| (label, text.as_str())), value));
-            self.gauge(name, meaning, samples);
+        for gauge in gauges {
+            let samples = gauge.samples.iter().map(|(text, value)| {
+                let label = gauge.label.map(|label| (label, text.as_str()));
+                (label, value)
+            });
+            self.gauge(gauge.name, gauge.meaning, samples);
         }
     }
 
@@ -151,6 +154,7 @@ impl GaugePage {
     ) {
         // Writing to a string cannot fail.
         let _ = writeln!(self.text, "# HELP {name} {meaning}\n# TYPE {name} gauge");
+
         let mut samples = samples.into_iter();
         for (labels, value) in samples.by_ref().take(SERIES_MAX) {
             let labels = labels
@@ -163,6 +167,7 @@ impl GaugePage {
                 self.node_id
             );
         }
+
         self.omitted += samples.count();
         self.text.push('\n');
     }
@@ -196,10 +201,9 @@ mod tests {
     #[test]
     fn a_name_cannot_end_its_label_or_its_line() {
         let mut page = GaugePage::new("a");
-        page.gauges(&gauges::of_pools(BTreeMap::from([(
-            "x\\\"} 1\ny\\".into(),
-            (2, 1),
-        )])));
+        let pools = BTreeMap::from([("x\\\"} 1\ny\\".into(), (2, 1))]);
+        page.gauges(&gauges::of_pools(pools));
+
         let line = r#"phalanx_pool_backends{node_id="a",pool="x\\\"} 1\ny\\"} 2"#;
         assert!(page.finish().lines().any(|written| written == line));
     }
@@ -207,11 +211,12 @@ mod tests {
     #[test]
     fn beyond_the_bound_the_healthiest_pools_are_omitted_and_counted() {
         let healthy = (0..SERIES_MAX + 2).map(|number| (format!("pool-{number}"), (3, 3)));
+        let pools = healthy.chain([("zebra".into(), (3, 1))]).collect();
+
         let mut page = GaugePage::new("a");
-        page.gauges(&gauges::of_pools(
-            healthy.chain([("zebra".into(), (3, 1))]).collect(),
-        ));
+        page.gauges(&gauges::of_pools(pools));
         let text = page.finish();
+
         assert_eq!(text.matches("\nphalanx_pool_backends{").count(), SERIES_MAX);
         assert!(text.contains("phalanx_pool_backends_ready{node_id=\"a\",pool=\"zebra\"} 1\n"));
         assert!(text.contains("phalanx_series_omitted{node_id=\"a\"} 6\n"));

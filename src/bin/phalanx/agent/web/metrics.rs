@@ -22,13 +22,13 @@ pub(super) struct Exporter(PrometheusHandle);
 impl Exporter {
     /// Installs the global recorder.
     pub(super) fn begin() -> Result<Self, String> {
-        let builder = PrometheusBuilder::new()
-            .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &SECONDS)
-            .and_then(|builder| {
-                builder.set_buckets_for_metric(Matcher::Suffix("_bytes".into()), &BYTES)
-            });
-        let handle = builder.and_then(PrometheusBuilder::install_recorder);
-        handle
+        let seconds = Matcher::Suffix("_seconds".into());
+        let bytes = Matcher::Suffix("_bytes".into());
+
+        PrometheusBuilder::new()
+            .set_buckets_for_metric(seconds, &SECONDS)
+            .and_then(|builder| builder.set_buckets_for_metric(bytes, &BYTES))
+            .and_then(PrometheusBuilder::install_recorder)
             .map(Self)
             .map_err(|error| format!("cannot install the metrics recorder: {error}"))
     }
@@ -45,6 +45,7 @@ impl Exporter {
 
     pub(super) fn page(&self, service: &Service) -> HttpAnswer {
         service.cluster.report_metrics();
+
         let mut page = self.0.render();
         page.push_str(&gauges::render(service));
         HttpAnswer::ok("text/plain; version=0.0.4; charset=utf-8", page)

@@ -12,6 +12,7 @@ mod view;
 use std::{
     collections::BTreeMap,
     convert::Infallible,
+    io,
     net::{IpAddr, SocketAddr},
     pin::pin,
     sync::Arc,
@@ -49,14 +50,16 @@ const CLIENTS_MAX: usize = 256;
 const CLIENTS_PER_HOST: usize = 32;
 const REQUEST_WITHIN: Duration = Duration::from_secs(10);
 const REQUEST_LEN_MAX: usize = 16 * 1024;
-/// A client that reads nothing for this long is disconnected. Data in the kernel's buffer counts as
-/// read, so the buffer is small: otherwise a quiet stream would keep a stalled client for an hour.
+/// A client that reads nothing for this timeout is disconnected. Data in the kernel's buffer counts
+/// as read, so the buffer is small: otherwise a quiet stream would keep a stalled client for an
+/// hour.
 const READ_WITHIN: Duration = Duration::from_secs(10);
 const SEND_BUFFER: usize = 64 * 1024;
 /// Time allowed at shutdown for responses in progress.
 const LAST_ANSWERS: Duration = Duration::from_secs(1);
 /// Interval between attempts to bind a port that is in use.
-const TRY_AGAIN: Duration = Duration::from_secs(5);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A listening address and its endpoints.
 #[derive(Clone)]
@@ -79,12 +82,13 @@ pub(super) fn sites(
             view: None,
         });
     }
+
     if let Some(address) = view {
         let view = Some(LiveView::new()?);
-        match sites
+        let same_address = sites
             .iter_mut()
-            .find(|site| site.address == address && address.port() != 0)
-        {
+            .find(|site| site.address == address && address.port() != 0);
+        match same_address {
             Some(site) => site.view = view,
             None => sites.push(Site {
                 address,
@@ -93,10 +97,11 @@ pub(super) fn sites(
             }),
         }
     }
+
     Ok(sites)
 }
 
-/// Fails if the program was built without the live view.
+/// Fails if the command was built without the live view.
 pub(super) fn has_view() -> Result<(), String> {
     LiveView::new().map(drop)
 }
@@ -104,56 +109,61 @@ pub(super) fn has_view() -> Result<(), String> {
 impl Site {
     /// Serves until shutdown. A port in use is retried, and does not stop the node.
     pub(super) async fn serve(self, service: Service) {
-        let tended = async {
+        let upkeep = async {
             if let Some(exporter) = &self.exporter {
                 exporter.upkeep(&service).await;
             }
         };
-        tokio::join!(tended, self.answer_all(&service));
+        tokio::join!(upkeep, self.answer_all(&service));
     }
 
     async fn answer_all(&self, service: &Service) {
         let Some(listener) = self.listen(service).await else {
             return;
         };
-        let room = Arc::new(Semaphore::new(CLIENTS_MAX));
+
+        let permits = Arc::new(Semaphore::new(CLIENTS_MAX));
         let mut hosts = BTreeMap::<IpAddr, Arc<Semaphore>>::new();
         let mut clients = JoinSet::new();
         loop {
             while clients.try_join_next().is_some() {}
-            hosts.retain(|_, room| room.available_permits() < CLIENTS_PER_HOST);
+            hosts.retain(|_, host_permits| host_permits.available_permits() < CLIENTS_PER_HOST);
+
             let accepted = async {
                 // Take the permit first, so that excess clients wait in the listen backlog.
-                let place = Arc::clone(&room).acquire_owned().await;
-                (listener.accept().await, place)
+                let permit = Arc::clone(&permits).acquire_owned().await;
+                (listener.accept().await, permit)
             };
-            let (accepted, place) = tokio::select! {
+            let (accepted, permit) = tokio::select! {
                 accepted = accepted => accepted,
                 () = service.stopped() => break,
             };
+
             match accepted {
-                Ok((stream, from)) => {
-                    let room = hosts
-                        .entry(host(from.ip()))
+                Ok((stream, peer)) => {
+                    let host_permits = hosts
+                        .entry(host(peer.ip()))
                         .or_insert_with(|| Semaphore::new(CLIENTS_PER_HOST).into());
-                    let Ok(share) = Arc::clone(room).try_acquire_owned() else {
+                    let Ok(host_permit) = Arc::clone(host_permits).try_acquire_owned() else {
                         continue;
                     };
+
                     let client = Client {
                         site: self.clone(),
                         service: service.clone(),
                     };
                     clients.spawn(boxed(async move {
                         client.serve(stream).await;
-                        drop((place, share));
+                        drop((permit, host_permit));
                     }));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "a client could not be accepted");
-                    sleep(Duration::from_millis(100)).await; // probably out of file descriptors
+                    sleep(ACCEPT_RETRY_DELAY).await; // probably out of file descriptors
                 }
             }
         }
+
         drop(listener);
         while clients.join_next().await.is_some() {}
     }
@@ -163,28 +173,32 @@ impl Site {
         loop {
             match TcpListener::bind(self.address).await {
                 Ok(listener) => {
-                    let at = listener.local_addr().unwrap_or(self.address);
-                    tracing::info!("{} at http://{at}{}", self.name(), self.path());
+                    let address = listener.local_addr().unwrap_or(self.address);
+                    tracing::info!("{} at http://{address}{}", self.name(), self.path());
                     return Some(listener);
                 }
-                Err(error) => {
-                    if !has_warned {
-                        has_warned = true;
-                        let what = self.name();
-                        let at = self.address;
-                        tracing::warn!(
-                            %error,
-                            advice = "free the port, or choose another",
-                            "no {what}: cannot listen on {at}; the node keeps running and retries every {TRY_AGAIN:?}"
-                        );
-                    }
+                Err(error) if !has_warned => {
+                    has_warned = true;
+                    self.warn_cannot_listen(&error);
                 }
+                Err(_) => {}
             }
+
             tokio::select! {
-                () = sleep(TRY_AGAIN) => {}
+                () = sleep(BIND_RETRY_INTERVAL) => {}
                 () = service.stopped() => return None,
             }
         }
+    }
+
+    fn warn_cannot_listen(&self, error: &io::Error) {
+        let name = self.name();
+        let address = self.address;
+        tracing::warn!(
+            %error,
+            advice = "free the port, or choose another",
+            "no {name}: cannot listen on {address}; the node keeps running and retries every {BIND_RETRY_INTERVAL:?}"
+        );
     }
 
     fn name(&self) -> &'static str {
@@ -213,12 +227,16 @@ struct Client {
 impl Client {
     async fn serve(self, stream: TcpStream) {
         let _ = SockRef::from(&stream).set_send_buffer_size(SEND_BUFFER); // best effort
-        let (progress, mut moved) = watch::channel(());
+        let (progress, mut progress_receiver) = watch::channel(());
+
         let service = self.service.clone();
         let handler = service_fn(|request| {
             let client = self.clone();
             let progress = progress.clone();
-            async move { Ok::<_, Infallible>(client.answer(request, progress).await.into_response()) }
+            async move {
+                let answer = client.answer(request, progress).await;
+                Ok::<_, Infallible>(answer.into_response())
+            }
         });
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
@@ -226,11 +244,16 @@ impl Client {
             .max_buf_size(REQUEST_LEN_MAX)
             .keep_alive(false) // an idle connection would hold a permit
             .serve_connection(TokioIo::new(stream), handler);
+
         let mut connection = pin!(connection);
         loop {
             tokio::select! {
                 _ = &mut connection => return,
-                read = timeout(READ_WITHIN, moved.changed()) => if read.is_err() { return },
+                read = timeout(READ_WITHIN, progress_receiver.changed()) => {
+                    if read.is_err() {
+                        return;
+                    }
+                }
                 () = service.stopped() => {
                     let _ = timeout(LAST_ANSWERS, connection).await;
                     return;
@@ -244,14 +267,16 @@ impl Client {
         if let Err(refusal) = self.may_ask(&request) {
             return refusal;
         }
+
         if let (metrics::PATH, Some(exporter)) = (request.uri.path(), &self.site.exporter) {
             return exporter.page(&self.service);
         }
-        let shown = match &self.site.view {
+
+        let page = match &self.site.view {
             Some(view) => view.answer(&request.uri, &self.service, progress).await,
             None => None,
         };
-        shown.unwrap_or_else(|| plain(StatusCode::NOT_FOUND, "Not found.\n"))
+        page.unwrap_or_else(|| plain(StatusCode::NOT_FOUND, "Not found.\n"))
     }
 
     /// Checks method and host. Only IP addresses and `localhost` are accepted, which prevents DNS
@@ -263,6 +288,7 @@ impl Client {
                 "This server is read-only: use GET.\n",
             ));
         }
+
         let host = request
             .headers
             .get(HOST)
@@ -273,12 +299,14 @@ impl Client {
                 "The request names no host.\n",
             ));
         };
+
         // Metrics on a public address may be scraped under any name.
-        let is_public =
-            !self.site.address.ip().is_loopback() && request.uri.path() == metrics::PATH;
+        let is_metrics = request.uri.path() == metrics::PATH;
+        let is_public = is_metrics && !self.site.address.ip().is_loopback();
         if is_public || is_this_host(host.host()) {
             return Ok(());
         }
+
         let port = host
             .port()
             .map(|port| format!(":{port}"))
@@ -293,7 +321,10 @@ impl Client {
 /// The key of the per-host limit. An IPv6 host can use its whole /64.
 fn host(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
-        IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
+        IpAddr::V6(address) => {
+            let prefix = address.to_bits() >> 64 << 64;
+            IpAddr::V6(prefix.into())
+        }
         address @ IpAddr::V4(_) => address,
     }
 }
@@ -309,13 +340,13 @@ mod tests {
 
     #[test]
     fn only_addresses_and_localhost_pass_the_host_check() {
-        for (host, is) in [
+        for (host, expected) in [
             ("127.0.0.1", true),
             ("[::1]", true),
             ("LocalHost", true),
             ("evil.example", false),
         ] {
-            assert_eq!(is_this_host(host), is, "{host}");
+            assert_eq!(is_this_host(host), expected, "{host}");
         }
         assert!(!is_this_host("127.0.0.1.evil.example"));
     }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::client::protocol::{BackendList, BackendRow};
 
-/// Backends sent. Each has an entry for every balancer.
+/// The maximum number of backends sent. Each has an entry for every balancer.
 const BACKENDS_MAX: usize = 500;
 
 #[derive(Serialize)]
@@ -33,7 +33,7 @@ struct PoolCounts<'a> {
     matching: usize,
     /// The backends that are not ready, by condition.
     conditions: BTreeMap<String, usize>,
-    /// By node, and then by balancer. Those that do not answer are left out.
+    /// The counts by node, and then by balancer. Balancers that do not answer are left out.
     at: BTreeMap<&'a str, BTreeMap<&'a str, CountsAtBalancer>>,
 }
 
@@ -49,6 +49,7 @@ struct CountsAtBalancer {
 /// case.
 pub(super) fn message(mut list: BackendList, words: &[String]) -> Value {
     list.backends = most_wanted_first(list.backends, words);
+
     let count = list.backends.len();
     let ready = list
         .backends
@@ -59,24 +60,27 @@ pub(super) fn message(mut list: BackendList, words: &[String]) -> Value {
         .backends
         .partition_point(|backend| matches(backend, words));
     let pools = json!(pools(&list.backends, matching));
+
     list.backends.truncate(BACKENDS_MAX);
     for backend in &mut list.backends {
         let condition = backend.condition();
         backend.rest.insert("condition".into(), condition.into());
     }
-    json!(BackendsMessage {
+
+    let message = BackendsMessage {
         list,
         count,
         ready,
         matching,
-        pools
-    })
+        pools,
+    };
+    json!(message)
 }
 
-/// Puts the filter's matches first, and then the troubled backends.
+/// Puts the filter's matches first, and then the backends that have problems.
 ///
-/// Pools and conditions take turns, so that a thousand dead backends hide neither another pool nor
-/// a drain.
+/// Pools and conditions are interleaved, so that a thousand dead backends hide neither another pool
+/// nor a drain.
 fn most_wanted_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<BackendRow> {
     let mut group_sizes = BTreeMap::<_, usize>::new();
     let mut ranked = Vec::new();
@@ -86,12 +90,12 @@ fn most_wanted_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<Backend
             backend.is_ready(),
             !has_remark(&backend),
         );
-        let rank = group_sizes
-            .entry((class, backend.pools.first().cloned(), backend.condition()))
-            .or_default();
+        let group = (class, backend.pools.first().cloned(), backend.condition());
+        let rank = group_sizes.entry(group).or_default();
         *rank += 1;
         ranked.push((class, *rank, backend));
     }
+
     ranked.cold_sort_by_key(|(class, rank, _)| (*class, *rank));
     ranked.into_iter().map(|(.., backend)| backend).collect()
 }
@@ -101,26 +105,21 @@ fn matches(backend: &BackendRow, words: &[String]) -> bool {
     if words.is_empty() {
         return true;
     }
+
     let mut fields = vec![backend.name.clone(), backend.condition()];
-    fields.extend(
-        backend
-            .pools
-            .iter()
-            .chain(&backend.entry.zone)
-            .chain(&backend.entry.address)
-            .cloned(),
-    );
+    fields.extend(backend.pools.iter().cloned());
+    fields.extend(backend.entry.zone.clone());
+    fields.extend(backend.entry.address.clone());
+
     if backend.entry.address.is_none() {
         let servers = backend
             .balancers
             .iter()
             .flat_map(|balancer| &balancer.servers);
-        fields.extend(
-            servers
-                .filter_map(|server| server.address)
-                .map(|address| address.to_string()),
-        );
+        let addresses = servers.filter_map(|server| server.address);
+        fields.extend(addresses.map(|address| address.to_string()));
     }
+
     let mut answers = backend
         .balancers
         .iter()
@@ -128,16 +127,19 @@ fn matches(backend: &BackendRow, words: &[String]) -> bool {
     if answers.any(|answer| matches!(answer, DrainAnswer::Unknown { .. })) {
         fields.push("unknown".into());
     }
+
     let text = fields.join(" ").to_lowercase();
     words.iter().all(|word| text.contains(word))
 }
 
 fn has_remark(backend: &BackendRow) -> bool {
-    let mut balancers = backend.balancers.iter();
-    !backend.why.is_empty()
-        || balancers.any(|balancer| {
-            balancer.differs.is_some() || balancer.unusable.is_some() || !balancer.unused.is_empty()
-        })
+    if !backend.why.is_empty() {
+        return true;
+    }
+
+    backend.balancers.iter().any(|balancer| {
+        balancer.differs.is_some() || balancer.unusable.is_some() || !balancer.unused.is_empty()
+    })
 }
 
 /// Counts the backends of each pool. The first `matching` backends match the filter.
@@ -147,20 +149,20 @@ fn has_remark(backend: &BackendRow) -> bool {
 fn pools(backends: &[BackendRow], matching: usize) -> Vec<PoolCounts<'_>> {
     let mut pools = BTreeMap::<Option<&String>, PoolCounts<'_>>::new();
     for (index, backend) in backends.iter().enumerate() {
-        for name in backend
-            .pools
-            .iter()
-            .map(Some)
-            .chain(backend.pools.is_empty().then_some(None))
-        {
-            if index < BACKENDS_MAX || pools.len() < BACKENDS_MAX || pools.contains_key(&name) {
-                let pool = pools.entry(name).or_insert_with(|| PoolCounts {
-                    name,
-                    ..PoolCounts::default()
-                });
-                pool.add(backend);
-                pool.matching += usize::from(index < matching);
+        let no_pool = backend.pools.is_empty().then_some(None);
+        let names = backend.pools.iter().map(Some).chain(no_pool);
+        for name in names {
+            let may_add_pool = index < BACKENDS_MAX || pools.len() < BACKENDS_MAX;
+            if !may_add_pool && !pools.contains_key(&name) {
+                continue;
             }
+
+            let pool = pools.entry(name).or_insert_with(|| PoolCounts {
+                name,
+                ..PoolCounts::default()
+            });
+            pool.add(backend);
+            pool.matching += usize::from(index < matching);
         }
     }
     pools.into_values().collect()
@@ -174,19 +176,18 @@ impl<'a> PoolCounts<'a> {
         } else {
             *self.conditions.entry(backend.condition()).or_default() += 1;
         }
+
         for balancer in backend.balancers.iter().filter(|balancer| !balancer.silent) {
-            let is_elsewhere = self
+            let servers = &balancer.servers;
+            let is_in_other_pools = self
                 .name
-                .is_some_and(|pool| balancer.servers.iter().all(|server| server.pool != *pool));
-            if is_elsewhere && !balancer.servers.is_empty() {
+                .is_some_and(|pool| servers.iter().all(|server| server.pool != *pool));
+            if is_in_other_pools && !servers.is_empty() {
                 continue;
             }
-            let counts = self
-                .at
-                .entry(&balancer.node_id)
-                .or_default()
-                .entry(&balancer.balancer)
-                .or_default();
+
+            let by_balancer = self.at.entry(&balancer.node_id).or_default();
+            let counts = by_balancer.entry(&balancer.balancer).or_default();
             counts.count += 1;
             if balancer.is_failing() {
                 counts.failing += 1;
@@ -202,18 +203,17 @@ mod tests {
     use super::*;
 
     fn backends(count: usize, pool: &str, state: &str, balancers: &Value) -> Vec<Value> {
-        let backend = |number| {
-            let name = format!("{pool}-{number}");
-            json!({ "name": name, "state": state, "pools": [pool], "balancers": balancers })
-        };
-        (0..count).map(backend).collect()
+        (0..count)
+            .map(|number| {
+                let name = format!("{pool}-{number}");
+                json!({ "name": name, "state": state, "pools": [pool], "balancers": balancers })
+            })
+            .collect()
     }
 
     fn message_of(groups: &[Vec<Value>], words: &[String]) -> Value {
-        message(
-            serde_json::from_value(json!({ "backends": groups.concat() })).unwrap(),
-            words,
-        )
+        let list = json!({ "backends": groups.concat() });
+        message(serde_json::from_value(list).unwrap(), words)
     }
 
     fn has(message: &Value, name: &str) -> bool {
@@ -232,12 +232,15 @@ mod tests {
             backends(BACKENDS_MAX, "web", "ready", &working),
             backends(2, "web", "ready", &failing),
         ];
+
         let message = message_of(&groups, &[]);
         let count = BACKENDS_MAX + 2;
+
         assert_eq!(message["backends"].as_array().unwrap().len(), BACKENDS_MAX);
         assert_eq!(message["backends"][0]["condition"], "failing");
         assert_eq!(message["ready"], BACKENDS_MAX);
         assert_eq!(message["count"], count);
+
         let pool = json!({
             "name": "web", "ready": BACKENDS_MAX, "count": count, "matching": count, "conditions": { "failing": 2 },
             "at": { "lb-1": { "nginx": { "count": count, "failing": 2, "out": 0 } } },
@@ -253,8 +256,11 @@ mod tests {
             backends(1, "web", "down", &none),
             backends(1, "auth", "ready", &none),
         ];
+
         let unfiltered = message_of(&groups, &[]);
-        assert!(has(&unfiltered, "web-0") && !has(&unfiltered, "auth-0"));
+        assert!(has(&unfiltered, "web-0"));
+        assert!(!has(&unfiltered, "auth-0"));
+
         let filtered = message_of(&groups, &["auth".into(), "ready".into()]);
         assert!(has(&filtered, "auth-0"));
         assert_eq!(filtered["matching"], 1);

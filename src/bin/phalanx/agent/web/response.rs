@@ -1,4 +1,4 @@
-//! HTTP responses, whole or streamed, with restrictive security headers.
+//! HTTP responses, buffered or streamed, with restrictive security headers.
 
 use std::{
     convert::Infallible,
@@ -51,15 +51,15 @@ impl HttpAnswer {
     pub(super) fn into_response(self) -> Response<Content> {
         let mut response = Response::new(self.content);
         *response.status_mut() = self.status;
+
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(self.content_type));
-        let fixed = |(name, value)| {
-            (
+        for (name, value) in HEADERS {
+            headers.insert(
                 HeaderName::from_static(name),
                 HeaderValue::from_static(value),
-            )
-        };
-        headers.extend(HEADERS.map(fixed));
+            );
+        }
         response
     }
 }
@@ -81,11 +81,10 @@ pub(super) enum Content {
 impl Content {
     fn whole(content: impl Into<Bytes>) -> Self {
         let content: Bytes = content.into();
-        Self::Whole(if content.is_empty() {
-            None
-        } else {
-            Some(content)
-        })
+        if content.is_empty() {
+            return Self::Whole(None);
+        }
+        Self::Whole(Some(content))
     }
 }
 
@@ -98,7 +97,7 @@ impl Body for Content {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let next = match &mut *self {
-            Self::Whole(content) => Poll::Ready(content.take()),
+            Self::Whole(bytes) => Poll::Ready(bytes.take()),
             Self::Live {
                 pieces: chunks,
                 progress,
@@ -120,7 +119,8 @@ impl Body for Content {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Whole(content) => {
-                SizeHint::with_exact(content.as_ref().map_or(0, Bytes::len) as u64)
+                let len = content.as_ref().map_or(0, Bytes::len);
+                SizeHint::with_exact(len as u64)
             }
             Self::Live { .. } => SizeHint::default(),
         }
@@ -137,18 +137,22 @@ mod tests {
     fn a_piece_that_nobody_has_taken_is_no_progress() {
         let (sender, chunks) = mpsc::channel(1);
         let (progress, mut progress_receiver) = watch::channel(());
-        let mut content = Content::Live {
+        let mut body = Content::Live {
             pieces: chunks,
             progress,
         };
-        let mut read =
-            || Pin::new(&mut content).poll_frame(&mut Context::from_waker(Waker::noop()));
+        let mut context = Context::from_waker(Waker::noop());
+        let mut read = || Pin::new(&mut body).poll_frame(&mut context);
         assert!(read().is_pending());
+
         sender.try_send(Bytes::from_static(b"view")).unwrap();
         assert!(!progress_receiver.has_changed().unwrap());
+
         assert!(read().is_ready());
         assert!(progress_receiver.has_changed().unwrap());
+
         progress_receiver.mark_unchanged();
-        assert!(read().is_pending() && !progress_receiver.has_changed().unwrap());
+        assert!(read().is_pending());
+        assert!(!progress_receiver.has_changed().unwrap());
     }
 }

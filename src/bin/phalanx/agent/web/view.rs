@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, future::poll_fn, pin::Pin, sync::Arc, time::Dur
 use futures_core::Stream as _;
 use hyper::{StatusCode, Uri, body::Bytes};
 use phalanx::{
-    ClusterEvent, EventData, EventKind, EventStream, NodeId, NodeInfo, NodeStatus, SyncableState,
-    for_command::task::boxed, lb::BackendState,
+    Cluster, ClusterEvent, EventData, EventKind, EventStream, NodeId, NodeInfo, NodeStatus,
+    SyncableState, for_command::task::boxed, lb::BackendState,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -106,52 +106,65 @@ impl LiveView {
         service: &Service,
         progress: watch::Sender<()>,
     ) -> Option<HttpAnswer> {
-        Some(match uri.path() {
+        let query = uri.query().unwrap_or_default();
+        let answer = match uri.path() {
             "/" => HttpAnswer::ok("text/html; charset=utf-8", include_str!("page/index.html")),
             "/style.css" => {
                 HttpAnswer::ok("text/css; charset=utf-8", include_str!("page/style.css"))
             }
             "/icon.svg" => HttpAnswer::ok("image/svg+xml", include_str!("page/icon.svg")),
             "/state" => {
-                let turn = Arc::clone(&self.tables).acquire_owned().await.ok();
-                table(service, uri.query().unwrap_or_default(), turn).await
+                let permit = Arc::clone(&self.tables).acquire_owned().await.ok();
+                table(service, query, permit).await
             }
-            "/explain" => {
-                let node = NodeId::new(field(uri.query().unwrap_or_default(), "node")).ok();
-                let why = node
-                    .and_then(|node| service.cluster.explain(&node))
-                    .map(|why| why.to_string());
-                HttpAnswer::ok("application/json", json!({ "text": why }).to_string())
-            }
-            "/live" => match Arc::clone(&self.readers).try_acquire_owned() {
-                Ok(place) => {
-                    let filter = field(uri.query().unwrap_or_default(), "find").to_lowercase();
-                    let words = filter
-                        .split_whitespace()
-                        .take(WORDS_MAX)
-                        .map(str::to_owned)
-                        .collect();
-                    let content = Content::Live {
-                        pieces: live(service.clone(), words, place),
-                        progress,
-                    };
-                    HttpAnswer {
-                        status: StatusCode::OK,
-                        content_type: "text/event-stream",
-                        content,
-                    }
-                }
-                Err(_) => plain(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    &format!("{READERS_MAX} pages are already connected; close one.\n"),
-                ),
-            },
+            "/explain" => explain(service, query),
+            "/live" => self.open_stream(service, query, progress),
             path => {
-                let (_, script) = SCRIPTS.into_iter().find(|(known, _)| *known == path)?;
+                let (_, script) = SCRIPTS
+                    .into_iter()
+                    .find(|(script_path, _)| *script_path == path)?;
                 HttpAnswer::ok("text/javascript; charset=utf-8", script)
             }
-        })
+        };
+        Some(answer)
     }
+
+    fn open_stream(
+        &self,
+        service: &Service,
+        query: &str,
+        progress: watch::Sender<()>,
+    ) -> HttpAnswer {
+        let Ok(permit) = Arc::clone(&self.readers).try_acquire_owned() else {
+            let text = format!("{READERS_MAX} pages are already connected; close one.\n");
+            return plain(StatusCode::SERVICE_UNAVAILABLE, &text);
+        };
+
+        let filter = field(query, "find").to_lowercase();
+        let words = filter
+            .split_whitespace()
+            .take(WORDS_MAX)
+            .map(str::to_owned)
+            .collect();
+        let chunks = live(service.clone(), words, permit);
+
+        HttpAnswer {
+            status: StatusCode::OK,
+            content_type: "text/event-stream",
+            content: Content::Live {
+                pieces: chunks,
+                progress,
+            },
+        }
+    }
+}
+
+/// Explains the status of the node that the query names.
+fn explain(service: &Service, query: &str) -> HttpAnswer {
+    let node = NodeId::new(field(query, "node")).ok();
+    let explanation = node.and_then(|node| service.cluster.explain(&node));
+    let text = explanation.map(|explanation| explanation.to_string());
+    HttpAnswer::ok("application/json", json!({ "text": text }).to_string())
 }
 
 /// Streams events until the page disconnects or the agent stops. Backends that match `words` are
@@ -179,25 +192,28 @@ fn live(
     receiver
 }
 
-/// Sends the backends and the balancers periodically. Runs apart from the snapshots, because it
-/// waits for other nodes.
+/// Sends the backends and the balancers periodically. Runs separately from the snapshots, because
+/// it waits for other nodes.
 async fn send_backends(
     chunks: &mpsc::Sender<Bytes>,
     service: &Service,
     words: &[String],
 ) -> Option<()> {
     loop {
-        // Asked together, both are answered from one query of the nodes.
+        // Requested together, both lists are built from one query of the nodes.
         let (backend_list, balancer_list) =
             tokio::join!(service.control.backends(), service.control.balancers());
         send(chunks, "backends", &pools::message(backend_list, words)).await?;
         send(chunks, "balancers", &balancers(balancer_list)).await?;
+
         let nodes = service.cluster.cluster_size();
-        sleep(BACKENDS_EVERY * u32::try_from(1 + nodes / NODES_PER_LOOK).unwrap_or(u32::MAX)).await;
+        let steps = u32::try_from(1 + nodes / NODES_PER_LOOK).unwrap_or(u32::MAX);
+        sleep(BACKENDS_EVERY * steps).await;
     }
 }
 
-/// The first balancers, with counts that cover all of them. The list begins with the troubled ones.
+/// The first balancers, with counts that cover all of them. The list begins with those that have
+/// problems.
 fn balancers(mut list: BalancerList) -> Value {
     let count = list.balancers.len();
     let departed = list.balancers.iter().filter(|row| row.departed).count();
@@ -206,6 +222,7 @@ fn balancers(mut list: BalancerList) -> Value {
         .iter()
         .filter(|row| row.level == SummaryLevel::Ok && !row.departed)
         .count();
+
     list.balancers.truncate(BALANCERS_MAX);
     json!({ "balancers": list.balancers, "count": count, "ok": ok, "departed": departed })
 }
@@ -223,50 +240,66 @@ impl PageStream {
         let mut events = service.cluster.events();
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut waited = 0;
-        let mut wait = 0;
-        // Node and backend events come from the history, which includes those before the page was
-        // opened.
-        let mut place = 0;
+
+        let mut ticks_waited = 0;
+        let mut ticks_to_skip = 0;
+        let mut history_position = 0;
         loop {
             tokio::select! {
                 event = next(&mut events) => {
                     let event = event?;
                     match event.kind {
                         EventKind::StateChanged => self.send_change(&event).await?,
-                        _ => waited = wait, // send a snapshot at the next tick
+                        _ => ticks_waited = ticks_to_skip, // send a snapshot at the next tick
                     }
                 }
                 _ = ticks.tick() => {
-                    let (next, happened) = service.control.events_from(place);
-                    if place != next {
-                        place = next;
-                        send(&self.pieces, "events", &happened.iter().map(message).collect()).await?;
-                    }
-                    waited += 1;
-                    if waited > wait {
-                        let nodes = service.cluster.all_nodes();
-                        let view = view(service, &nodes);
-                        waited = 0;
-                        wait = (TICKS_PER_VIEW * (1 + nodes.len() / NODES_PER_VIEW)).min(TICKS_MAX) - 1;
-                        self.send_left_out().await?;
-                        send(&self.pieces, "view", &view).await?;
-                        send(&self.pieces, "limits", &limits(service)).await?;
+                    history_position = self.send_history(service, history_position).await?;
+
+                    ticks_waited += 1;
+                    if ticks_waited > ticks_to_skip {
+                        let node_count = self.send_snapshot(service).await?;
+                        ticks_waited = 0;
+                        ticks_to_skip = ticks_per_snapshot(node_count) - 1;
                     }
                 }
             }
         }
     }
 
+    /// Sends the node and backend events from `position` on, and returns the next position. They
+    /// come from the history, which includes the events from before the page was opened.
+    async fn send_history(&self, service: &Service, position: usize) -> Option<usize> {
+        let (next_position, events) = service.control.events_from(position);
+        if next_position != position {
+            let messages = events.iter().map(message).collect();
+            send(&self.pieces, "events", &messages).await?;
+        }
+        Some(next_position)
+    }
+
+    /// Sends a snapshot of the cluster and its rate limits, and returns the number of nodes.
+    async fn send_snapshot(&mut self, service: &Service) -> Option<usize> {
+        let nodes = service.cluster.all_nodes();
+        let snapshot = view(service, &nodes);
+
+        self.send_left_out().await?;
+        send(&self.pieces, "view", &snapshot).await?;
+        send(&self.pieces, "limits", &limits(service)).await?;
+        Some(nodes.len())
+    }
+
     async fn send_change(&mut self, event: &ClusterEvent) -> Option<()> {
         let EventData::State { record, removed } = &event.data else {
             return Some(());
         };
+
         self.changes += 1;
         if self.changes > CHANGES_MAX {
             self.left_out += 1;
             return Some(());
         }
+
         let SyncableState {
             state_type,
             key,
@@ -293,11 +326,14 @@ impl PageStream {
     }
 }
 
+fn ticks_per_snapshot(node_count: usize) -> usize {
+    let steps = 1 + node_count / NODES_PER_VIEW;
+    (TICKS_PER_VIEW * steps).min(TICKS_MAX)
+}
+
 async fn send(chunks: &mpsc::Sender<Bytes>, name: &str, data: &Value) -> Option<()> {
-    chunks
-        .send(format!("event: {name}\ndata: {data}\n\n").into())
-        .await
-        .ok()
+    let chunk = format!("event: {name}\ndata: {data}\n\n");
+    chunks.send(chunk.into()).await.ok()
 }
 
 /// The fields of an event that the page uses.
@@ -324,6 +360,7 @@ fn message(event: &EventRow) -> Value {
         text: &event.text,
         ..EventMessage::default()
     };
+
     match &event.detail {
         EventDetail::Cluster { node_id, data, .. } => {
             message.node_id = node_id.as_ref();
@@ -350,6 +387,7 @@ fn message(event: &EventRow) -> Value {
         }
         _ => {}
     }
+
     json!(message)
 }
 
@@ -362,21 +400,27 @@ fn view(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Value {
     let cluster = &service.cluster;
     let local_id = cluster.node_id();
     let stats = cluster.stats();
-    let types = cluster.state_types().into_iter();
-    let lost = stats
-        .membership
-        .zones
-        .iter()
-        .filter(|(_, zone)| zone.unreachable);
+
+    let types: Vec<_> = cluster
+        .state_types()
+        .into_iter()
+        .map(|(state_type, records)| json!({ "name": state_type.as_str(), "records": records }))
+        .collect();
+    let zones = stats.membership.zones.iter();
+    let lost_zones: Vec<_> = zones
+        .filter(|(_, zone)| zone.unreachable)
+        .map(|(name, _)| name)
+        .collect();
+
     json!({
         "cluster": service.control.cluster_name(),
         "node_id": local_id.as_str(),
         "status": stats.status.as_str(),
         "summary": service.control.summary(),
         "nodes": node_rows(service, nodes),
-        "lost_zones": lost.map(|(name, _)| name).collect::<Vec<_>>(),
+        "lost_zones": lost_zones,
         "latencies": service.control.latencies(),
-        "types": types.map(|(of, records)| json!({ "name": of.as_str(), "records": records })).collect::<Vec<_>>(),
+        "types": types,
     })
 }
 
@@ -384,9 +428,11 @@ fn node_rows(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Vec<Value
     let local_id = service.cluster.node_id();
     let mut explained = 0;
     let mut rows = Vec::new();
+
     for (id, node) in nodes {
         let is_self = *id == local_id;
-        let member = if node.status != NodeStatus::Alive && !is_self && explained < EXPLAINED_MAX {
+        let needs_explanation = node.status != NodeStatus::Alive && !is_self;
+        let member = if needs_explanation && explained < EXPLAINED_MAX {
             explained += 1;
             service
                 .cluster
@@ -395,6 +441,10 @@ fn node_rows(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Vec<Value
         } else {
             None
         };
+        let probe_age = node
+            .last_probe
+            .map(|probe| probe.at.elapsed().unwrap_or_default());
+
         rows.push(json!({
             "node_id": id.as_str(),
             "is_self": is_self,
@@ -404,7 +454,7 @@ fn node_rows(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Vec<Value
             "rtt_ms": node.rtt.map(millis),
             "heard_ms": millis(node.last_seen.elapsed().unwrap_or_default()),
             "probe": node.last_probe.map(|probe| probe.outcome),
-            "probed_ms": node.last_probe.map(|probe| millis(probe.at.elapsed().unwrap_or_default())),
+            "probed_ms": probe_age.map(millis),
             "since_ms": member.as_ref().map(|member| millis(member.since)),
             "why": member.map(|member| member.cause),
         }));
@@ -427,38 +477,46 @@ fn limits(service: &Service) -> Value {
     json!(LimitsMessage { list, count })
 }
 
-/// The first records of a type whose keys contain the filter. The scan holds `turn` even if the
+/// The first records of a type whose keys contain the filter. The scan holds `permit` even if the
 /// client disconnects.
-async fn table(service: &Service, query: &str, turn: Option<OwnedSemaphorePermit>) -> HttpAnswer {
-    let name = field(query, "type");
-    let part = field(query, "filter");
+async fn table(service: &Service, query: &str, permit: Option<OwnedSemaphorePermit>) -> HttpAnswer {
+    let type_name = field(query, "type");
+    let filter = field(query, "filter");
     let cluster = service.cluster.clone();
+
     // The table may be large.
-    let reading = spawn_blocking(move || {
-        let _turn = turn;
-        let state_type = cluster
-            .state_types()
-            .into_keys()
-            .find(|of| of.as_str() == name);
-        let mut first: BTreeMap<(String, NodeId), SyncableState> = BTreeMap::new();
-        let mut more = false;
-        if let Some(state_type) = state_type {
-            cluster.for_each(&state_type, |record| {
-                if record.key.contains(&part) {
-                    first.insert((record.key.clone(), record.source_node.clone()), record);
-                }
-                if first.len() > RECORDS_MAX {
-                    first.pop_last();
-                    more = true;
-                }
-            });
-        }
-        json!({ "records": first.values().map(row).collect::<Vec<_>>(), "more": more })
+    let scan = spawn_blocking(move || {
+        let _permit = permit;
+        scan_table(&cluster, &type_name, &filter)
     });
-    match reading.await {
+    match scan.await {
         Ok(table) => HttpAnswer::ok("application/json", table.to_string()),
         Err(_) => plain(StatusCode::SERVICE_UNAVAILABLE, "The agent is ending.\n"),
     }
+}
+
+fn scan_table(cluster: &Cluster, type_name: &str, filter: &str) -> Value {
+    let state_type = cluster
+        .state_types()
+        .into_keys()
+        .find(|state_type| state_type.as_str() == type_name);
+
+    let mut records: BTreeMap<(String, NodeId), SyncableState> = BTreeMap::new();
+    let mut has_more = false;
+    if let Some(state_type) = state_type {
+        cluster.for_each(&state_type, |record| {
+            if record.key.contains(filter) {
+                records.insert((record.key.clone(), record.source_node.clone()), record);
+            }
+            if records.len() > RECORDS_MAX {
+                records.pop_last();
+                has_more = true;
+            }
+        });
+    }
+
+    let rows: Vec<_> = records.values().map(row).collect();
+    json!({ "records": rows, "more": has_more })
 }
 
 fn row(record: &SyncableState) -> Value {
@@ -466,12 +524,13 @@ fn row(record: &SyncableState) -> Value {
         Value::String(text) => text,
         other => other.to_string(),
     };
+
     let is_long = value.chars().nth(VALUE_LEN_MAX).is_some();
-    let truncated: String = value
-        .chars()
-        .take(VALUE_LEN_MAX)
-        .chain(is_long.then_some('…'))
-        .collect();
+    let mut truncated: String = value.chars().take(VALUE_LEN_MAX).collect();
+    if is_long {
+        truncated.push('…');
+    }
+
     json!({
         "key": record.key,
         "source": record.source_node.as_str(),
@@ -486,6 +545,7 @@ fn field(query: &str, name: &str) -> String {
         .split('&')
         .find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
     let value = value.unwrap_or_default().replace('+', " ");
+
     let mut bytes = Vec::new();
     let mut rest = value.as_str();
     while let Some((plain, encoded)) = rest.split_once('%') {
@@ -500,6 +560,7 @@ fn field(query: &str, name: &str) -> String {
             encoded
         };
     }
+
     bytes.extend_from_slice(rest.as_bytes());
     String::from_utf8_lossy(&bytes).into_owned()
 }

@@ -21,7 +21,7 @@ use tonic::{
 use tonic_prost::ProstCodec;
 
 use self::{
-    request::{RateLimitDescriptor, RateLimitRequest},
+    request::{RateLimitDescriptor, RateLimitOverride, RateLimitRequest},
     response::{
         CurrentLimit, DescriptorStatus, LimitCode, LimitUnit, RateLimitResponse, ResponseHeader,
         WholeSeconds,
@@ -38,7 +38,7 @@ const METHOD: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLim
 const REQUEST_LEN_MAX: usize = 1 << 20;
 /// Envoy's default limit of requests in flight to a cluster.
 const STREAMS_MAX: u32 = 1_024;
-/// Interval of the pings that detect a connection whose other end is gone.
+/// Interval of the pings that detect a connection whose other end has disappeared.
 const PING_EVERY: Duration = Duration::from_secs(60);
 
 const DAY: u64 = 86_400;
@@ -56,31 +56,36 @@ const UNITS: [(LimitUnit, u64); 7] = [
 /// Serves one connection of an Envoy.
 pub(super) async fn serve(stream: TcpStream, limiter: Arc<Limiter>) -> hyper::Result<()> {
     let service = service_fn(|request: hyper::Request<Incoming>| {
-        let timeout = request
-            .headers()
-            .get("grpc-timeout")
-            .and_then(|text| grpc_timeout(text.to_str().ok()?));
+        let header = request.headers().get("grpc-timeout");
+        let timeout = header.and_then(|value| grpc_timeout(value.to_str().ok()?));
         let method = ShouldRateLimit {
             limiter: Arc::clone(&limiter),
             timeout,
         };
-        async move {
-            if request.uri().path() != METHOD {
-                return Ok(Status::unimplemented(format!("call {METHOD}")).into_http());
-            }
-            let mut grpc =
-                Grpc::new(ProstCodec::default()).max_decoding_message_size(REQUEST_LEN_MAX);
-            Ok::<_, Infallible>(grpc.unary(method, request).await)
-        }
+        dispatch(method, request)
     });
+
     http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .keep_alive_interval(PING_EVERY)
         .max_concurrent_streams(STREAMS_MAX)
-        // Envoy resets each check that times out, so many resets can be pending after a pause.
+        // Envoy resets each check that times out, so many resets can be pending after a stall.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
         .serve_connection(TokioIo::new(stream), service)
         .await
+}
+
+async fn dispatch(
+    method: ShouldRateLimit,
+    request: hyper::Request<Incoming>,
+) -> Result<hyper::Response<tonic::body::Body>, Infallible> {
+    if request.uri().path() != METHOD {
+        return Ok(Status::unimplemented(format!("call {METHOD}")).into_http());
+    }
+
+    let codec = ProstCodec::default();
+    let mut grpc = Grpc::new(codec).max_decoding_message_size(REQUEST_LEN_MAX);
+    Ok(grpc.unary(method, request).await)
 }
 
 /// Reads the header `grpc-timeout`: a number and a unit.
@@ -112,9 +117,8 @@ impl UnaryService<RateLimitRequest> for ShouldRateLimit {
         let limiter = Arc::clone(&self.limiter);
         let timeout = self.timeout;
         Box::pin(async move {
-            decide(&limiter, request.get_ref(), timeout)
-                .await
-                .map(Response::new)
+            let response = decide(&limiter, request.get_ref(), timeout).await?;
+            Ok(Response::new(response))
         })
     }
 }
@@ -129,6 +133,7 @@ async fn decide(
             "give a domain and at least one descriptor",
         ));
     }
+
     let mut refunds = Vec::new();
     let mut charges = Vec::new();
     for descriptor in &request.descriptors {
@@ -139,8 +144,11 @@ async fn decide(
         };
         keys.push(charge(request, descriptor));
     }
+
     limiter.refund(&refunds);
     let mut charge_decisions = limiter.check(&charges, timeout).await.into_iter();
+
+    // The response needs a status for each descriptor, refunds included.
     let mut decisions = Vec::with_capacity(request.descriptors.len());
     for descriptor in &request.descriptors {
         let decision = if descriptor.is_negative_hits {
@@ -150,33 +158,35 @@ async fn decide(
         };
         decisions.push(decision);
     }
+
     Ok(response(&decisions))
 }
 
-/// Translates a descriptor. An override with an unknown unit leaves the rules in force.
+/// Translates a descriptor. An override with an unknown unit leaves the rules active.
 fn charge(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> KeyCheck {
     let entries = descriptor
         .entries
         .iter()
         .map(|entry| (entry.key.as_str(), &entry.value));
-    let rate = descriptor.limit.and_then(|limit| {
-        let (_, seconds) = UNITS
-            .into_iter()
-            .find(|(unit, _)| i32::from(*unit) == limit.unit)?;
-        Some(Rate::new(
-            limit.requests_per_unit.into(),
-            Duration::from_secs(seconds),
-        ))
-    });
+    let rate = descriptor.limit.and_then(override_rate);
+
     // Zero means "not set" in the request, but not in a descriptor.
-    let cost = descriptor
-        .hits_addend
-        .unwrap_or(request.hits_addend.max(1).into());
+    let default_cost = request.hits_addend.max(1).into();
+    let cost = descriptor.hits_addend.unwrap_or(default_cost);
+
     KeyCheck {
         key: key::of(&request.domain, entries),
         cost,
         rate,
     }
+}
+
+fn override_rate(limit: RateLimitOverride) -> Option<Rate> {
+    let (_, seconds) = UNITS
+        .into_iter()
+        .find(|(unit, _)| i32::from(*unit) == limit.unit)?;
+    let period = Duration::from_secs(seconds);
+    Some(Rate::new(limit.requests_per_unit.into(), period))
 }
 
 fn response(decisions: &[Option<Ruling>]) -> RateLimitResponse {
@@ -185,13 +195,14 @@ fn response(decisions: &[Option<Ruling>]) -> RateLimitResponse {
         .flatten()
         .filter_map(Ruling::retry_after)
         .max();
+    let overall_code = if retry_after.is_some() {
+        LimitCode::OverLimit
+    } else {
+        LimitCode::Ok
+    };
+
     RateLimitResponse {
-        overall_code: if retry_after.is_some() {
-            LimitCode::OverLimit
-        } else {
-            LimitCode::Ok
-        }
-        .into(),
+        overall_code: overall_code.into(),
         statuses: decisions.iter().map(Option::as_ref).map(status).collect(),
         response_headers_to_add: retry_after.map(retry_after_header).into_iter().collect(),
     }
@@ -212,23 +223,25 @@ fn status(strictest: Option<&Ruling>) -> DescriptorStatus {
             ..DescriptorStatus::default()
         };
     };
+
     let code = if strictest.decision.is_allowed() {
         LimitCode::Ok
     } else {
         LimitCode::OverLimit
     };
     let (requests_per_unit, unit) = per_unit(strictest.rate);
+    let current_limit = CurrentLimit {
+        name: strictest.rule.to_string(),
+        requests_per_unit,
+        unit: unit.into(),
+    };
+    let seconds = i32::try_from(strictest.reset()).unwrap_or(i32::MAX).into();
+
     DescriptorStatus {
         code: code.into(),
-        current_limit: Some(CurrentLimit {
-            name: strictest.rule.to_string(),
-            requests_per_unit,
-            unit: unit.into(),
-        }),
+        current_limit: Some(current_limit),
         limit_remaining: strictest.remaining().try_into().unwrap_or(u32::MAX),
-        duration_until_reset: Some(WholeSeconds {
-            seconds: i32::try_from(strictest.reset()).unwrap_or(i32::MAX).into(),
-        }),
+        duration_until_reset: Some(WholeSeconds { seconds }),
     }
 }
 
@@ -238,8 +251,10 @@ fn per_unit(rate: Rate) -> (u32, LimitUnit) {
         .into_iter()
         .find(|(_, seconds)| Duration::from_secs(*seconds) >= rate.period());
     let (unit, seconds) = covering.unwrap_or(UNITS[UNITS.len() - 1]);
-    let count = u128::from(rate.count()) * Duration::from_secs(seconds).as_nanos()
-        / rate.period().as_nanos().max(1);
+
+    let unit_nanos = Duration::from_secs(seconds).as_nanos();
+    let period_nanos = rate.period().as_nanos().max(1);
+    let count = u128::from(rate.count()) * unit_nanos / period_nanos;
     (count.try_into().unwrap_or(u32::MAX), unit)
 }
 
@@ -256,11 +271,8 @@ mod tests {
             ("", None),
             ("20", None),
         ] {
-            assert_eq!(
-                grpc_timeout(text),
-                millis.map(Duration::from_millis),
-                "{text}"
-            );
+            let expected = millis.map(Duration::from_millis);
+            assert_eq!(grpc_timeout(text), expected, "{text}");
         }
     }
 }

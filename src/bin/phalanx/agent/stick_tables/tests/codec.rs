@@ -22,65 +22,60 @@ fn number() -> impl Strategy<Value = u64> {
 
 fn table() -> impl Strategy<Value = TableLayout> {
     let key = prop::sample::select(&[(2, 4), (4, 4), (5, 16), (STRING, 300), (7, 9)]);
-    (key, any::<[u32; 3]>(), 1..4_u8).prop_map(
-        |((key_type, key_len), [bits, expire, period], elements)| {
-            let types = (0..DATA_TYPES)
-                .filter(|id| bits & (1 << id) != 0)
-                .map(|id| {
-                    let plain = StoredType {
-                        id,
-                        elements: 1,
-                        period: 0,
-                    };
-                    let period = if plain.is_rate() { period } else { 0 };
-                    StoredType {
-                        id,
-                        elements: if plain.is_array() { elements } else { 1 },
-                        period,
-                    }
-                });
-            let types = types.filter(|stored| stored.is_summed()).collect();
-            TableLayout {
-                name: "/t".into(),
-                key_type,
-                key_len,
-                expire,
-                types,
-            }
-        },
-    )
+    (key, any::<[u32; 3]>(), 1..4_u8).prop_map(|(key, numbers, elements)| {
+        let (key_type, key_len) = key;
+        let [bits, expire, period] = numbers;
+        let types = (0..DATA_TYPES)
+            .filter(|id| bits & (1 << id) != 0)
+            .map(|id| stored_type(id, elements, period))
+            .filter(|stored| stored.is_summed())
+            .collect();
+
+        TableLayout {
+            name: "/t".into(),
+            key_type,
+            key_len,
+            expire,
+            types,
+        }
+    })
+}
+
+/// The data type `id`, with `elements` if it is an array and `period` if it is a rate.
+fn stored_type(id: u8, elements: u8, period: u32) -> StoredType {
+    let plain = StoredType {
+        id,
+        elements: 1,
+        period: 0,
+    };
+    StoredType {
+        id,
+        elements: if plain.is_array() { elements } else { 1 },
+        period: if plain.is_rate() { period } else { 0 },
+    }
 }
 
 fn table_and_update() -> impl Strategy<Value = (TableLayout, EntryUpdate)> {
     table().prop_flat_map(|table| {
-        let key = vec(
-            any::<u8>(),
-            if table.key_type == STRING {
-                0
-            } else {
-                table.key_len
-            }..=table.key_len,
-        );
-        let numbers = vec(
-            number(),
-            table
-                .types
-                .iter()
-                .map(|stored| stored.width())
-                .sum::<usize>(),
-        );
-        let update = (
-            option::of(any::<u32>()),
-            option::of(any::<u32>()),
-            key,
+        let key_len_min = if table.key_type == STRING {
+            0
+        } else {
+            table.key_len
+        };
+        let key = vec(any::<u8>(), key_len_min..=table.key_len);
+
+        let width: usize = table.types.iter().map(|stored| stored.width()).sum();
+        let numbers = vec(number(), width);
+
+        let id = option::of(any::<u32>());
+        let lifetime = option::of(any::<u32>());
+        let fields = (id, lifetime, key, numbers);
+        let update = fields.prop_map(|(id, lifetime, key, numbers)| EntryUpdate {
+            id,
+            lifetime,
+            key: key.into(),
             numbers,
-        )
-            .prop_map(|(id, lifetime, key, numbers)| EntryUpdate {
-                id,
-                lifetime,
-                key: key.into(),
-                numbers,
-            });
+        });
         (Just(table), update)
     })
 }
@@ -98,15 +93,25 @@ proptest! {
         writer.define(id, &table);
         writer.ack(id, 7);
         writer.update(&table, &update);
-        let (mut buffer, mut messages) = (Vec::new(), Vec::new());
+
+        let mut buffer = Vec::new();
+        let mut messages = Vec::new();
         for chunk in writer.0.chunks(chunk) {
             buffer.extend(chunk);
             let mut input = &buffer[..];
-            messages.extend(std::iter::from_fn(|| decode(&mut input, Some(&table)).unwrap()));
+            while let Some(message) = decode(&mut input, Some(&table)).unwrap() {
+                messages.push(message);
+            }
             buffer = input.into();
         }
+
+        let expected = [
+            PeerMessage::Define(id, table),
+            PeerMessage::Other,
+            PeerMessage::Update(update),
+        ];
         prop_assert!(buffer.is_empty());
-        prop_assert_eq!(messages, [PeerMessage::Define(id, table), PeerMessage::Other, PeerMessage::Update(update)]);
+        prop_assert_eq!(messages, expected);
     }
 
     #[test]
@@ -121,11 +126,15 @@ proptest! {
             let position = position % writer.0.len();
             writer.0[position] = byte;
         }
+
         let mut aggregator = aggregator();
-        if aggregator.receive(0, &[HELLO, &writer.0].concat(), 0).is_ok() {
+        let received = aggregator.receive(0, &[HELLO, &writer.0].concat(), 0);
+        if received.is_ok() {
             aggregator.tick(|_| true, 20);
             let answer = aggregator.transmit(0, 20);
-            let (mut input, mut current) = (answer.strip_prefix(b"200\n").unwrap(), None);
+
+            let mut input = answer.strip_prefix(b"200\n").unwrap();
+            let mut current = None;
             while let Some(message) = decode(&mut input, current.as_ref()).unwrap() {
                 if let PeerMessage::Define(_, table) = message {
                     current = Some(table);
@@ -138,22 +147,17 @@ proptest! {
 
 #[test]
 fn servers_tags_and_unknown_data_types_are_skipped() {
-    let stored = |id| StoredType {
-        id,
-        elements: 1,
-        period: 0,
+    let types = [0, 1, 2, SERVER_KEY, 20, 40].map(|id| stored_type(id, 1, 0));
+    let declared = TableLayout {
+        types: types.into(),
+        ..layout("/t")
     };
     let mut writer = PeerWriter::default();
-    writer.define(
-        1,
-        &TableLayout {
-            types: [0, 1, 2, SERVER_KEY, 20, 40].map(stored).into(),
-            ..layout("/t")
-        },
-    );
+    writer.define(1, &declared);
     let Ok(Some(PeerMessage::Define(_, table))) = decode(&mut &writer.0[..], None) else {
         panic!()
     };
+
     let bytes = [
         10, 129, 15, 0, 0, 0, 1, 8, 9, 0xf4, 0x94, 0x01, 3, 1, 1, b'a', 5, 77,
     ];
@@ -175,7 +179,10 @@ fn a_hello_is_read_only_when_it_is_complete() {
 fn each_kind_of_bad_input_is_refused() {
     let after_hello = |bytes: &[u8]| [HELLO, bytes].concat();
     let mut tables = PeerWriter::default();
-    (0..=TABLES_MAX as u64).for_each(|id| tables.define(id, &layout(&format!("/t{id}"))));
+    for id in 0..=TABLES_MAX as u64 {
+        tables.define(id, &layout(&format!("/t{id}")));
+    }
+
     for (bytes, expected) in [
         (b"GET /".to_vec(), PeerFault::Hello),
         (b"HAProxyS 3.0\n".to_vec(), PeerFault::Hello),

@@ -74,16 +74,16 @@ fn node(host: usize) -> NodeId {
 
 impl Simulation {
     pub(super) fn new(hosts: usize, max_keys: usize) -> Self {
-        let (records, rng) = (BTreeMap::new(), fastrand::Rng::with_seed(1));
         let mut fleet = Self {
             hosts: Vec::new(),
-            records,
+            records: BTreeMap::new(),
             bytes_written: 0,
             arrival: 100,
-            rng,
+            rng: fastrand::Rng::with_seed(1),
             max_keys,
             now: 0,
         };
+
         fleet.hosts = (0..hosts).map(|host| fleet.start_agent(host)).collect();
         fleet.pass(2 * TICK);
         fleet
@@ -97,17 +97,19 @@ impl Simulation {
     }
 
     fn start_agent(&mut self, host: usize) -> SimHost {
+        let in_transit = self
+            .records
+            .iter()
+            .map(|(key, (value, _))| (key.clone(), Some(value.clone())))
+            .collect();
+
         let mut host = SimHost {
             is_alive: true,
             resync_requests: 0,
             aggregator: Aggregator::new(node(host), self.rng.u64(..), self.max_keys),
             clock: self.rng.i64(0..100_000_000),
             session: 0,
-            in_transit: self
-                .records
-                .iter()
-                .map(|(key, (value, _))| (key.clone(), Some(value.clone())))
-                .collect(),
+            in_transit,
             sums: BTreeMap::new(),
         };
         host.reconnect(&layout("/t"));
@@ -119,7 +121,9 @@ impl Simulation {
         let Some((received, update)) = self.hosts[host].sums.get(&key.to_be_bytes()[..]) else {
             return [0; 3];
         };
-        let (age, numbers) = (self.now.abs_diff(*received), &update.numbers);
+
+        let age = self.now.abs_diff(*received);
+        let numbers = &update.numbers;
         let is_expired = age >= update.lifetime.unwrap().into();
         if is_expired {
             [0; 3]
@@ -133,46 +137,58 @@ impl Simulation {
             .filter(|host| self.hosts[*host].is_alive)
             .collect();
         let members: Vec<_> = alive.iter().copied().map(node).collect();
+
         for _ in 0..time / TICK {
             self.now += TICK;
-            self.hosts.iter_mut().for_each(|host| host.clock += TICK);
-            let expired = self
-                .records
-                .iter()
-                .filter(|(_, (_, expires))| *expires <= self.now);
-            for key in expired.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-                self.write(key, None);
+            for host in &mut self.hosts {
+                host.clock += TICK;
             }
+            self.expire_records();
+
             for host in &alive {
                 self.tick(*host, &members);
             }
         }
     }
 
+    fn expire_records(&mut self) {
+        let expired: Vec<_> = self
+            .records
+            .iter()
+            .filter(|(_, (_, expires))| *expires <= self.now)
+            .map(|(key, _)| key.clone())
+            .collect();
+        for key in expired {
+            self.write(key, None);
+        }
+    }
+
     fn tick(&mut self, host: usize, members: &[NodeId]) {
-        let SimHost {
-            aggregator, clock, ..
-        } = &mut self.hosts[host];
-        for (key, record) in aggregator.tick(|node| members.contains(node), *clock) {
-            let expires =
-                |ttl: std::time::Duration| self.now + Millis::try_from(ttl.as_millis()).unwrap();
-            let record =
-                record.map(|record| (Value::encode(&record).unwrap(), expires(record.ttl())));
+        let writer = &mut self.hosts[host];
+        let records = writer
+            .aggregator
+            .tick(|node| members.contains(node), writer.clock);
+        for (key, record) in records {
+            let record = record.map(|record| {
+                let ttl = Millis::try_from(record.ttl().as_millis()).unwrap();
+                (Value::encode(&record).unwrap(), self.now + ttl)
+            });
             self.write((host, key), record);
         }
+
         self.hosts[host].read(self.now);
-        for SimHost {
-            aggregator,
-            clock,
-            in_transit,
-            ..
-        } in &mut self.hosts
-        {
-            in_transit.retain(|(writer, key), value| {
+        self.deliver_from(host);
+    }
+
+    /// Delivers each record in transit from `host` with the chance `arrival`.
+    fn deliver_from(&mut self, host: usize) {
+        for receiver in &mut self.hosts {
+            receiver.in_transit.retain(|(writer, key), value| {
                 let arrives = *writer == host && self.rng.u8(..100) < self.arrival;
                 if arrives {
                     let record = value.as_ref().map(|value| value.decode().unwrap());
-                    aggregator.apply(node(host), key.clone(), record, *clock);
+                    let aggregator = &mut receiver.aggregator;
+                    aggregator.apply(node(host), key.clone(), record, receiver.clock);
                 }
                 !arrives
             });
@@ -182,11 +198,14 @@ impl Simulation {
     fn write(&mut self, key: (usize, String), record: Option<(Value, Millis)>) {
         let value = record.as_ref().map(|(value, _)| value);
         self.bytes_written += value.map_or(0, |value| value.as_bytes().len());
-        self.hosts
-            .iter_mut()
-            .for_each(|host| _ = host.in_transit.insert(key.clone(), value.cloned()));
+        for host in &mut self.hosts {
+            host.in_transit.insert(key.clone(), value.cloned());
+        }
+
         self.records.remove(&key);
-        self.records.extend(record.map(|record| (key, record)));
+        if let Some(record) = record {
+            self.records.insert(key, record);
+        }
     }
 }
 
@@ -219,15 +238,18 @@ impl SimHost {
     }
 
     fn read(&mut self, now: Millis) {
-        while let bytes @ [_, ..] = &self.aggregator.transmit(self.session, self.clock)[..] {
-            let (mut input, table) = (
-                bytes.strip_prefix(b"200\n").unwrap_or(bytes),
-                layout("/t_fleet"),
-            );
+        let table = layout("/t_fleet");
+        loop {
+            let bytes = self.aggregator.transmit(self.session, self.clock);
+            if bytes.is_empty() {
+                return;
+            }
+
+            let mut input = bytes.strip_prefix(b"200\n").unwrap_or(&bytes);
             while let Some(message) = decode(&mut input, Some(&table)).unwrap() {
                 match message {
                     PeerMessage::Update(update) => {
-                        _ = self.sums.insert(update.key.clone(), (now, update));
+                        self.sums.insert(update.key.clone(), (now, update));
                     }
                     PeerMessage::Signal(PeerSignal::ResyncRequest) => self.resync_requests += 1,
                     _ => {}

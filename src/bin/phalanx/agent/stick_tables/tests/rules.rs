@@ -28,6 +28,7 @@ fn each_summand_decays_and_expires_at_its_own_time() {
     fleet.hosts[0].count(1, 0, 100);
     fleet.pass(5_000);
     fleet.hosts[1].count(1, 0, 30);
+
     for (time, requests, rate) in [
         (5_000, 130, 130),
         (5_000, 130, 80),
@@ -37,11 +38,10 @@ fn each_summand_decays_and_expires_at_its_own_time() {
         (5_000, 0, 0),
     ] {
         fleet.pass(time);
-        assert_eq!(
-            [fleet.sums(0, 1), fleet.sums(1, 1)],
-            [[0, requests, rate]; 2]
-        );
+        assert_eq!(fleet.sums(0, 1), [0, requests, rate]);
+        assert_eq!(fleet.sums(1, 1), [0, requests, rate]);
     }
+
     fleet.pass(6_000);
     assert_eq!(fleet.records.len(), 2, "only the clocks are left");
 }
@@ -50,6 +50,7 @@ fn each_summand_decays_and_expires_at_its_own_time() {
 fn a_rate_that_arrives_late_has_decayed() {
     let mut fleet = counted();
     fleet.pass(14_000 - 2 * TICK);
+
     fleet.restart_agent(1);
     fleet.pass(1_000);
     assert_eq!(fleet.sums(1, 1), [0, 100, 50]);
@@ -64,6 +65,7 @@ fn open_connections_and_tables_without_expire_outlive_their_records() {
         ..layout("/t")
     });
     fleet.hosts[1].count(1, 0, 5);
+
     fleet.pass(2 * PAGE_RENEWAL + 2_000);
     assert_eq!([fleet.sums(0, 1), fleet.sums(1, 1)], [[3, 6, 0]; 2]);
 }
@@ -74,8 +76,10 @@ fn a_node_that_joins_does_not_count_a_connection_that_has_closed() {
     fleet.hosts[0].count(1, 1, 1);
     fleet.hosts[0].count(2, 1, 1); // keeps the first page in use
     fleet.pass(TICK);
+
     fleet.hosts[0].count(1, 0, 1);
     fleet.pass(EXPIRE + 10_000);
+
     fleet.restart_agent(1);
     fleet.pass(2 * TICK);
     assert_eq!([fleet.sums(1, 1), fleet.sums(1, 2)], [[0; 3], [1, 1, 0]]);
@@ -100,10 +104,12 @@ fn a_restarted_agent_does_not_count_twice() {
     let mut fleet = counted();
     fleet.hosts[1].count(2, 0, 7); // in a page that the next run does not overwrite
     fleet.pass(2 * TICK);
+
     fleet.restart_agent(1);
     fleet.hosts[1].count(1, 0, 31);
     fleet.hosts[1].count(2, 0, 8);
     fleet.pass(2 * TICK);
+
     for host in 0..2 {
         assert_eq!([fleet.sums(host, 1)[1], fleet.sums(host, 2)[1]], [131, 8]);
     }
@@ -114,16 +120,15 @@ fn a_partial_resync_is_repeated_and_only_a_finished_one_drops_entries() {
     let mut fleet = counted();
     fleet.hosts[1].reconnect(&layout("/t"));
     fleet.pass(TICK);
+
     for (end, requests) in [
         (PeerSignal::ResyncPartial, 130),
         (PeerSignal::ResyncFinished, 100),
     ] {
         fleet.hosts[1].send(|out| out.signal(end));
         fleet.pass(1_100);
-        assert_eq!(
-            (fleet.sums(0, 1)[1], fleet.hosts[1].resync_requests),
-            (requests, 3)
-        );
+        assert_eq!(fleet.sums(0, 1)[1], requests);
+        assert_eq!(fleet.hosts[1].resync_requests, 3);
     }
 }
 
@@ -138,6 +143,7 @@ fn an_update_that_is_repeated_after_a_resync_keeps_its_expiry() {
         };
         fleet.hosts[0].send(|out| out.update(&layout("/t"), &update));
     }
+
     for requests in [5, 0] {
         fleet.pass(600);
         assert_eq!(fleet.sums(0, 1)[1], requests);
@@ -149,6 +155,7 @@ fn a_sum_whose_summands_vanished_while_the_agent_was_down_is_reset() {
     let mut fleet = counted();
     fleet.hosts[1].is_alive = false;
     fleet.restart_agent(0);
+
     fleet.hosts[0].send(|out| {
         out.define(1, &layout("/t_fleet"));
         out.update(&layout("/t_fleet"), &entry(1, 0, 130));
@@ -161,10 +168,12 @@ fn a_sum_whose_summands_vanished_while_the_agent_was_down_is_reset() {
 fn a_stopped_haproxy_leaves_the_sums_and_no_records() {
     let mut fleet = counted();
     fleet.hosts[1].disconnect();
+
     for requests in [130, 100] {
         fleet.pass(2_500);
         assert_eq!(fleet.sums(0, 1)[1], requests);
     }
+
     assert!(fleet.records.keys().all(|(host, _)| *host == 0));
 }
 
@@ -172,42 +181,54 @@ fn a_stopped_haproxy_leaves_the_sums_and_no_records() {
 fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
     let mut fleet = Simulation::new(3, 1_000);
     fleet.arrival = 30;
-    let (mut counts, mut previous) = ([[0; 3]; 40], [0; 40]);
+    let mut counts = [[0; 3]; 40];
+    let mut last_sums = [0; 40];
+
     for tick in 0..700 {
-        for _ in 0..if tick < 600 { 8 } else { 0 } {
-            let (key, host) = (fleet.rng.u8(..40), fleet.rng.usize(..3));
-            counts[usize::from(key)][host] += 1;
-            fleet.hosts[host].count(key.into(), 0, counts[usize::from(key)][host]);
+        // The last ticks have no requests, so that the sums can converge.
+        let requests = if tick < 600 { 8 } else { 0 };
+        for _ in 0..requests {
+            let key = fleet.rng.u8(..40);
+            let host = fleet.rng.usize(..3);
+            let count = &mut counts[usize::from(key)][host];
+            *count += 1;
+            fleet.hosts[host].count(key.into(), 0, *count);
         }
+
         fleet.pass(TICK);
-        for ((key, previous), counts) in (0..).zip(&mut previous).zip(counts) {
-            let sum = fleet.sums(0, key)[1];
+        for (key, counts) in (0_u8..).zip(counts) {
+            let sum = fleet.sums(0, key.into())[1];
+            let seen = last_sums[usize::from(key)];
+            let total = counts.iter().sum();
             assert!(
-                (*previous..=counts.iter().sum()).contains(&sum),
-                "{sum} after {previous}, of {counts:?}"
+                (seen..=total).contains(&sum),
+                "{sum} after {seen}, of {counts:?}"
             );
-            *previous = sum;
+            last_sums[usize::from(key)] = sum;
         }
     }
-    assert_eq!(previous, counts.map(|counts| counts.iter().sum::<u64>()));
+
+    assert_eq!(last_sums, counts.map(|counts| counts.iter().sum::<u64>()));
 }
 
 #[test]
 fn a_full_table_drops_its_oldest_entries_but_no_open_connection() {
     let mut fleet = Simulation::new(1, 100);
     for key in 0..2_000 {
-        fleet.hosts[0].count(key, (key == 0).into(), 1);
-        fleet.pass(if key % 3 == 1 { TICK } else { 0 });
+        let open = u64::from(key == 0);
+        fleet.hosts[0].count(key, open, 1);
+        if key % 3 == 1 {
+            fleet.pass(TICK);
+        }
         assert!(fleet.records.len() < 40);
     }
+
     fleet.pass(7_000);
     let counted: Vec<_> = (0..2_000)
         .filter(|key| fleet.sums(0, *key)[1] == 1)
         .collect();
-    assert_eq!(
-        counted,
-        [0].into_iter().chain(1_901..2_000).collect::<Vec<_>>()
-    );
+    let expected: Vec<_> = [0].into_iter().chain(1_901..2_000).collect();
+    assert_eq!(counted, expected);
 }
 
 #[test]
@@ -220,6 +241,7 @@ fn a_live_change_overtakes_a_resync() {
         };
         fleet.hosts[0].send(|out| out.update(&layout("/t"), &update));
     }
+
     fleet.hosts[0].count(2_999, 0, 2);
     fleet.pass(TICK);
     assert_eq!([fleet.sums(0, 2_998)[1], fleet.sums(0, 2_999)[1]], [0, 2]);
@@ -231,22 +253,31 @@ mod slow {
     #[test]
     fn traffic_follows_the_changes_and_not_the_100_000_keys() {
         let mut fleet = Simulation::new(1, 100_000);
-        (0..100_000).for_each(|key| fleet.hosts[0].count(key, 0, 1));
+        for key in 0..100_000 {
+            fleet.hosts[0].count(key, 0, 1);
+        }
         fleet.pass(1_000);
         assert!((0..100_000).all(|key| fleet.sums(0, key)[1] == 1));
         let filling = std::mem::take(&mut fleet.bytes_written) / 100_000;
+
         fleet.pass(10_000);
         let idle = std::mem::take(&mut fleet.bytes_written) / 10;
+
         for _ in 0..100 {
             for _ in 0..100 {
                 fleet.hosts[0].count(fleet.rng.u32(..100_000), 0, 2);
             }
             fleet.pass(TICK);
         }
-        let (changing, records) = (fleet.bytes_written / 10_000, fleet.records.len());
+        let changing = fleet.bytes_written / 10_000;
+        let records = fleet.records.len();
+
         println!(
             "{filling} B per new key, {changing} B per change, {idle} B/s when idle, {records} records"
         );
-        assert!(filling < 30 && changing < 30 && idle < 50 && records < 600);
+        assert!(filling < 30);
+        assert!(changing < 30);
+        assert!(idle < 50);
+        assert!(records < 600);
     }
 }

@@ -20,70 +20,64 @@ fn sum_of<const N: usize>(
         age: *age,
         lifetime: 50_000,
     });
-    EntrySum::new(
-        &TableLayout {
-            types: vec![to],
-            ..layout("/t_fleet")
-        },
-        &summands.collect::<Vec<_>>(),
-    )
+    let summands: Vec<_> = summands.collect();
+
+    let table = TableLayout {
+        types: vec![to],
+        ..layout("/t_fleet")
+    };
+    EntrySum::new(&table, &summands)
 }
 
 proptest! {
     #[test]
     fn a_summed_rate_reads_as_the_sum_of_the_rates_for_as_long_as_it_is_valid(
-        rates in vec(([0..2 * PERIOD, 0..100_000, 0..100_000], 0..PERIOD), 0..6), percent in 0..=100_u64,
+        rates in vec(([0..2 * PERIOD, 0..100_000, 0..100_000], 0..PERIOD), 0..6),
+        percent in 0..=100_u64,
     ) {
         let sum = sum_of(RATE, RATE, &rates);
         let later = sum.valid_for.map_or(3 * PERIOD, u64::from) * percent / 100;
-        let expected: u64 = rates.iter().map(|(numbers, age)| read_rate(numbers, age + later)).sum();
+
+        let readings = rates.iter().map(|(numbers, age)| read_rate(numbers, age + later));
+        let expected: u64 = readings.sum();
+        let actual = read_rate(&sum.numbers, later);
+
         // Each reading is rounded down.
-        prop_assert!(read_rate(&sum.numbers, later).abs_diff(expected) <= rates.len() as u64);
+        prop_assert!(actual.abs_diff(expected) <= rates.len() as u64);
     }
 }
 
 #[test]
 fn a_rate_of_another_period_is_scaled() {
-    let sum = sum_of(
-        StoredType {
-            period: RATE.period / 10,
-            ..RATE
-        },
-        RATE,
-        &[([500, 30, 40], 0)],
-    );
+    let short_rate = StoredType {
+        period: RATE.period / 10,
+        ..RATE
+    };
+
+    let sum = sum_of(short_rate, RATE, &[([500, 30, 40], 0)]);
     assert_eq!(read_rate(&sum.numbers, 0), 500);
 }
 
 #[test]
 fn a_rate_whose_period_begins_in_a_moment_counts() {
-    assert_eq!(
-        sum_of(RATE, RATE, &[([u32::MAX.into(), 3, 4], 0)]).numbers,
-        [0, 3, 4]
-    );
+    let sum = sum_of(RATE, RATE, &[([u32::MAX.into(), 3, 4], 0)]);
+    assert_eq!(sum.numbers, [0, 3, 4]);
 }
 
 #[test]
 fn sums_saturate_where_haproxy_would_wrap_around() {
-    let (large, max) = (3_000_000_000, u64::from(u32::MAX));
-    assert_eq!(
-        read_rate(
-            &sum_of(RATE, RATE, &[([0, large / 2, large / 2], 0); 2]).numbers,
-            0
-        ),
-        max
-    );
+    let large = 3_000_000_000;
+    let max = u64::from(u32::MAX);
+
+    let sum = sum_of(RATE, RATE, &[([0, large / 2, large / 2], 0); 2]);
+    assert_eq!(read_rate(&sum.numbers, 0), max);
+
     let [requests, bytes] = [9, 15].map(|id| StoredType {
         id,
         elements: 1,
         period: 0,
     });
-    assert_eq!(
-        sum_of(requests, requests, &[([large], 0); 2]).numbers,
-        [max]
-    );
-    assert_eq!(
-        sum_of(bytes, bytes, &[([large], 0); 2]).numbers,
-        [2 * large]
-    );
+    let entries = [([large], 0); 2];
+    assert_eq!(sum_of(requests, requests, &entries).numbers, [max]);
+    assert_eq!(sum_of(bytes, bytes, &entries).numbers, [2 * large]);
 }
