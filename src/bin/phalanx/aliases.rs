@@ -29,17 +29,17 @@ pub(crate) fn parse(arguments: &[OsString]) -> Result<ArgMatches, Error> {
     if !error.use_stderr() {
         return Err(error); // the help or the version
     }
-    let Some(at) = command_position(arguments) else {
+    let Some(index) = command_position(arguments) else {
         return Err(error);
     };
-    let Some(shorter) = without_list(arguments, at) else {
-        return Err(with_better_tip(error, &arguments[at].to_string_lossy()));
+    let Some(shorter) = without_list(arguments, index) else {
+        return Err(with_better_tip(error, &arguments[index].to_string_lossy()));
     };
     let matches = help::command().try_get_matches_from(shorter)?;
     // `backends list remove web-1` must not remove anything.
     let has_subcommand = matches
         .subcommand()
-        .is_some_and(|(_, below)| below.subcommand().is_some());
+        .is_some_and(|(_, subcommand)| subcommand.subcommand().is_some());
     if has_subcommand {
         Err(error)
     } else {
@@ -54,12 +54,12 @@ fn command_position(arguments: &[OsString]) -> Option<usize> {
 }
 
 /// The arguments without `list`, if that follows a listing at this position.
-fn without_list(arguments: &[OsString], at: usize) -> Option<Vec<OsString>> {
-    let is_listing = LISTINGS.iter().any(|name| arguments[at] == *name);
-    if !is_listing || arguments.get(at + 1)? != "list" {
+fn without_list(arguments: &[OsString], index: usize) -> Option<Vec<OsString>> {
+    let is_listing = LISTINGS.iter().any(|name| arguments[index] == *name);
+    if !is_listing || arguments.get(index + 1)? != "list" {
         return None;
     }
-    Some([&arguments[..=at], &arguments[at + 2..]].concat())
+    Some([&arguments[..=index], &arguments[index + 2..]].concat())
 }
 
 /// Replaces a tip that goes by spelling with one that goes by meaning.

@@ -10,13 +10,16 @@ pub(crate) const SYSTEM_CONFIG: &str = "/etc/phalanx/agent.toml";
 /// Requires `--config` on a host without the default file. Otherwise a token would create that file
 /// unasked.
 pub(crate) fn check(matches: &ArgMatches) -> Result<(), clap::Error> {
-    if let Some(("agent" | "doctor", given)) = matches.subcommand()
-        && given.value_source("config") == Some(ValueSource::DefaultValue)
+    if let Some(("agent" | "doctor", arguments)) = matches.subcommand()
+        && arguments.value_source("config") == Some(ValueSource::DefaultValue)
         && matches!(Path::new(SYSTEM_CONFIG).try_exists(), Ok(false))
     {
-        let text =
+        let message =
             format!("there is no {SYSTEM_CONFIG}; name a configuration with --config <FILE>\n");
-        return Err(clap::Error::raw(ErrorKind::MissingRequiredArgument, text));
+        return Err(clap::Error::raw(
+            ErrorKind::MissingRequiredArgument,
+            message,
+        ));
     }
     Ok(())
 }

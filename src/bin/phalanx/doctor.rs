@@ -23,22 +23,22 @@ pub(crate) fn doctor(config: &Path) -> Report {
     let mut diagnosis = Diagnosis::of_file(config);
     #[cfg(feature = "agent")]
     let crate::agent::AgentDiagnosis {
-        faults: mut of_agent,
+        faults: mut agent_faults,
         balancer_faults,
-        warnings: further,
+        warnings: agent_warnings,
         is_running,
     } = crate::agent::examine(config);
     #[cfg(not(feature = "agent"))]
-    let mut of_agent = Vec::<String>::new();
+    let mut agent_faults = Vec::<String>::new();
     #[cfg(not(feature = "agent"))]
     let balancer_faults = Vec::<String>::new();
     #[cfg(not(feature = "agent"))]
-    let further = Vec::<String>::new();
+    let agent_warnings = Vec::<String>::new();
     #[cfg(not(feature = "agent"))]
     let is_running = false;
-    let running = running(config, &diagnosis, is_running);
+    let running_at = running(config, &diagnosis, is_running);
     // A busy port is no fault if the configured node itself is using it.
-    if running.is_some() {
+    if running_at.is_some() {
         diagnosis.faults.retain(|fault| fault.key != PORT);
     }
     let Diagnosis {
@@ -50,24 +50,24 @@ pub(crate) fn doctor(config: &Path) -> Report {
         anchors,
         ..
     } = diagnosis;
-    warnings.extend(further);
+    warnings.extend(agent_warnings);
     let name = config.display();
-    let would_start = faults.is_empty() && of_agent.is_empty();
-    let loss = if would_start {
+    let would_start = faults.is_empty() && agent_faults.is_empty();
+    let consequence = if would_start {
         "no drain could be proved"
     } else {
         "a node would not start"
     };
-    of_agent.extend(balancer_faults);
-    let mut report = Report::new(match faults.len() + of_agent.len() {
+    agent_faults.extend(balancer_faults);
+    let mut report = Report::new(match faults.len() + agent_faults.len() {
         0 => format!("{name}: no faults found"),
-        1 => format!("{name}: 1 fault; {loss}"),
-        many => format!("{name}: {many} faults; {loss}"),
+        1 => format!("{name}: 1 fault; {consequence}"),
+        many => format!("{name}: {many} faults; {consequence}"),
     });
     let all_faults = faults
         .iter()
         .map(ToString::to_string)
-        .chain(of_agent.iter().cloned());
+        .chain(agent_faults.iter().cloned());
     report = report
         .lines(all_faults.map(|fault| format!("  fault    {fault}")))
         .lines(
@@ -75,24 +75,24 @@ pub(crate) fn doctor(config: &Path) -> Report {
                 .iter()
                 .map(|warning| format!("  warning  {warning}")),
         );
-    if let Some(address) = running {
+    if let Some(address) = running_at {
         report = report.line(format!("  running  the node serves at {address} now"));
     }
-    if let (Some(cluster), Some(end)) = (&cluster, not_after) {
+    if let (Some(cluster), Some(expires_at)) = (&cluster, not_after) {
         let node = node_id
             .as_ref()
             .map_or("any node (shared certificate)", NodeId::as_str);
         report = report.line(format!(
             "  {node} of cluster {cluster}, certificate valid until {}",
-            utc(end)
+            utc(expires_at)
         ));
     }
     report = report.lines(anchors.iter().map(describe_anchor));
-    let listed = faults_as_json(&faults, &of_agent);
-    let is_sound = listed.is_empty();
+    let json_faults = faults_as_json(&faults, &agent_faults);
+    let is_sound = json_faults.is_empty();
     let report = report
         .field("config", name.to_string())
-        .field("faults", listed)
+        .field("faults", json_faults)
         .field("warnings", warnings)
         .field("node_id", node_id.as_ref().map(NodeId::as_str))
         .field("cluster", cluster)
@@ -101,9 +101,9 @@ pub(crate) fn doctor(config: &Path) -> Report {
             "anchors",
             anchors.iter().map(anchor_as_json).collect::<Vec<_>>(),
         )
-        .field("running", running.is_some());
+        .field("running", running_at.is_some());
     if is_sound {
-        let next = if running.is_some() {
+        let next = if running_at.is_some() {
             "phalanx reload, to apply changes"
         } else {
             "start the node"
@@ -118,28 +118,28 @@ pub(crate) fn doctor(config: &Path) -> Report {
         .no()
 }
 
-fn faults_as_json(of_node: &[ConfigFault], of_agent: &[String]) -> Vec<serde_json::Value> {
-    let mut listed = Vec::new();
-    for fault in of_node {
-        listed.push(json!({
+fn faults_as_json(node_faults: &[ConfigFault], agent_faults: &[String]) -> Vec<serde_json::Value> {
+    let mut objects = Vec::new();
+    for fault in node_faults {
+        objects.push(json!({
             "key": fault.key, "value": fault.value, "fault": fault.fault, "remedy": fault.remedy,
         }));
     }
-    for fault in of_agent {
-        listed.push(json!({ "key": "agent", "value": "", "fault": fault, "remedy": "" }));
+    for fault in agent_faults {
+        objects.push(json!({ "key": "agent", "value": "", "fault": fault, "remedy": "" }));
     }
-    listed
+    objects
 }
 
-fn describe_anchor((subject, end): &(String, SystemTime)) -> String {
+fn describe_anchor((subject, expires_at): &(String, SystemTime)) -> String {
     format!(
         "  trusts {subject:?} until {}: it and every CA below it can admit nodes",
-        utc(*end)
+        utc(*expires_at)
     )
 }
 
-fn anchor_as_json((subject, end): &(String, SystemTime)) -> serde_json::Value {
-    json!({ "subject": subject, "not_after": utc(*end) })
+fn anchor_as_json((subject, expires_at): &(String, SystemTime)) -> serde_json::Value {
+    json!({ "subject": subject, "not_after": utc(*expires_at) })
 }
 
 /// The address of the configured node, if it is running: its agent says so, or the process on its
@@ -162,12 +162,14 @@ fn running(path: &Path, diagnosis: &Diagnosis, has_agent: bool) -> Option<Socket
     // Compares names, since the file may already have a renewed certificate.
     let (_, shown) = X509Certificate::from_der(&shown).ok()?;
     let names = &shown.subject_alternative_name().ok()??.value.general_names;
-    let own = Inspected::read_file(config.tls.cert?)
+    let own_name = Inspected::read_file(config.tls.cert?)
         .ok()?
         .into_iter()
         .find_map(|item| match item {
             Inspected::Certificate(certificate) => certificate.name,
             _ => None,
         })?;
-    names.contains(&GeneralName::URI(&own)).then_some(address)
+    names
+        .contains(&GeneralName::URI(&own_name))
+        .then_some(address)
 }

@@ -56,13 +56,13 @@ const GROUPS: [(&str, &[&str]); 5] = [
 pub(crate) fn command() -> Command {
     let command = Cli::command();
     let groups = groups(&command);
-    let build = if cfg!(feature = "agent") {
+    let build_notice = if cfg!(feature = "agent") {
         ""
     } else {
         "This build only manages certificates. The feature `agent` adds the other commands.\n"
     };
     command.help_template(format!(
-        "{{about-with-newline}}{build}\n{{usage-heading}} {{usage}}\n       phalanx <COMMAND> --help\n\n\
+        "{{about-with-newline}}{build_notice}\n{{usage-heading}} {{usage}}\n       phalanx <COMMAND> --help\n\n\
          {groups}Options:\n{{options}}{{after-help}}"
     ))
 }

@@ -54,19 +54,19 @@ fn options() -> Result<(Cli, String), ExitCode> {
         .skip(1)
         .map(|argument| argument.to_string_lossy().into_owned())
         .collect();
-    let is_about_key = match &parsed {
+    let has_key_material = match &parsed {
         Ok((options, _)) => {
             !options.names_state() && arguments.iter().any(|argument| shown::is_pem(argument))
         }
         Err(_) => arguments.iter().any(|argument| shown::may_be_key(argument)),
     };
-    if is_about_key && arguments.iter().any(|argument| shown::is_token(argument)) {
+    if has_key_material && arguments.iter().any(|argument| shown::is_token(argument)) {
         eprintln!(
             "error: an argument is a token, which other users can see there; put it in a file or in PHALANX_TOKEN"
         );
         return Err(ExitCode::from(2));
     }
-    if is_about_key {
+    if has_key_material {
         eprintln!(
             "error: an argument is a key or certificate, or looks like one; pass the path of its file instead"
         );
@@ -89,7 +89,9 @@ fn parse_arguments() -> Result<(Cli, String), clap::Error> {
 /// The field `command` of the JSON output: the subcommands as they were typed, such as
 /// `ca rotate begin`.
 fn command_name(matches: &ArgMatches) -> String {
-    let levels = std::iter::successors(matches.subcommand(), |(_, below)| below.subcommand());
+    let levels = std::iter::successors(matches.subcommand(), |(_, subcommand)| {
+        subcommand.subcommand()
+    });
     let words: Vec<_> = levels.map(|(word, _)| word).collect();
     // `list` is the default of `limits`, so both are one command.
     if words == ["limits", "list"] {
@@ -114,7 +116,7 @@ fn run_agent_command(
     use client::options::AgentCommand;
 
     match command {
-        AgentCommand::Ask(ask) => client::run(&ask, name, socket, json),
+        AgentCommand::Ask(request) => client::run(&request, name, socket, json),
         AgentCommand::Agent(_) if std::process::id() == 1 => {
             agent::init::run_as_init().map_err(|error| {
                 Failure::new(format!(
@@ -143,18 +145,20 @@ fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
         CliCommand::Ca(Ca::Init { cluster, home }) => authority::init(&cluster, &home.dir),
         CliCommand::Ca(Ca::AllowIssuers { home }) => authority::allow_issuers(&home.dir),
         CliCommand::Ca(Ca::Rotate(Rotate::Begin { home })) => rotate::begin(&home.dir),
-        CliCommand::Ca(Ca::Rotate(Rotate::Status { home, seen })) => {
-            rotate::status(&home.dir, &seen)
-        }
-        CliCommand::Ca(Ca::Rotate(Rotate::Finish { home, seen })) => {
-            rotate::finish(&home.dir, &seen)
-        }
+        CliCommand::Ca(Ca::Rotate(Rotate::Status {
+            home,
+            seen: evidence,
+        })) => rotate::status(&home.dir, &evidence),
+        CliCommand::Ca(Ca::Rotate(Rotate::Finish {
+            home,
+            seen: evidence,
+        })) => rotate::finish(&home.dir, &evidence),
         CliCommand::Crl(Crl::Publish {
             out,
             with_issuers,
             home,
         }) => authority::publish(&home.dir, &out, with_issuers),
-        CliCommand::Issuer(IssuerCommand::Create(new)) => issuer::create(&new),
+        CliCommand::Issuer(IssuerCommand::Create(new_issuer)) => issuer::create(&new_issuer),
         CliCommand::Issuer(IssuerCommand::Renew {
             name,
             out,
@@ -162,9 +166,10 @@ fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
             home,
         }) => issuer::renew(&home.dir, &name, &out, days),
         CliCommand::Issuer(IssuerCommand::List { home }) => issuer::list(&home.dir),
-        CliCommand::Issuer(IssuerCommand::Revoke { what, revoking }) => {
-            issuer::revoke(&revoking, &what)
-        }
+        CliCommand::Issuer(IssuerCommand::Revoke {
+            what: target,
+            revoking: revoke_options,
+        }) => issuer::revoke(&revoke_options, &target),
         CliCommand::Token(options) => token::run(&options),
         CliCommand::Enrol { token_file, out } => {
             enrol::enrol(token_file.as_deref(), &out.join("agent.toml"))
@@ -172,30 +177,30 @@ fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
         CliCommand::Node(NodeCommand::Issue {
             id,
             out,
-            terms,
+            terms: params,
             home,
-        }) => node::issue(&home.dir, &id, &out, &terms),
+        }) => node::issue(&home.dir, &id, &out, &params),
         CliCommand::Node(NodeCommand::Csr { id, out, keep_key }) => node::csr(&id, &out, keep_key),
         CliCommand::Node(NodeCommand::Sign {
             csr,
             id,
             out,
-            terms,
+            terms: params,
             home,
-        }) => node::sign(&home.dir, &csr, &id, &out, &terms),
+        }) => node::sign(&home.dir, &csr, &id, &out, &params),
         CliCommand::Node(NodeCommand::Renew {
             id,
             out,
-            terms,
+            terms: params,
             keep_key,
             home,
-        }) => node::renew(&home.dir, &id, &out, &terms, keep_key),
+        }) => node::renew(&home.dir, &id, &out, &params, keep_key),
         CliCommand::Node(NodeCommand::Revoke {
-            what,
+            what: target,
             cert,
             force,
-            revoking,
-        }) => node::revoke(&revoking, what.as_deref(), cert.as_deref(), force),
+            revoking: revoke_options,
+        }) => node::revoke(&revoke_options, target.as_deref(), cert.as_deref(), force),
         CliCommand::Node(NodeCommand::List { home }) => node::list(&home.dir),
         CliCommand::Inspect { file } => inspect::inspect(&file),
         CliCommand::Doctor { config } => Ok(doctor::doctor(&config)),

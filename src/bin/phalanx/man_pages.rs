@@ -51,7 +51,7 @@ pub(crate) fn write(out: &Path) -> Result<Report, Failure> {
 }
 
 /// Writes the pages of a command and its subcommands, and returns their number.
-fn write_pages(command: &Command, ending: &str, out: &Path) -> io::Result<usize> {
+fn write_pages(command: &Command, footer: &str, out: &Path) -> io::Result<usize> {
     // `clap_mangen` would put the examples under the heading EXTRA.
     let man = Man::new(command.clone().after_help(None::<&str>));
     let man = man
@@ -68,11 +68,11 @@ fn write_pages(command: &Command, ending: &str, out: &Path) -> io::Result<usize>
         )
         .bytes(),
     );
-    page.extend(ending.bytes());
+    page.extend(footer.bytes());
     files::replace(&out.join(man.get_filename()), &page)?;
     let mut count = 1;
-    for below in command.get_subcommands() {
-        count += write_pages(below, ".SH SEE ALSO\nphalanx(1)\n", out)?;
+    for subcommand in command.get_subcommands() {
+        count += write_pages(subcommand, ".SH SEE ALSO\nphalanx(1)\n", out)?;
     }
     Ok(count)
 }

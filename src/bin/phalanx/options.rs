@@ -139,11 +139,12 @@ impl Cli {
     )]
     pub(crate) fn names_state(&self) -> bool {
         #[cfg(feature = "agent")]
-        if let CliCommand::Agent(crate::client::options::AgentCommand::Ask(asked)) = &self.command {
+        if let CliCommand::Agent(crate::client::options::AgentCommand::Ask(request)) = &self.command
+        {
             use crate::client::options::Ask;
 
             return matches!(
-                asked,
+                request,
                 Ask::Set { .. }
                     | Ask::Get { .. }
                     | Ask::Remove { .. }

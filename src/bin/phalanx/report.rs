@@ -40,8 +40,8 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    pub(crate) fn new(done: impl Into<String>) -> Self {
-        let lines = vec![done.into()];
+    pub(crate) fn new(summary: impl Into<String>) -> Self {
+        let lines = vec![summary.into()];
         Self {
             lines,
             next: Vec::new(),
@@ -95,8 +95,8 @@ impl Report {
     }
 
     /// Sets the command's product, so that redirecting the output yields a file with nothing else.
-    pub(crate) fn product(mut self, product: String) -> Self {
-        self.product = Some(product);
+    pub(crate) fn product(mut self, payload: String) -> Self {
+        self.product = Some(payload);
         self
     }
 
@@ -169,10 +169,10 @@ impl Report {
                 return ExitCode::from(code);
             }
             None => self.into_text(),
-            Some(product) => {
+            Some(payload) => {
                 // The product is what counts.
                 let _ = writeln!(io::stderr(), "{}", self.into_text());
-                product
+                payload
             }
         };
         match is_read(writeln!(stdout(), "{text}")) {
@@ -184,8 +184,8 @@ impl Report {
 
     fn into_text(self) -> String {
         let mut text = self.lines.join("\n");
-        for (at, next) in self.next.iter().enumerate() {
-            text += if at == 0 { "\nnext: " } else { "\n      " };
+        for (index, next) in self.next.iter().enumerate() {
+            text += if index == 0 { "\nnext: " } else { "\n      " };
             text += next;
         }
         text
@@ -301,16 +301,16 @@ impl Failure {
 
     /// Prints the failure, but gives up after `limit`, so that a full pipe cannot keep a service
     /// from exiting.
-    pub(crate) fn print_within(self, limit: Duration, command: &str, json: bool) -> ExitCode {
+    pub(crate) fn print_within(self, timeout: Duration, command: &str, json: bool) -> ExitCode {
         let code = self.code;
-        let (done, printed) = sync_channel(1);
+        let (sender, receiver) = sync_channel(1);
         let failure = self.clone();
         let name = command.to_owned();
-        let thread = thread::Builder::new().spawn(move || done.send(failure.print(&name, json)));
+        let thread = thread::Builder::new().spawn(move || sender.send(failure.print(&name, json)));
         if thread.is_err() {
             return self.print(command, json);
         }
-        let _ = printed.recv_timeout(limit); // the exit code still reports the failure
+        let _ = receiver.recv_timeout(timeout); // the exit code still reports the failure
         ExitCode::from(code)
     }
 }

@@ -118,12 +118,12 @@ impl ShellCommand {
     /// the limit passes or `reading` fails while the command runs, all its processes are killed.
     pub(crate) async fn finish<T>(
         mut self,
-        limit: Duration,
+        time_limit: Duration,
         reading: impl Future<Output = io::Result<T>>,
     ) -> Result<(ExitStatus, T), ShellError> {
         let both = async { tokio::try_join!(reading, self.wait()) };
-        let Ok(both) = timeout(limit, both).await else {
-            return Err(ShellError::TimedOut(limit));
+        let Ok(both) = timeout(time_limit, both).await else {
+            return Err(ShellError::TimedOut(time_limit));
         };
         let (read, status) = both?;
         Ok((status, read))
@@ -223,14 +223,14 @@ pub(crate) async fn ignores_hangups() -> bool {
 
 /// Whether a command succeeds that has `text` in the variable `TEXT`.
 async fn holds(line: &str, text: &str) -> Result<bool, String> {
-    let started = ShellCommand::start_with(
+    let spawned = ShellCommand::start_with(
         line,
         Path::new("."),
         &[("TEXT", text)],
         Stdio::null(),
         Stdio::null(),
     );
-    let status = match started {
+    let status = match spawned {
         Ok(command) => command.status().await,
         Err(error) => Err(ShellError::Io(error)),
     };
@@ -243,13 +243,13 @@ async fn holds(line: &str, text: &str) -> Result<bool, String> {
 /// Runs a command in `dir`. Its output goes to the file `output`, not to a pipe: a daemon that it
 /// starts would keep a pipe open, and die of it when the agent ends.
 pub(crate) async fn run_into_file(line: &str, dir: &Path, output: &Path) -> Result<(), String> {
-    let why = match status_and_output(line, dir, output).await {
+    let reason = match status_and_output(line, dir, output).await {
         Ok((status, _)) if status.success() => return Ok(()),
-        Ok((status, said)) => format!("ended with {status}: {}", on_one_line(&said)),
-        Err(late @ ShellError::TimedOut(_)) => late.to_string(),
+        Ok((status, text)) => format!("ended with {status}: {}", on_one_line(&text)),
+        Err(error @ ShellError::TimedOut(_)) => error.to_string(),
         Err(ShellError::Io(error)) => format!("cannot be run: {error}"),
     };
-    Err(format!("{line:?} {why}"))
+    Err(format!("{line:?} {reason}"))
 }
 
 /// Joins the lines of a command's output, since a balancer's fault is printed on one line.
@@ -278,10 +278,10 @@ async fn status_and_output(
         file.try_clone()?.into(),
     )?;
     let status = command.status().await?;
-    let mut said = Vec::new();
+    let mut text = Vec::new();
     file.rewind()?;
-    file.take(OUTPUT_MAX).read_to_end(&mut said)?;
-    Ok((status, said))
+    file.take(OUTPUT_MAX).read_to_end(&mut text)?;
+    Ok((status, text))
 }
 
 #[cfg(test)]

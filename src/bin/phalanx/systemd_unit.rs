@@ -62,7 +62,10 @@ fn drop_ins(root: &Path, unit: &str) -> impl Iterator<Item = PathBuf> {
     }
 
     let files = by_name.into_values();
-    files.filter(|file| file.extension().is_some_and(|ending| ending == "conf"))
+    files.filter(|file| {
+        file.extension()
+            .is_some_and(|extension| extension == "conf")
+    })
 }
 
 /// The units that `unit` names under `key`. No drop-in can take a name out again.
@@ -113,15 +116,15 @@ mod tests {
 
     #[test]
     fn an_order_that_contradicts_the_units_own_is_found() {
-        let own = "phalanx-agent.service.d/order.conf";
+        let agent_drop_in = "phalanx-agent.service.d/order.conf";
         for (file, text, remedy) in [
             (
-                own,
+                agent_drop_in,
                 "[Unit]\nAfter=haproxy.service\n",
                 "After=haproxy.service",
             ),
             (
-                own,
+                agent_drop_in,
                 "[Unit]\r\nAfter = a.service \\\r\n nginx.service\r\n",
                 "After=nginx.service",
             ),

@@ -12,11 +12,11 @@ use crate::{
 
 pub(crate) fn init(cluster: &str, dir: &Path) -> Result<Report, Failure> {
     if dir.join("ca.pem").exists() || dir.join("ca.key").exists() {
-        let text = format!(
+        let message = format!(
             "directory {}: it holds an authority already; choose another directory, or go on with that one",
             dir.display()
         );
-        return Err(Failure::new(text));
+        return Err(Failure::new(message));
     }
     let authority = Authority::generate(cluster)?;
     authority.write_to(dir)?;
@@ -79,8 +79,8 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
     }
     let mut report = Report::new(format!("wrote the revocation list {}", out.display()));
     let mut lists = Vec::new();
-    for found in Inspected::read_file(out)? {
-        let Inspected::List(list) = found else {
+    for item in Inspected::read_file(out)? {
+        let Inspected::List(list) = item else {
             continue;
         };
         let number = &list.number;

@@ -47,11 +47,14 @@ pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, 
     let identity = runtime.block_on(token.enrol(dir))?;
     let is_new = !config.exists();
     if is_new {
-        let of_issuer = settings_of_issuer(&dir.join("cert.pem"));
-        write_new(config, &format!("{NODE_SETTINGS}{of_issuer}\n[agent]\n"))?;
+        let issuer_settings = settings_of_issuer(&dir.join("cert.pem"));
+        write_new(
+            config,
+            &format!("{NODE_SETTINGS}{issuer_settings}\n[agent]\n"),
+        )?;
     }
     let node = identity.node_id();
-    let end = utc(identity.not_after());
+    let expires_at = utc(identity.not_after());
     let node = node.as_ref().map_or("", NodeId::as_str);
     Ok(Report::new(format!(
         "enrolled {node} in cluster {}",
@@ -59,7 +62,7 @@ pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, 
     ))
     .line(format!("  in {}", dir.display()))
     .line(format!(
-        "  cert.pem    valid until {end}; a running node renews it"
+        "  cert.pem    valid until {expires_at}; a running node renews it"
     ))
     .line("  key.pem     its key, which stays here")
     .line(if is_new {
@@ -72,15 +75,15 @@ pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, 
     .field("cluster", identity.cluster_name())
     .field("zone", identity.zone())
     .field("serial", identity.serial())
-    .field("not_after", end)
+    .field("not_after", expires_at)
     .field("dir", dir.display().to_string()))
 }
 
 /// The command that starts the agent of a configuration, on the system below `root`.
 fn start_command(config: &Path, root: &Path) -> String {
-    let is_of_service =
+    let is_service_config =
         std::path::absolute(config).is_ok_and(|config| config == Path::new(SYSTEM_CONFIG));
-    if is_of_service && systemd_unit::is_installed(root) {
+    if is_service_config && systemd_unit::is_installed(root) {
         return systemd_unit::START.into();
     }
     format!("phalanx agent --config {}", shell(config))

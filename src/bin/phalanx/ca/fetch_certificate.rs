@@ -48,7 +48,7 @@ pub(crate) fn certificate(address: &str) -> Result<CertificateDer<'static>, Stri
 
 async fn shown_by(address: SocketAddr) -> Result<CertificateDer<'static>, String> {
     let provider = Arc::new(backend::default_provider());
-    let witness = Arc::new(Witness {
+    let recorder = Arc::new(Witness {
         provider: Arc::clone(&provider),
         shown: Mutex::default(),
     });
@@ -56,7 +56,7 @@ async fn shown_by(address: SocketAddr) -> Result<CertificateDer<'static>, String
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| error.to_string())?
         .dangerous() // no data is sent, and the caller checks the certificate
-        .with_custom_certificate_verifier(Arc::clone(&witness) as Arc<dyn ServerCertVerifier>)
+        .with_custom_certificate_verifier(Arc::clone(&recorder) as Arc<dyn ServerCertVerifier>)
         .with_no_client_auth();
     tls.alpn_protocols = vec![ALPN.to_vec()];
     let tls = QuicClientConfig::try_from(tls).map_err(|error| error.to_string())?;
@@ -70,14 +70,14 @@ async fn shown_by(address: SocketAddr) -> Result<CertificateDer<'static>, String
         .connect(address, "phalanx")
         .map_err(|error| error.to_string())?;
     // The node refuses us for lack of a certificate, but only after presenting its own.
-    let ended = tokio::time::timeout(LIMIT, dialling).await;
-    let shown = witness
+    let handshake = tokio::time::timeout(LIMIT, dialling).await;
+    let presented = recorder
         .shown
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
         .take();
     endpoint.close(0_u32.into(), b"asked");
-    shown.ok_or_else(|| match ended {
+    presented.ok_or_else(|| match handshake {
         Err(_) => format!("no answer within {LIMIT:?}"),
         Ok(Err(error)) => error.to_string(),
         Ok(Ok(_)) => "the handshake showed none".into(),
@@ -121,8 +121,8 @@ impl ServerCertVerifier for Witness {
         let algorithms = &self.provider.signature_verification_algorithms;
         let valid =
             rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)?;
-        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
-        *shown = Some(certificate.clone().into_owned());
+        let mut presented = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        *presented = Some(certificate.clone().into_owned());
         Ok(valid)
     }
 

@@ -19,9 +19,9 @@ impl OperatorsBefore {
     }
 
     /// Stores the authority's revocations, unless they end the last operator.
-    pub(super) fn store(self, authority: &Authority, revoking: &Revoking) -> Result<(), Failure> {
-        let dir = &revoking.home.dir;
-        if !self.0.is_empty() && authority.operators().is_empty() && !revoking.last_operator {
+    pub(super) fn store(self, authority: &Authority, options: &Revoking) -> Result<(), Failure> {
+        let dir = &options.home.dir;
+        if !self.0.is_empty() && authority.operators().is_empty() && !options.last_operator {
             return Err(Failure::new(format!(
                 "this would revoke the last operator ({}), and nobody could adopt its orders; first make another and \
                  start its agent: phalanx node issue ID --grant operator --out DIR{}; or add --last-operator; nothing \

@@ -11,16 +11,16 @@ use crate::report::{Failure, Report, utc};
 const REVOKED_SHOWN: usize = 20;
 
 pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
-    let found = Inspected::read_file(file)?;
-    let things = if found.len() == 1 {
+    let contents = Inspected::read_file(file)?;
+    let item_count = if contents.len() == 1 {
         "1 item"
     } else {
-        &format!("{} items", found.len())
+        &format!("{} items", contents.len())
     };
-    let mut report = Report::new(format!("{}: {things}", file.display()));
-    let mut items = Vec::with_capacity(found.len());
-    for one in &found {
-        let (lines, item) = match one {
+    let mut report = Report::new(format!("{}: {item_count}", file.display()));
+    let mut items = Vec::with_capacity(contents.len());
+    for inspected in &contents {
+        let (lines, item) = match inspected {
             Inspected::Certificate(certificate) => of_certificate(certificate),
             Inspected::List(list) => of_list(list),
             Inspected::Request(request) => of_request(request),
@@ -35,7 +35,7 @@ pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
         .field("items", items))
 }
 
-fn of_certificate(found: &InspectedCertificate) -> (Vec<String>, Value) {
+fn of_certificate(certificate: &InspectedCertificate) -> (Vec<String>, Value) {
     let InspectedCertificate {
         name,
         subject,
@@ -44,25 +44,25 @@ fn of_certificate(found: &InspectedCertificate) -> (Vec<String>, Value) {
         not_before,
         not_after,
         ..
-    } = found;
+    } = certificate;
     let InspectedCertificate {
         is_authority,
         key,
         public_key,
         fingerprint,
-        fault,
+        fault: defect,
         grants,
         ..
-    } = found;
+    } = certificate;
     let not_before = utc(*not_before);
     let not_after = utc(*not_after);
-    let whose = match name.as_deref().and_then(|name| name.split('/').nth(3)) {
+    let kind = match name.as_deref().and_then(|name| name.split('/').nth(3)) {
         _ if *is_authority => "an authority's certificate",
         Some("token") => "a token, whose key is not shown",
         _ => "a node's certificate",
     };
     let mut lines = vec![
-        format!("  {whose}"),
+        format!("  {kind}"),
         format!(
             "    name         {}",
             name.as_deref().unwrap_or("none that nodes know")
@@ -78,18 +78,18 @@ fn of_certificate(found: &InspectedCertificate) -> (Vec<String>, Value) {
     if !grants.is_empty() {
         lines.push(format!("    grants       {grants}"));
     }
-    if let Some(fault) = fault {
-        lines.push(format!("    fault        {fault}; no node would admit it"));
+    if let Some(defect) = defect {
+        lines.push(format!("    fault        {defect}; no node would admit it"));
     }
     let item = json!({
         "kind": "certificate", "name": name, "subject": subject, "issuer": issuer, "serial": serial,
         "not_before": not_before, "not_after": not_after, "is_authority": is_authority, "key": key,
-        "public_key_sha256": public_key, "sha256": fingerprint, "fault": fault, "grants": grants,
+        "public_key_sha256": public_key, "sha256": fingerprint, "fault": defect, "grants": grants,
     });
     (lines, item)
 }
 
-fn of_list(found: &InspectedList) -> (Vec<String>, Value) {
+fn of_list(list: &InspectedList) -> (Vec<String>, Value) {
     let InspectedList {
         issuer,
         number,
@@ -97,45 +97,45 @@ fn of_list(found: &InspectedList) -> (Vec<String>, Value) {
         next_update,
         revoked,
         ..
-    } = found;
-    let made = utc(*this_update);
+    } = list;
+    let made_at = utc(*this_update);
     let mut lines = vec![
         "  a revocation list".to_owned(),
         format!("    issuer       {issuer}"),
         format!("    number       {number}"),
-        format!("    made         {made}"),
+        format!("    made         {made_at}"),
         format!("    revoked      {}", revoked.len()),
     ];
     lines.extend(
         revoked
             .iter()
             .take(REVOKED_SHOWN)
-            .map(|(serial, at)| format!("      {serial}  at {}", utc(*at))),
+            .map(|(serial, revoked_at)| format!("      {serial}  at {}", utc(*revoked_at))),
     );
     if revoked.len() > REVOKED_SHOWN {
         lines.push(format!("      and {} more", revoked.len() - REVOKED_SHOWN));
     }
     let revoked: Vec<_> = revoked
         .iter()
-        .map(|(serial, at)| json!({ "serial": serial, "revoked_at": utc(*at) }))
+        .map(|(serial, revoked_at)| json!({ "serial": serial, "revoked_at": utc(*revoked_at) }))
         .collect();
     let item = json!({
-        "kind": "revocation-list", "issuer": issuer, "number": number, "this_update": made,
+        "kind": "revocation-list", "issuer": issuer, "number": number, "this_update": made_at,
         "next_update": next_update.map(utc), "revoked": revoked,
     });
     (lines, item)
 }
 
-fn of_request(found: &InspectedRequest) -> (Vec<String>, Value) {
+fn of_request(request: &InspectedRequest) -> (Vec<String>, Value) {
     let InspectedRequest {
         subject,
         asks_for,
         asks_for_authority,
         key,
         public_key,
-        fault,
+        fault: defect,
         ..
-    } = found;
+    } = request;
     let mut lines = vec![
         "  a signing request".to_owned(),
         format!("    subject      {subject}"),
@@ -152,31 +152,31 @@ fn of_request(found: &InspectedRequest) -> (Vec<String>, Value) {
         lines
             .push("    asks for     the rights of an authority (ignored when it is signed)".into());
     }
-    if let Some(fault) = fault {
-        lines.push(format!("    fault        {fault}"));
+    if let Some(defect) = defect {
+        lines.push(format!("    fault        {defect}"));
     }
     let item = json!({
         "kind": "signing-request", "subject": subject, "asks_for": asks_for,
-        "asks_for_authority": asks_for_authority, "key": key, "public_key_sha256": public_key, "fault": fault,
+        "asks_for_authority": asks_for_authority, "key": key, "public_key_sha256": public_key, "fault": defect,
     });
     (lines, item)
 }
 
-fn of_key(found: &InspectedKey) -> (Vec<String>, Value) {
+fn of_key(inspected: &InspectedKey) -> (Vec<String>, Value) {
     let InspectedKey {
         key,
         public_key,
-        fault,
+        fault: defect,
         ..
-    } = found;
+    } = inspected;
     let mut lines = vec![
         "  a private key, which is not shown".to_owned(),
         format!("    key          {key}"),
         format!("    public key   {public_key}"),
     ];
-    if let Some(fault) = fault {
-        lines.push(format!("    fault        {fault}"));
+    if let Some(defect) = defect {
+        lines.push(format!("    fault        {defect}"));
     }
-    let item = json!({ "kind": "private-key", "key": key, "public_key_sha256": public_key, "fault": fault });
+    let item = json!({ "kind": "private-key", "key": key, "public_key_sha256": public_key, "fault": defect });
     (lines, item)
 }

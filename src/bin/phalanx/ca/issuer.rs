@@ -22,37 +22,37 @@ use crate::{
 /// The default port of a node, which is assumed for the agents of other issuers.
 const CLUSTER_PORT: u16 = 7946;
 
-pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
+pub(crate) fn create(options: &NewIssuer) -> Result<Report, Failure> {
     let NewIssuer {
         name,
         address,
         out,
         home,
         ..
-    } = new;
+    } = options;
     let mut files = ["issuer.key", "key.pem", "agent.toml"]
         .into_iter()
         .map(|name| out.join(name));
-    if let Some(taken) = files.find(|file| file.symlink_metadata().is_ok()) {
+    if let Some(existing) = files.find(|file| file.symlink_metadata().is_ok()) {
         return Err(Failure::new(format!(
             "{}: it is there already; choose another directory",
-            taken.display()
+            existing.display()
         )));
     }
     let authority = authority::load(&home.dir)?;
-    let validity = Validity::days(new.days);
-    let seeds = if new.seed.is_empty() {
+    let validity = Validity::days(options.days);
+    let seeds = if options.seed.is_empty() {
         agents_of_others(&authority, name)
     } else {
-        new.seed.clone()
+        options.seed.clone()
     };
-    let grants = new.grant.iter().cloned().collect();
+    let grants = options.grant.iter().cloned().collect();
     let issuer = authority.create_issuer_granted(name, address, validity, &grants)?;
     let node = node_of(name)?;
-    if let Some(zone) = &new.zone {
+    if let Some(zone) = &options.zone {
         authority.pin_zone(&node, (!zone.is_empty()).then_some(zone.as_str()))?;
     }
-    if new.operator {
+    if options.operator {
         authority.grant_next(&node, &Grants::operator());
     }
     let identity = write_files(&authority, &home.dir, &issuer, validity, out)?;
@@ -61,11 +61,11 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
         &settings(address, seeds, identity.zone()),
     )?;
     let info = issuer.info();
-    let done = format!(
+    let summary = format!(
         "made the issuer {name} at {address}, valid until {}",
         utc(info.not_after)
     );
-    Ok(Report::new(done + &suffix(&grants))
+    Ok(Report::new(summary + &suffix(&grants))
         .warning(lost_grants(&authority, info))
         .line(format!("  in {}", out.display()))
         .line(
@@ -94,7 +94,7 @@ pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Rep
     let newest = authority
         .issuers()
         .into_iter()
-        .rfind(|it| it.name == name && it.standing != Standing::Revoked);
+        .rfind(|issuer| issuer.name == name && issuer.standing != Standing::Revoked);
     let Some(old) = newest else {
         return Err(Failure::new(format!(
             "issuer {}: none has that name, or it is revoked; see phalanx issuer list{}, or use phalanx issuer create",
@@ -104,25 +104,28 @@ pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Rep
     };
     let node = node_of(name)?;
     refuse_foreign_key(out, &node)?;
-    let mut of_agent = authority.issued();
-    of_agent.retain(|leaf| {
+    let mut agent_certificates = authority.issued();
+    agent_certificates.retain(|leaf| {
         leaf.node_id.as_ref() == Some(&node)
             && matches!(leaf.standing, Standing::Valid | Standing::Expired)
     });
     authority.grant_next(
         &node,
-        &of_agent.into_iter().map(|leaf| leaf.grants).collect(),
+        &agent_certificates
+            .into_iter()
+            .map(|leaf| leaf.grants)
+            .collect(),
     );
     let validity = Validity::days(days);
     let issuer = authority.create_issuer_granted(name, &old.address, validity, &old.grants)?;
     let identity = write_files(&authority, dir, &issuer, validity, out)?;
     let info = issuer.info();
-    let done = format!(
+    let summary = format!(
         "renewed the issuer {name} at {}, valid until {}",
         info.address,
         utc(info.not_after)
     );
-    Ok(Report::new(done + &suffix(&info.grants))
+    Ok(Report::new(summary + &suffix(&info.grants))
         .line(format!("  in {}", out.display()))
         .line(
             "  issuer.key  its key: whoever has it can be any node, so keep it away from the edge",
@@ -144,14 +147,14 @@ pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Rep
 /// identity.
 fn write_files(
     authority: &Authority,
-    home: &Path,
+    authority_dir: &Path,
     issuer: &Issuer,
     validity: Validity,
     out: &Path,
 ) -> Result<Identity, Failure> {
     // From the root, so that the only issuer can start after its nodes' certificates have expired.
     let identity = authority.issue_for(&node_of(&issuer.info().name)?, validity)?;
-    authority.write_to(home)?;
+    authority.write_to(authority_dir)?;
     identity.write_to(out)?;
     authority.write_crl_with_issuers(out.join("crl.pem"))?;
     issuer.write_to(out)?;
@@ -159,14 +162,14 @@ fn write_files(
 }
 
 /// Names the tokens that end when a new issuer takes its predecessor's address.
-fn tokens_of_predecessors(authority: &Authority, new: &IssuerInfo) -> Vec<String> {
+fn tokens_of_predecessors(authority: &Authority, successor: &IssuerInfo) -> Vec<String> {
     let mut replaced = authority.issuers();
-    replaced.retain(|old| old.address == new.address && old.serial != new.serial);
-    let ends = |token: &TokenInfo| token.under_old_root || is_bound_to(token, &replaced);
+    replaced.retain(|old| old.address == successor.address && old.serial != successor.serial);
+    let is_affected = |token: &TokenInfo| token.under_old_root || is_bound_to(token, &replaced);
     token::ending(
         authority,
         "these tokens do not work at the new issuer",
-        ends,
+        is_affected,
     )
 }
 
@@ -177,17 +180,17 @@ fn is_bound_to(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
 }
 
 /// Refuses a name that would end a valid issuer together with its predecessor or successor.
-fn refuse_ambiguous(name: &str, mut meant: Vec<IssuerInfo>, dir: &Path) -> Result<(), Failure> {
-    meant.retain(|issuer| matches!(issuer.standing, Standing::Valid | Standing::Expired));
-    if meant.len() < 2
-        || meant
+fn refuse_ambiguous(name: &str, mut matches: Vec<IssuerInfo>, dir: &Path) -> Result<(), Failure> {
+    matches.retain(|issuer| matches!(issuer.standing, Standing::Valid | Standing::Expired));
+    if matches.len() < 2
+        || matches
             .iter()
             .all(|issuer| issuer.standing == Standing::Expired)
     {
         return Ok(());
     }
     let each = |issuer: &IssuerInfo| format!("{} (until {})", issuer.serial, utc(issuer.not_after));
-    let all: Vec<_> = meant.iter().map(each).collect();
+    let all: Vec<_> = matches.iter().map(each).collect();
     Err(Failure::new(format!(
         "issuer {name}: {} have that name: {}; choose one with phalanx issuer revoke SERIAL{}; nothing was revoked",
         all.len(),
@@ -198,11 +201,11 @@ fn refuse_ambiguous(name: &str, mut meant: Vec<IssuerInfo>, dir: &Path) -> Resul
 
 /// A warning if a predecessor has more grants. A refusal would force its revocation before its
 /// nodes have moved.
-fn lost_grants(authority: &Authority, new: &IssuerInfo) -> Option<String> {
+fn lost_grants(authority: &Authority, successor: &IssuerInfo) -> Option<String> {
     let IssuerInfo { serial, grants, .. } = authority.issuers().into_iter().find(|old| {
-        old.name == new.name
+        old.name == successor.name
             && matches!(old.standing, Standing::Valid | Standing::Expired)
-            && !new.grants.covers(&old.grants)
+            && !successor.grants.covers(&old.grants)
     })?;
     Some(format!(
         "its predecessor may grant {grants}, and this issuer renews no such node; the old key keeps that right even \
@@ -262,12 +265,12 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
     .field("issuers", issuers.iter().map(described).collect::<Vec<_>>()))
 }
 
-pub(crate) fn revoke(revoking: &Revoking, what: &str) -> Result<Report, Failure> {
-    let dir = &revoking.home.dir;
+pub(crate) fn revoke(options: &Revoking, target: &str) -> Result<Report, Failure> {
+    let dir = &options.home.dir;
     let authority = authority::load(dir)?;
     let operators = OperatorsBefore::of(&authority);
     let is_meant =
-        |issuer: &IssuerInfo| issuer.name == what || issuer.serial.eq_ignore_ascii_case(what);
+        |issuer: &IssuerInfo| issuer.name == target || issuer.serial.eq_ignore_ascii_case(target);
     let meant = || {
         authority
             .issuers()
@@ -276,19 +279,19 @@ pub(crate) fn revoke(revoking: &Revoking, what: &str) -> Result<Report, Failure>
             .collect::<Vec<_>>()
     };
     if meant().is_empty() {
-        let what = crate::shown::quoted(what);
+        let target = crate::shown::quoted(target);
         let dir = dir_option(dir);
         return Err(Failure::new(format!(
-            "issuer {what}: none has that name or serial number; see phalanx issuer list{dir}"
+            "issuer {target}: none has that name or serial number; see phalanx issuer list{dir}"
         )));
     }
-    refuse_ambiguous(what, meant(), dir)?;
+    refuse_ambiguous(target, meant(), dir)?;
     let mut grants: Vec<_> = meant().into_iter().map(|issuer| issuer.grants).collect();
     for issuer in meant() {
         authority.revoke_issuer(&issuer.serial)?;
         grants.extend(revoke_agent(&authority, &issuer)?);
     }
-    operators.store(&authority, revoking)?;
+    operators.store(&authority, options)?;
     let warning = "once the list is published, every node whose certificate comes from this issuer is shut out, until it \
                    enrols again with a valid token";
     let warning = match adoption(&authority, grants.iter()) {
@@ -299,7 +302,7 @@ pub(crate) fn revoke(revoking: &Revoking, what: &str) -> Result<Report, Failure>
     let is_orphaned =
         |token: &TokenInfo| is_bound_to(token, &revoked) || !has_issuer(&authority, token);
     Ok(
-        Report::new(format!("revoked the issuer {what}, and its agent"))
+        Report::new(format!("revoked the issuer {target}, and its agent"))
             .lines(revoked.iter().map(line))
             .lines(token::ending(
                 &authority,
@@ -321,12 +324,12 @@ fn revoke_agent(authority: &Authority, issuer: &IssuerInfo) -> Result<Vec<Grants
     let node = node_of(&issuer.name)?;
     let mut grants = Vec::new();
     for leaf in authority.issued() {
-        let is_of_agent =
+        let belongs_to_agent =
             leaf.node_id.as_ref() == Some(&node) && leaf.not_after == issuer.not_after;
         // The key of an expired operator can still backdate an order.
         let has_rights = leaf.standing == Standing::Valid
             || (leaf.standing == Standing::Expired && !leaf.grants.is_empty());
-        if is_of_agent && has_rights {
+        if belongs_to_agent && has_rights {
             authority.revoke_serial(&leaf.serial)?;
             grants.push(leaf.grants);
         }
@@ -345,14 +348,14 @@ fn has_issuer(authority: &Authority, token: &TokenInfo) -> bool {
 fn line(issuer: &IssuerInfo) -> String {
     let IssuerInfo {
         serial,
-        standing,
+        standing: status,
         name,
         address,
         ..
     } = issuer;
     let grants = suffix(&issuer.grants);
     format!(
-        "  {serial}  {standing:<7}  until {}  {name} at {address}{grants}",
+        "  {serial}  {status:<7}  until {}  {name} at {address}{grants}",
         utc(issuer.not_after)
     )
 }

@@ -17,7 +17,7 @@ use crate::{
     report::{Failure, Report, dir_option, shell, utc},
 };
 
-pub(crate) fn issue(dir: &Path, id: &str, out: &Path, terms: &Terms) -> Result<Report, Failure> {
+pub(crate) fn issue(dir: &Path, id: &str, out: &Path, options: &Terms) -> Result<Report, Failure> {
     let id = NodeId::new(id)?;
     let authority = authority::load(dir)?;
     let in_force =
@@ -26,7 +26,7 @@ pub(crate) fn issue(dir: &Path, id: &str, out: &Path, terms: &Terms) -> Result<R
         let serial = &leaf.serial;
         let out = shell(out);
         let dir = dir_option(dir);
-        let grants: Vec<_> = terms
+        let grants: Vec<_> = options
             .grant
             .iter()
             .map(|it| format!(" --grant {}", shell(it.to_string().as_ref())))
@@ -40,19 +40,19 @@ pub(crate) fn issue(dir: &Path, id: &str, out: &Path, terms: &Terms) -> Result<R
     }
     let key = out.join("key.pem");
     if key.symlink_metadata().is_ok() {
-        let text = format!(
+        let message = format!(
             "private key {}: it is there already; choose another directory",
             key.display()
         );
-        return Err(Failure::new(text));
+        return Err(Failure::new(message));
     }
-    let validity = agree(&authority, &id, terms)?;
+    let validity = agree(&authority, &id, options)?;
     let identity = authority.issue_for(&id, validity)?;
     let leaf = Fresh::new(
         &id,
         identity.serial(),
         identity.not_after(),
-        terms,
+        options,
         &authority,
     );
     authority.write_to(dir)?;
@@ -68,14 +68,14 @@ pub(crate) fn issue(dir: &Path, id: &str, out: &Path, terms: &Terms) -> Result<R
 }
 
 /// Sets the requested zone and grants, and returns the validity of the node's next certificate.
-fn agree(authority: &Authority, id: &NodeId, terms: &Terms) -> Result<Validity, phalanx::Error> {
-    if let Some(zone) = &terms.zone {
+fn agree(authority: &Authority, id: &NodeId, options: &Terms) -> Result<Validity, phalanx::Error> {
+    if let Some(zone) = &options.zone {
         authority.pin_zone(id, (!zone.is_empty()).then_some(zone.as_str()))?;
     }
-    if !terms.grant.is_empty() {
-        authority.grant_next(id, &terms.grant.iter().cloned().collect());
+    if !options.grant.is_empty() {
+        authority.grant_next(id, &options.grant.iter().cloned().collect());
     }
-    authority.validity(terms.days)
+    authority.validity(options.days)
 }
 
 pub(crate) fn csr(id: &str, out: &Path, keep_key: bool) -> Result<Report, Failure> {
@@ -86,13 +86,13 @@ pub(crate) fn csr(id: &str, out: &Path, keep_key: bool) -> Result<Report, Failur
         SigningRequest::generate(&id)
     };
     let paths = request?.write_to(out)?;
-    let made = if keep_key {
+    let key_origin = if keep_key {
         "the key that was there"
     } else {
         "a new key"
     };
     Ok(
-        Report::new(format!("made a signing request for {made} of {id}"))
+        Report::new(format!("made a signing request for {key_origin} of {id}"))
             .line(format!("  {}  the key; it stays here", paths.key.display()))
             .line(format!(
                 "  {}  the request, for the authority",
@@ -113,11 +113,11 @@ pub(crate) fn sign(
     csr: &Path,
     id: &str,
     out: &Path,
-    terms: &Terms,
+    options: &Terms,
 ) -> Result<Report, Failure> {
     let id = NodeId::new(id)?;
     let authority = authority::load(dir)?;
-    let validity = agree(&authority, &id, terms)?;
+    let validity = agree(&authority, &id, options)?;
     // A directory without a key is no node's own, and may serve one request after another.
     if out.join("key.pem").exists() {
         refuse_foreign_key(out, &id)?;
@@ -127,7 +127,7 @@ pub(crate) fn sign(
         &id,
         certificate.serial(),
         certificate.not_after(),
-        terms,
+        options,
         &authority,
     );
     authority.write_to(dir)?;
@@ -175,12 +175,12 @@ pub(crate) fn renew(
     dir: &Path,
     id: &str,
     out: &Path,
-    terms: &Terms,
+    options: &Terms,
     keep_key: bool,
 ) -> Result<Report, Failure> {
     let id = NodeId::new(id)?;
     let authority = authority::load(dir)?;
-    let validity = agree(&authority, &id, terms)?;
+    let validity = agree(&authority, &id, options)?;
     refuse_foreign_key(out, &id)?;
     let leaf = if keep_key {
         let certificate = authority.renew_certificate(&id, validity)?;
@@ -188,7 +188,7 @@ pub(crate) fn renew(
             &id,
             certificate.serial(),
             certificate.not_after(),
-            terms,
+            options,
             &authority,
         );
         authority.write_to(dir)?;
@@ -202,7 +202,7 @@ pub(crate) fn renew(
             &id,
             identity.serial(),
             identity.not_after(),
-            terms,
+            options,
             &authority,
         );
         authority.write_to(dir)?;
@@ -211,12 +211,15 @@ pub(crate) fn renew(
             .map_err(|error| leaf.unwritten(&error))?;
         leaf
     };
-    let with = if keep_key {
+    let key_origin = if keep_key {
         "the key that it has"
     } else {
         "a new key"
     };
-    let report = leaf.report(format!("renewed the certificate of {id}, with {with}"), out);
+    let report = leaf.report(
+        format!("renewed the certificate of {id}, with {key_origin}"),
+        out,
+    );
     Ok(report
         .field("key_kept", keep_key)
         .next(to_node(out))
@@ -224,35 +227,37 @@ pub(crate) fn renew(
 }
 
 pub(crate) fn revoke(
-    revoking: &Revoking,
-    what: Option<&str>,
+    options: &Revoking,
+    target: Option<&str>,
     cert: Option<&Path>,
     force: bool,
 ) -> Result<Report, Failure> {
-    let dir = &revoking.home.dir;
+    let dir = &options.home.dir;
     let authority = authority::load(dir)?;
     let operators = OperatorsBefore::of(&authority);
-    let enrolled = match (what, cert) {
-        (Some(what), None) => enrolled_id(&authority, what, force),
+    let enrolled = match (target, cert) {
+        (Some(target), None) => enrolled_id(&authority, target, force),
         _ => None,
     };
-    let revoked = match (what, cert) {
+    let revoked = match (target, cert) {
         (_, Some(cert)) => vec![authority.revoke_certificate_file(cert)?],
-        (Some(what), None) => {
+        (Some(target), None) => {
             let known = authority.issued();
-            let is_node = known
-                .iter()
-                .any(|leaf| leaf.node_id.as_ref().is_some_and(|id| id.as_str() == what));
+            let is_node = known.iter().any(|leaf| {
+                leaf.node_id
+                    .as_ref()
+                    .is_some_and(|id| id.as_str() == target)
+            });
             // A serial number is also a possible id; what is on record decides.
-            match NodeId::new(what) {
+            match NodeId::new(target) {
                 Ok(id) if is_node => authority.revoke_node(&id)?,
                 Ok(_) if enrolled.is_some() => Vec::new(),
-                Ok(id) => match authority.revoke_serial(what) {
+                Ok(id) => match authority.revoke_serial(target) {
                     Ok(leaf) => vec![leaf],
-                    Err(_) if !looks_like_serial(what) => authority.revoke_node(&id)?,
+                    Err(_) if !looks_like_serial(target) => authority.revoke_node(&id)?,
                     Err(error) => return Err(Failure::new(error)),
                 },
-                Err(_) => vec![authority.revoke_serial(what)?],
+                Err(_) => vec![authority.revoke_serial(target)?],
             }
         }
         (None, None) => Vec::new(), // clap asks for one of the two
@@ -260,20 +265,20 @@ pub(crate) fn revoke(
     if let Some(id) = &enrolled {
         authority.revoke_id(id)?;
     }
-    operators.store(&authority, revoking)?;
+    operators.store(&authority, options)?;
     let group = enrolled.as_ref().and_then(|id| group_of(&authority, id));
     let report = match revoked.len() {
         _ if group.is_some() => Report::new(format!(
             "revoked {}: its certificates and their renewals; a new token readmits its host",
-            what.unwrap_or_default()
+            target.unwrap_or_default()
         )),
         _ if enrolled.is_some() => Report::new(format!(
             "revoked {}: its certificates, their renewals and its tokens; a new token readmits the id",
-            what.unwrap_or_default()
+            target.unwrap_or_default()
         )),
         0 => Report::new(format!(
             "{}: no certificate of it is in force",
-            what.unwrap_or_default()
+            target.unwrap_or_default()
         )),
         1 => Report::new("revoked 1 certificate"),
         many => Report::new(format!("revoked {many} certificates")),
@@ -295,8 +300,8 @@ pub(crate) fn revoke(
 }
 
 /// The id that `what` names, if a token on record can have enrolled it, or with `force`.
-fn enrolled_id(authority: &Authority, what: &str, force: bool) -> Option<NodeId> {
-    let id = NodeId::new(what).ok()?;
+fn enrolled_id(authority: &Authority, target: &str, force: bool) -> Option<NodeId> {
+    let id = NodeId::new(target).ok()?;
     let is_enrolled = force || authority.tokens().iter().any(|token| token.may_enrol(&id));
     is_enrolled.then_some(id)
 }
@@ -312,8 +317,8 @@ fn group_of(authority: &Authority, id: &NodeId) -> Option<NodeId> {
 
 /// Says that a group has valid tokens, which the revocation of one of its nodes does not end.
 fn open_tokens(authority: &Authority, group: &NodeId, dir: &Path) -> Option<String> {
-    let is_open = |token: &TokenInfo| token.name == *group && token.standing == Standing::Valid;
-    authority.tokens().iter().any(is_open).then(|| {
+    let is_valid = |token: &TokenInfo| token.name == *group && token.standing == Standing::Valid;
+    authority.tokens().iter().any(is_valid).then(|| {
         format!(
             "  the tokens of {group} stay valid, and whoever has one can enrol under a new id; to end them: phalanx \
              token revoke {group}{}",
@@ -331,11 +336,11 @@ fn advice(authority: &Authority, revoked: &[Issued], enrolled: Option<&NodeId>) 
         .map(|leaf| &leaf.grants)
         .chain(tokens.iter().map(|token| &token.grants));
     let adoption = adoption(authority, grants)?;
-    let left = authority
+    let remaining = authority
         .issued()
         .into_iter()
         .find(|other| keeps_grants(other, revoked));
-    Some(match left.and_then(|other| other.node_id) {
+    Some(match remaining.and_then(|other| other.node_id) {
         Some(id) => {
             format!(
                 "{id} keeps its grants by other certificates, until you revoke its id; {adoption}"
@@ -368,15 +373,15 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
         authority.cluster_name()
     ));
     for leaf in &issued {
-        let old = if leaf.under_old_root {
+        let root_suffix = if leaf.under_old_root {
             "  under the old root"
         } else {
             ""
         };
-        let standing = leaf.standing;
-        let end = utc(leaf.not_after);
+        let status = leaf.standing;
+        let expires_at = utc(leaf.not_after);
         report = report.line(format!(
-            "  {}  {standing:<7}  until {end}  {}{old}",
+            "  {}  {status:<7}  until {expires_at}  {}{root_suffix}",
             leaf.serial,
             of_whom(leaf)
         ));
@@ -421,11 +426,11 @@ impl<'a> Fresh<'a> {
         id: &'a NodeId,
         serial: &str,
         not_after: SystemTime,
-        terms: &Terms,
+        options: &Terms,
         authority: &Authority,
     ) -> Self {
-        let days = terms.days;
-        let note = if not_after > Validity::days(days).not_after {
+        let days = options.days;
+        let remark = if not_after > Validity::days(days).not_after {
             Some(format!(
                 "asked for {days} days: a renewal ends no earlier than what it replaces"
             ))
@@ -445,29 +450,29 @@ impl<'a> Fresh<'a> {
             id,
             serial: serial.to_owned(),
             end: utc(not_after),
-            note,
+            note: remark,
             grants,
         }
     }
 
-    fn report(&self, done: String, out: &Path) -> Report {
+    fn report(&self, summary: String, out: &Path) -> Report {
         let serial = self.serial.as_str();
-        let end = self.end.as_str();
-        Report::new(done + &suffix(&self.grants))
+        let expires_at = self.end.as_str();
+        Report::new(summary + &suffix(&self.grants))
             .line(format!("  in {}", out.display()))
             .line(format!(
-                "  cert.pem   serial number {serial}, valid until {end}"
+                "  cert.pem   serial number {serial}, valid until {expires_at}"
             ))
             .lines(
                 self.note
                     .as_ref()
-                    .map(|note| format!("             ({note})")),
+                    .map(|remark| format!("             ({remark})")),
             )
             .line("  ca.pem     the trusted roots")
             .field("dir", out.display().to_string())
             .field("node_id", self.id.as_str())
             .field("serial", serial)
-            .field("not_after", end)
+            .field("not_after", expires_at)
             .field("note", self.note.clone())
             .field("grants", json!(self.grants))
     }
@@ -490,27 +495,31 @@ pub(super) fn refuse_foreign_key(out: &Path, id: &NodeId) -> Result<(), Failure>
     if !cert.exists() {
         return Ok(());
     }
-    let wanted = format!("/node/{id}");
-    let found = Inspected::read_file(&cert).map_err(|error| match error {
+    let name_suffix = format!("/node/{id}");
+    let contents = Inspected::read_file(&cert).map_err(|error| match error {
         // The library's remedy assumes that the user named this file.
-        phalanx::Error::Identity { what, fault, .. } => {
+        phalanx::Error::Identity {
+            what: label,
+            fault: reason,
+            ..
+        } => {
             let remedy =
                 format!("remove it if the directory is {id}'s, or choose another with --out");
-            Failure::new(format!("{what}: {fault}; {remedy}"))
+            Failure::new(format!("{label}: {reason}; {remedy}"))
         }
         other => Failure::new(other),
     })?;
-    let is_own = found.iter().any(|found| {
-        matches!(found, Inspected::Certificate(found) if found.name.as_ref().is_some_and(|name| name.ends_with(&wanted)))
+    let is_own = contents.iter().any(|found| {
+        matches!(found, Inspected::Certificate(found) if found.name.as_ref().is_some_and(|name| name.ends_with(&name_suffix)))
     });
     if is_own {
         return Ok(());
     }
-    let text = format!(
+    let message = format!(
         "directory {}: its cert.pem is not {id}'s; choose another directory",
         out.display()
     );
-    Err(Failure::new(text))
+    Err(Failure::new(message))
 }
 
 fn to_node(out: &Path) -> String {
@@ -528,7 +537,7 @@ mod tests {
     fn signing_keeps_the_certificate_beside_the_key_of_another_node() {
         let dir = tempfile::tempdir().unwrap();
         let [home, first, second] = ["ca", "lb-1", "lb-2"].map(|name| dir.path().join(name));
-        let terms = Terms {
+        let options = Terms {
             days: 90,
             zone: None,
             grant: Vec::new(),
@@ -537,12 +546,12 @@ mod tests {
             .unwrap()
             .write_to(&home)
             .unwrap();
-        assert!(issue(&home, "lb-1", &first, &terms).is_ok());
+        assert!(issue(&home, "lb-1", &first, &options).is_ok());
         assert!(csr("lb-2", &second, false).is_ok());
         let request = second.join("node.csr");
         let before = std::fs::read(first.join("cert.pem")).unwrap();
-        assert!(sign(&home, &request, "lb-2", &first, &terms).is_err());
+        assert!(sign(&home, &request, "lb-2", &first, &options).is_err());
         assert_eq!(std::fs::read(first.join("cert.pem")).unwrap(), before);
-        assert!(sign(&home, &request, "lb-2", &second, &terms).is_ok());
+        assert!(sign(&home, &request, "lb-2", &second, &options).is_ok());
     }
 }

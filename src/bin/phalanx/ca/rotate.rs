@@ -17,7 +17,7 @@ pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
     authority.begin_rotation()?;
     authority.write_to(dir)?;
     let bundle = dir.join("ca.pem");
-    let end = utc(authority.not_after());
+    let expires_at = utc(authority.not_after());
     let waiting = authority
         .rotation(&Shown::default())
         .map_or(0, |rotation| rotation.waiting.len());
@@ -26,7 +26,7 @@ pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
         .iter()
         .any(|issuer| issuer.standing == Standing::Valid);
     Ok(Report::new(format!("made a second root for cluster {}", authority.cluster_name()))
-        .line(format!("  {}  both roots, the new one first; it ends {end}", bundle.display()))
+        .line(format!("  {}  both roots, the new one first; it ends {expires_at}", bundle.display()))
         .line(format!("  {waiting} certificates are under the old root; from now on the new one issues"))
         .lines(old_tokens(&authority))
         .next(format!("copy {} to tls.ca of every node, and reload their identities", shell(&bundle)))
@@ -39,45 +39,45 @@ pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
         .next(format!("phalanx ca rotate status{}", dir_option(dir)))
         .field("ca", bundle.display().to_string())
         .field("waiting", waiting)
-        .field("not_after", end))
+        .field("not_after", expires_at))
 }
 
-pub(crate) fn status(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
+pub(crate) fn status(dir: &Path, evidence: &Seen) -> Result<Report, Failure> {
     let authority = authority::load(dir)?;
-    let shown = shown(seen)?;
-    let Some(rotation) = authority.rotation(&shown) else {
+    let in_use = shown(evidence)?;
+    let Some(rotation) = authority.rotation(&in_use) else {
         return Ok(Report::new("no rotation is under way")
             .field("rotating", false)
             .field("waiting", Vec::<Value>::new())
             .next(format!("phalanx ca rotate begin{}", dir_option(dir))));
     };
-    let done = match rotation.waiting.len() {
+    let summary = match rotation.waiting.len() {
         0 => "a rotation is under way, and it can be finished".into(),
-        many => {
-            format!("a rotation is under way; {many} certificates of the old root may be in use")
+        count => {
+            format!("a rotation is under way; {count} certificates of the old root may be in use")
         }
     };
-    let next = next_step(&rotation, seen, dir);
-    Ok(with_waiting(Report::new(done), &rotation, shown.len())
+    let next = next_step(&rotation, evidence, dir);
+    Ok(with_waiting(Report::new(summary), &rotation, in_use.len())
         .lines(old_tokens(&authority))
         .next(next))
 }
 
-pub(crate) fn finish(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
+pub(crate) fn finish(dir: &Path, evidence: &Seen) -> Result<Report, Failure> {
     let mut authority = authority::load(dir)?;
-    let shown = shown(seen)?;
-    if let Some(rotation) = authority.rotation(&shown)
+    let in_use = shown(evidence)?;
+    if let Some(rotation) = authority.rotation(&in_use)
         && !rotation.waiting.is_empty()
     {
-        let many = rotation.waiting.len();
-        let done = format!("not finished: {many} certificates of the old root may be in use");
-        let next = next_step(&rotation, seen, dir);
-        return Ok(with_waiting(Report::new(done), &rotation, shown.len())
+        let count = rotation.waiting.len();
+        let summary = format!("not finished: {count} certificates of the old root may be in use");
+        let next = next_step(&rotation, evidence, dir);
+        return Ok(with_waiting(Report::new(summary), &rotation, in_use.len())
             .next(next)
             .no());
     }
-    let ended_tokens = old_tokens(&authority);
-    authority.finish_rotation(&shown)?;
+    let token_lines = old_tokens(&authority);
+    authority.finish_rotation(&in_use)?;
     authority.write_to(dir)?;
     let ca = dir.join("ca.pem");
     Ok(Report::new(format!(
@@ -85,7 +85,7 @@ pub(crate) fn finish(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
         authority.cluster_name()
     ))
     .line(format!("  {}  the new root alone", ca.display()))
-    .lines(ended_tokens)
+    .lines(token_lines)
     .next(format!("copy {} to tls.ca of every node", shell(&ca)))
     .next(publish_step(dir))
     .field("ca", ca.display().to_string())
@@ -109,19 +109,19 @@ fn old_tokens(authority: &Authority) -> Vec<String> {
 }
 
 /// Collects the certificates given by `--shown` and `--ask`.
-fn shown(seen: &Seen) -> Result<Shown, Failure> {
-    let mut shown = Shown::default();
-    for path in &seen.shown {
-        shown.add_path(path)?;
+fn shown(evidence: &Seen) -> Result<Shown, Failure> {
+    let mut in_use = Shown::default();
+    for path in &evidence.shown {
+        in_use.add_path(path)?;
     }
-    for address in &seen.ask {
+    for address in &evidence.ask {
         let der = fetch_certificate::certificate(address).map_err(Failure::new)?;
-        shown.add_der(&der)?;
+        in_use.add_der(&der)?;
     }
-    Ok(shown)
+    Ok(in_use)
 }
 
-fn with_waiting(mut report: Report, rotation: &Rotation, shown: usize) -> Report {
+fn with_waiting(mut report: Report, rotation: &Rotation, presented_count: usize) -> Report {
     for leaf in &rotation.waiting {
         let of = leaf
             .node_id
@@ -147,7 +147,7 @@ fn with_waiting(mut report: Report, rotation: &Rotation, shown: usize) -> Report
     }
     report
         .line(format!(
-            "  {} certificates are under the new root; {shown} were shown",
+            "  {} certificates are under the new root; {presented_count} were shown",
             rotation.moved
         ))
         .field("rotating", true)
@@ -156,7 +156,7 @@ fn with_waiting(mut report: Report, rotation: &Rotation, shown: usize) -> Report
             rotation.waiting.iter().map(described).collect::<Vec<_>>(),
         )
         .field("moved", rotation.moved)
-        .field("shown", shown)
+        .field("shown", presented_count)
         .field("old_root_not_after", utc(rotation.old_root_not_after))
 }
 
@@ -171,7 +171,7 @@ fn described(leaf: &Waiting) -> Value {
     })
 }
 
-fn next_step(rotation: &Rotation, seen: &Seen, dir: &Path) -> String {
+fn next_step(rotation: &Rotation, evidence: &Seen, dir: &Path) -> String {
     let option = dir_option(dir);
     match rotation
         .waiting
@@ -197,7 +197,10 @@ fn next_step(rotation: &Rotation, seen: &Seen, dir: &Path) -> String {
             "phalanx node revoke {}{option}   (once no node uses it)",
             leaf.serial
         ),
-        None if rotation.waiting.is_empty() && seen.shown.is_empty() && seen.ask.is_empty() => {
+        None if rotation.waiting.is_empty()
+            && evidence.shown.is_empty()
+            && evidence.ask.is_empty() =>
+        {
             format!("phalanx ca rotate finish{option}")
         }
         None if rotation.waiting.is_empty() => {

@@ -19,10 +19,10 @@ pub(crate) fn run(options: &TokenOptions) -> Result<Report, Failure> {
         None => create(options),
         Some(TokenCommand::List { home }) => list(&home.dir),
         Some(TokenCommand::Revoke {
-            what,
+            what: target,
             with_nodes,
-            revoking,
-        }) => revoke(revoking, what, *with_nodes),
+            revoking: revoke_options,
+        }) => revoke(revoke_options, target, *with_nodes),
     }
 }
 
@@ -34,30 +34,30 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
             .or(options.id.as_deref())
             .unwrap_or_default(),
     )?;
-    let terms = if options.group.is_some() {
+    let params = if options.group.is_some() {
         TokenTerms::for_group(name, options.uses)
     } else {
         TokenTerms::for_node(name)
     };
-    let mut terms = terms.valid_for(options.lifetime);
+    let mut params = params.valid_for(options.lifetime);
     if let Some(zone) = &options.zone {
-        terms = terms.in_zone(zone);
+        params = params.in_zone(zone);
     }
     if let Some(issuer) = &options.issuer {
-        terms = terms.at_issuer(issuer);
+        params = params.at_issuer(issuer);
     }
-    let terms = terms.with_grants(options.grant.iter().cloned().collect());
+    let params = params.with_grants(options.grant.iter().cloned().collect());
     let authority = authority::load(&options.home.dir)?;
-    let doubt = options
+    let zone_warning = options
         .zone
         .as_deref()
         .and_then(|zone| unknown_zone(&authority, zone));
-    let token = authority.create_token(&terms)?;
+    let token = authority.create_token(&params)?;
     // On record before anybody has it, so that it can be revoked.
     authority.write_to(&options.home.dir)?;
     let info = token.info();
     let report = Report::new(format!("made a token for {}", for_whom(info)))
-        .warning(doubt)
+        .warning(zone_warning)
         .line(format!("  serial number {}, valid until {}", info.serial, utc(info.not_after)))
         .next("phalanx agent --config /etc/phalanx/agent.toml --token-file FILE   (on the new host, with the token in FILE)")
         .next("install -m 640 -g phalanx FILE /etc/phalanx/token && systemctl start phalanx-agent   (instead, with the Debian package)")
@@ -79,24 +79,24 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
 
 /// A warning if the authority has not met a zone before. An issuer is often named like its zone.
 fn unknown_zone(authority: &Authority, zone: &str) -> Option<String> {
-    let mut known: BTreeSet<_> = authority
+    let mut known_zones: BTreeSet<_> = authority
         .issued()
         .into_iter()
         .filter_map(|leaf| leaf.zone)
         .collect();
-    known.extend(
+    known_zones.extend(
         authority
             .tokens()
             .into_iter()
             .filter_map(|token| token.zone),
     );
-    known.extend(authority.issuers().into_iter().map(|issuer| issuer.name));
-    if known.contains(zone) {
+    known_zones.extend(authority.issuers().into_iter().map(|issuer| issuer.name));
+    if known_zones.contains(zone) {
         return None;
     }
-    let known = Vec::from_iter(known).join(", ");
+    let known_zones = Vec::from_iter(known_zones).join(", ");
     Some(format!(
-        "no certificate, token or issuer on record has the zone {zone}, only {known}; check it unless it is new"
+        "no certificate, token or issuer on record has the zone {zone}, only {known_zones}; check it unless it is new"
     ))
 }
 
@@ -104,10 +104,10 @@ fn unknown_zone(authority: &Authority, zone: &str) -> Option<String> {
 pub(super) fn ending(
     authority: &Authority,
     heading: &str,
-    ends: impl Fn(&TokenInfo) -> bool,
+    is_affected: impl Fn(&TokenInfo) -> bool,
 ) -> Vec<String> {
     let mut tokens = authority.tokens();
-    tokens.retain(|token| token.standing == Standing::Valid && ends(token));
+    tokens.retain(|token| token.standing == Standing::Valid && is_affected(token));
     if tokens.is_empty() {
         return Vec::new();
     }
@@ -128,17 +128,17 @@ fn list(dir: &Path) -> Result<Report, Failure> {
     .field("tokens", tokens.iter().map(described).collect::<Vec<_>>()))
 }
 
-fn revoke(revoking: &Revoking, what: &str, with_nodes: bool) -> Result<Report, Failure> {
-    let dir = &revoking.home.dir;
+fn revoke(options: &Revoking, target: &str, with_nodes: bool) -> Result<Report, Failure> {
+    let dir = &options.home.dir;
     let authority = authority::load(dir)?;
     let operators = OperatorsBefore::of(&authority);
-    let named = authority
+    let same_name = authority
         .tokens()
         .into_iter()
-        .filter(|token| token.name.as_str() == what);
-    let mut serials: Vec<_> = named.map(|token| token.serial).collect();
+        .filter(|token| token.name.as_str() == target);
+    let mut serials: Vec<_> = same_name.map(|token| token.serial).collect();
     if serials.is_empty() {
-        serials.push(what.into());
+        serials.push(target.into());
     }
     let before = authority.tokens();
     for serial in &serials {
@@ -148,7 +148,7 @@ fn revoke(revoking: &Revoking, what: &str, with_nodes: bool) -> Result<Report, F
             authority.revoke_token(serial)?;
         }
     }
-    operators.store(&authority, revoking)?;
+    operators.store(&authority, options)?;
     let mut revoked = authority.tokens();
     revoked.retain(|token| serials.contains(&token.serial) || !before.contains(token));
     let advice = if with_nodes {
@@ -156,13 +156,13 @@ fn revoke(revoking: &Revoking, what: &str, with_nodes: bool) -> Result<Report, F
     } else {
         None
     };
-    let nodes = if with_nodes {
+    let effect_on_nodes = if with_nodes {
         "are revoked too"
     } else {
         "stay; --with-nodes revokes them"
     };
     Ok(Report::new(format!(
-        "revoked {what}; the nodes that have enrolled with it {nodes}"
+        "revoked {target}; the nodes that have enrolled with it {effect_on_nodes}"
     ))
     .lines(revoked.iter().map(line))
     .warning(advice)
@@ -176,15 +176,17 @@ fn revoke(revoking: &Revoking, what: &str, with_nodes: bool) -> Result<Report, F
 
 fn line(token: &TokenInfo) -> String {
     let TokenInfo {
-        serial, standing, ..
+        serial,
+        standing: status,
+        ..
     } = token;
-    let old = if token.under_old_root {
+    let root_suffix = if token.under_old_root {
         "  under the old root"
     } else {
         ""
     };
     format!(
-        "  {serial}  {standing:<7}  until {}  {}{old}",
+        "  {serial}  {status:<7}  until {}  {}{root_suffix}",
         utc(token.not_after),
         for_whom(token)
     )

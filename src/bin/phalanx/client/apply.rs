@@ -59,24 +59,24 @@ pub(super) async fn apply(
     options: &ApplyOptions,
     socket: Option<PathBuf>,
 ) -> Result<Report, Failure> {
-    let refused = |fault: String| Failure::new(format!("{}; nothing was changed", clean(&fault)));
-    let (file, list) = ListFile::read(&options.file).map_err(refused)?;
+    let refusal = |reason: String| Failure::new(format!("{}; nothing was changed", clean(&reason)));
+    let (file, list) = ListFile::read(&options.file).map_err(refusal)?;
     let mut agent = Agent::connect(socket).await?;
     let mut backends = list.backends.into_iter().peekable();
     let mut limits = list.limits.into_iter().peekable();
-    let mut sent = 0;
+    let mut parts_sent = 0;
     loop {
         let mut part = request(options);
         let mut len = 0;
         part.backends = fitting(&mut backends, &mut len);
         part.limits = fitting(&mut limits, &mut len);
-        let more = backends.peek().is_some() || limits.peek().is_some();
-        part.part = sent;
-        part.more = more;
+        let has_more = backends.peek().is_some() || limits.peek().is_some();
+        part.part = parts_sent;
+        part.more = has_more;
         let (_, answer) = agent.ask(&Request::Apply(part)).await?;
         match answer.get("mistake") {
-            Some(mistake) => return Err(refused(file.locate(&typed(mistake.clone())?))),
-            None if more => sent += 1,
+            Some(mistake) => return Err(refusal(file.locate(&typed(mistake.clone())?))),
+            None if has_more => parts_sent += 1,
             None => return Ok(applied(&typed(answer)?)),
         }
     }
@@ -84,16 +84,16 @@ pub(super) async fn apply(
 
 /// Takes the items that fit a part of `len` bytes so far. An empty part takes one in any case.
 fn fitting<T: Serialize>(items: &mut Peekable<impl Iterator<Item = T>>, len: &mut usize) -> Vec<T> {
-    let mut taken = Vec::new();
+    let mut part = Vec::new();
     while let Some(item) = items.peek() {
         let is_first = *len == 0;
         *len += serde_json::to_vec(item).map_or(0, |bytes| bytes.len()) + 1;
         if !is_first && *len > PART_LEN_MAX {
             break;
         }
-        taken.extend(items.next());
+        part.extend(items.next());
     }
-    taken
+    part
 }
 
 pub(super) fn applied(answer: &ApplyReport) -> Report {
@@ -103,7 +103,7 @@ pub(super) fn applied(answer: &ApplyReport) -> Report {
         (true, false) => "applied",
     };
     let mut lines = vec![outcome.to_owned()];
-    for (what, changes) in [
+    for (label, changes) in [
         ("backends", &answer.backends),
         ("limit rules", &answer.limits),
     ] {
@@ -114,12 +114,12 @@ pub(super) fn applied(answer: &ApplyReport) -> Report {
             undeclared,
             ..
         } = changes;
-        lines.push(format!("{what}: {changes}"));
+        lines.push(format!("{label}: {changes}"));
         lines.extend(added.iter().map(|name| format!("  + {name}")));
         lines.extend(
             changed
                 .iter()
-                .map(|(name, how)| format!("  ~ {name}: {how}")),
+                .map(|(name, change)| format!("  ~ {name}: {change}")),
         );
         lines.extend(removed.iter().map(|name| format!("  - {name}")));
         if *undeclared > 0 {
@@ -141,7 +141,7 @@ pub(super) fn applied(answer: &ApplyReport) -> Report {
 pub(super) fn sources(answer: &SourceList) -> Report {
     let count = answer
         .sources
-        .chunk_by(|one, other| one.source == other.source)
+        .chunk_by(|first, second| first.source == second.source)
         .count();
     let report = Report::new(plural(count, "source")).fields(answer);
     if count == 0 {

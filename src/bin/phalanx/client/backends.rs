@@ -20,38 +20,41 @@ const STATES: [BackendState; 6] = {
 };
 
 pub(super) fn list(answer: &BackendList) -> Report {
-    let all = &answer.backends;
-    let counts = counts_by_state(all);
-    let colon = if all.is_empty() { "" } else { ": " };
+    let backends = &answer.backends;
+    let counts = counts_by_state(backends);
+    let colon = if backends.is_empty() { "" } else { ": " };
     let mut report = Report::new(format!(
         "{}{colon}{}",
-        plural(all.len(), "backend"),
+        plural(backends.len(), "backend"),
         counts.join(", ")
     ));
-    if all.is_empty() {
+    if backends.is_empty() {
         report = report.next(
             "phalanx backends add NAME HOST:PORT, or connect a balancer: docs/configuration.md",
         );
     }
-    let mut sorted: Vec<_> = all.iter().collect();
+    let mut sorted: Vec<_> = backends.iter().collect();
     sort(&mut sorted);
     report = report
         .lines(rows(
             &sorted,
-            |one| one.state.to_string(),
+            |backend| backend.state.to_string(),
             usize::MAX,
             has_colours(),
         ))
-        .lines(all.iter().flat_map(differences));
+        .lines(backends.iter().flat_map(differences));
     noted(report, answer).fields(answer)
 }
 
 /// The number of backends in each state that occurs, the worst first: `1 down`, `3 ready`.
-fn counts_by_state(all: &[BackendRow]) -> Vec<String> {
-    let remarks = remarks_on_ready(all);
+fn counts_by_state(backends: &[BackendRow]) -> Vec<String> {
+    let remarks = remarks_on_ready(backends);
     let mut counts = Vec::new();
     for state in STATES {
-        let count = all.iter().filter(|one| one.state == state).count();
+        let count = backends
+            .iter()
+            .filter(|backend| backend.state == state)
+            .count();
         if count == 0 {
             continue;
         }
@@ -65,46 +68,48 @@ fn counts_by_state(all: &[BackendRow]) -> Vec<String> {
 }
 
 /// Counts the backends that are ready only with a reservation.
-fn remarks_on_ready(all: &[BackendRow]) -> Vec<String> {
+fn remarks_on_ready(backends: &[BackendRow]) -> Vec<String> {
     let mut remarks = Vec::new();
     // `held` has no type, so that a newer agent's cause cannot make the list unreadable.
-    let is_kept = |one: &&BackendRow| {
-        one.rest
+    let is_kept_by_floor = |backend: &&BackendRow| {
+        backend
+            .rest
             .get("held")
-            .is_some_and(|held| held["cause"] == "health")
+            .is_some_and(|hold| hold["cause"] == "health")
     };
-    let kept = all.iter().filter(is_kept).count();
-    if kept > 0 {
-        remarks.push(format!("{kept} down, but kept by the floor"));
+    let kept_by_floor = backends.iter().filter(is_kept_by_floor).count();
+    if kept_by_floor > 0 {
+        remarks.push(format!("{kept_by_floor} down, but kept by the floor"));
     }
-    let partly = all
+    let partly_used = backends
         .iter()
-        .filter(|one| one.state == BackendState::Ready && one.used_at.is_some())
+        .filter(|backend| backend.state == BackendState::Ready && backend.used_at.is_some())
         .count();
-    if partly > 0 {
-        remarks.push(format!("{partly} not in use at every balancer"));
+    if partly_used > 0 {
+        remarks.push(format!("{partly_used} not in use at every balancer"));
     }
     remarks
 }
 
 /// Puts the worst state first.
-pub(super) fn sort(all: &mut [&BackendRow]) {
-    all.cold_sort_by_cached_key(|one| worst_first(&one.state.to_string(), &one.name));
+pub(super) fn sort(backends: &mut [&BackendRow]) {
+    backends
+        .cold_sort_by_cached_key(|backend| worst_first(&backend.state.to_string(), &backend.name));
 }
 
-pub(super) fn matches(one: &BackendRow, filter: &str) -> bool {
-    let state = one.condition();
+pub(super) fn matches(backend: &BackendRow, filter: &str) -> bool {
+    let state = backend.condition();
     let Backend {
         address,
         zone,
         pool,
         ..
-    } = &one.entry;
+    } = &backend.entry;
     has_text(
-        [&one.name, &state]
+        [&backend.name, &state]
             .into_iter()
-            .chain(&labels(&one.entry))
-            .chain(&one.pools)
+            .chain(&labels(&backend.entry))
+            .chain(&backend.pools)
             .chain(address)
             .chain(zone)
             .chain(pool),
@@ -116,7 +121,7 @@ fn pools(entry: &Backend) -> Option<String> {
     entry
         .pools()
         .map(str::to_owned)
-        .reduce(|all, pool| all + "," + &pool)
+        .reduce(|backends, pool| backends + "," + &pool)
 }
 
 fn labels(entry: &Backend) -> Option<String> {
@@ -124,59 +129,62 @@ fn labels(entry: &Backend) -> Option<String> {
         .labels
         .iter()
         .map(|(name, text)| format!("{name}={text}"))
-        .reduce(|all, label| all + " " + &label)
+        .reduce(|backends, label| backends + " " + &label)
 }
 
 /// The backend table with its header, omitting empty columns. A narrow terminal also omits HEALTH
 /// to POOL, to fit the reason. `state_of` gives the word for STATE.
 pub(super) fn rows(
-    all: &[&BackendRow],
-    state_of: fn(&BackendRow) -> String,
+    backends: &[&BackendRow],
+    state_text: fn(&BackendRow) -> String,
     columns: usize,
     colours: bool,
 ) -> Vec<String> {
     const HEADS: [&str; 10] = [
         "BACKEND", "STATE", "FOR", "HEALTH", "ADDRESS", "WEIGHT", "ZONE", "POOL", "OPEN", "DETAIL",
     ];
-    let rows: Vec<[String; 10]> = all.iter().map(|one| row(one, state_of(one))).collect();
-    let fitting = (0..HEADS.len()).filter(|at| columns >= 110 || !(3..8).contains(at));
+    let rows: Vec<[String; 10]> = backends
+        .iter()
+        .map(|backend| row(backend, state_text(backend)))
+        .collect();
+    let fitting = (0..HEADS.len()).filter(|column| columns >= 110 || !(3..8).contains(column));
     let wanted: Vec<_> = fitting
-        .filter(|at| *at < 2 || rows.iter().any(|row| row[*at] != "-"))
+        .filter(|column| *column < 2 || rows.iter().any(|row| row[*column] != "-"))
         .collect();
     if rows.is_empty() {
         return Vec::new();
     }
-    let heads: Vec<_> = wanted.iter().map(|at| HEADS[*at]).collect();
+    let heads: Vec<_> = wanted.iter().map(|column| HEADS[*column]).collect();
     let lines = table(
         &heads,
         rows.iter()
-            .map(|row| wanted.iter().map(|at| row[*at].clone())),
+            .map(|row| wanted.iter().map(|column| row[*column].clone())),
     );
-    let states = std::iter::once(String::new()).chain(all.iter().copied().map(state_of));
+    let states = std::iter::once(String::new()).chain(backends.iter().copied().map(state_text));
     states
         .zip(lines)
         .map(|(state, line)| painted(&state, &line, colours))
         .collect()
 }
 
-fn row(one: &BackendRow, state: String) -> [String; 10] {
+fn row(backend: &BackendRow, state: String) -> [String; 10] {
     let Backend {
         address,
         weight,
         zone,
         ..
-    } = one.entry.clone();
+    } = backend.entry.clone();
     let cells = [
-        Some(one.name.clone()),
+        Some(backend.name.clone()),
         Some(state),
-        one.since_ago.as_ref().map(|millis| ago(Some(millis))),
-        Some(one.health.verdict.clone()).filter(|verdict| verdict != "unknown"),
+        backend.since_ago.as_ref().map(|millis| ago(Some(millis))),
+        Some(backend.health.verdict.clone()).filter(|verdict| verdict != "unknown"),
         address,
         weight.map(|weight| weight.to_string()),
         zone,
-        pools(&one.entry),
-        one.open.map(|open| open.to_string()),
-        Some(detail(one)),
+        pools(&backend.entry),
+        backend.open.map(|open| open.to_string()),
+        Some(detail(backend)),
     ];
     cells.map(|cell| {
         cell.filter(|text| !text.is_empty())
@@ -186,13 +194,16 @@ fn row(one: &BackendRow, state: String) -> [String; 10] {
 
 /// The reason for the state, and the connections per balancer:
 /// `kernel update; open: lb-1/haproxy 7, lb-2/envoy 5`.
-fn detail(one: &BackendRow) -> String {
-    let busy = one.balancers.iter().filter(|at| at.open != 0);
-    let named: Vec<_> = busy
-        .map(|at| format!("{} {}", place(at), at.open))
+fn detail(backend: &BackendRow) -> String {
+    let busy_balancers = backend
+        .balancers
+        .iter()
+        .filter(|balancer| balancer.open != 0);
+    let named: Vec<_> = busy_balancers
+        .map(|balancer| format!("{} {}", place(balancer), balancer.open))
         .collect();
     if named.is_empty() {
-        return one.why.clone();
+        return backend.why.clone();
     }
     let more = named.len().saturating_sub(BALANCERS_MAX);
     let more = if more > 0 {
@@ -200,58 +211,71 @@ fn detail(one: &BackendRow) -> String {
     } else {
         String::new()
     };
-    let separator = if one.why.is_empty() { "" } else { "; " };
+    let separator = if backend.why.is_empty() { "" } else { "; " };
     format!(
         "{}{separator}open: {}{more}",
-        one.why,
+        backend.why,
         named[..named.len().min(BALANCERS_MAX)].join(", ")
     )
 }
 
-fn place(at: &AtBalancer) -> String {
-    clean(&at.place())
+fn place(balancer: &AtBalancer) -> String {
+    clean(&balancer.place())
 }
 
 /// One line for each way in which a balancer does not follow the fleet on a backend.
-fn differences(one: &BackendRow) -> Vec<String> {
-    let notes = one.balancers.iter().flat_map(|at| {
-        at.differs
+fn differences(backend: &BackendRow) -> Vec<String> {
+    let notes = backend.balancers.iter().flat_map(|balancer| {
+        balancer
+            .differs
             .iter()
-            .chain(&at.unusable)
-            .map(move |text| (at, text))
+            .chain(&balancer.unusable)
+            .map(move |text| (balancer, text))
     });
     notes
-        .map(|(at, text)| clean(&format!("  {} at {}: {text}", one.name, place(at))))
+        .map(|(balancer, text)| {
+            clean(&format!(
+                "  {} at {}: {text}",
+                backend.name,
+                place(balancer)
+            ))
+        })
         .collect()
 }
 
 /// A backend's open connections, or the answer on its drain, and its differences at one balancer.
-pub(super) fn standing(at: &AtBalancer) -> String {
-    let answer = match &at.answer {
+pub(super) fn standing(balancer: &AtBalancer) -> String {
+    let answer = match &balancer.answer {
         Some(answer) => answer.to_string(),
-        None if at.silent => "it does not answer".into(),
-        None => format!("{} open", at.open),
+        None if balancer.silent => "it does not answer".into(),
+        None => format!("{} open", balancer.open),
     };
-    let mut text = format!("  {}: {answer}", place(at));
-    let mut notes: Vec<_> = at.differs.iter().chain(&at.unusable).cloned().collect();
-    for unused in at
+    let mut text = format!("  {}: {answer}", place(balancer));
+    let mut remarks: Vec<_> = balancer
+        .differs
+        .iter()
+        .chain(&balancer.unusable)
+        .cloned()
+        .collect();
+    for unused in balancer
         .unused
         .iter()
         .filter(|unused| unused.cause != UnusedCause::Pending)
     {
         if unused.is_used_elsewhere {
-            notes.push(format!("in pool {}, {}", unused.pool, unused.why));
+            remarks.push(format!("in pool {}, {}", unused.pool, unused.why));
         } else {
-            notes.push(unused.why.clone());
+            remarks.push(unused.why.clone());
         }
     }
-    for note in notes {
+    for remark in remarks {
         // The answer or an earlier note may say the same in other words.
         if !text.contains(
-            note.trim_start_matches("it is out of date: ")
+            remark
+                .trim_start_matches("it is out of date: ")
                 .trim_start_matches("it "),
         ) {
-            text = format!("{text}; {note}");
+            text = format!("{text}; {remark}");
         }
     }
     clean(&text)
@@ -314,7 +338,7 @@ pub(super) fn entry_fields(entry: &Backend) -> impl Iterator<Item = (&'static st
 
 /// The report of `backends show`.
 pub(super) fn one(mut answer: BackendList) -> Report {
-    let shown = answer.backends.pop().unwrap_or_default();
+    let backend = answer.backends.pop().unwrap_or_default();
     let said = |text: &str| {
         if text.is_empty() {
             String::new()
@@ -324,21 +348,21 @@ pub(super) fn one(mut answer: BackendList) -> Report {
     };
     let mut lines = vec![format!(
         "{} is {}{}",
-        shown.name,
-        shown.state,
-        said(&shown.why)
+        backend.name,
+        backend.state,
+        said(&backend.why)
     )];
-    if let Some(since) = &shown.since {
+    if let Some(since) = &backend.since {
         lines.push(format!(
             "  since     {since} ({} ago)",
-            ago(shown.since_ago.as_ref())
+            ago(backend.since_ago.as_ref())
         ));
     }
-    lines.extend(entry_fields(&shown.entry).map(|(name, value)| format!("  {name:<9} {value}")));
-    if let Some(source) = &shown.source {
+    lines.extend(entry_fields(&backend.entry).map(|(name, value)| format!("  {name:<9} {value}")));
+    if let Some(source) = &backend.source {
         lines.push(format!("  source    {source}"));
     }
-    for (field, author) in &shown.authors {
+    for (field, author) in &backend.authors {
         let by = if author.who.is_empty() {
             String::new()
         } else {
@@ -351,7 +375,7 @@ pub(super) fn one(mut answer: BackendList) -> Report {
         };
         lines.push(format!("  {what}{by} at {}", author.given_at));
     }
-    for opinion in shown.health.opinions.iter().flatten() {
+    for opinion in backend.health.opinions.iter().flatten() {
         let node = &opinion.node;
         let health = &opinion.health;
         lines.push(format!(
@@ -361,7 +385,7 @@ pub(super) fn one(mut answer: BackendList) -> Report {
             said(&health.reason)
         ));
     }
-    for order in shown.drain.iter().flat_map(|drain| &drain.orders) {
+    for order in backend.drain.iter().flat_map(|drain| &drain.orders) {
         let drain = &order.drain;
         let by = if drain.who.is_empty() {
             String::new()
@@ -384,7 +408,7 @@ pub(super) fn one(mut answer: BackendList) -> Report {
             order.given_at
         ));
     }
-    lines.extend(shown.balancers.iter().map(standing));
+    lines.extend(backend.balancers.iter().map(standing));
     let report = noted(report_of(lines), &answer);
     let BackendList {
         silent,
@@ -393,5 +417,5 @@ pub(super) fn one(mut answer: BackendList) -> Report {
         observing,
         ..
     } = answer;
-    report.fields(&json!({ "backend": shown, "silent": silent, "current": current, "frozen": frozen, "observing": observing }))
+    report.fields(&json!({ "backend": backend, "silent": silent, "current": current, "frozen": frozen, "observing": observing }))
 }

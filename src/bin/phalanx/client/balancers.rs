@@ -11,39 +11,40 @@ use crate::{
 };
 
 pub(super) fn list(answer: &BalancerList) -> Report {
-    let all: Vec<_> = answer.balancers.iter().collect();
-    let (departed, present): (Vec<_>, Vec<_>) = all.iter().copied().partition(|row| row.departed);
+    let balancers: Vec<_> = answer.balancers.iter().collect();
+    let (departed, present): (Vec<_>, Vec<_>) =
+        balancers.iter().copied().partition(|row| row.departed);
 
     let mut report = match departed.len() {
         0 => Report::new(headline(&present)),
         count => Report::new(format!("{}; {count} departed", headline(&present))),
     };
-    if all.is_empty() {
+    if balancers.is_empty() {
         report = report.next("connect one: docs/haproxy.md, envoy.md or templates.md");
     }
 
     report
-        .lines(rows(&all, plain_condition, has_colours()))
+        .lines(rows(&balancers, plain_condition, has_colours()))
         .fields(answer)
 }
 
 fn headline(present: &[&BalancerRow]) -> String {
     let count = plural(present.len(), "balancer");
-    let troubled = present
+    let not_following = present
         .iter()
         .filter(|row| row.condition != BalancerCondition::Ok)
         .count();
-    let empty = present
+    let with_empty_pool = present
         .iter()
         .filter(|row| row.level != SummaryLevel::Ok)
         .count();
 
     if present.is_empty() {
         count
-    } else if troubled > 0 {
-        format!("{count}: {troubled} not following the fleet")
-    } else if empty > 0 {
-        format!("{count}: {empty} without a backend for some pool")
+    } else if not_following > 0 {
+        format!("{count}: {not_following} not following the fleet")
+    } else if with_empty_pool > 0 {
+        format!("{count}: {with_empty_pool} without a backend for some pool")
     } else {
         format!("{count}: all answer, obey and are up to date")
     }
@@ -61,11 +62,11 @@ fn plain_condition(row: &BalancerRow) -> String {
 /// The table with its header; nothing if there are no balancers. `condition_of` gives the word for
 /// CONDITION.
 pub(super) fn rows(
-    all: &[&BalancerRow],
-    condition_of: fn(&BalancerRow) -> String,
+    balancers: &[&BalancerRow],
+    condition_text: fn(&BalancerRow) -> String,
     colours: bool,
 ) -> Vec<String> {
-    if all.is_empty() {
+    if balancers.is_empty() {
         return Vec::new();
     }
     let heads = [
@@ -76,8 +77,10 @@ pub(super) fn rows(
         "OPEN",
         "DETAIL",
     ];
-    let cells = all.iter().map(|row| cells_of(row, condition_of(row)));
-    let levels = std::iter::once("").chain(all.iter().map(|row| {
+    let cells = balancers
+        .iter()
+        .map(|row| cells_of(row, condition_text(row)));
+    let levels = std::iter::once("").chain(balancers.iter().map(|row| {
         if row.level == SummaryLevel::Ok {
             ""
         } else {

@@ -54,7 +54,7 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
         } => (backend, Vec::new(), None),
         _ => return Ok(true),
     };
-    let taken = if also.is_empty() && zone.is_none() {
+    let subject = if also.is_empty() && zone.is_none() {
         format!("{} is", clean(&backend))
     } else {
         "The order takes".into()
@@ -87,7 +87,7 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
         })
         .await?;
     eprint!(
-        "{taken} the last ready backend of {}. Continue? [y/N] ",
+        "{subject} the last ready backend of {}. Continue? [y/N] ",
         emptied.join(" and ")
     );
     let mut answer = String::new();

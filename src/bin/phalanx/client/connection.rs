@@ -63,7 +63,7 @@ impl Agent {
     /// answers. The kernel also accepts connections for a stopped process; a separate request
     /// detects that within seconds without limiting slow commands.
     pub(super) async fn connect(socket: Option<PathBuf>) -> Result<Self, Failure> {
-        let (mut agent, place) = Self::open(socket).await?;
+        let (mut agent, path) = Self::open(socket).await?;
         let process = agent
             .stream
             .get_ref()
@@ -76,16 +76,16 @@ impl Agent {
             agent.is_older = end.get("version").is_none();
             return Ok(agent);
         }
-        let shown = place.display();
+        let location = path.display();
         let seconds = GREETING_WITHIN.as_secs();
         let process = process
             .map(|id| format!(" (process {id})"))
             .unwrap_or_default();
-        let fault = format!(
-            "the agent at {shown}{process} has not answered within {seconds} s: it is stopped, or the machine is \
+        let message = format!(
+            "the agent at {location}{process} has not answered within {seconds} s: it is stopped, or the machine is \
              overloaded; continue it with kill -CONT, or start it again"
         );
-        Err(Failure::unheard(fault))
+        Err(Failure::unheard(message))
     }
 
     /// Connects without timeouts, for views that outlast a pause of the agent.
@@ -97,23 +97,22 @@ impl Agent {
     }
 
     async fn open(socket: Option<PathBuf>) -> Result<(Self, PathBuf), Failure> {
-        let places = socket.map_or_else(|| default_sockets(me()), |socket| vec![socket]);
-        let mut faults = Vec::new();
+        let paths = socket.map_or_else(|| default_sockets(me()), |socket| vec![socket]);
+        let mut errors = Vec::new();
         let mut is_service_stopped = false;
-        for place in &places {
-            let shown = crate::shown::path(place);
-            let stream = match UnixStream::connect(place).await {
+        for path in &paths {
+            let location = crate::shown::path(path);
+            let stream = match UnixStream::connect(path).await {
                 Ok(stream) => stream,
                 Err(error) => {
-                    is_service_stopped |=
-                        shows_stopped_service(place, error.kind(), Path::new("/"));
-                    faults.push(format!("{shown}: {}", why_unconnected(place, &error)));
+                    is_service_stopped |= shows_stopped_service(path, error.kind(), Path::new("/"));
+                    errors.push(format!("{location}: {}", why_unconnected(path, &error)));
                     continue;
                 }
             };
             if stream
                 .peer_cred()
-                .is_ok_and(|peer| socket_owner::is_trusted(place, peer.uid()))
+                .is_ok_and(|peer| socket_owner::is_trusted(path, peer.uid()))
             {
                 let stream = BufReader::new(stream);
                 let agent = Self {
@@ -122,22 +121,22 @@ impl Agent {
                     patience: ANSWER_WITHIN,
                     is_older: false,
                 };
-                return Ok((agent, place.clone()));
+                return Ok((agent, path.clone()));
             }
-            faults.push(format!(
-                "{shown}: another user's program listens there, at a path that is not reserved for that user"
+            errors.push(format!(
+                "{location}: another user's program listens there, at a path that is not reserved for that user"
             ));
         }
-        let start = if is_service_stopped {
+        let start_command = if is_service_stopped {
             systemd_unit::START
         } else {
             "phalanx agent --config FILE"
         };
-        let fault = format!(
-            "no agent answers ({}); start one with {start}, or name its socket with --socket",
-            faults.join("; ")
+        let message = format!(
+            "no agent answers ({}); start one with {start_command}, or name its socket with --socket",
+            errors.join("; ")
         );
-        Err(Failure::unheard(fault))
+        Err(Failure::unheard(message))
     }
 
     /// Sends a request and returns the answer's items and final line.
@@ -178,10 +177,10 @@ impl Agent {
     pub(super) async fn follow(
         &mut self,
         request: &Request,
-        mut take: impl FnMut(Value),
+        mut on_item: impl FnMut(Value),
     ) -> Result<Value, Failure> {
         self.send(request).await?;
-        let patience = match request {
+        let answer_timeout = match request {
             Request::Set {
                 wait: Some(wait), ..
             }
@@ -191,14 +190,14 @@ impl Agent {
             _ => self.patience,
         };
         loop {
-            let Ok(line) = timeout(patience, self.next()).await else {
+            let Ok(line) = timeout(answer_timeout, self.next()).await else {
                 return Err(failed(&format!(
                     "no answer within {} s",
-                    patience.as_secs()
+                    answer_timeout.as_secs()
                 )));
             };
             match line? {
-                AnswerLine::Item(item) => take(item),
+                AnswerLine::Item(item) => on_item(item),
                 AnswerLine::End(end) => return Ok(end),
             }
         }
@@ -292,18 +291,18 @@ fn failed(error: &impl std::fmt::Display) -> Failure {
 
 /// Whether a failed connection means that the service of the system below `root` is installed and
 /// does not run.
-fn shows_stopped_service(place: &Path, error: io::ErrorKind, root: &Path) -> bool {
+fn shows_stopped_service(path: &Path, error: io::ErrorKind, root: &Path) -> bool {
     let is_unserved = matches!(
         error,
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
     );
-    place == Path::new(SERVICE_SOCKET) && is_unserved && systemd_unit::is_installed(root)
+    path == Path::new(SERVICE_SOCKET) && is_unserved && systemd_unit::is_installed(root)
 }
 
-fn why_unconnected(place: &Path, error: &io::Error) -> String {
+fn why_unconnected(path: &Path, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => "there is no socket".into(),
-        _ if is_something_else(place) => "it is not a socket".into(),
+        _ if is_something_else(path) => "it is not a socket".into(),
         io::ErrorKind::ConnectionRefused => "its agent is gone".into(),
         io::ErrorKind::PermissionDenied => {
             "it is another user's (try sudo, or join the group of socket-readers)".into()
@@ -314,10 +313,9 @@ fn why_unconnected(place: &Path, error: &io::Error) -> String {
 
 /// Whether the path exists but is not a socket. `connect` gives the same error as for a stale
 /// socket.
-fn is_something_else(place: &Path) -> bool {
-    place
-        .metadata()
-        .is_ok_and(|found| !found.file_type().is_socket())
+fn is_something_else(path: &Path) -> bool {
+    path.metadata()
+        .is_ok_and(|metadata| !metadata.file_type().is_socket())
 }
 
 pub(super) enum AnswerLine {

@@ -44,7 +44,7 @@ pub(super) fn dated(event: &Value) -> String {
     let date = event
         .timestamp
         .as_deref()
-        .and_then(|moment| moment.get(..10));
+        .and_then(|timestamp| timestamp.get(..10));
     format!("{} {}", date.unwrap_or_default(), event.line())
 }
 
@@ -67,13 +67,21 @@ impl Happening {
             record, removed, ..
         }) = &self.data
         {
-            let what = if *removed { "removed" } else { "put" };
-            return format!("{what:<7}  {}", record_text(record));
+            let action = if *removed { "removed" } else { "put" };
+            return format!("{action:<7}  {}", record_text(record));
         }
         match (self.kind.as_str(), &self.backend, &self.text) {
-            ("backend", Some(WatchedBackend { name, state, why }), _) => {
-                let colon = if why.is_empty() { "" } else { ": " };
-                clean(&format!("{name} is {state}{colon}{why}"))
+            (
+                "backend",
+                Some(WatchedBackend {
+                    name,
+                    state,
+                    why: reason,
+                }),
+                _,
+            ) => {
+                let colon = if reason.is_empty() { "" } else { ": " };
+                clean(&format!("{name} is {state}{colon}{reason}"))
             }
             ("gone", Some(backend), _) => format!("{} is no longer known", clean(&backend.name)),
             ("complete", ..) => format!("complete; backends: {}", self.backends),
@@ -86,8 +94,8 @@ impl Happening {
     }
 }
 
-fn time_of_day(moment: &str) -> &str {
-    moment.get(11..19).unwrap_or(moment)
+fn time_of_day(timestamp: &str) -> &str {
+    timestamp.get(11..19).unwrap_or(timestamp)
 }
 
 fn record_text(record: &RecordRow) -> String {
@@ -107,8 +115,8 @@ mod tests {
 
     #[test]
     fn each_kind_of_item_has_its_line_and_so_has_an_unknown_kind() {
-        let at = "2026-01-02T03:04:05.678Z";
-        let record = json!({ "state_type": "t", "key": "k", "value": 1, "source_node": "a", "timestamp": at });
+        let time = "2026-01-02T03:04:05.678Z";
+        let record = json!({ "state_type": "t", "key": "k", "value": 1, "source_node": "a", "timestamp": time });
         let removal = json!({ "state": { "record": record, "removed": true } });
         let down = json!({ "name": "web-1", "state": "down", "why": "refused" });
         for (item, line) in [
@@ -117,19 +125,19 @@ mod tests {
                 "03:04:05  novel    t/k = 1  by a",
             ),
             (
-                json!({ "timestamp": at, "data": removal }),
+                json!({ "timestamp": time, "data": removal }),
                 "03:04:05  removed  t/k = 1  by a",
             ),
             (
-                json!({ "kind": "novel", "timestamp": at, "data": "none", "text": "x" }),
+                json!({ "kind": "novel", "timestamp": time, "data": "none", "text": "x" }),
                 "03:04:05  x",
             ),
             (
-                json!({ "kind": "backend", "timestamp": at, "backend": "web-1", "text": "x" }),
+                json!({ "kind": "backend", "timestamp": time, "backend": "web-1", "text": "x" }),
                 "03:04:05  x",
             ),
             (
-                json!({ "kind": "backend", "timestamp": at, "backend": down }),
+                json!({ "kind": "backend", "timestamp": time, "backend": down }),
                 "03:04:05  web-1 is down: refused",
             ),
             (

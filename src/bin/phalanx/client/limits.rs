@@ -16,7 +16,7 @@ use crate::{
 /// Nodes named in the row of a limited key.
 const NODES_MAX: usize = 4;
 
-pub(super) fn request(command: Option<LimitsCommand>, who: String) -> Result<Request, Failure> {
+pub(super) fn request(command: Option<LimitsCommand>, author: String) -> Result<Request, Failure> {
     Ok(match command {
         None | Some(LimitsCommand::List) => Request::Limits {},
         Some(LimitsCommand::Set {
@@ -30,8 +30,8 @@ pub(super) fn request(command: Option<LimitsCommand>, who: String) -> Result<Req
             debt,
         }) => {
             if rate.is_none() && (burst.is_some() || strict || shared || dry_run || debt) {
-                let fault = "an unlimited rule counts nothing; leave out --burst, --strict, --shared, --dry-run and --debt";
-                return Err(Failure::usage(fault));
+                let message = "an unlimited rule counts nothing; leave out --burst, --strict, --shared, --dry-run and --debt";
+                return Err(Failure::usage(message));
             }
             let rate = rate.map(|rate| burst.map_or(rate, |burst| rate.burst(burst)));
             let rate = rate.map(|rate| if strict { rate.strict() } else { rate });
@@ -43,12 +43,16 @@ pub(super) fn request(command: Option<LimitsCommand>, who: String) -> Result<Req
                 unlimited: rate.is_none(),
                 dry_run,
                 debt,
-                who,
+                who: author,
             }
         }
-        Some(LimitsCommand::Remove { name }) => Request::RemoveLimit { name, who },
+        Some(LimitsCommand::Remove { name }) => Request::RemoveLimit { name, who: author },
         Some(LimitsCommand::Show { key }) => Request::ShowLimit { key },
-        Some(LimitsCommand::Reset { key, rule }) => Request::ResetLimit { key, rule, who },
+        Some(LimitsCommand::Reset { key, rule }) => Request::ResetLimit {
+            key,
+            rule,
+            who: author,
+        },
     })
 }
 
@@ -112,11 +116,11 @@ fn with_buckets(report: Report, answer: &KeyUsage) -> Report {
     }
     let rows = answer.rules.iter().map(|row| {
         let [used, remaining, full_in, keeper] = match &row.usage {
-            Some(it) => [
-                it.used.to_string(),
-                it.remaining.to_string(),
-                rounded_up(it.full_in),
-                it.keeper.clone(),
+            Some(usage) => [
+                usage.used.to_string(),
+                usage.remaining.to_string(),
+                rounded_up(usage.full_in),
+                usage.keeper.clone(),
             ],
             None => ["-"; 4].map(String::from),
         };
@@ -179,16 +183,19 @@ const fn scope(rule: &RuleRow) -> &'static str {
 
 fn list(answer: &LimitList) -> Report {
     let LimitList { rules, limited, .. } = answer;
-    let dry = limited.iter().filter(|one| one.dry_run).count();
-    let of_dry_runs = if dry > 0 {
-        format!(", {dry} over a dry run")
+    let dry_run_count = limited
+        .iter()
+        .filter(|limited_key| limited_key.dry_run)
+        .count();
+    let dry_run_suffix = if dry_run_count > 0 {
+        format!(", {dry_run_count} over a dry run")
     } else {
         String::new()
     };
     let summary = format!(
-        "{}, {} limited now{of_dry_runs}",
+        "{}, {} limited now{dry_run_suffix}",
         plural(rules.len(), "rule"),
-        plural(limited.len() - dry, "key")
+        plural(limited.len() - dry_run_count, "key")
     );
     let mut report = Report::new(summary);
     if rules.is_empty() {
@@ -210,16 +217,16 @@ fn list(answer: &LimitList) -> Report {
         ));
     }
     if !limited.is_empty() {
-        let rows = limited.iter().map(|one| {
-            let nodes = if one.nodes.len() > NODES_MAX {
-                plural(one.nodes.len(), "node")
+        let rows = limited.iter().map(|limited_key| {
+            let nodes = if limited_key.nodes.len() > NODES_MAX {
+                plural(limited_key.nodes.len(), "node")
             } else {
-                one.nodes.join(", ")
+                limited_key.nodes.join(", ")
             };
             [
-                one.key.clone(),
-                marked(&one.limit, one.dry_run),
-                one.denied.to_string(),
+                limited_key.key.clone(),
+                marked(&limited_key.limit, limited_key.dry_run),
+                limited_key.denied.to_string(),
                 nodes,
             ]
         });

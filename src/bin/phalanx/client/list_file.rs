@@ -42,13 +42,13 @@ pub(super) struct ListFile {
 impl ListFile {
     /// Reads a file, or the standard input for `-`.
     pub(super) fn read(path: &Path) -> Result<(Self, DeclaredList), String> {
-        let is_input = path == Path::new("-");
-        let name = if is_input {
+        let is_stdin = path == Path::new("-");
+        let name = if is_stdin {
             "the standard input".into()
         } else {
             shown::path(path)
         };
-        let read = if is_input {
+        let read = if is_stdin {
             read_bounded(stdin())
         } else {
             File::open(path).and_then(read_bounded)
@@ -60,7 +60,7 @@ impl ListFile {
                 FILE_LEN_MAX >> 20
             ));
         }
-        let text = decoded(&bytes).map_err(|fault| format!("{name} {fault}"))?;
+        let text = decoded(&bytes).map_err(|reason| format!("{name} {reason}"))?;
         let mut file = Self {
             name,
             text,
@@ -98,17 +98,17 @@ impl ListFile {
             .filter(|line| line.trim() == FIRST_LINE)
             .count();
         if begins > count(LAST_LINE) {
-            let fault = format!(
+            let reason = format!(
                 "the export is cut off; if it is whole, end it with the line {LAST_LINE:?}"
             );
-            return Err(self.at(self.text.trim_end().len(), &fault));
+            return Err(self.at(self.text.trim_end().len(), &reason));
         }
-        for (head, max) in [("[[backend]]", BACKENDS_MAX), ("[[limit]]", RULES_MAX)] {
-            if count(head) > max {
+        for (header, max) in [("[[backend]]", BACKENDS_MAX), ("[[limit]]", RULES_MAX)] {
+            if count(header) > max {
                 return Err(format!(
-                    "{}: it has {} tables {head}, and the limit is {max}",
+                    "{}: it has {} tables {header}, and the limit is {max}",
                     self.name,
-                    count(head)
+                    count(header)
                 ));
             }
         }
@@ -138,14 +138,14 @@ impl ListFile {
         self.at(start + line.unwrap_or_default(), &mistake.fault)
     }
 
-    fn at(&self, offset: usize, fault: &str) -> String {
+    fn at(&self, offset: usize, reason: &str) -> String {
         let line = self
             .text
             .match_indices('\n')
             .take_while(|(at, _)| *at < offset)
             .count()
             + 1;
-        format!("{} line {line}: {fault}", self.name)
+        format!("{} line {line}: {reason}", self.name)
     }
 }
 

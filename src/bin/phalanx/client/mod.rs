@@ -42,7 +42,7 @@ use self::{
 use crate::report::Failure;
 
 pub(crate) fn run(
-    ask: &Ask,
+    command: &Ask,
     name: &str,
     socket: Option<PathBuf>,
     json: bool,
@@ -51,7 +51,7 @@ pub(crate) fn run(
         .enable_all()
         .build()
     {
-        Ok(runtime) => runtime.block_on(asked(ask, name, socket, json)),
+        Ok(runtime) => runtime.block_on(asked(command, name, socket, json)),
         Err(error) => {
             Ok(Failure::new(format!("{error}; raise this user's limits")).print("ask", json))
         }
@@ -79,12 +79,12 @@ pub(crate) fn runs_by(config: &Path, socket: &Path) -> bool {
 }
 
 async fn asked(
-    ask: &Ask,
+    command: &Ask,
     name: &str,
     socket: Option<PathBuf>,
     json: bool,
 ) -> Result<ExitCode, Failure> {
-    let again = match ask {
+    let watch_interval = match command {
         Ask::Members { every }
         | Ask::Stats { every }
         | Ask::Backends { every, .. }
@@ -92,18 +92,20 @@ async fn asked(
         | Ask::Limits { every, .. } => every.watch,
         _ => None,
     };
-    match (ask, again) {
+    match (command, watch_interval) {
         (Ask::Top { filter }, _) if !json => top::top(socket, filter.clone()).await?,
-        (Ask::Watch { .. }, _) => watch::watch(one_shot::request(ask, json)?, socket, json).await?,
+        (Ask::Watch { .. }, _) => {
+            watch::watch(one_shot::request(command, json)?, socket, json).await?
+        }
         (Ask::Apply(options), _) => {
             return Ok(apply::apply(options, socket).await?.print(name, json));
         }
         (Ask::Roll(options), _) => {
             return Ok(roll::roll(options, socket, json).await?.print(name, json));
         }
-        (_, Some(every)) => watch::refresh(ask, name, every, socket, json).await?,
+        (_, Some(interval)) => watch::refresh(command, name, interval, socket, json).await?,
         (_, None) => {
-            let report = one_shot::once(ask, socket.clone(), json).await?;
+            let report = one_shot::once(command, socket.clone(), json).await?;
             return Ok(report.next_at(socket.as_deref()).print(name, json));
         }
     }

@@ -33,13 +33,13 @@ use crate::{
 
 /// Runs a command. With `json`, the value of `set` is parsed as JSON too.
 pub(super) async fn once(
-    ask: &Ask,
+    command: &Ask,
     socket: Option<PathBuf>,
     json: bool,
 ) -> Result<Report, Failure> {
-    let request = request(ask, json)?;
+    let request = request(command, json)?;
     let mut agent = Agent::connect(socket).await?;
-    if let Ask::Forget { node } = ask {
+    if let Ask::Forget { node } = command {
         agent.check_write(FORGETS).await?;
         if agent.ask(&request).await.is_err() {
             // `forget` has one error for all refusals, but an unknown node needs exit code 1.
@@ -57,16 +57,16 @@ pub(super) async fn once(
                 })
                 .await?;
         }
-        return report(ask, Vec::new(), Value::Null, None, json);
+        return report(command, Vec::new(), Value::Null, None, json);
     }
     if !json && !confirm::ask_for_consent(&mut agent, &request).await? {
         return Ok(Report::new("nothing was changed").no());
     }
-    if let Ask::Drain { wait: Some(_), .. } = ask {
+    if let Ask::Drain { wait: Some(_), .. } = command {
         let answer = agent
             .follow(&request, |item| orders::show_progress(item, json))
             .await?;
-        return report(ask, Vec::new(), answer, None, json);
+        return report(command, Vec::new(), answer, None, json);
     }
     let warning = if json {
         None
@@ -74,22 +74,22 @@ pub(super) async fn once(
         lacking_json_flag(&mut agent, &request).await
     };
     let (items, answer) = empty_answers::ask(&mut agent, &request).await?;
-    if let Ask::Undrain { wait, .. } = ask
+    if let Ask::Undrain { wait, .. } = command
         && let Some(limit) = waited(*wait, None)
     {
         return undrain_wait::wait(&mut agent, &typed(answer)?, limit).await;
     }
-    let report = report(ask, items, answer, None, json)?.warning(warning);
+    let report = report(command, items, answer, None, json)?.warning(warning);
     if let Ask::Explain { node }
     | Ask::Roles {
         adopt_from: Some(node),
         ..
-    } = ask
+    } = command
         && report.is_no()
     {
         return Ok(with_backend_hint(&mut agent, node, report).await);
     }
-    let Ask::Top { filter } = ask else {
+    let Ask::Top { filter } = command else {
         return Ok(report);
     };
     let mut snapshot = top::poll(&mut agent, Some(LIMIT)).await?;
@@ -128,10 +128,10 @@ async fn lacking_json_flag(agent: &mut Agent, request: &Request) -> Option<Strin
 }
 
 #[expect(clippy::too_many_lines, reason = "one arm for each command")]
-pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
+pub(super) fn request(command: &Ask, json: bool) -> Result<Request, Failure> {
     let millis = |span: &Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-    let who = orders::who();
-    Ok(match ask.clone() {
+    let author = orders::who();
+    Ok(match command.clone() {
         Ask::Members { .. } | Ask::Top { .. } => Request::Members {},
         Ask::Balancers { .. } => Request::Balancers {},
         Ask::Info => Request::Info {},
@@ -181,78 +181,81 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
         },
         Ask::Stats { .. } => Request::Stats {},
         Ask::Explain { node } => Request::Explain { node },
-        Ask::Forget { node } => Request::Forget { node, who },
+        Ask::Forget { node } => Request::Forget { node, who: author },
         Ask::Join { addresses } => Request::Join { addresses },
         Ask::Leave => Request::Leave {},
         Ask::Reload => Request::Reload {},
         Ask::Events { limit } => Request::Events { limit },
         Ask::Backends { about: None, .. } => Request::Backends { backend: None },
         Ask::Backends {
-            about: Some(about), ..
-        } => about_backend(about, who),
+            about: Some(subcommand),
+            ..
+        } => about_backend(subcommand, author),
         Ask::Export => Request::Export {},
         Ask::Apply(options) => Request::Apply(apply::request(&options)),
         Ask::Sources => Request::Sources {},
         Ask::Roll(options) => roll::request(&options)?,
         Ask::Drain {
-            which,
-            why,
+            which: selection,
+            why: reason,
             wait,
             then_close,
             strict,
-            lasts,
+            lasts: lifetime,
             force,
             floor: Floor { below_floor },
         } => {
             let wait = waited(wait, then_close).as_ref().map(millis);
-            let lasts = lasts.as_ref().map(millis);
+            let lifetime = lifetime.as_ref().map(millis);
             let then_close = then_close.as_ref().map(millis);
-            let (backend, also, zone) = which.into_fields();
+            let (backend, also, zone) = selection.into_fields();
             Request::Drain {
                 backend,
                 also,
                 zone,
                 then_close,
                 strict,
-                why,
-                who,
-                lasts,
+                why: reason,
+                who: author,
+                lasts: lifetime,
                 wait,
                 force,
                 below_floor,
             }
         }
-        Ask::Undrain { which, .. } => {
-            let (backend, also, zone) = which.into_fields();
+        Ask::Undrain {
+            which: selection, ..
+        } => {
+            let (backend, also, zone) = selection.into_fields();
             Request::Undrain {
                 backend,
                 also,
                 zone,
-                who,
+                who: author,
             }
         }
-        Ask::Enable { which } => {
-            let (backend, also, zone) = which.into_fields();
+        Ask::Enable { which: selection } => {
+            let (backend, also, zone) = selection.into_fields();
             Request::Enable {
                 backend,
                 also,
                 zone,
-                who,
+                who: author,
             }
         }
         Ask::Disable {
-            which,
-            why,
+            which: selection,
+            why: reason,
             force,
             floor: Floor { below_floor },
         } => {
-            let (backend, also, zone) = which.into_fields();
+            let (backend, also, zone) = selection.into_fields();
             Request::Disable {
                 backend,
                 also,
                 zone,
-                why,
-                who,
+                why: reason,
+                who: author,
                 force,
                 below_floor,
             }
@@ -275,7 +278,7 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
                 backend,
                 also,
                 zone,
-                who,
+                who: author,
                 weight,
                 force,
                 below_floor,
@@ -286,11 +289,13 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
         }
         Ask::Freeze => Request::Freeze {},
         Ask::Thaw => Request::Thaw {},
-        Ask::Limits { about, .. } => limits::request(about, who)?,
+        Ask::Limits {
+            about: subcommand, ..
+        } => limits::request(subcommand, author)?,
     })
 }
 
-fn about_backend(command: BackendsCommand, who: String) -> Request {
+fn about_backend(command: BackendsCommand, author: String) -> Request {
     match command {
         BackendsCommand::Show { backend } => Request::Backends {
             backend: Some(backend),
@@ -317,7 +322,7 @@ fn about_backend(command: BackendsCommand, who: String) -> Request {
                 .collect();
             Request::AddBackend {
                 backend,
-                who,
+                who: author,
                 address,
                 weight,
                 zone,
@@ -332,7 +337,7 @@ fn about_backend(command: BackendsCommand, who: String) -> Request {
             floor: Floor { below_floor },
         } => Request::RemoveBackend {
             backend,
-            who,
+            who: author,
             below_floor,
         },
     }
@@ -361,18 +366,18 @@ fn weight(word: Option<&str>) -> Result<Option<u32>, Failure> {
 }
 
 /// The value to write: the argument, or standard input for `-`.
-fn given(typed: &str, json: bool) -> Result<Value, Failure> {
-    let mut text = typed.to_owned();
-    if typed == "-" {
+fn given(argument: &str, json: bool) -> Result<Value, Failure> {
+    let mut text = argument.to_owned();
+    if argument == "-" {
         text.clear();
-        let most = REQUEST_LEN_MAX as u64;
-        let read = stdin().take(most + 1).read_to_string(&mut text);
+        let max_len = REQUEST_LEN_MAX as u64;
+        let read = stdin().take(max_len + 1).read_to_string(&mut text);
         read.map_err(|error| {
             Failure::new(format!("the standard input: {error}; give it as UTF-8"))
         })?;
-        if text.len() as u64 > most {
+        if text.len() as u64 > max_len {
             return Err(Failure::new(format!(
-                "the standard input has over {most} bytes; write less"
+                "the standard input has over {max_len} bytes; write less"
             )));
         }
         if text.ends_with('\n') {
@@ -393,17 +398,17 @@ fn given(typed: &str, json: bool) -> Result<Value, Failure> {
 /// Formats an answer. `before` has the previous counters of `stats --watch`; `json` skips the table
 /// of records.
 pub(super) fn report(
-    ask: &Ask,
+    command: &Ask,
     items: Vec<Value>,
     answer: Value,
-    before: Option<&Value>,
+    previous_stats: Option<&Value>,
     json: bool,
 ) -> Result<Report, Failure> {
-    Ok(match ask {
+    Ok(match command {
         Ask::Balancers { .. } => balancers::list(&typed(answer)?),
         Ask::Members { .. } | Ask::Top { .. } => members(typed(answer)?)?,
         Ask::Info => info(&typed(answer)?),
-        Ask::Stats { .. } => stats(typed(answer)?, before),
+        Ask::Stats { .. } => stats(typed(answer)?, previous_stats),
         Ask::Get {
             state_type, key, ..
         } => {
@@ -462,7 +467,9 @@ pub(super) fn report(
         } => roles::adopted(from, &typed(answer)?),
         Ask::Roles { check, .. } => roles::status(&typed(answer)?, *check),
         Ask::Undrain { .. } => orders::undrained(&typed(answer)?),
-        Ask::Limits { about, .. } => limits::report(about.as_ref(), answer)?,
+        Ask::Limits {
+            about: subcommand, ..
+        } => limits::report(subcommand.as_ref(), answer)?,
     })
 }
 
@@ -505,11 +512,11 @@ fn explained(node: &str, answer: ExplainAnswer) -> Report {
 /// The JSON has the members as they were sent, without defaults for the fields that an older agent
 /// lacks.
 fn members(answer: MemberList<Value>) -> Result<Report, Failure> {
-    let all: Vec<MemberPart> = typed_items(answer.members.clone())?;
-    let mut lines = table(&MEMBER, all.iter().map(member)).into_iter();
-    let mut report = Report::new(counted(&all.iter())).line(lines.next().unwrap_or_default());
+    let members: Vec<MemberPart> = typed_items(answer.members.clone())?;
+    let mut lines = table(&MEMBER, members.iter().map(member)).into_iter();
+    let mut report = Report::new(counted(&members.iter())).line(lines.next().unwrap_or_default());
     let colours = has_colours();
-    for (member, line) in all.iter().zip(lines) {
+    for (member, line) in members.iter().zip(lines) {
         report = report.line(painted(&member.status, &line, colours));
     }
     Ok(report.field("members", answer.members))
@@ -533,17 +540,20 @@ fn info(answer: &InfoAnswer) -> Report {
     report.field("info", fields)
 }
 
-fn stats(answer: StatsAnswer, before: Option<&Value>) -> Report {
+fn stats(answer: StatsAnswer, previous_stats: Option<&Value>) -> Report {
     let stats = answer.stats;
     let report = Report::new(format!(
         "what {} counts",
         value(&stats["membership"]["node_id"])
     ));
-    report.lines(counters(&stats, before)).field("stats", stats)
+    report
+        .lines(counters(&stats, previous_stats))
+        .field("stats", stats)
 }
 
-fn joined(asked: usize, answer: &JoinAnswer) -> Report {
-    let report = Report::new(format!("{} of {asked} answered", answer.answered)).fields(answer);
+fn joined(address_count: usize, answer: &JoinAnswer) -> Report {
+    let report =
+        Report::new(format!("{} of {address_count} answered", answer.answered)).fields(answer);
     if answer.answered == 0 {
         report.next("see the agent's log for the reason").no()
     } else {
@@ -578,14 +588,14 @@ mod tests {
         let top = Ask::Top {
             filter: String::new(),
         };
-        let shown = report(&top, Vec::new(), answer, None, true).ok().unwrap();
-        assert_eq!(shown.into_json("top")["members"], members);
+        let output = report(&top, Vec::new(), answer, None, true).ok().unwrap();
+        assert_eq!(output.into_json("top")["members"], members);
 
         let answer = json!({ "info": { "node_id": "a", "novel": 1 } });
-        let shown = report(&Ask::Info, Vec::new(), answer, None, true)
+        let output = report(&Ask::Info, Vec::new(), answer, None, true)
             .ok()
             .unwrap();
-        assert_eq!(shown.into_json("info")["info"]["novel"], 1);
+        assert_eq!(output.into_json("info")["info"]["novel"], 1);
     }
 
     #[test]

@@ -27,10 +27,10 @@ use crate::{
 
 /// The user name recorded with an order.
 pub(super) fn who() -> String {
-    let mut named = ["SUDO_USER", "USER", "LOGNAME"]
+    let mut names = ["SUDO_USER", "USER", "LOGNAME"]
         .into_iter()
         .filter_map(|name| std::env::var(name).ok());
-    named.find(|name| !name.is_empty()).unwrap_or_default()
+    names.find(|name| !name.is_empty()).unwrap_or_default()
 }
 
 /// Says that "nothing to do" is only this node's view, unless that is current.
@@ -46,10 +46,10 @@ pub(super) fn unless_stale(report: Report, is_current: bool) -> Report {
 
 /// The lines on the pools that an order has emptied, and on the nodes that could not be asked.
 pub(super) fn consequences(emptied: &[PoolMargin], silent: &BTreeSet<NodeId>) -> Vec<String> {
-    let emptied = emptied.iter().map(|it| {
+    let emptied = emptied.iter().map(|margin| {
         format!(
             "  {} has no ready backend left: its requests fail",
-            pool(it)
+            pool(margin)
         )
     });
     let silent = silent
@@ -60,17 +60,17 @@ pub(super) fn consequences(emptied: &[PoolMargin], silent: &BTreeSet<NodeId>) ->
 
 /// An order with its author, time and reason: `alice's order of 2026-01-02T03:04:05Z: disk swap`.
 fn order_text(order: &OrderPart) -> String {
-    let whose = if order.drain.who.is_empty() {
+    let subject = if order.drain.who.is_empty() {
         "an order".into()
     } else {
         format!("{}'s order", order.drain.who)
     };
-    let why = if order.drain.why.is_empty() {
+    let reason = if order.drain.why.is_empty() {
         String::new()
     } else {
         format!(": {}", order.drain.why)
     };
-    format!("{whose} of {}{why}", order.given_at)
+    format!("{subject} of {}{reason}", order.given_at)
 }
 
 pub(super) fn ended(answer: &Undrained) -> impl Iterator<Item = String> {
@@ -104,22 +104,22 @@ pub(super) fn words<'a>(backends: impl Iterator<Item = &'a String>) -> String {
 }
 
 pub(super) fn removed(answer: &EntryRemoval) -> Report {
-    let done = format!("{} was removed from the shared list", answer.backend);
-    report_of(std::iter::once(done).chain(consequences(&answer.emptied, &answer.silent)))
+    let summary = format!("{} was removed from the shared list", answer.backend);
+    report_of(std::iter::once(summary).chain(consequences(&answer.emptied, &answer.silent)))
         .fields(answer)
 }
 
 /// The report of `freeze` and `thaw`.
 pub(super) fn frozen(answer: &FreezeState) -> Report {
     let node = &answer.node_id;
-    let already = if answer.changed { "" } else { " (unchanged)" };
+    let unchanged = if answer.changed { "" } else { " (unchanged)" };
     let report = if answer.frozen {
         Report::new(format!(
-            "{node} is frozen: its balancers ignore the fleet{already}"
+            "{node} is frozen: its balancers ignore the fleet{unchanged}"
         ))
         .next("phalanx thaw")
     } else {
-        Report::new(format!("{node} follows the fleet{already}"))
+        Report::new(format!("{node} follows the fleet{unchanged}"))
     };
     report.fields(answer)
 }
@@ -132,7 +132,7 @@ pub(super) fn changed(answer: &ForEach<EntryChange>) -> Report {
         entry,
         changed,
         state,
-        held,
+        held: hold,
         notes,
         ..
     } in answer.all()
@@ -140,13 +140,13 @@ pub(super) fn changed(answer: &ForEach<EntryChange>) -> Report {
         let fields: Vec<_> = entry_fields(entry)
             .map(|(name, value)| field_text(name, value))
             .collect();
-        let said = if fields.is_empty() {
+        let description = if fields.is_empty() {
             "as configured at each balancer".into()
         } else {
             fields.join(", ")
         };
         lines.push(format!(
-            "{backend}: {said}{}",
+            "{backend}: {description}{}",
             if *changed { "" } else { " (unchanged)" }
         ));
         if *state != BackendState::Ready && entry.disabled.is_none() {
@@ -158,10 +158,10 @@ pub(super) fn changed(answer: &ForEach<EntryChange>) -> Report {
             lines.push(format!("  {effect}it is {state}"));
         }
         lines.extend(
-            held.as_ref()
-                .map(|held| format!("  at this node, {}", held.why)),
+            hold.as_ref()
+                .map(|hold| format!("  at this node, {}", hold.why)),
         );
-        lines.extend(notes.iter().map(|note| format!("  {note}")));
+        lines.extend(notes.iter().map(|remark| format!("  {remark}")));
     }
     lines.extend(consequences(&answer.emptied, &answer.silent));
     lines.extend(ignored(answer));
@@ -174,7 +174,7 @@ fn ignored<T>(answer: &ForEach<T>) -> impl Iterator<Item = String> {
         .ignored_by
         .notes()
         .into_iter()
-        .map(|note| format!("  {note}"))
+        .map(|remark| format!("  {remark}"))
 }
 
 fn field_text(name: &str, value: String) -> String {
@@ -197,17 +197,17 @@ pub(super) fn show_progress(item: Value, json: bool) {
 
 /// With a wait, the exit code is 0 only if the answer on every backend is *drained*.
 pub(super) fn drained(
-    waited: Option<Duration>,
+    wait_timeout: Option<Duration>,
     is_strict: bool,
     answer: &ForEach<DrainReport>,
 ) -> Report {
     let mut lines: Vec<_> = answer
         .all()
-        .flat_map(|one| drain_lines(waited, one))
+        .flat_map(|report| drain_lines(wait_timeout, report))
         .collect();
     let pending: Vec<_> = answer
         .all()
-        .filter(|one| one.answer() != DrainAnswer::Drained)
+        .filter(|report| report.answer() != DrainAnswer::Drained)
         .collect();
     if !pending.is_empty() && !answer.current {
         lines.push(
@@ -222,18 +222,18 @@ pub(super) fn drained(
     if answer.first.balancers.is_none() {
         report = report.field("balancers", Value::Null);
     }
-    let named = words(pending.iter().map(|one| &one.progress.backend));
+    let backends = words(pending.iter().map(|report| &report.progress.backend));
     let strict = if is_strict { " --strict" } else { "" };
-    match waited {
+    match wait_timeout {
         _ if pending.is_empty() => report,
         None => report.next(format!(
-            "phalanx drain {named} --wait 600   (returns once none is open)"
+            "phalanx drain {backends} --wait 600   (returns once none is open)"
         )),
         Some(_) => report
             .next(format!(
-                "phalanx drain {named} --wait 600{strict}   (keeps waiting)"
+                "phalanx drain {backends} --wait 600{strict}   (keeps waiting)"
             ))
-            .next(format!("phalanx undrain {named}"))
+            .next(format!("phalanx undrain {backends}"))
             .no(),
     }
 }
@@ -242,36 +242,36 @@ pub(super) fn drained(
 fn departed(nodes: &BTreeSet<NodeId>) -> Option<String> {
     const NAMED_MAX: usize = 5;
 
-    let named: Vec<_> = nodes.iter().take(NAMED_MAX).map(NodeId::as_str).collect();
-    let more = match nodes.len() - named.len() {
+    let names: Vec<_> = nodes.iter().take(NAMED_MAX).map(NodeId::as_str).collect();
+    let more = match nodes.len() - names.len() {
         0 => String::new(),
         count => format!(" and {count} more"),
     };
-    (!named.is_empty()).then(|| {
+    (!names.is_empty()).then(|| {
         format!(
             "  departed, and not asked: {}{more}; a balancer that has started there without its agent lacks this drain",
-            named.join(", ")
+            names.join(", ")
         )
     })
 }
 
-fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
-    let progress = &one.progress;
-    let backend = &one.progress.backend;
-    let answer = one.answer();
+fn drain_lines(wait_timeout: Option<Duration>, report: &DrainReport) -> Vec<String> {
+    let progress = &report.progress;
+    let backend = &report.progress.backend;
+    let answer = report.answer();
     let lost: Vec<_> = progress.unconfirmed.iter().map(NodeId::as_str).collect();
-    let mut lines = vec![match (&answer, waited) {
+    let mut lines = vec![match (&answer, wait_timeout) {
         (DrainAnswer::Drained, _) if !lost.is_empty() => {
             format!("{backend} is drained at every balancer that can be reached")
         }
         (DrainAnswer::Drained, _) if !progress.old_workers.is_empty() => {
             format!("{backend} is drained at every process that could be told")
         }
-        (DrainAnswer::Drained, _) if one.served_by == 0 => {
+        (DrainAnswer::Drained, _) if report.served_by == 0 => {
             format!("{backend} is drained: no balancer has it")
         }
         // Scripts search for the usual sentence, so this one begins with it.
-        (DrainAnswer::Drained, _) if one.may_keep_idle => {
+        (DrainAnswer::Drained, _) if report.may_keep_idle => {
             format!(
                 "{backend} is drained: no balancer has a connection left in use; a program may keep idle ones"
             )
@@ -282,25 +282,31 @@ fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
         (DrainAnswer::Unknown { because, .. }, _) if progress.unknown.is_empty() => {
             return vec![format!("{backend} is not known to be drained: {because}")];
         }
-        (_, Some(limit)) => format!("{backend} is not drained within {} s", limit.as_secs_f64()),
-        (_, None) => format!("{backend} {}", effect_of_drain(one)),
+        (_, Some(timeout)) => format!(
+            "{backend} is not drained within {} s",
+            timeout.as_secs_f64()
+        ),
+        (_, None) => format!("{backend} {}", effect_of_drain(report)),
     }];
     if answer != DrainAnswer::Drained {
         lines.push(format!("  {}", progress.still_open()));
     }
     lines.extend(
-        one.other_orders
+        report
+            .other_orders
             .iter()
             .map(|order| format!("  it also has {}", order_text(order))),
     );
-    lines.extend(progress.notes().map(|note| clean(&format!("  {note}"))));
-    let balancers = || one.balancers.iter().flatten();
+    lines.extend(progress.notes().map(|remark| clean(&format!("  {remark}"))));
+    let balancers = || report.balancers.iter().flatten();
     lines.extend(balancers().map(standing));
-    let unnamed = progress
+    let without_balancer = progress
         .unknown
         .iter()
-        .filter(|(node, _)| balancers().all(|at| at.node_id != node.as_str()));
-    lines.extend(unnamed.map(|(node, why)| format!("  {node}: unknown, because {why}")));
+        .filter(|(node, _)| balancers().all(|balancer| balancer.node_id != node.as_str()));
+    lines.extend(
+        without_balancer.map(|(node, reason)| format!("  {node}: unknown, because {reason}")),
+    );
     if !lost.is_empty() {
         lines.push(format!(
             "  {} never confirmed, and may still send it requests",
@@ -311,20 +317,20 @@ fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
 }
 
 /// Says what a drain that is not complete does to new requests.
-fn effect_of_drain(one: &DrainReport) -> &'static str {
-    let holding = one.progress.held_by.len();
-    if holding > 0 && holding == one.served_by {
+fn effect_of_drain(report: &DrainReport) -> &'static str {
+    let holder_count = report.progress.held_by.len();
+    if holder_count > 0 && holder_count == report.served_by {
         return "is ordered to drain, but no balancer obeys";
     }
-    if holding > 0 || matches!(one.answer(), DrainAnswer::Unknown { .. }) {
+    if holder_count > 0 || matches!(report.answer(), DrainAnswer::Unknown { .. }) {
         return "is ordered to drain, but not every balancer obeys";
     }
     // The record of a balancer with a fault does not say that its node only observes.
-    if one
+    if report
         .balancers
         .iter()
         .flatten()
-        .any(|at| matches!(at.answer, Some(DrainAnswer::Unknown { .. })))
+        .any(|balancer| matches!(balancer.answer, Some(DrainAnswer::Unknown { .. })))
     {
         return "is ordered to drain, but not every balancer is known to obey";
     }
@@ -333,33 +339,33 @@ fn effect_of_drain(one: &DrainReport) -> &'static str {
 
 pub(super) fn undrained(answer: &ForEach<Undrained>) -> Report {
     let mut lines = Vec::new();
-    for one in answer.all() {
-        let backend = &one.backend;
-        lines.push(match one.state {
-            _ if !one.undrained => format!("{backend} was not drained"),
+    for result in answer.all() {
+        let backend = &result.backend;
+        lines.push(match result.state {
+            _ if !result.undrained => format!("{backend} was not drained"),
             BackendState::Ready if answer.ignored_by.is_empty() => {
                 format!("{backend} takes requests again")
             }
             BackendState::Ready => format!("{backend} is undrained"),
             state => format!("{backend} is undrained, but still {state}"),
         });
-        lines.extend(ended(one));
+        lines.extend(ended(result));
     }
     lines.extend(ignored(answer));
     let mut report = report_of(lines).fields(answer);
-    if let Some(one) = answer
+    if let Some(result) = answer
         .all()
-        .find(|one| one.undrained && one.state != BackendState::Ready)
+        .find(|result| result.undrained && result.state != BackendState::Ready)
     {
         report = report.next(format!(
             "phalanx backends show {}",
-            words(std::iter::once(&one.backend))
+            words(std::iter::once(&result.backend))
         ));
     }
-    match answer.all().filter(|one| !one.undrained).count() {
+    match answer.all().filter(|report| !report.undrained).count() {
         0 => report,
         // Of several backends some may be ready already, which only a node in sync can tell.
-        missing if missing <= answer.others.len() && answer.current => report,
+        not_drained if not_drained <= answer.others.len() && answer.current => report,
         _ => unless_stale(report, answer.current).no(),
     }
 }
@@ -372,17 +378,17 @@ mod tests {
 
     #[test]
     fn a_drain_claims_to_stop_requests_only_if_no_balancer_is_in_doubt() {
-        let held = json!({ "lb-1": "its node only observes" });
+        let observer = json!({ "lb-1": "its node only observes" });
         let unknown = json!([{ "answer": { "is": "unknown", "because": "it has no state yet" } }]);
-        for (held_by, served_by, balancers, ending) in [
+        for (held_by, served_by, balancers, expected_suffix) in [
             (json!({}), 1, json!([]), "gets no new requests"),
-            (held.clone(), 1, json!([]), "no balancer obeys"),
-            (held, 2, json!([]), "not every balancer obeys"),
+            (observer.clone(), 1, json!([]), "no balancer obeys"),
+            (observer, 2, json!([]), "not every balancer obeys"),
             (json!({}), 1, unknown, "is known to obey"),
         ] {
             let report = json!({ "state": "draining", "held_by": held_by, "served_by": served_by, "balancers": balancers });
             let effect = effect_of_drain(&serde_json::from_value(report).unwrap());
-            assert!(effect.ends_with(ending), "{effect}");
+            assert!(effect.ends_with(expected_suffix), "{effect}");
         }
     }
 }

@@ -14,19 +14,23 @@ use crate::{
     report::Report,
 };
 
-pub(super) fn types(all: &[TypeRow]) -> Report {
-    let rows = all.iter().map(|one| {
-        let of = if one.per_node { "each node" } else { "all" };
-        [one.state_type.clone(), one.records.to_string(), of.into()]
+pub(super) fn types(types: &[TypeRow]) -> Report {
+    let rows = types.iter().map(|row| {
+        let scope = if row.per_node { "each node" } else { "all" };
+        [
+            row.state_type.clone(),
+            row.records.to_string(),
+            scope.into(),
+        ]
     });
-    let lines = if all.is_empty() {
+    let lines = if types.is_empty() {
         Vec::new()
     } else {
         table(&["TYPE", "RECORDS", "OF"], rows)
     };
-    Report::new(format!("{} of state", plural(all.len(), "type")))
+    Report::new(format!("{} of state", plural(types.len(), "type")))
         .lines(lines)
-        .field("types", json!(all))
+        .field("types", json!(types))
 }
 
 pub(super) fn keys(state_type: &str, keys: Vec<String>, end: &ScanEnd) -> Report {
@@ -76,10 +80,10 @@ fn cut_short(end: &ScanEnd) -> Option<String> {
 }
 
 /// A value on its own. The control characters of a text are replaced only on a terminal.
-fn bare(of: &Value) -> String {
-    match of {
+fn bare(json: &Value) -> String {
+    match json {
         Value::String(text) if !stdout().is_terminal() => text.clone(),
-        _ => value(of),
+        _ => value(json),
     }
 }
 
@@ -93,15 +97,15 @@ fn row(record: &RecordRow) -> [String; 4] {
 }
 
 /// A heading such as `3 keys of drain`, which notes truncation.
-fn amount(count: usize, what: &str, state_type: &str, end: &ScanEnd) -> String {
+fn amount(count: usize, noun: &str, state_type: &str, end: &ScanEnd) -> String {
     let more = if end.more { ", and more (--limit)" } else { "" };
-    format!("{} of {}{more}", plural(count, what), clean(state_type))
+    format!("{} of {}{more}", plural(count, noun), clean(state_type))
 }
 
 pub(super) fn written(name: &str, answer: &RecordWritten) -> Report {
     let record = answer.record.as_ref();
-    let shown = value(record.map_or(&Value::Null, |record| &record.value));
-    let mut report = Report::new(format!("{name} = {shown}"))
+    let text = value(record.map_or(&Value::Null, |record| &record.value));
+    let mut report = Report::new(format!("{name} = {text}"))
         .field("record", json!(record))
         .warning(answer.warning.as_deref().map(clean));
     let (Some(reached), Some(missing)) = (&answer.reached, &answer.missing) else {
@@ -119,18 +123,20 @@ pub(super) fn written(name: &str, answer: &RecordWritten) -> Report {
             .flatten()
             .any(|silent| silent.as_str() == *node)
     };
-    let (mut silent, lacking): (Vec<&str>, Vec<&str>) =
+    let (mut silent, pending): (Vec<&str>, Vec<&str>) =
         missing.iter().map(NodeId::as_str).partition(is_silent);
-    if !lacking.is_empty() {
+    if !pending.is_empty() {
         report = report
-            .line(format!("  not yet to {}", lacking.join(", ")))
+            .line(format!("  not yet to {}", pending.join(", ")))
             .no();
     }
     let writer = record.map(|record| record.source_node.as_str());
-    if let Some(at) = silent.iter().position(|node| Some(*node) == writer) {
-        let own = silent.remove(at);
+    if let Some(index) = silent.iter().position(|node| Some(*node) == writer) {
+        let writer_id = silent.remove(index);
         report = report
-            .line(format!("  {own} has it, but has not found its cluster yet"))
+            .line(format!(
+                "  {writer_id} has it, but has not found its cluster yet"
+            ))
             .no();
     }
     if !silent.is_empty() {

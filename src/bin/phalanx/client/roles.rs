@@ -52,7 +52,7 @@ pub(super) fn adopted(from: &str, answer: &AdoptedOrders) -> Report {
 }
 
 fn verdict(status: &RolesStatus) -> String {
-    let all = status.members.len();
+    let member_count = status.members.len();
     let enforcing = status
         .members
         .values()
@@ -60,10 +60,10 @@ fn verdict(status: &RolesStatus) -> String {
         .count();
     let progress = format!(
         "roles are enforced at {enforcing} of {}",
-        plural(all, "member")
+        plural(member_count, "member")
     );
     match status.obstacles.len() {
-        0 if enforcing == all => "all members enforce roles".into(),
+        0 if enforcing == member_count => "all members enforce roles".into(),
         0 => format!("{progress}; nothing is in the way of roles = \"enforce\""),
         count => format!("{progress}; {}", plural(count, "obstacle")),
     }
@@ -86,13 +86,13 @@ fn member((node, member): (&NodeId, &MemberRole)) -> [String; 6] {
     ]
 }
 
-fn reviewed(orders: &[ReviewedOrder], what: &str) -> Vec<String> {
+fn reviewed(orders: &[ReviewedOrder], label: &str) -> Vec<String> {
     if orders.is_empty() {
         return Vec::new();
     }
     let mut lines = vec![
         String::new(),
-        format!("{} {what}", plural(orders.len(), "order")),
+        format!("{} {label}", plural(orders.len(), "order")),
     ];
     lines.extend(table(
         &["TYPE", "KEY", "CHANGE", "WRITER", "HOLDERS"],

@@ -58,26 +58,26 @@ impl Screen {
 
     /// Draws a frame, clipped to the terminal.
     pub(super) fn draw(&mut self, lines: &[String]) -> io::Result<()> {
-        let mut picture = String::new();
+        let mut frame = String::new();
         if self.is_terminal {
             let (columns, rows) = Self::size();
-            picture += "\x1b[H"; // overwrite instead of clearing, to avoid flicker
+            frame += "\x1b[H"; // overwrite instead of clearing, to avoid flicker
             for (number, line) in lines.iter().take(rows).enumerate() {
-                picture += if number == 0 { "" } else { "\r\n" };
-                picture += &fitted(line, columns);
-                picture += "\x1b[K";
+                frame += if number == 0 { "" } else { "\r\n" };
+                frame += &fitted(line, columns);
+                frame += "\x1b[K";
             }
-            picture += "\x1b[J";
+            frame += "\x1b[J";
         } else {
-            picture += if self.has_drawn { "\n" } else { "" };
+            frame += if self.has_drawn { "\n" } else { "" };
             for line in lines {
-                picture += line;
-                picture += "\n";
+                frame += line;
+                frame += "\n";
             }
         }
         self.has_drawn = true;
         let mut out = stdout().lock();
-        out.write_all(picture.as_bytes())?;
+        out.write_all(frame.as_bytes())?;
         out.flush()
     }
 }
@@ -87,9 +87,9 @@ impl Drop for Screen {
         if self.is_terminal {
             write("\x1b[?25h\x1b[?1049l");
         }
-        if let Some(before) = &self.keyboard {
+        if let Some(saved) = &self.keyboard {
             // Keys pressed here are not for the shell.
-            let _ = tcsetattr(stdin(), OptionalActions::Flush, before);
+            let _ = tcsetattr(stdin(), OptionalActions::Flush, saved);
         }
     }
 }
@@ -102,34 +102,34 @@ fn write(text: &str) {
 /// Turns off echo and line buffering, and Ctrl-Z, which would leave the shell on the alternate
 /// screen.
 fn quiet_keyboard() -> Option<Termios> {
-    let before = tcgetattr(stdin()).ok()?;
-    let mut quiet = before.clone();
-    quiet.local_modes -= LocalModes::ECHO | LocalModes::ICANON;
-    quiet.special_codes[SpecialCodeIndex::VSUSP] = 0;
-    quiet.special_codes[SpecialCodeIndex::VMIN] = 1;
-    quiet.special_codes[SpecialCodeIndex::VTIME] = 0;
-    tcsetattr(stdin(), OptionalActions::Now, &quiet).ok()?;
-    Some(before)
+    let saved = tcgetattr(stdin()).ok()?;
+    let mut settings = saved.clone();
+    settings.local_modes -= LocalModes::ECHO | LocalModes::ICANON;
+    settings.special_codes[SpecialCodeIndex::VSUSP] = 0;
+    settings.special_codes[SpecialCodeIndex::VMIN] = 1;
+    settings.special_codes[SpecialCodeIndex::VTIME] = 0;
+    tcsetattr(stdin(), OptionalActions::Now, &settings).ok()?;
+    Some(saved)
 }
 
 /// Clips a line to `columns`, keeping all its colour codes.
 pub(super) fn fitted(line: &str, columns: usize) -> String {
-    let mut fitted = String::with_capacity(line.len());
+    let mut clipped = String::with_capacity(line.len());
     let mut width = 0;
-    let mut is_colour = false;
+    let mut is_in_colour_code = false;
     for c in line.chars() {
-        is_colour |= c == '\x1b';
-        if is_colour {
-            fitted.push(c);
-            is_colour = c != 'm';
+        is_in_colour_code |= c == '\x1b';
+        if is_in_colour_code {
+            clipped.push(c);
+            is_in_colour_code = c != 'm';
         } else {
             width += show::columns(c);
             if width <= columns {
-                fitted.push(c);
+                clipped.push(c);
             }
         }
     }
-    fitted
+    clipped
 }
 
 #[cfg(test)]

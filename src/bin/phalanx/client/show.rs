@@ -16,9 +16,9 @@ const VALUE_COLUMNS_MAX: usize = 64;
 
 /// Whether to use colours: <https://no-color.org>.
 pub(super) fn has_colours() -> bool {
-    let is_dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+    let is_dumb_terminal = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
     stdout().is_terminal()
-        && !is_dumb
+        && !is_dumb_terminal
         && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
@@ -56,17 +56,17 @@ fn width(text: &str) -> usize {
 }
 
 /// A value truncated for a table, with an ellipsis.
-pub(super) fn shortened(of: &Value) -> String {
-    let text = value(of);
+pub(super) fn shortened(json: &Value) -> String {
+    let text = value(json);
     let mut width = 0;
     let mut end = 0;
-    for (at, c) in text.char_indices() {
+    for (offset, c) in text.char_indices() {
         width += columns(c);
         if width > VALUE_COLUMNS_MAX {
             return format!("{}…", &text[..end]);
         }
         if width < VALUE_COLUMNS_MAX {
-            end = at + c.len_utf8();
+            end = offset + c.len_utf8();
         }
     }
     text
@@ -81,25 +81,26 @@ pub(super) fn value(value: &Value) -> String {
 
 /// The lines of a header and its rows, in aligned columns.
 pub(super) fn table<R: IntoIterator<Item = String>>(
-    heads: &[&str],
+    headers: &[&str],
     rows: impl IntoIterator<Item = R>,
 ) -> Vec<String> {
-    let mut all: Vec<Vec<String>> = vec![heads.iter().map(ToString::to_string).collect()];
-    all.extend(
+    let mut cells: Vec<Vec<String>> = vec![headers.iter().map(ToString::to_string).collect()];
+    cells.extend(
         rows.into_iter()
             .map(|cells| cells.into_iter().map(|cell| clean(&cell)).collect()),
     );
-    let last = heads.len() - 1;
+    let last = headers.len() - 1;
     let widths: Vec<_> = (0..last)
         .map(|column| {
-            all.iter()
+            cells
+                .iter()
                 .map(|row| width(&row[column]))
                 .max()
                 .unwrap_or_default()
         })
         .collect();
     let mut lines = Vec::new();
-    for row in &all {
+    for row in &cells {
         let mut line = String::new();
         for (cell, widest) in row.iter().zip(&widths) {
             line += cell;
@@ -179,7 +180,7 @@ pub(super) fn span(time: Duration) -> String {
 pub(super) fn latency(millis: Option<&Number>) -> String {
     match millis.and_then(Number::as_f64).unwrap_or_default() {
         ..1.0 => "< 1 ms".into(),
-        few @ ..1_000.0 => format!("{few:.0} ms"),
+        exact_millis @ ..1_000.0 => format!("{exact_millis:.0} ms"),
         _ => ago(millis),
     }
 }
@@ -195,7 +196,7 @@ pub(super) fn worst_first(state: &str, name: &str) -> impl Ord + use<> {
         .trim_end_matches(|c: char| c.is_ascii_digit())
         .to_owned();
     (
-        ORDER.iter().position(|known| state == *known),
+        ORDER.iter().position(|listed| state == *listed),
         stem,
         name.len(),
         name,
@@ -253,32 +254,32 @@ pub(super) fn has_text<'a>(texts: impl IntoIterator<Item = &'a String>, filter: 
         .any(|text| text.to_lowercase().contains(&filter))
 }
 
-pub(super) fn plural(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+pub(super) fn plural(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-pub(super) fn no_answer_for(silent: Duration) -> String {
+pub(super) fn no_answer_for(silence: Duration) -> String {
     format!(
         "The agent has not answered for {} s; this view is out of date.",
-        silent.as_secs()
+        silence.as_secs()
     )
 }
 
 /// A table of the non-zero counters by path, with their increase since `before`.
-pub(super) fn counters(stats: &Value, before: Option<&Value>) -> Vec<String> {
+pub(super) fn counters(stats: &Value, previous: Option<&Value>) -> Vec<String> {
     let mut rows = Vec::new();
-    add_counters(&mut rows, "", stats, before);
+    add_counters(&mut rows, "", stats, previous);
     table(
         &[
             "COUNTER",
             "VALUE",
-            if before.is_some() { "NEW" } else { "" },
+            if previous.is_some() { "NEW" } else { "" },
         ],
         rows,
     )
 }
 
-fn add_counters(rows: &mut Vec<[String; 3]>, path: &str, value: &Value, before: Option<&Value>) {
+fn add_counters(rows: &mut Vec<[String; 3]>, path: &str, value: &Value, previous: Option<&Value>) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields.iter().filter(|(name, _)| *name != "config") {
@@ -287,11 +288,12 @@ fn add_counters(rows: &mut Vec<[String; 3]>, path: &str, value: &Value, before: 
                 } else {
                     format!("{path}.{name}")
                 };
-                add_counters(rows, &path, value, before.map(|before| &before[name]));
+                add_counters(rows, &path, value, previous.map(|previous| &previous[name]));
             }
         }
         Value::Number(number) if number.as_f64() != Some(0.0) => {
-            let grown = before.and_then(|before| value.as_u64()?.checked_sub(before.as_u64()?));
+            let grown =
+                previous.and_then(|previous| value.as_u64()?.checked_sub(previous.as_u64()?));
             let grown = grown
                 .filter(|grown| *grown > 0)
                 .map_or_else(String::new, |grown| format!("+{grown}"));
@@ -309,8 +311,8 @@ mod tests {
 
     #[test]
     fn control_characters_from_peers_are_replaced() {
-        let nasty = json!({ "node_id": "lb-1", "zone": "a\x1b[2Jb", "tags": { "k\n": "\r" } });
-        let table = table(&MEMBER, [member(&serde_json::from_value(nasty).unwrap())]);
+        let hostile = json!({ "node_id": "lb-1", "zone": "a\x1b[2Jb", "tags": { "k\n": "\r" } });
+        let table = table(&MEMBER, [member(&serde_json::from_value(hostile).unwrap())]);
         for text in [table.concat(), value(&json!(["\x1b"]))] {
             assert!(!text.chars().any(char::is_control), "{text:?}");
         }
@@ -347,11 +349,17 @@ mod tests {
 
     #[test]
     fn a_long_value_is_cut_and_marked() {
-        let shown = |c: &str, count| shortened(&json!(c.repeat(count)));
-        assert_eq!(shown("x", VALUE_COLUMNS_MAX), "x".repeat(VALUE_COLUMNS_MAX));
-        assert_eq!(shown("x", 70_000), "x".repeat(VALUE_COLUMNS_MAX - 1) + "…");
+        let truncate = |c: &str, count| shortened(&json!(c.repeat(count)));
         assert_eq!(
-            shown("字", 70_000),
+            truncate("x", VALUE_COLUMNS_MAX),
+            "x".repeat(VALUE_COLUMNS_MAX)
+        );
+        assert_eq!(
+            truncate("x", 70_000),
+            "x".repeat(VALUE_COLUMNS_MAX - 1) + "…"
+        );
+        assert_eq!(
+            truncate("字", 70_000),
             "字".repeat(VALUE_COLUMNS_MAX / 2 - 1) + "…"
         );
     }
@@ -371,10 +379,10 @@ mod tests {
 
     #[test]
     fn non_zero_counters_are_listed_with_their_increase() {
-        let before = json!({ "net": { "dials": 3, "lost": 0 }, "config": { "port": 1 } });
+        let previous = json!({ "net": { "dials": 3, "lost": 0 }, "config": { "port": 1 } });
         let now = json!({ "net": { "dials": 5, "lost": 0 }, "config": { "port": 1 } });
         assert_eq!(
-            counters(&now, Some(&before)),
+            counters(&now, Some(&previous)),
             ["COUNTER    VALUE  NEW", "net.dials  5      +2"]
         );
         assert_eq!(counters(&now, None), ["COUNTER    VALUE", "net.dials  5"]);

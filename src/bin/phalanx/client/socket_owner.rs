@@ -24,10 +24,10 @@ fn is_me_or_root(user: u32) -> bool {
 }
 
 /// Whether no part of the path can have been taken by whoever came first.
-fn is_reserved(path: &Path, listener: u32, links_left: u8) -> io::Result<bool> {
+fn is_reserved(path: &Path, listener: u32, remaining_links: u8) -> io::Result<bool> {
     let path = std::path::absolute(path)?;
-    for (part, parent) in path.ancestors().zip(path.ancestors().skip(1)) {
-        let entry = part.symlink_metadata()?;
+    for (ancestor, parent) in path.ancestors().zip(path.ancestors().skip(1)) {
+        let entry = ancestor.symlink_metadata()?;
         let dir = parent.metadata()?;
         // Only its owner can replace an entry of a sticky directory. A file there may be a
         // stranger's hard link.
@@ -37,8 +37,12 @@ fn is_reserved(path: &Path, listener: u32, links_left: u8) -> io::Result<bool> {
             return Ok(false);
         }
         if entry.is_symlink()
-            && (links_left == 0
-                || !is_reserved(&parent.join(part.read_link()?), listener, links_left - 1)?)
+            && (remaining_links == 0
+                || !is_reserved(
+                    &parent.join(ancestor.read_link()?),
+                    listener,
+                    remaining_links - 1,
+                )?)
         {
             return Ok(false);
         }

@@ -59,10 +59,14 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
         .await?
         .ask_for(&Request::Info {})
         .await?;
-    let mut asked = Agent::connect_patiently(socket.clone()).await?;
+    let mut polling_agent = Agent::connect_patiently(socket.clone()).await?;
     // An agent of 0.1.0 keeps no history, so its events are followed from here on.
     let mut watch = None;
-    if asked.ask(&Request::Events { limit: 1 }).await.is_err() {
+    if polling_agent
+        .ask(&Request::Events { limit: 1 })
+        .await
+        .is_err()
+    {
         let request = Request::Watch {
             state_type: None,
             nodes: true,
@@ -73,16 +77,16 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
         agent.send(&request).await?;
         watch = Some(agent);
     }
-    let mut picture = Picture {
+    let mut view = Picture {
         info,
         filter,
         ..Picture::default()
     };
     let (sender, mut answers) = mpsc::channel(1);
-    tokio::spawn(boxed(keep_asking(asked, sender)));
-    if let Some(first) = answers.recv().await {
-        picture.update(first?);
-        picture.first = usize::from(picture.backends.is_empty());
+    tokio::spawn(boxed(keep_asking(polling_agent, sender)));
+    if let Some(snapshot) = answers.recv().await {
+        view.update(snapshot?);
+        view.first = usize::from(view.backends.is_empty());
     }
     let mut screen = Screen::open();
     let colours = has_colours();
@@ -91,25 +95,25 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
     let mut ticks = interval(EVERY);
     loop {
         let size = screen.is_terminal().then(Screen::size);
-        if !is_read(screen.draw(&picture.lines(size, colours)))? || !screen.is_terminal() {
+        if !is_read(screen.draw(&view.lines(size, colours)))? || !screen.is_terminal() {
             return Ok(());
         }
         tokio::select! {
             // A separate task polls, so that a hung agent does not block the keys.
-            Some(answer) = answers.recv() => picture.update(answer?),
+            Some(answer) = answers.recv() => view.update(answer?),
             Some(AnswerLine::Item(event)) = async { watch.as_mut()?.next().await.ok() } => {
-                picture.events.truncate(ROWS_MAX - 1);
-                picture.events.insert(0, happening(&event));
+                view.events.truncate(ROWS_MAX - 1);
+                view.events.insert(0, happening(&event));
             }
-            _ = ticks.tick() => picture.silent += EVERY,
+            _ = ticks.tick() => view.silent += EVERY,
             Some(key) = keys.recv() => match key {
-                key if picture.is_typing => picture.type_key(key),
+                key if view.is_typing => view.type_key(key),
                 b'q' | b'Q' => return Ok(()),
                 b'/' => {
-                    picture.is_typing = true;
-                    picture.first = 0;
+                    view.is_typing = true;
+                    view.first = 0;
                 }
-                b'\t' => picture.first = (picture.first + 1) % PARTS,
+                b'\t' => view.first = (view.first + 1) % PARTS,
                 _ => {}
             },
             () = &mut stop => return Ok(()),
@@ -145,29 +149,32 @@ struct TypeRecords {
 async fn keep_asking(mut agent: Agent, answers: mpsc::Sender<Result<TopSnapshot, Failure>>) {
     let mut ticks = interval(EVERY);
     // Polls left until the records are read again.
-    let mut wait = 0;
+    let mut polls_until_records = 0;
     loop {
         ticks.tick().await;
-        let answer = poll(&mut agent, (wait == 0).then_some(ROWS_MAX)).await;
+        let answer = poll(&mut agent, (polls_until_records == 0).then_some(ROWS_MAX)).await;
         if let Ok(TopSnapshot {
             state: Some(state), ..
         }) = &answer
         {
-            let records = state.iter().map(|one| one.row.records).sum::<usize>();
-            wait = 1 + records / RECORDS_PER_POLL;
+            let records = state
+                .iter()
+                .map(|state_type| state_type.row.records)
+                .sum::<usize>();
+            polls_until_records = 1 + records / RECORDS_PER_POLL;
         }
         let has_failed = answer.is_err();
         if answers.send(answer).await.is_err() || has_failed {
             return;
         }
-        wait -= 1;
+        polls_until_records -= 1;
     }
 }
 
 /// Fetches everything that `top` shows, with up to `records` records per type.
 pub(super) async fn poll(
     agent: &mut Agent,
-    records: Option<usize>,
+    records_max: Option<usize>,
 ) -> Result<TopSnapshot, Failure> {
     // Older agents refuse these three requests, and programs without a fleet the first two.
     let list = match agent.ask(&Request::Backends { backend: None }).await {
@@ -177,7 +184,7 @@ pub(super) async fn poll(
     let has_unreadable_backends = list.is_err();
     let BackendList {
         backends,
-        summary: of_list,
+        summary: list_summary,
         ..
     } = list.unwrap_or_default();
     let BalancerList { balancers, .. } = agent
@@ -192,14 +199,14 @@ pub(super) async fn poll(
         members, summary, ..
     } = agent.ask_for::<MemberList>(&Request::Members {}).await?;
     let LatencyList { latencies, .. } = agent.ask_for(&Request::Latency {}).await?;
-    let state = if let Some(limit) = records {
+    let state = if let Some(limit) = records_max {
         Some(state(agent, limit).await?)
     } else {
         None
     };
     Ok(TopSnapshot {
         // The list's own summary has the same counts as the list. An older agent sends none.
-        summary: of_list.or(summary),
+        summary: list_summary.or(summary),
         members,
         backends,
         has_unreadable_backends,
@@ -233,7 +240,7 @@ async fn state(agent: &mut Agent, limit: usize) -> Result<Vec<TypeRecords>, Fail
         limit,
     };
     let TypeList { types, .. } = agent.ask_for(&request).await?;
-    let mut all = Vec::new();
+    let mut states = Vec::new();
     for row in types {
         let (items, _) = agent
             .ask(&Request::Get {
@@ -244,9 +251,9 @@ async fn state(agent: &mut Agent, limit: usize) -> Result<Vec<TypeRecords>, Fail
             .await?;
         let mut items: Vec<RecordRow> = typed_items(items)?;
         items.cold_sort_by_cached_key(|record| (clean(&record.key), clean(&record.source_node)));
-        all.push(TypeRecords { row, items });
+        states.push(TypeRecords { row, items });
     }
-    Ok(all)
+    Ok(states)
 }
 
 #[derive(Default)]
@@ -271,18 +278,18 @@ struct Picture {
 }
 
 impl Picture {
-    fn update(&mut self, answer: TopSnapshot) {
+    fn update(&mut self, snapshot: TopSnapshot) {
         self.silent = Duration::ZERO;
-        if !answer.events.is_empty() {
-            self.events = answer.events.iter().rev().map(happening).collect();
+        if !snapshot.events.is_empty() {
+            self.events = snapshot.events.iter().rev().map(happening).collect();
         }
-        self.summary = answer.summary.unwrap_or_default();
-        self.members = answer.members;
-        self.balancers = answer.balancers;
-        self.backends = answer.backends;
-        self.has_unreadable_backends = answer.has_unreadable_backends;
-        self.latencies = answer.latencies;
-        if let Some(state) = answer.state {
+        self.summary = snapshot.summary.unwrap_or_default();
+        self.members = snapshot.members;
+        self.balancers = snapshot.balancers;
+        self.backends = snapshot.backends;
+        self.has_unreadable_backends = snapshot.has_unreadable_backends;
+        self.latencies = snapshot.latencies;
+        if let Some(state) = snapshot.state {
             self.state = state;
         }
     }
@@ -308,7 +315,7 @@ impl Picture {
         let (columns, rows) = size.unwrap_or((usize::MAX, usize::MAX));
         let node = clean(&self.info.node_id);
         let cluster = clean(self.info.cluster.as_deref().unwrap_or("?"));
-        let counted = counted(&self.members.iter());
+        let counts = counted(&self.members.iter());
         let level = self.summary.level.as_str();
         let summary = clean(&self.summary.text);
         let headline = clean(&self.summary.headline);
@@ -321,7 +328,7 @@ impl Picture {
             .iter()
             .map(|line| painted(level, line, colours))
             .collect();
-        lines.push(format!("{node} of cluster {cluster}: {counted}"));
+        lines.push(format!("{node} of cluster {cluster}: {counts}"));
         if self.silent >= GREETING_WITHIN {
             lines.push(no_answer_for(self.silent));
         }
@@ -384,7 +391,7 @@ impl Picture {
             .collect()
     }
 
-    fn backends(&self, columns: usize, room: usize, colours: bool) -> Vec<String> {
+    fn backends(&self, columns: usize, max_rows: usize, colours: bool) -> Vec<String> {
         if self.has_unreadable_backends {
             return vec![
                 "The agent's list of backends cannot be read; upgrade this command.".into(),
@@ -438,9 +445,9 @@ impl Picture {
         }];
         lines.extend(rows.next());
         // Each pool that is shown gets its heading, a row and the count of the rest.
-        let room = room.saturating_sub(lines.len());
+        let max_rows = max_rows.saturating_sub(lines.len());
         let count = groups.len();
-        groups.truncate((room / 3).max(1));
+        groups.truncate((max_rows / 3).max(1));
         let more = (count > groups.len())
             .then(|| format!("and {}", plural(count - groups.len(), "more pool")));
         let mut shown = Vec::new();
@@ -453,19 +460,23 @@ impl Picture {
         }
         lines.extend(shared_out(
             shown,
-            room.saturating_sub(usize::from(more.is_some())),
+            max_rows.saturating_sub(usize::from(more.is_some())),
         ));
         lines.extend(more);
         lines
     }
 
-    fn balancers(&self, room: usize, colours: bool) -> Vec<String> {
-        let all: Vec<_> = self
+    fn balancers(&self, max_rows: usize, colours: bool) -> Vec<String> {
+        let matching: Vec<_> = self
             .balancers
             .iter()
             .filter(|row| balancers::matches(row, &self.filter))
             .collect();
-        let mut rows = indented(balancers::rows(&all, BalancerRow::shown_condition, colours));
+        let mut rows = indented(balancers::rows(
+            &matching,
+            BalancerRow::shown_condition,
+            colours,
+        ));
         let Some(heading) = rows.next() else {
             return Vec::new();
         };
@@ -473,13 +484,13 @@ impl Picture {
             vec![Group {
                 heading,
                 rows: rows.collect(),
-                count: all.len(),
+                count: matching.len(),
             }],
-            room,
+            max_rows,
         )
     }
 
-    fn state(&self, room: usize) -> Vec<String> {
+    fn state(&self, max_rows: usize) -> Vec<String> {
         // Skip internal types and those that the backend table covers, unless it is empty.
         let is_skipped = |of: BuiltIn| of.is_internal() || OF_BACKENDS.contains(&of);
         let is_shown = |of: &&TypeRecords| {
@@ -511,7 +522,7 @@ impl Picture {
                 count,
             });
         }
-        lines.extend(shared_out(groups, room.saturating_sub(lines.len())));
+        lines.extend(shared_out(groups, max_rows.saturating_sub(lines.len())));
         lines
     }
 
@@ -519,12 +530,12 @@ impl Picture {
         if self.latencies.is_empty() {
             return vec!["Replication latency: no other node has written anything yet.".into()];
         }
-        let cells = self.latencies.iter().map(|of| {
+        let cells = self.latencies.iter().map(|row| {
             [
-                of.node_id.clone(),
-                of.changes.to_string(),
-                latency(of.median.as_ref()),
-                latency(of.p99.as_ref()),
+                row.node_id.clone(),
+                row.changes.to_string(),
+                latency(row.median.as_ref()),
+                latency(row.p99.as_ref()),
             ]
         });
         let rows = indented(table(&["WRITTEN BY", "CHANGES", "MEDIAN", "99 %"], cells));
@@ -535,12 +546,12 @@ impl Picture {
 }
 
 /// The pools under which a backend is shown. The empty name stands for no pool.
-fn pools_of(one: &BackendRow) -> BTreeSet<&str> {
+fn pools_of(backend: &BackendRow) -> BTreeSet<&str> {
     // An older agent names a pool only in the entry.
-    let mut pools: BTreeSet<_> = one
+    let mut pools: BTreeSet<_> = backend
         .pools
         .iter()
-        .chain(&one.entry.pool)
+        .chain(&backend.entry.pool)
         .map(String::as_str)
         .collect();
     if pools.is_empty() {
@@ -566,32 +577,32 @@ fn zones(members: &[MemberPart]) -> String {
 }
 
 /// The member table, worst status first, so that healthy nodes are the first to be cut.
-fn nodes(members: &[MemberPart], room: usize, colours: bool) -> Vec<String> {
+fn nodes(members: &[MemberPart], max_rows: usize, colours: bool) -> Vec<String> {
     let mut members: Vec<_> = members.iter().collect();
-    members.cold_sort_by_cached_key(|one| worst_first(&one.status, &one.node_id));
-    let heads = [&MEMBER[..2], &["FOR"], &MEMBER[2..]].concat();
-    let cells = members.iter().map(|one| {
-        let [node, status, rest @ ..] = member(one);
-        let since = if one.since_ago.is_none() {
+    members.cold_sort_by_cached_key(|node| worst_first(&node.status, &node.node_id));
+    let headers = [&MEMBER[..2], &["FOR"], &MEMBER[2..]].concat();
+    let cells = members.iter().map(|node| {
+        let [node_id, status, rest @ ..] = member(node);
+        let since = if node.since_ago.is_none() {
             "-".into()
         } else {
-            ago(one.since_ago.as_ref())
+            ago(node.since_ago.as_ref())
         };
-        [node, status, since].into_iter().chain(rest)
+        [node_id, status, since].into_iter().chain(rest)
     });
-    let mut lines = indented(table(&heads, cells));
+    let mut lines = indented(table(&headers, cells));
     let heading = lines.next().unwrap_or_default();
     let rows = members
         .iter()
         .zip(lines)
-        .map(|(one, row)| painted(&one.status, &row, colours));
+        .map(|(node, row)| painted(&node.status, &row, colours));
     shared_out(
         vec![Group {
             heading,
             rows: rows.collect(),
             count: members.len(),
         }],
-        room,
+        max_rows,
     )
 }
 
@@ -607,8 +618,8 @@ struct Group {
 }
 
 /// Divides `room` rows among the groups, and counts the rows that do not fit.
-fn shared_out(groups: Vec<Group>, room: usize) -> Vec<String> {
-    let share = room / groups.len().max(1);
+fn shared_out(groups: Vec<Group>, max_rows: usize) -> Vec<String> {
+    let share = max_rows / groups.len().max(1);
     let mut lines = Vec::new();
     for Group {
         heading,
@@ -617,15 +628,15 @@ fn shared_out(groups: Vec<Group>, room: usize) -> Vec<String> {
     } in groups
     {
         lines.push(heading);
-        let most = if count < share {
+        let allowed = if count < share {
             count
         } else {
             share.saturating_sub(2).max(1)
         };
-        let shown = most.min(rows.len());
-        lines.extend(rows.into_iter().take(shown));
-        if count > shown {
-            lines.push(format!("  and {} more", count - shown));
+        let visible = allowed.min(rows.len());
+        lines.extend(rows.into_iter().take(visible));
+        if count > visible {
+            lines.push(format!("  and {} more", count - visible));
         }
     }
     lines
@@ -683,8 +694,8 @@ mod tests {
     const LATENCIES: &str = "Replication latency:";
 
     /// The headings of the sections that fit, in order.
-    fn parts(picture: &Picture, rows: Option<usize>) -> Vec<String> {
-        let lines = picture.lines(rows.map(|rows| (80, rows)), false);
+    fn parts(view: &Picture, rows: Option<usize>) -> Vec<String> {
+        let lines = view.lines(rows.map(|rows| (80, rows)), false);
         assert!(
             rows.is_none_or(|rows| lines.len() == rows && lines[rows - 1] == KEYS),
             "{lines:#?}"
@@ -697,30 +708,27 @@ mod tests {
 
     #[test]
     fn a_small_terminal_shows_some_sections_and_a_large_one_all() {
-        let mut picture = picture();
-        assert_eq!(parts(&picture, Some(24)), [BACKENDS, EVENTS]);
-        assert_eq!(
-            parts(&picture, Some(80)),
-            [BACKENDS, EVENTS, STATE, LATENCIES]
-        );
-        assert_eq!(parts(&picture, None), [BACKENDS, EVENTS, STATE, LATENCIES]);
-        for (first, part) in [(1, EVENTS), (2, STATE), (3, LATENCIES)] {
-            picture.first = first;
-            assert_eq!(parts(&picture, Some(24))[0], part);
+        let mut view = picture();
+        assert_eq!(parts(&view, Some(24)), [BACKENDS, EVENTS]);
+        assert_eq!(parts(&view, Some(80)), [BACKENDS, EVENTS, STATE, LATENCIES]);
+        assert_eq!(parts(&view, None), [BACKENDS, EVENTS, STATE, LATENCIES]);
+        for (first, heading) in [(1, EVENTS), (2, STATE), (3, LATENCIES)] {
+            view.first = first;
+            assert_eq!(parts(&view, Some(24))[0], heading);
         }
         for rows in 1..60 {
-            parts(&picture, Some(rows)); // there is no terminal too small
+            parts(&view, Some(rows)); // there is no terminal too small
         }
     }
 
     #[test]
     fn records_are_listed_by_type_with_writer_and_latency() {
         let output = picture().lines(None, false).join("\n");
-        for part in [
+        for expected in [
             "routes: 2 records\n  web-1  lb-2    1.0 s  up\n  web-2  lb-2    1.0 s  up\nweights: 1 record\n",
             "  WRITTEN BY  CHANGES  MEDIAN  99 %\n  lb-2        40       < 1 ms  12 ms",
         ] {
-            assert!(output.contains(part), "{output}");
+            assert!(output.contains(expected), "{output}");
         }
     }
 
@@ -762,25 +770,25 @@ mod tests {
         let text = "1 node dead: lb-3; no backend takes requests";
         let summary =
             read(json!({ "level": "bad", "text": text, "headline": "No backend is ready" }));
-        let picture = Picture {
+        let view = Picture {
             summary,
             ..picture()
         };
         assert_eq!(
-            picture.lines(Some((80, 24)), false)[..2],
+            view.lines(Some((80, 24)), false)[..2],
             ["No backend is ready", text]
         );
-        assert_eq!(picture.lines(None, false)[0], text);
+        assert_eq!(view.lines(None, false)[0], text);
     }
 
     #[test]
     fn an_unreadable_list_of_backends_is_not_shown_as_empty() {
-        let picture = Picture {
+        let view = Picture {
             backends: Vec::new(),
             has_unreadable_backends: true,
             ..picture()
         };
-        let output = picture.lines(None, false).join("\n");
+        let output = view.lines(None, false).join("\n");
         assert!(
             output.contains("upgrade this command") && !output.contains("No backends"),
             "{output}"

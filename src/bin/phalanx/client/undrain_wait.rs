@@ -20,15 +20,17 @@ const POLL: Duration = Duration::from_millis(100);
 pub(super) async fn wait(
     agent: &mut Agent,
     answer: &ForEach<Undrained>,
-    limit: Duration,
+    wait_timeout: Duration,
 ) -> Result<Report, Failure> {
-    let keys: Vec<_> = answer.all().map(|one| one.backend.as_str()).collect();
+    let keys: Vec<_> = answer.all().map(|result| result.backend.as_str()).collect();
     // The key of a scope names no backend once its order has ended.
-    let only = match keys.as_slice() {
+    let single_backend = match keys.as_slice() {
         [name] if !name.contains(['/', ':']) => Some((*name).to_owned()),
         _ => None,
     };
-    let request = Request::Backends { backend: only };
+    let request = Request::Backends {
+        backend: single_backend,
+    };
     let mut list: BackendList = agent.ask_for(&request).await?;
     let polling = async {
         while !obstacles_in(&list, &keys).is_empty() {
@@ -38,47 +40,47 @@ pub(super) async fn wait(
         Ok::<_, Failure>(())
     };
     // After a timeout, the report lists the last obstacles.
-    if let Ok(polled) = timeout(limit, polling).await {
+    if let Ok(polled) = timeout(wait_timeout, polling).await {
         polled?;
     }
 
-    let obstacles = obstacles_in(&list, &keys);
-    let named = words(answer.all().map(|one| &one.backend));
-    let mut lines = vec![if !obstacles.is_empty() {
+    let blockers = obstacles_in(&list, &keys);
+    let backends = words(answer.all().map(|result| &result.backend));
+    let mut lines = vec![if !blockers.is_empty() {
         format!(
-            "{named}: undrained, but not in use at every balancer within {} s",
-            limit.as_secs_f64()
+            "{backends}: undrained, but not in use at every balancer within {} s",
+            wait_timeout.as_secs_f64()
         )
     } else if list.usage(&keys).is_used() {
-        format!("{named}: in use at every balancer")
+        format!("{backends}: in use at every balancer")
     } else {
-        format!("{named}: undrained; no balancer has it")
+        format!("{backends}: undrained; no balancer has it")
     }];
     lines.extend(answer.all().flat_map(ended));
-    lines.extend(obstacles.iter().map(|obstacle| format!("  {obstacle}")));
+    lines.extend(blockers.iter().map(|blocker| format!("  {blocker}")));
     let report = report_of(lines)
         .fields(answer)
-        .field("in_use", obstacles.is_empty());
-    if obstacles.is_empty() {
+        .field("in_use", blockers.is_empty());
+    if blockers.is_empty() {
         return Ok(report);
     }
     Ok(report
         .next(format!(
-            "phalanx undrain {named} --wait 600   (keeps waiting)"
+            "phalanx undrain {backends} --wait 600   (keeps waiting)"
         ))
         .no())
 }
 
 fn obstacles_in(list: &BackendList, keys: &[&str]) -> Vec<String> {
-    let mut found: Vec<_> = list
+    let mut blockers: Vec<_> = list
         .silent
         .iter()
         .map(|node| format!("{node} does not answer"))
         .collect();
     if !list.current {
-        found.push("this node is not in sync with its cluster".into());
+        blockers.push("this node is not in sync with its cluster".into());
     }
     let usage = list.usage(keys);
-    found.extend(usage.obstacles().chain(&usage.set_aside).cloned());
-    found
+    blockers.extend(usage.obstacles().chain(&usage.set_aside).cloned());
+    blockers
 }

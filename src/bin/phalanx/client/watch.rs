@@ -50,25 +50,25 @@ pub(super) async fn watch(
 
 /// Repeats a command and redraws its output. With `json`, prints one object per line.
 pub(super) async fn refresh(
-    ask: &Ask,
+    command: &Ask,
     name: &str,
-    every: Duration,
+    interval: Duration,
     socket: Option<PathBuf>,
     json: bool,
 ) -> Result<(), Failure> {
-    let request = request(ask, json)?;
+    let request = request(command, json)?;
     let mut stop = stop_signal();
     let mut screen = if json { None } else { Some(Screen::open()) };
-    let mut ticks = tokio::time::interval(every);
-    let mut before = None;
+    let mut ticks = tokio::time::interval(interval);
+    let mut previous_stats = None;
     let mut lines: Vec<String> = Vec::new();
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
             () = &mut stop => return Ok(()),
         }
-        let is_first = before.is_none();
-        let asked = async {
+        let is_first = previous_stats.is_none();
+        let response = async {
             // Reconnect each time: the agent closes connections that are idle for a minute.
             let mut agent = if is_first {
                 Agent::connect(socket.clone()).await?
@@ -77,34 +77,34 @@ pub(super) async fn refresh(
             };
             agent.ask(&request).await
         };
-        let mut asked = pin!(asked);
-        let mut silent = Duration::ZERO;
+        let mut response = pin!(response);
+        let mut silence = Duration::ZERO;
         let (items, end) = loop {
             tokio::select! {
-                answer = &mut asked => break answer?,
+                answer = &mut response => break answer?,
                 () = &mut stop => return Ok(()),
                 () = tokio::time::sleep(GREETING_WITHIN) => {
-                    silent += GREETING_WITHIN;
+                    silence += GREETING_WITHIN;
                     if let Some(screen) = &mut screen
                         && !lines.is_empty()
                     {
-                        let shown = [&lines[..], &[no_answer_for(silent)]].concat();
-                        is_read(screen.draw(&shown))?;
+                        let stale_view = [&lines[..], &[no_answer_for(silence)]].concat();
+                        is_read(screen.draw(&stale_view))?;
                     }
                 }
             }
         };
         let stats = StatsAnswer::deserialize(&end).unwrap_or_default().stats;
-        let report = report(ask, items, end, before.as_ref(), json)?;
-        before = Some(stats);
-        let shown = match &mut screen {
+        let report = report(command, items, end, previous_stats.as_ref(), json)?;
+        previous_stats = Some(stats);
+        let written = match &mut screen {
             Some(screen) => {
                 lines = report.text().to_vec();
                 screen.draw(&lines)
             }
             None => writeln!(stdout(), "{}", report.into_json(name)),
         };
-        if !is_read(shown)? {
+        if !is_read(written)? {
             return Ok(());
         }
     }

@@ -73,16 +73,16 @@ impl Commands {
     /// The turns whose command has ended, each with the reason if it has failed.
     pub(super) fn take_ended(&mut self) -> Vec<(usize, Result<(), String>)> {
         let mut ended = Vec::new();
-        for (at, command) in &mut self.running {
+        for (index, command) in &mut self.running {
             match command.child.try_wait() {
                 Ok(None) => {}
-                Ok(Some(status)) if status.success() => ended.push((*at, Ok(()))),
-                Ok(Some(status)) => ended.push((*at, Err(format!("ended with {status}")))),
-                Err(error) => ended.push((*at, Err(format!("cannot be awaited ({error})")))),
+                Ok(Some(status)) if status.success() => ended.push((*index, Ok(()))),
+                Ok(Some(status)) => ended.push((*index, Err(format!("ended with {status}")))),
+                Err(error) => ended.push((*index, Err(format!("cannot be awaited ({error})")))),
             }
         }
-        for (at, _) in &ended {
-            self.running.remove(at);
+        for (index, _) in &ended {
+            self.running.remove(index);
         }
         ended
     }

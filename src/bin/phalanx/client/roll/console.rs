@@ -71,12 +71,12 @@ impl Console {
     }
 
     /// Shows what the roll waits for before its first turn.
-    pub(super) fn show_wait(&mut self, why: &str, time: Duration) {
-        let status = format!("waiting for {} s: {why}", time.as_secs());
+    pub(super) fn show_wait(&mut self, reason: &str, elapsed: Duration) {
+        let status = format!("waiting for {} s: {reason}", elapsed.as_secs());
         if let Some(terminal) = &mut self.terminal {
             terminal.set_status(&status);
-        } else if time >= self.told_at + SILENCE_MAX {
-            self.log_wait(&status, time);
+        } else if elapsed >= self.told_at + SILENCE_MAX {
+            self.log_wait(&status, elapsed);
         }
     }
 
@@ -121,11 +121,11 @@ impl Terminal {
     fn open() -> io::Result<Self> {
         let path = std::env::temp_dir().join(format!("phalanx-roll-{}", process::id()));
         let output = files::create_new(&path, 0o600)?;
-        let unread = files::open(&path);
+        let output_reader = files::open(&path);
         files::remove(&path)?;
         Ok(Self {
             output,
-            unread: unread?,
+            unread: output_reader?,
             parts: BTreeMap::new(),
             status: String::new(),
             muted: None,
@@ -137,12 +137,12 @@ impl Terminal {
         for step in finished {
             self.parts.entry(step.turn).or_default().push(step);
         }
-        for (at, steps) in std::mem::take(&mut self.parts) {
-            if roll.turns[at].is_active() {
-                self.parts.insert(at, steps);
+        for (index, steps) in std::mem::take(&mut self.parts) {
+            if roll.turns[index].is_active() {
+                self.parts.insert(index, steps);
             } else {
                 self.set_status("");
-                let _ = writeln!(stdout(), "{}", lines(roll, at, &steps));
+                let _ = writeln!(stdout(), "{}", lines(roll, index, &steps));
             }
         }
         self.set_status(&status(roll, now));
@@ -187,29 +187,33 @@ fn status(roll: &Roll, now: Duration) -> String {
         .enumerate()
         .filter(|(_, turn)| turn.is_active());
     let parts: Vec<_> = current
-        .map(|(at, turn)| format!("{}: {}", head(roll, at), doing(turn, now)))
+        .map(|(index, turn)| format!("{}: {}", head(roll, index), doing(turn, now)))
         .collect();
     parts.join(" | ")
 }
 
-fn head(roll: &Roll, at: usize) -> String {
+fn head(roll: &Roll, index: usize) -> String {
     format!(
         "{} ({} of {})",
-        roll.turns[at].backend,
-        at + 1,
+        roll.turns[index].backend,
+        index + 1,
         roll.turns.len()
     )
 }
 
 /// The line with some steps of a turn, and their notes below it.
-fn lines(roll: &Roll, at: usize, steps: &[FinishedStep]) -> String {
+fn lines(roll: &Roll, index: usize, steps: &[FinishedStep]) -> String {
     let texts: Vec<_> = steps.iter().map(|step| step.text.as_str()).collect();
-    let mut lines = vec![clean(&format!("{}: {}", head(roll, at), texts.join(", ")))];
+    let mut lines = vec![clean(&format!(
+        "{}: {}",
+        head(roll, index),
+        texts.join(", ")
+    ))];
     lines.extend(
         steps
             .iter()
             .flat_map(|step| &step.notes)
-            .map(|note| format!("  {}", clean(note))),
+            .map(|remark| format!("  {}", clean(remark))),
     );
     lines.join("\n")
 }
@@ -239,10 +243,10 @@ fn doing(turn: &Turn, now: Duration) -> String {
         Stage::TakeOut => "draining it again",
         _ => "returning",
     };
-    let obstacle = if turn.obstacle.is_empty() {
+    let blocker = if turn.obstacle.is_empty() {
         String::new()
     } else {
         format!(" ({})", turn.obstacle)
     };
-    format!("{step}, {} s{obstacle}", turn.time_in_step(now).as_secs())
+    format!("{step}, {} s{blocker}", turn.time_in_step(now).as_secs())
 }

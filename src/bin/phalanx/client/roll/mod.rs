@@ -57,12 +57,12 @@ pub(super) async fn roll(
         checked
             .map_err(|fault| Failure::usage(format!("{option}: {fault}; nothing was changed")))?;
     }
-    let mut common = Vec::new();
+    let mut global_options = Vec::new();
     if let Some(socket) = &socket {
-        common.extend(["--socket".into(), socket.display().to_string()]);
+        global_options.extend(["--socket".into(), socket.display().to_string()]);
     }
     if json {
-        common.push("--json".into());
+        global_options.push("--json".into());
     }
     let mut runner = Runner {
         agent: Agent::connect(socket).await?,
@@ -96,7 +96,7 @@ pub(super) async fn roll(
     };
     let mut roll = Roll::new(plan.turns.into_iter().map(|turn| turn.backend), pace);
     runner.drive(&mut roll, options).await;
-    outcome::of(&roll, options, &common)
+    outcome::of(&roll, options, &global_options)
 }
 
 /// The first request of a roll.
@@ -109,25 +109,25 @@ pub(super) fn request(options: &RollOptions) -> Result<Request, Failure> {
             ));
         }
     }
-    let mut terms = RollTerms::default();
-    terms.pool.clone_from(&options.pool);
-    terms.backends.clone_from(&options.backends);
-    terms.zone.clone_from(&options.zone);
-    terms.min_ready = floors.remove(&None);
-    terms.min_ready_in = floors
+    let mut params = RollTerms::default();
+    params.pool.clone_from(&options.pool);
+    params.backends.clone_from(&options.backends);
+    params.zone.clone_from(&options.zone);
+    params.min_ready = floors.remove(&None);
+    params.min_ready_in = floors
         .into_iter()
         .filter_map(|(pool, floor)| Some((pool?, floor)))
         .collect();
-    terms.strict = options.strict;
-    terms.then_close = options
+    params.strict = options.strict;
+    params.then_close = options
         .then_close
         .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-    terms.why = options.why.clone().unwrap_or_default();
-    terms.who = orders::who();
+    params.why = options.why.clone().unwrap_or_default();
+    params.who = orders::who();
     Ok(if options.dry_run {
-        Request::PlanRoll(terms)
+        Request::PlanRoll(params)
     } else {
-        Request::ClaimRoll(terms)
+        Request::ClaimRoll(params)
     })
 }
 
@@ -146,23 +146,23 @@ impl Runner {
     async fn begin(&mut self, request: &Request) -> Result<RollAnswer, Failure> {
         loop {
             let answer = self.ask(request).await?;
-            let why = clean(&answer.why);
+            let reason = clean(&answer.why);
             match answer.verdict {
                 _ if self.commands.is_interrupted => {
                     return Err(Failure::no("interrupted; nothing was changed"));
                 }
                 RollVerdict::Passed => return Ok(answer),
                 RollVerdict::Waiting if self.began.elapsed() < BEGINS_WITHIN => {
-                    self.console.show_wait(&why, self.began.elapsed());
+                    self.console.show_wait(&reason, self.began.elapsed());
                     self.commands.passing_signals(sleep(TICK * 4)).await;
                 }
                 RollVerdict::Waiting => {
-                    let limit = span(BEGINS_WITHIN);
+                    let timeout = span(BEGINS_WITHIN);
                     return Err(Failure::no(format!(
-                        "the roll cannot begin within {limit}: {why}; nothing was changed"
+                        "the roll cannot begin within {timeout}: {reason}; nothing was changed"
                     )));
                 }
-                _ => return Err(Failure::no(why)),
+                _ => return Err(Failure::no(reason)),
             }
         }
     }
@@ -173,9 +173,9 @@ impl Runner {
             if self.commands.is_interrupted {
                 roll.interrupt();
             }
-            for (at, result) in self.commands.take_ended() {
-                let has_run_failed = result.is_err() && roll.turns[at].stage == Stage::Run;
-                roll.on_exit(at, result, now);
+            for (index, result) in self.commands.take_ended() {
+                let has_run_failed = result.is_err() && roll.turns[index].stage == Stage::Run;
+                roll.on_exit(index, result, now);
                 if has_run_failed && !self.commands.is_interrupted && shell::has_terminal() {
                     self.console.warn(NO_TERMINAL);
                 }
@@ -183,19 +183,21 @@ impl Runner {
             let action = roll.next(now);
             self.commands
                 .running
-                .retain(|at, _| roll.turns[*at].is_busy);
+                .retain(|index, _| roll.turns[*index].is_busy);
             self.console.show(roll, now);
             match action {
-                Action::Ask(at, step) => {
-                    let answer = self.take_step(step, &roll.turns[at].backend).await;
-                    roll.on_answer(at, step, answer, self.began.elapsed());
+                Action::Ask(index, step) => {
+                    let answer = self.take_step(step, &roll.turns[index].backend).await;
+                    roll.on_answer(index, step, answer, self.began.elapsed());
                 }
                 Action::Renew => {
                     let answer = self.take_step(RollStep::Renew, "").await;
                     roll.on_renewal(answer, self.began.elapsed());
                 }
-                Action::Run(at, endpoint) => self.start(roll, at, &options.run, &endpoint),
-                Action::Check(at, endpoint) => self.start(roll, at, &options.ready, &endpoint),
+                Action::Run(index, endpoint) => self.start(roll, index, &options.run, &endpoint),
+                Action::Check(index, endpoint) => {
+                    self.start(roll, index, &options.ready, &endpoint)
+                }
                 Action::Pause => self.commands.passing_signals(sleep(TICK)).await,
                 Action::End => return,
             }
@@ -226,13 +228,13 @@ impl Runner {
         answer
     }
 
-    fn start(&mut self, roll: &mut Roll, at: usize, line: &str, endpoint: &RollEndpoint) {
+    fn start(&mut self, roll: &mut Roll, index: usize, line: &str, endpoint: &RollEndpoint) {
         match self.spawn(line, endpoint) {
             Ok(command) => {
-                self.commands.running.insert(at, command);
+                self.commands.running.insert(index, command);
             }
             Err(error) => roll.on_exit(
-                at,
+                index,
                 Err(format!("cannot be started ({error})")),
                 self.began.elapsed(),
             ),

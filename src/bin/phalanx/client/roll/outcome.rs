@@ -26,7 +26,7 @@ pub(super) fn plan(
     let mut lines = vec!["a roll would go in this order; nothing was changed".to_owned()];
     for (number, turn) in (1..).zip(turns) {
         let remark = match &turn.standing {
-            TurnStanding::Skipped { why, .. } => format!(": skipped: {why}"),
+            TurnStanding::Skipped { why: reason, .. } => format!(": skipped: {reason}"),
             TurnStanding::Inherited => ": an earlier roll has left it drained".into(),
             TurnStanding::Down => ": it is down, and needs no room".into(),
             _ => String::new(),
@@ -67,17 +67,21 @@ fn invocation(line: &str, endpoint: &RollEndpoint) -> String {
 }
 
 /// `common` has the options that any command takes, as the user gave them.
-pub(super) fn of(roll: &Roll, options: &RollOptions, common: &[String]) -> Result<Report, Failure> {
-    let named = |stage| {
+pub(super) fn of(
+    roll: &Roll,
+    options: &RollOptions,
+    global_options: &[String],
+) -> Result<Report, Failure> {
+    let backends_at = |stage| {
         let turns = roll.turns.iter().filter(|turn| turn.stage == stage);
         turns.map(|turn| turn.backend.as_str()).collect::<Vec<_>>()
     };
-    let [done, skipped, out, untouched] =
-        [Stage::Done, Stage::Skipped, Stage::Out, Stage::Untouched].map(named);
-    let fields = serde_json::json!({ "done": done, "skipped": skipped, "left_out": out, "untouched": untouched });
-    let mut rest = [out.as_slice(), untouched.as_slice()].concat();
+    let [done, skipped, out_of_use, untouched] =
+        [Stage::Done, Stage::Skipped, Stage::Out, Stage::Untouched].map(backends_at);
+    let fields = serde_json::json!({ "done": done, "skipped": skipped, "left_out": out_of_use, "untouched": untouched });
+    let mut remaining = [out_of_use.as_slice(), untouched.as_slice()].concat();
     // A signal in the last step has come too late to stop anything.
-    if rest.is_empty() {
+    if remaining.is_empty() {
         let skipped = if skipped.is_empty() {
             String::new()
         } else {
@@ -97,7 +101,7 @@ pub(super) fn of(roll: &Roll, options: &RollOptions, common: &[String]) -> Resul
         .collect();
     if roll.is_release_bad && !done.is_empty() {
         parts.push(format!("the release also runs on {}", and_list(&done)));
-        rest = [out.as_slice(), done.as_slice(), untouched.as_slice()].concat();
+        remaining = [out_of_use.as_slice(), done.as_slice(), untouched.as_slice()].concat();
     }
     match untouched.len() {
         0 => {}
@@ -106,33 +110,35 @@ pub(super) fn of(roll: &Roll, options: &RollOptions, common: &[String]) -> Resul
     }
     let message = clean(&parts.join("; "));
     let failure = match roll.failures.first() {
-        Some(first) if out.is_empty() => first.reworded(message),
+        Some(first) if out_of_use.is_empty() => first.reworded(message),
         _ => Failure::left_out(message),
     };
-    Err(failure.next(command(&rest, options, common)).fields(fields))
+    Err(failure
+        .next(command(&remaining, options, global_options))
+        .fields(fields))
 }
 
 /// The command that rolls these backends as the options say.
-fn command(backends: &[&str], options: &RollOptions, common: &[String]) -> String {
+fn command(backends: &[&str], options: &RollOptions, global_options: &[String]) -> String {
     let mut words = vec!["phalanx".to_owned(), "roll".to_owned()];
     words.extend(backends.iter().map(|backend| quoted(backend)));
     let floors = options
         .min_ready
         .iter()
         .map(|floor| ("--min-ready", Some(floor.to_string())));
-    let first = [
+    let leading = [
         ("--pool", options.pool.clone()),
         ("--run", Some(options.run.clone())),
         ("--ready", Some(options.ready.clone())),
         ("--steady", options.steady.map(span)),
     ];
-    let last = [
+    let trailing = [
         ("--at-once", options.at_once.map(|count| count.to_string())),
         ("--wait", options.wait.map(span)),
         ("--then-close", options.then_close.map(span)),
         ("--why", options.why.clone()),
     ];
-    for (option, value) in first.into_iter().chain(floors).chain(last) {
+    for (option, value) in leading.into_iter().chain(floors).chain(trailing) {
         let Some(value) = value else { continue };
         let separator = if value.starts_with('-') { '=' } else { ' ' };
         words.push(format!("{option}{separator}{}", quoted(&value)));
@@ -140,7 +146,7 @@ fn command(backends: &[&str], options: &RollOptions, common: &[String]) -> Strin
     if options.strict {
         words.push("--strict".into());
     }
-    words.extend(common.iter().map(|word| quoted(word)));
+    words.extend(global_options.iter().map(|word| quoted(word)));
     words.join(" ")
 }
 

@@ -55,12 +55,12 @@ impl Runner {
         turns: &[&RollTurn],
         ready: &str,
     ) -> Result<BTreeSet<String>, Failure> {
-        let all = turns.iter().flat_map(|turn| {
+        let checks = turns.iter().flat_map(|turn| {
             turn.endpoints
                 .iter()
                 .map(|endpoint| (&turn.backend, endpoint))
         });
-        let mut waiting = all.enumerate().peekable();
+        let mut waiting = checks.enumerate().peekable();
         let mut running = BTreeMap::new();
         let mut failing = BTreeSet::new();
         let mut renewed_at = clock::now();

@@ -88,11 +88,11 @@ impl Roll {
 
     /// The caller must report the answer to a question before it calls this again.
     pub(super) fn next(&mut self, now: Duration) -> Action {
-        for at in 0..self.turns.len() {
-            self.enforce_limit(at, now);
+        for index in 0..self.turns.len() {
+            self.enforce_limit(index, now);
         }
-        for at in 0..self.turns.len() {
-            self.obey_stop(at, now);
+        for index in 0..self.turns.len() {
+            self.obey_stop(index, now);
         }
         self.begin_turn(now);
         if self.active().next().is_none() {
@@ -105,44 +105,44 @@ impl Roll {
             .turns
             .iter()
             .enumerate()
-            .filter_map(|(at, turn)| Some((at, turn.next_action()?)));
-        match actions.min_by_key(|(_, (due, _))| *due) {
-            Some((at, (due, action))) if due <= now => self.act(at, action, now),
+            .filter_map(|(index, turn)| Some((index, turn.next_action()?)));
+        match actions.min_by_key(|(_, (due_at, _))| *due_at) {
+            Some((index, (due_at, action))) if due_at <= now => self.act(index, action, now),
             _ => Action::Pause,
         }
     }
 
     pub(super) fn on_answer(
         &mut self,
-        at: usize,
+        index: usize,
         step: RollStep,
         answer: Result<RollAnswer, Failure>,
         now: Duration,
     ) {
-        if self.turns[at].stage == Stage::TakeOut {
-            self.on_taken_out(at, answer, now);
+        if self.turns[index].stage == Stage::TakeOut {
+            self.on_taken_out(index, answer, now);
             return;
         }
         let answer = match answer {
             Ok(answer) => answer,
-            Err(failure) => return self.fail_step(at, step, failure, now),
+            Err(failure) => return self.fail_step(index, step, failure, now),
         };
         match answer.verdict {
             RollVerdict::Passed | RollVerdict::Waiting if step == RollStep::Addresses => {
-                self.on_addresses(at, answer, now);
+                self.on_addresses(index, answer, now);
             }
-            RollVerdict::Passed => self.pass(at, step, answer, now),
-            RollVerdict::Skipped => self.skip(at, step, &answer, now),
+            RollVerdict::Passed => self.pass(index, step, answer, now),
+            RollVerdict::Skipped => self.skip(index, step, &answer, now),
             RollVerdict::Waiting => {
-                self.turns[at].obstacle = answer.why;
-                self.turns[at].question_due = now + POLL;
+                self.turns[index].obstacle = answer.why;
+                self.turns[index].question_due = now + POLL;
             }
             _ if !answer.turns.is_empty() => self.on_down(&answer, now),
             _ if answer.is_undrained && step != RollStep::Drained => {
                 self.fail(Failure::no(answer.why));
-                self.leave(at, "may have got requests before it was ready", now);
+                self.leave(index, "may have got requests before it was ready", now);
             }
-            _ => self.fail_step(at, step, Failure::no(answer.why), now),
+            _ => self.fail_step(index, step, Failure::no(answer.why), now),
         }
     }
 
@@ -157,33 +157,33 @@ impl Roll {
     }
 
     /// Takes the end of a command, or the reason why it has failed.
-    pub(super) fn on_exit(&mut self, at: usize, result: Result<(), String>, now: Duration) {
-        if !std::mem::take(&mut self.turns[at].is_busy) {
+    pub(super) fn on_exit(&mut self, index: usize, result: Result<(), String>, now: Duration) {
+        if !std::mem::take(&mut self.turns[index].is_busy) {
             return; // the turn has gone on without this command
         }
-        match (self.turns[at].stage, result) {
+        match (self.turns[index].stage, result) {
             (Stage::Run, Ok(())) => {
-                self.finish_timed(at, "run", "run", Vec::new(), now);
-                self.turns[at].enter(Stage::Ready, now);
+                self.finish_timed(index, "run", "run", Vec::new(), now);
+                self.turns[index].enter(Stage::Ready, now);
             }
-            (Stage::Run, Err(fault)) => {
+            (Stage::Run, Err(reason)) => {
                 self.leave(
-                    at,
-                    &format!("has failed: --run {fault}, and it stays drained"),
+                    index,
+                    &format!("has failed: --run {reason}, and it stays drained"),
                     now,
                 );
             }
-            (_, Ok(())) => self.pass_check(at, now),
-            (_, Err(fault)) => self.fail_check(at, &format!("--ready {fault}"), now),
+            (_, Ok(())) => self.pass_check(index, now),
+            (_, Err(reason)) => self.fail_check(index, &format!("--ready {reason}"), now),
         }
     }
 
     /// Ends the roll before its next step, after a signal that its commands have got too.
     pub(super) fn interrupt(&mut self) {
         self.halt(Failure::no("the roll was interrupted"));
-        for at in 0..self.turns.len() {
-            if self.turns[at].stage == Stage::Run && self.turns[at].is_busy {
-                self.warn_of_remote_command(at);
+        for index in 0..self.turns.len() {
+            if self.turns[index].stage == Stage::Run && self.turns[index].is_busy {
+                self.warn_of_remote_command(index);
             }
         }
     }
@@ -194,121 +194,123 @@ impl Roll {
     }
 
     /// The end of `ssh` does not end the command at its other side.
-    fn warn_of_remote_command(&mut self, at: usize) {
-        let backend = &self.turns[at].backend;
+    fn warn_of_remote_command(&mut self, index: usize) {
+        let backend = &self.turns[index].backend;
         self.fail(Failure::no(format!(
             "a remote command of --run may still be running for {backend}"
         )));
     }
 
-    fn act(&mut self, at: usize, action: TurnAction, now: Duration) -> Action {
+    fn act(&mut self, index: usize, action: TurnAction, now: Duration) -> Action {
         match action {
-            TurnAction::Ask(step) => Action::Ask(at, step),
+            TurnAction::Ask(step) => Action::Ask(index, step),
             TurnAction::Run(endpoint) => {
-                self.turns[at].is_busy = true;
-                Action::Run(at, endpoint)
+                self.turns[index].is_busy = true;
+                Action::Run(index, endpoint)
             }
             TurnAction::Check(endpoint) => {
-                self.turns[at].is_busy = true;
-                Action::Check(at, endpoint)
+                self.turns[index].is_busy = true;
+                Action::Check(index, endpoint)
             }
-            TurnAction::BeginRound if self.pace.can_review => Action::Ask(at, RollStep::Addresses),
+            TurnAction::BeginRound if self.pace.can_review => {
+                Action::Ask(index, RollStep::Addresses)
+            }
             TurnAction::BeginRound => {
-                self.begin_round(at, now);
+                self.begin_round(index, now);
                 self.next(now)
             }
         }
     }
 
-    fn pass(&mut self, at: usize, step: RollStep, mut answer: RollAnswer, now: Duration) {
+    fn pass(&mut self, index: usize, step: RollStep, mut answer: RollAnswer, now: Duration) {
         let next = match step {
             RollStep::Room => {
-                self.turns[at].endpoints = answer.turns.pop().unwrap_or_default().endpoints;
+                self.turns[index].endpoints = answer.turns.pop().unwrap_or_default().endpoints;
                 Stage::Asking(RollStep::Drain)
             }
             RollStep::Drain => Stage::Asking(RollStep::Drained),
             RollStep::Drained => {
-                let what = if answer.is_cut_short {
+                let label = if answer.is_cut_short {
                     "out of use, but not drained,"
                 } else {
                     "drained"
                 };
-                self.finish_timed(at, "drain", what, answer.notes, now);
+                self.finish_timed(index, "drain", label, answer.notes, now);
                 Stage::Run
             }
             RollStep::Undrain => {
-                self.turns[at].returned_at = now;
+                self.turns[index].returned_at = now;
                 Stage::Asking(RollStep::InUse)
             }
             RollStep::InUse => {
-                self.first_use.insert(at, answer);
+                self.first_use.insert(index, answer);
                 Stage::Steady
             }
-            RollStep::Review => return self.end_trial(at, &answer, now),
+            RollStep::Review => return self.end_trial(index, &answer, now),
             _ => Stage::Untouched, // the drain is withdrawn
         };
-        self.turns[at].enter(next, now);
+        self.turns[index].enter(next, now);
     }
 
-    fn skip(&mut self, at: usize, step: RollStep, answer: &RollAnswer, now: Duration) {
+    fn skip(&mut self, index: usize, step: RollStep, answer: &RollAnswer, now: Duration) {
         match step {
             RollStep::Room => {
-                let took = self.turns[at].time_in_step(now);
+                let elapsed = self.turns[index].time_in_step(now);
                 let text = format!("skipped: {}", answer.why);
                 self.finished.push(FinishedStep {
-                    turn: at,
+                    turn: index,
                     name: "skip",
-                    took,
+                    took: elapsed,
                     text,
                     notes: Vec::new(),
                 });
-                self.turns[at].enter(Stage::Skipped, now);
+                self.turns[index].enter(Stage::Skipped, now);
             }
-            RollStep::InUse | RollStep::Review => self.end_trial(at, answer, now),
-            _ => self.leave(at, "stays drained", now),
+            RollStep::InUse | RollStep::Review => self.end_trial(index, answer, now),
+            _ => self.leave(index, "stays drained", now),
         }
     }
 
     /// Reports a backend that has proved steady, or that another order keeps out. The answer names
     /// the turns to check again.
-    fn end_trial(&mut self, at: usize, answer: &RollAnswer, now: Duration) {
+    fn end_trial(&mut self, index: usize, answer: &RollAnswer, now: Duration) {
         let (name, text) = match (answer.verdict, answer.balancers) {
             (RollVerdict::Skipped, _) => ("keep", format!("kept out: {}", answer.why)),
             (_, 0) => ("use", "returned, but no balancer sends it requests".into()),
             (_, count) => ("use", format!("in use at {}", plural(count, "balancer"))),
         };
         self.has_proved |= answer.verdict != RollVerdict::Skipped;
-        let took = now.saturating_sub(self.turns[at].returned_at);
+        let elapsed = now.saturating_sub(self.turns[index].returned_at);
         self.finished.push(FinishedStep {
-            turn: at,
+            turn: index,
             name,
-            took,
+            took: elapsed,
             text,
             notes: answer.notes.clone(),
         });
-        self.recheck(at, &answer.turns, now);
+        self.recheck(index, &answer.turns, now);
     }
 
-    fn fail_step(&mut self, at: usize, step: RollStep, cause: Failure, now: Duration) {
+    fn fail_step(&mut self, index: usize, step: RollStep, cause: Failure, now: Duration) {
         self.fail(cause);
         match step {
-            _ if self.turns[at].stage.is_on_trial() => self.leave(at, UNCONFIRMED, now),
-            RollStep::Room => self.turns[at].enter(Stage::Untouched, now),
+            _ if self.turns[index].stage.is_on_trial() => self.leave(index, UNCONFIRMED, now),
+            RollStep::Room => self.turns[index].enter(Stage::Untouched, now),
             // An order may have been given although its answer is missing.
             RollStep::Drain | RollStep::Drained => {
-                self.turns[at].enter(Stage::Asking(RollStep::Withdraw), now);
+                self.turns[index].enter(Stage::Asking(RollStep::Withdraw), now);
             }
-            RollStep::Addresses => self.leave(at, "stays drained", now),
-            _ => self.leave(at, "may stay drained", now),
+            RollStep::Addresses => self.leave(index, "stays drained", now),
+            _ => self.leave(index, "may stay drained", now),
         }
     }
 
-    fn enforce_limit(&mut self, at: usize, now: Duration) {
+    fn enforce_limit(&mut self, index: usize, now: Duration) {
         // The other turns have limits of their own, and will make room.
-        if self.turns[at].stage == Stage::Asking(RollStep::Room) && self.active().count() > 1 {
-            self.turns[at].since = now;
+        if self.turns[index].stage == Stage::Asking(RollStep::Room) && self.active().count() > 1 {
+            self.turns[index].since = now;
         }
-        let turn = &self.turns[at];
+        let turn = &self.turns[index];
         // A backend that passes `--ready` gets the time to prove steady. The limit then only ends a
         // check that hangs.
         let since = match (turn.stage, turn.steady_since) {
@@ -319,58 +321,66 @@ impl Roll {
         if !turn.is_active() || now < since + self.pace.limit {
             return;
         }
-        let obstacle = if turn.obstacle.is_empty() {
+        let blocker = if turn.obstacle.is_empty() {
             String::new()
         } else {
             format!(" ({})", turn.obstacle)
         };
-        let limit = span(self.pace.limit);
-        let late =
-            |what: &str| Failure::no(format!("{} {what} within {limit}{obstacle}", turn.backend));
+        let timeout = span(self.pace.limit);
+        let late = |label: &str| {
+            Failure::no(format!(
+                "{} {label} within {timeout}{blocker}",
+                turn.backend
+            ))
+        };
         match turn.stage {
             Stage::Asking(step @ RollStep::Room) => {
-                self.fail_step(at, step, late("has no room"), now);
+                self.fail_step(index, step, late("has no room"), now);
             }
             Stage::Asking(step @ RollStep::Drained) => {
-                self.fail_step(at, step, late("is not drained"), now);
+                self.fail_step(index, step, late("is not drained"), now);
             }
             Stage::Run => {
                 self.leave(
-                    at,
-                    &format!("has failed: --run was killed after {limit}, and it stays drained"),
+                    index,
+                    &format!("has failed: --run was killed after {timeout}, and it stays drained"),
                     now,
                 );
-                self.warn_of_remote_command(at);
+                self.warn_of_remote_command(index);
             }
             Stage::Ready => {
                 // The output of `--ready` says why it fails.
                 let cause = if turn.endpoints.is_empty() {
-                    obstacle
+                    blocker
                 } else {
                     String::new()
                 };
                 self.leave(
-                    at,
-                    &format!("is not ready within {limit}{cause}, and stays drained"),
+                    index,
+                    &format!("is not ready within {timeout}{cause}, and stays drained"),
                     now,
                 );
             }
             Stage::Asking(RollStep::InUse | RollStep::Review) => {
                 self.leave(
-                    at,
-                    &format!("is undrained, but not in use within {limit}{obstacle}"),
+                    index,
+                    &format!("is undrained, but not in use within {timeout}{blocker}"),
                     now,
                 );
             }
             Stage::Steady | Stage::Recheck => {
-                self.fail_check(at, &format!("--ready has not passed within {limit}"), now);
+                self.fail_check(
+                    index,
+                    &format!("--ready has not passed within {timeout}"),
+                    now,
+                );
             }
             _ => {}
         }
     }
 
-    fn obey_stop(&mut self, at: usize, now: Duration) {
-        let turn = &mut self.turns[at];
+    fn obey_stop(&mut self, index: usize, now: Duration) {
+        let turn = &mut self.turns[index];
         if self.failures.is_empty() || turn.is_busy {
             return;
         }
@@ -382,23 +392,23 @@ impl Roll {
             Stage::Ready | Stage::Asking(RollStep::Undrain)
                 if self.is_halted || self.is_release_bad =>
             {
-                self.leave(at, "stays drained", now);
+                self.leave(index, "stays drained", now);
             }
             Stage::Recheck => turn.enter(Stage::Done, now),
-            stage if stage.is_on_trial() && self.is_halted => self.leave(at, UNCONFIRMED, now),
+            stage if stage.is_on_trial() && self.is_halted => self.leave(index, UNCONFIRMED, now),
             _ => {}
         }
     }
 
     fn begin_turn(&mut self, now: Duration) {
         // The first backend goes alone, so that a bad release takes only one.
-        let at_once = if self.has_proved {
+        let concurrency = if self.has_proved {
             self.pace.at_once
         } else {
             1
         };
         let is_beginning = self.is_any_at(RollStep::Room) || self.is_any_at(RollStep::Drain);
-        if !self.failures.is_empty() || is_beginning || self.active().count() >= at_once {
+        if !self.failures.is_empty() || is_beginning || self.active().count() >= concurrency {
             return;
         }
         if let Some(turn) = self
@@ -422,26 +432,29 @@ impl Roll {
 
     fn finish_timed(
         &mut self,
-        at: usize,
+        index: usize,
         name: &'static str,
-        what: &str,
+        label: &str,
         notes: Vec<String>,
         now: Duration,
     ) {
-        let took = self.turns[at].time_in_step(now);
-        let text = format!("{what} in {:.0} s", took.as_secs_f64());
+        let elapsed = self.turns[index].time_in_step(now);
+        let text = format!("{label} in {:.0} s", elapsed.as_secs_f64());
         self.finished.push(FinishedStep {
-            turn: at,
+            turn: index,
             name,
-            took,
+            took: elapsed,
             text,
             notes,
         });
     }
 
-    fn leave(&mut self, at: usize, fate: &str, now: Duration) {
-        self.turns[at].enter(Stage::Out, now);
-        self.fail(Failure::no(format!("{} {fate}", self.turns[at].backend)));
+    fn leave(&mut self, index: usize, status: &str, now: Duration) {
+        self.turns[index].enter(Stage::Out, now);
+        self.fail(Failure::no(format!(
+            "{} {status}",
+            self.turns[index].backend
+        )));
     }
 
     fn fail(&mut self, cause: Failure) {

@@ -20,11 +20,14 @@ impl MutedTerminal {
     /// `None` unless this process is in the foreground of a terminal.
     pub(super) fn mute() -> Option<Self> {
         let terminal = File::open("/dev/tty").ok().filter(is_in_foreground)?;
-        let before = tcgetattr(&terminal).ok()?;
-        let mut muted = before.clone();
+        let saved_settings = tcgetattr(&terminal).ok()?;
+        let mut muted = saved_settings.clone();
         muted.local_modes.remove(LocalModes::ECHO);
         tcsetattr(&terminal, OptionalActions::Now, &muted).ok()?;
-        Some(Self { terminal, before })
+        Some(Self {
+            terminal,
+            before: saved_settings,
+        })
     }
 }
 

@@ -16,7 +16,7 @@ fn the_page_of_commands_is_current() {
         .split_once(BEGIN)
         .expect("the page marks where its generated part begins");
     let expected = format!("{head}{BEGIN}\n{}\n", paragraphs().join("\n\n"));
-    if env::var_os("COMMANDS_PAGE").is_some_and(|what| what == "write") {
+    if env::var_os("COMMANDS_PAGE").is_some_and(|mode| mode == "write") {
         fs::write(&path, expected).unwrap();
     } else {
         assert!(
@@ -85,8 +85,8 @@ fn describe(command: &mut Command, page: &mut Vec<String>) {
         page.push(heading.into());
         page.push(format!("```sh\n{}\n```", examples.replace("\n  ", "\n")));
     }
-    for below in command.get_subcommands_mut() {
-        describe(below, page);
+    for subcommand in command.get_subcommands_mut() {
+        describe(subcommand, page);
     }
 }
 
@@ -112,7 +112,7 @@ fn row(arg: &Arg) -> String {
     let choices: Vec<_> = arg
         .get_possible_values()
         .iter()
-        .map(|it| format!("`{}`", it.get_name()))
+        .map(|value| format!("`{}`", value.get_name()))
         .collect();
     if !choices.is_empty() {
         sentences.push(format!("One of {}", choices.join(", ")));
@@ -142,9 +142,9 @@ fn markdown(help: &str) -> String {
 }
 
 fn markdown_word(word: &str) -> String {
-    let bare = word.trim_matches(|letter: char| letter != '-' && !letter.is_alphanumeric());
-    if bare.starts_with("--") {
-        word.replace(bare, &format!("`{bare}`"))
+    let trimmed = word.trim_matches(|letter: char| letter != '-' && !letter.is_alphanumeric());
+    if trimmed.starts_with("--") {
+        word.replace(trimmed, &format!("`{trimmed}`"))
     } else {
         word.replace('*', r"\*")
     }

@@ -15,8 +15,8 @@ use crate::{
 
 impl Roll {
     /// Begins a round with the addresses of this answer.
-    pub(super) fn on_addresses(&mut self, at: usize, mut answer: RollAnswer, now: Duration) {
-        let turn = &mut self.turns[at];
+    pub(super) fn on_addresses(&mut self, index: usize, mut answer: RollAnswer, now: Duration) {
+        let turn = &mut self.turns[index];
         match answer.turns.pop() {
             Some(RollTurn { endpoints, .. }) if endpoints != turn.endpoints => {
                 turn.endpoints = endpoints;
@@ -36,22 +36,22 @@ impl Roll {
             // requests.
             _ => {}
         }
-        self.begin_round(at, now);
+        self.begin_round(index, now);
     }
 
-    pub(super) fn begin_round(&mut self, at: usize, now: Duration) {
-        let turn = &mut self.turns[at];
+    pub(super) fn begin_round(&mut self, index: usize, now: Duration) {
+        let turn = &mut self.turns[index];
         let checks = turn
             .endpoints
             .iter()
-            .map(|endpoint| (at, endpoint.clone()))
+            .map(|endpoint| (index, endpoint.clone()))
             .collect();
         turn.begin_round(checks, now);
     }
 
     /// Ends a turn with a round over these earlier ones. Balancers without checks would not tell
     /// that one has died.
-    pub(super) fn recheck(&mut self, at: usize, earlier: &[RollTurn], now: Duration) {
+    pub(super) fn recheck(&mut self, index: usize, earlier: &[RollTurn], now: Duration) {
         let mut checks = VecDeque::new();
         for RollTurn {
             backend, endpoints, ..
@@ -62,7 +62,7 @@ impl Roll {
             };
             checks.extend(endpoints.iter().map(|endpoint| (owner, endpoint.clone())));
         }
-        let turn = &mut self.turns[at];
+        let turn = &mut self.turns[index];
         turn.enter(
             if checks.is_empty() {
                 Stage::Done
@@ -74,35 +74,35 @@ impl Roll {
         turn.begin_round(checks, now);
     }
 
-    pub(super) fn pass_check(&mut self, at: usize, now: Duration) {
+    pub(super) fn pass_check(&mut self, index: usize, now: Duration) {
         let steady = self.pace.steady;
-        let turn = &mut self.turns[at];
+        let turn = &mut self.turns[index];
         if turn.stage == Stage::Recheck {
             // The limit is for one check, since the last turn makes one for each backend.
             turn.since = now;
         }
-        let Some(round_began) = turn.pass_check() else {
+        let Some(round_started_at) = turn.pass_check() else {
             return;
         };
         match turn.stage {
             Stage::Ready => {
                 turn.obstacle = format!("--ready has not passed for {}", span(steady));
                 if now >= *turn.steady_since.get_or_insert(now) + steady {
-                    self.finish_timed(at, "ready", "ready", Vec::new(), now);
-                    self.turns[at].enter(Stage::Asking(RollStep::Undrain), now);
+                    self.finish_timed(index, "ready", "ready", Vec::new(), now);
+                    self.turns[index].enter(Stage::Asking(RollStep::Undrain), now);
                 }
             }
             // A check that began earlier could have missed a death at the end of that time.
             Stage::Steady
                 if turn
                     .steady_since
-                    .is_some_and(|since| round_began >= since + steady) =>
+                    .is_some_and(|since| round_started_at >= since + steady) =>
             {
-                let first_use = self.first_use.remove(&at).unwrap_or_default();
+                let first_use = self.first_use.remove(&index).unwrap_or_default();
                 if self.pace.can_review {
                     turn.enter(Stage::Asking(RollStep::Review), now);
                 } else {
-                    self.end_trial(at, &first_use, now);
+                    self.end_trial(index, &first_use, now);
                 }
             }
             Stage::Recheck => turn.enter(Stage::Done, now),
@@ -110,28 +110,28 @@ impl Roll {
         }
     }
 
-    pub(super) fn fail_check(&mut self, at: usize, fault: &str, now: Duration) {
-        let turn = &mut self.turns[at];
-        let owner = turn.fail_check().unwrap_or(at);
+    pub(super) fn fail_check(&mut self, index: usize, reason: &str, now: Duration) {
+        let turn = &mut self.turns[index];
+        let owner = turn.fail_check().unwrap_or(index);
         match turn.stage {
             Stage::Ready => {
-                turn.obstacle = fault.into();
+                turn.obstacle = reason.into();
                 turn.steady_since = None;
             }
             // The signal that has halted the roll has also ended the check.
             Stage::Recheck if self.is_halted => turn.enter(Stage::Done, now),
-            _ if self.is_halted => self.leave(at, UNCONFIRMED, now),
+            _ if self.is_halted => self.leave(index, UNCONFIRMED, now),
             stage => {
                 if stage == Stage::Recheck {
                     turn.enter(Stage::Done, now);
                 }
                 let turn = &self.turns[owner];
-                let time = now.saturating_sub(turn.returned_at).as_secs();
-                let why = format!(
-                    "the release seems bad: {} failed {time} s after its return ({fault})",
+                let seconds = now.saturating_sub(turn.returned_at).as_secs();
+                let message = format!(
+                    "the release seems bad: {} failed {seconds} s after its return ({reason})",
                     turn.backend
                 );
-                self.fail(Failure::no(why));
+                self.fail(Failure::no(message));
                 self.give_up_on(owner, now);
             }
         }
@@ -141,23 +141,23 @@ impl Roll {
     pub(super) fn on_down(&mut self, answer: &RollAnswer, now: Duration) {
         self.fail(Failure::no(&answer.why));
         for turn in &answer.turns {
-            if let Some(at) = self.index_of(&turn.backend) {
-                self.give_up_on(at, now);
+            if let Some(index) = self.index_of(&turn.backend) {
+                self.give_up_on(index, now);
             }
         }
     }
 
     pub(super) fn on_taken_out(
         &mut self,
-        at: usize,
+        index: usize,
         answer: Result<RollAnswer, Failure>,
         now: Duration,
     ) {
         if answer.is_ok_and(|answer| answer.verdict == RollVerdict::Passed) {
-            self.leave(at, "is drained again", now);
+            self.leave(index, "is drained again", now);
         } else {
             self.leave(
-                at,
+                index,
                 "could not be drained again, and may still get requests",
                 now,
             );
@@ -166,12 +166,12 @@ impl Roll {
 
     /// Only a backend on trial is drained again. The room of an earlier turn has gone to later
     /// ones, and a fault that all share would empty the pool.
-    fn give_up_on(&mut self, at: usize, now: Duration) {
+    fn give_up_on(&mut self, index: usize, now: Duration) {
         self.is_release_bad = true;
-        match self.turns[at].stage {
+        match self.turns[index].stage {
             Stage::TakeOut | Stage::Out => {}
-            stage if stage.is_on_trial() => self.turns[at].enter(Stage::TakeOut, now),
-            _ => self.leave(at, "is not drained, and may still get requests", now),
+            stage if stage.is_on_trial() => self.turns[index].enter(Stage::TakeOut, now),
+            _ => self.leave(index, "is not drained, and may still get requests", now),
         }
     }
 

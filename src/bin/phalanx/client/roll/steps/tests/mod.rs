@@ -75,24 +75,24 @@ fn each_backend_is_drained_run_ready_and_in_use_in_this_order() {
 
 #[test]
 fn backends_go_at_once_as_far_as_the_floor_has_room() {
-    for at_once in [2, 4] {
+    for concurrency in [2, 4] {
         let mut model = Model::new();
-        let roll = model.roll(&all(), at_once, None);
+        let roll = model.roll(&all(), concurrency, None);
         assert_eq!(at_stage(&roll, &[Stage::Done]), NAMES);
         assert_eq!(model.most_out, 2);
     }
 }
 
-fn interrupt_and_go_on(at_once: usize, number: usize, interruption: Interruption) {
-    let case = format!("{interruption:?} at action {number}, {at_once} at once");
+fn interrupt_and_go_on(concurrency: usize, number: usize, interruption: Interruption) {
+    let case = format!("{interruption:?} at action {number}, {concurrency} at once");
     let mut model = Model::new();
-    let roll = model.roll(&all(), at_once, Some((number, interruption)));
+    let roll = model.roll(&all(), concurrency, Some((number, interruption)));
     check_success(&model, &roll, &case);
-    let mut rest = all();
+    let mut remaining = all();
     if interruption != Interruption::ClientKilled {
-        let named = at_stage(&roll, &[Stage::Out]);
+        let reported_out = at_stage(&roll, &[Stage::Out]);
         assert!(
-            model.out().iter().all(|name| named.contains(name)),
+            model.out().iter().all(|name| reported_out.contains(name)),
             "{case}: a backend is out in silence"
         );
         for name in at_stage(&roll, &[Stage::Untouched]) {
@@ -100,14 +100,16 @@ fn interrupt_and_go_on(at_once: usize, number: usize, interruption: Interruption
         }
         if interruption == Interruption::Signal {
             assert!(
-                named.iter().all(|name| model.backends[name].runs == 1),
+                reported_out
+                    .iter()
+                    .all(|name| model.backends[name].runs == 1),
                 "{case}: a drain is not withdrawn"
             );
         }
-        rest = at_stage(&roll, &[Stage::Out, Stage::Untouched]);
+        remaining = at_stage(&roll, &[Stage::Out, Stage::Untouched]);
     }
-    let next = model.roll(&rest, at_once, None);
-    assert_eq!(messages(&next), [""; 0], "{case}");
+    let second_roll = model.roll(&remaining, concurrency, None);
+    assert_eq!(messages(&second_roll), [""; 0], "{case}");
     assert_eq!(model.out(), [""; 0], "{case}");
     assert!(
         model.runs().iter().all(|runs| (1..=2).contains(runs)),
@@ -169,9 +171,13 @@ fn every_address_of_a_turn_must_pass_without_a_failure_for_the_steady_time() {
     let mut now = Duration::ZERO;
     loop {
         match roll.next(now) {
-            Action::Check(at, endpoint) => {
+            Action::Check(index, endpoint) => {
                 let fails = endpoint.name == "api" && now == SECOND;
-                roll.on_exit(at, if fails { Err("failed".into()) } else { Ok(()) }, now);
+                roll.on_exit(
+                    index,
+                    if fails { Err("failed".into()) } else { Ok(()) },
+                    now,
+                );
             }
             Action::Renew => roll.on_renewal(Ok(RollAnswer::passed()), now),
             Action::Pause => now += TICK,
@@ -183,42 +189,42 @@ fn every_address_of_a_turn_must_pass_without_a_failure_for_the_steady_time() {
 
 #[test]
 fn a_release_that_dies_within_the_steady_time_takes_out_only_the_first_backend() {
-    for (at_once, has_checks) in [(1, false), (1, true), (4, false), (4, true)] {
+    for (concurrency, has_checks) in [(1, false), (1, true), (4, false), (4, true)] {
         for lifetime in times_to(STEADY + TAKES) {
-            let case = format!("after {lifetime:?}, {at_once} at once, checks: {has_checks}");
+            let case = format!("after {lifetime:?}, {concurrency} at once, checks: {has_checks}");
             let mut model = Model::new();
             model.lifetime = Some(lifetime);
             model.has_checks = has_checks;
-            let roll = model.roll(&all(), at_once, None);
+            let roll = model.roll(&all(), concurrency, None);
             assert_eq!(model.runs(), [1, 0, 0, 0], "{case}");
             assert!(model.backends["web-1"].drained_since.is_some(), "{case}");
-            let said = messages(&roll);
+            let failures = messages(&roll);
             assert!(
-                said[0].starts_with("the release seems bad: web-1 failed"),
-                "{case}: {said:?}"
+                failures[0].starts_with("the release seems bad: web-1 failed"),
+                "{case}: {failures:?}"
             );
-            assert_eq!(said[1..], ["web-1 is drained again"], "{case}");
+            assert_eq!(failures[1..], ["web-1 is drained again"], "{case}");
         }
     }
 }
 
 #[test]
 fn a_release_that_dies_later_stops_the_roll_within_a_turn_and_is_never_a_success() {
-    let mut whole = Model::new();
-    whole.roll(&all(), 1, None);
-    let turn_takes = whole.now / 4;
-    for (at_once, has_checks) in [(1, false), (1, true), (2, false), (2, true)] {
-        for lifetime in times_to(whole.now) {
-            let case = format!("after {lifetime:?}, {at_once} at once, checks: {has_checks}");
+    let mut baseline = Model::new();
+    baseline.roll(&all(), 1, None);
+    let turn_duration = baseline.now / 4;
+    for (concurrency, has_checks) in [(1, false), (1, true), (2, false), (2, true)] {
+        for lifetime in times_to(baseline.now) {
+            let case = format!("after {lifetime:?}, {concurrency} at once, checks: {has_checks}");
             let mut model = Model::new();
             model.lifetime = Some(lifetime);
             model.has_checks = has_checks;
-            let roll = model.roll(&all(), at_once, None);
+            let roll = model.roll(&all(), concurrency, None);
             check_success(&model, &roll, &case);
             let first_death = model.backends["web-1"].dies_at.unwrap();
             assert_eq!(has_succeeded(&roll), first_death > model.now, "{case}");
             assert!(
-                model.now <= first_death + turn_takes,
+                model.now <= first_death + turn_duration,
                 "{case}: it ends at {:?}",
                 model.now
             );
@@ -240,13 +246,13 @@ fn a_backend_is_checked_at_the_address_that_it_has_after_its_deploy() {
 
 #[test]
 fn a_roll_whose_drain_somebody_ends_at_any_point_is_no_success_and_one_beside_a_maintenance_is() {
-    for at_once in [1, 2] {
-        let mut whole = Model::new();
-        whole.roll(&all(), at_once, None);
-        for number in 0..whole.actions {
-            let case = format!("at action {number}, {at_once} at once");
+    for concurrency in [1, 2] {
+        let mut baseline = Model::new();
+        baseline.roll(&all(), concurrency, None);
+        for number in 0..baseline.actions {
+            let case = format!("at action {number}, {concurrency} at once");
             let mut model = Model::new();
-            let roll = model.roll(&all(), at_once, Some((number, Interruption::Undrain)));
+            let roll = model.roll(&all(), concurrency, Some((number, Interruption::Undrain)));
             let was_undrained = model
                 .backends
                 .values()
@@ -255,7 +261,11 @@ fn a_roll_whose_drain_somebody_ends_at_any_point_is_no_success_and_one_beside_a_
 
             let mut model = Model::new();
             model.has_checks = true;
-            let roll = model.roll(&all(), at_once, Some((number, Interruption::Maintenance)));
+            let roll = model.roll(
+                &all(),
+                concurrency,
+                Some((number, Interruption::Maintenance)),
+            );
             assert_eq!(messages(&roll), [""; 0], "{case}");
             check_success(&model, &roll, &case);
         }
@@ -281,23 +291,23 @@ fn with_an_older_agent_a_roll_succeeds_and_still_stops_a_bad_release() {
 
 #[test]
 fn a_signal_during_a_deploy_warns_of_its_remote_command() {
-    let mut whole = Model::new();
-    whole.roll(&all(), 1, None);
-    for number in 0..whole.actions {
+    let mut baseline = Model::new();
+    baseline.roll(&all(), 1, None);
+    for number in 0..baseline.actions {
         let mut model = Model::new();
         let roll = model.roll(&all(), 1, Some((number, Interruption::Signal)));
-        let has = |words| {
+        let mentions = |words| {
             messages(&roll)
                 .iter()
                 .any(|message| message.contains(words))
         };
         assert_eq!(
-            has("may still be running"),
-            has("--run was interrupted"),
+            mentions("may still be running"),
+            mentions("--run was interrupted"),
             "{:?}",
             messages(&roll)
         );
-        assert!(!has("the release seems bad"), "{:?}", messages(&roll));
+        assert!(!mentions("the release seems bad"), "{:?}", messages(&roll));
     }
 }
 
@@ -308,12 +318,12 @@ mod slow {
     fn after_an_interruption_at_any_point_the_named_backends_finish_the_job() {
         use Interruption::{AgentKilled, AnswerLost, ClientKilled, LostClaim, Signal};
 
-        for at_once in [1, 2] {
-            let mut whole = Model::new();
-            whole.roll(&all(), at_once, None);
+        for concurrency in [1, 2] {
+            let mut baseline = Model::new();
+            baseline.roll(&all(), concurrency, None);
             for interruption in [Signal, LostClaim, AgentKilled, AnswerLost, ClientKilled] {
-                for number in 0..whole.actions {
-                    interrupt_and_go_on(at_once, number, interruption);
+                for number in 0..baseline.actions {
+                    interrupt_and_go_on(concurrency, number, interruption);
                 }
             }
         }

@@ -62,7 +62,7 @@ pub(super) struct ModelBackend {
 
 impl ModelBackend {
     fn address(&self, now: Duration) -> &'static str {
-        if self.moves_at.is_some_and(|at| at <= now) {
+        if self.moves_at.is_some_and(|time| time <= now) {
             "new"
         } else {
             "old"
@@ -70,7 +70,7 @@ impl ModelBackend {
     }
 
     fn is_dead(&self, now: Duration) -> bool {
-        self.dies_at.is_some_and(|at| at <= now)
+        self.dies_at.is_some_and(|time| time <= now)
     }
 }
 
@@ -111,13 +111,13 @@ impl Model {
     pub(super) fn roll(
         &mut self,
         names: &[String],
-        at_once: usize,
+        concurrency: usize,
         planned: Option<(usize, Interruption)>,
     ) -> Roll {
         let mut names = names.to_vec();
         names.sort_by_key(|name| self.backends[name].drained_since.is_none());
         let pace = Pace {
-            at_once,
+            at_once: concurrency,
             steady: STEADY,
             limit: LIMIT,
             can_review: !self.is_agent_older,
@@ -162,10 +162,10 @@ impl Model {
         match interruption {
             Interruption::Signal => {
                 roll.interrupt();
-                for (at, command) in &mut self.commands {
+                for (index, command) in &mut self.commands {
                     if command.0 > self.now {
                         self.backends
-                            .get_mut(&roll.turns[*at].backend)
+                            .get_mut(&roll.turns[*index].backend)
                             .unwrap()
                             .works_from = Duration::MAX;
                     }
@@ -187,19 +187,19 @@ impl Model {
     /// Carries out one action. Returns whether the roll goes on.
     fn act(&mut self, roll: &mut Roll) -> bool {
         let now = self.now;
-        for (at, (_, result)) in self.commands.iter().filter(|(_, (end, _))| *end <= now) {
-            roll.on_exit(*at, result.clone(), now);
+        for (index, (_, result)) in self.commands.iter().filter(|(_, (end, _))| *end <= now) {
+            roll.on_exit(*index, result.clone(), now);
         }
         self.commands.retain(|_, (end, _)| *end > now);
         let action = roll.next(now);
-        self.commands.retain(|at, _| roll.turns[*at].is_busy);
+        self.commands.retain(|index, _| roll.turns[*index].is_busy);
         match action {
-            Action::Ask(at, step) => {
-                roll.on_answer(at, step, self.ask(step, &roll.turns[at].backend), now);
+            Action::Ask(index, step) => {
+                roll.on_answer(index, step, self.ask(step, &roll.turns[index].backend), now);
             }
             Action::Renew => roll.on_renewal(self.ask(RollStep::Renew, NAMES[0]), now),
-            Action::Run(at, endpoint) => self.run(at, &endpoint.name),
-            Action::Check(at, endpoint) => self.check(at, &endpoint),
+            Action::Run(index, endpoint) => self.run(index, &endpoint.name),
+            Action::Check(index, endpoint) => self.check(index, &endpoint),
             Action::Pause => self.now += TICK,
             Action::End => {
                 assert!(self.commands.is_empty(), "a roll waits for its commands");
@@ -209,18 +209,18 @@ impl Model {
         true
     }
 
-    fn run(&mut self, at: usize, name: &str) {
+    fn run(&mut self, index: usize, name: &str) {
         assert_ne!(
             self.interruption,
             Some(Interruption::Signal),
             "a command starts after a signal"
         );
-        let has_first = self
+        let has_returned_backend = self
             .backends
             .values()
-            .any(|it| it.runs > 0 && it.drained_since.is_none());
+            .any(|backend| backend.runs > 0 && backend.drained_since.is_none());
         assert!(
-            has_first || self.commands.is_empty(),
+            has_returned_backend || self.commands.is_empty(),
             "the first backend goes alone"
         );
         let backend = self.backends.get_mut(name).unwrap();
@@ -237,7 +237,7 @@ impl Model {
         } else {
             self.now + TAKES * 2
         };
-        backend.moves_at = self.moves_after.map(|after| self.now + after);
+        backend.moves_at = self.moves_after.map(|delay| self.now + delay);
         backend.passed_at = None;
         backend.is_seen_in_use = false;
         let result = if self.failing_run {
@@ -245,24 +245,26 @@ impl Model {
         } else {
             Ok(())
         };
-        self.commands.insert(at, (self.now + TAKES, result));
+        self.commands.insert(index, (self.now + TAKES, result));
     }
 
-    fn check(&mut self, at: usize, endpoint: &RollEndpoint) {
+    fn check(&mut self, index: usize, endpoint: &RollEndpoint) {
         let now = self.now;
         let backend = self.backends.get_mut(&endpoint.name).unwrap();
         let works = backend.works_from <= now
             && !backend.is_dead(now)
             && endpoint.address == backend.address(now);
         backend.passed_at = works.then_some(now);
-        self.commands
-            .insert(at, (now, if works { Ok(()) } else { Err("failed".into()) }));
+        self.commands.insert(
+            index,
+            (now, if works { Ok(()) } else { Err("failed".into()) }),
+        );
     }
 
     fn ask(&mut self, step: RollStep, name: &str) -> Result<RollAnswer, Failure> {
-        let is_new = matches!(step, RollStep::Addresses | RollStep::Review);
+        let needs_newer_agent = matches!(step, RollStep::Addresses | RollStep::Review);
         assert!(
-            !(is_new && self.is_agent_older),
+            !(needs_newer_agent && self.is_agent_older),
             "an older agent is asked for {step:?}"
         );
         let needs_claim = !matches!(
@@ -294,13 +296,14 @@ impl Model {
             return answer;
         }
         let now = self.now;
-        let has_room = self.out().iter().filter(|other| *other != name).count() < NAMES.len() / 2;
+        let has_capacity =
+            self.out().iter().filter(|other| *other != name).count() < NAMES.len() / 2;
         let mut answer = RollAnswer::passed();
         answer.turns = match step {
             RollStep::Room | RollStep::Addresses => self.turns(|other, _| other == name),
-            RollStep::Review => {
-                self.turns(|other, it| other != name && it.is_returned && !it.has_foreign_drain)
-            }
+            RollStep::Review => self.turns(|other, backend| {
+                other != name && backend.is_returned && !backend.has_foreign_drain
+            }),
             _ => Vec::new(),
         };
         let backend = self.backends.get_mut(name).unwrap();
@@ -313,7 +316,7 @@ impl Model {
             }
             RollStep::Room => {
                 backend.was_inherited = backend.drained_since.is_some();
-                has_room
+                has_capacity
             }
             RollStep::Drain => {
                 backend.drained_since.get_or_insert(now);
@@ -332,7 +335,9 @@ impl Model {
                 true
             }
             RollStep::Undrain => {
-                let moved_at = backend.moves_at.filter(|at| Some(*at) <= backend.passed_at);
+                let moved_at = backend
+                    .moves_at
+                    .filter(|time| Some(*time) <= backend.passed_at);
                 let since = backend.works_from.max(moved_at.unwrap_or_default());
                 assert!(
                     since.saturating_add(STEADY) <= now,
@@ -377,8 +382,9 @@ impl Model {
         {
             return None;
         }
-        answer.turns =
-            self.turns(|_, it| it.is_returned && it.is_dead(now) && !it.has_foreign_drain);
+        answer.turns = self.turns(|_, backend| {
+            backend.is_returned && backend.is_dead(now) && !backend.has_foreign_drain
+        });
         for turn in &answer.turns {
             let backend = self.backends.get_mut(&turn.backend).unwrap();
             backend.is_returned = false;
@@ -387,12 +393,12 @@ impl Model {
         (!answer.turns.is_empty()).then_some(answer)
     }
 
-    fn turns(&self, is_meant: impl Fn(&str, &ModelBackend) -> bool) -> Vec<RollTurn> {
+    fn turns(&self, is_selected: impl Fn(&str, &ModelBackend) -> bool) -> Vec<RollTurn> {
         let mut turns = Vec::new();
         for (name, backend) in self
             .backends
             .iter()
-            .filter(|(name, backend)| is_meant(name, backend))
+            .filter(|(name, backend)| is_selected(name, backend))
         {
             let mut turn = RollTurn::default();
             turn.backend.clone_from(name);
