@@ -1,4 +1,4 @@
-//! Parses the arguments with regard to the words that people know from other programs.
+//! Parses the arguments, and allows for words that users know from other programs.
 
 use std::ffi::OsString;
 
@@ -29,17 +29,20 @@ pub(crate) fn parse(arguments: &[OsString]) -> Result<ArgMatches, Error> {
     if !error.use_stderr() {
         return Err(error); // the help or the version
     }
+
     let Some(index) = command_position(arguments) else {
         return Err(error);
     };
     let Some(shorter) = without_list(arguments, index) else {
         return Err(with_better_tip(error, &arguments[index].to_string_lossy()));
     };
+
     let matches = help::command().try_get_matches_from(shorter)?;
     // `backends list remove web-1` must not remove anything.
     let has_subcommand = matches
         .subcommand()
         .is_some_and(|(_, subcommand)| subcommand.subcommand().is_some());
+
     if has_subcommand {
         Err(error)
     } else {
@@ -49,8 +52,10 @@ pub(crate) fn parse(arguments: &[OsString]) -> Result<ArgMatches, Error> {
 
 /// The position of the command's name. Only `--socket` can have a value before it.
 fn command_position(arguments: &[OsString]) -> Option<usize> {
-    let is_option = |at: usize| arguments[at].to_string_lossy().starts_with('-');
-    (1..arguments.len()).find(|at| !is_option(*at) && arguments[at - 1] != "--socket")
+    (1..arguments.len()).find(|&index| {
+        let is_option = arguments[index].to_string_lossy().starts_with('-');
+        !is_option && arguments[index - 1] != "--socket"
+    })
 }
 
 /// The arguments without `list`, if that follows a listing at this position.
@@ -59,18 +64,18 @@ fn without_list(arguments: &[OsString], index: usize) -> Option<Vec<OsString>> {
     if !is_listing || arguments.get(index + 1)? != "list" {
         return None;
     }
+
     Some([&arguments[..=index], &arguments[index + 2..]].concat())
 }
 
-/// Replaces a tip that goes by spelling with one that goes by meaning.
+/// Replaces clap's tip, which is based on spelling, with one that is based on meaning.
 fn with_better_tip(mut error: Error, name: &str) -> Error {
     let program = help::command();
     if name == "status" && program.find_subcommand("top").is_some() {
-        error.insert(
-            ContextKind::SuggestedSubcommand,
-            ContextValue::String("top".into()),
-        );
+        let top = ContextValue::String("top".into());
+        error.insert(ContextKind::SuggestedSubcommand, top);
     }
+
     if error.get(ContextKind::InvalidArg) == Some(&ContextValue::String("--reason".into())) {
         // The usage line has clap's guess too.
         for guess in [
@@ -80,13 +85,13 @@ fn with_better_tip(mut error: Error, name: &str) -> Error {
         ] {
             error.remove(guess);
         }
+
         if program.find_subcommand(name).is_some_and(has_why) {
-            error.insert(
-                ContextKind::SuggestedArg,
-                ContextValue::String("--why".into()),
-            );
+            let suggestion = ContextValue::String("--why".into());
+            error.insert(ContextKind::SuggestedArg, suggestion);
         }
     }
+
     error
 }
 

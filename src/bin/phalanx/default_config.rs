@@ -8,7 +8,7 @@ use clap::{ArgMatches, error::ErrorKind, parser::ValueSource};
 pub(crate) const SYSTEM_CONFIG: &str = "/etc/phalanx/agent.toml";
 
 /// Requires `--config` on a host without the default file. Otherwise a token would create that file
-/// unasked.
+/// although the user never named it.
 pub(crate) fn check(matches: &ArgMatches) -> Result<(), clap::Error> {
     if let Some(("agent" | "doctor", arguments)) = matches.subcommand()
         && arguments.value_source("config") == Some(ValueSource::DefaultValue)
@@ -21,5 +21,6 @@ pub(crate) fn check(matches: &ArgMatches) -> Result<(), clap::Error> {
             message,
         ));
     }
+
     Ok(())
 }

@@ -1,5 +1,5 @@
 //! The `doctor` command. Reports the faults that would prevent a start or the proof of a drain, and
-//! warns of what would not work.
+//! warns about features that would not work.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -36,11 +36,13 @@ pub(crate) fn doctor(config: &Path) -> Report {
     let agent_warnings = Vec::<String>::new();
     #[cfg(not(feature = "agent"))]
     let is_running = false;
+
     let running_at = running(config, &diagnosis, is_running);
     // A busy port is no fault if the configured node itself is using it.
     if running_at.is_some() {
         diagnosis.faults.retain(|fault| fault.key != PORT);
     }
+
     let Diagnosis {
         faults,
         mut warnings,
@@ -51,6 +53,7 @@ pub(crate) fn doctor(config: &Path) -> Report {
         ..
     } = diagnosis;
     warnings.extend(agent_warnings);
+
     let name = config.display();
     let would_start = faults.is_empty() && agent_faults.is_empty();
     let consequence = if would_start {
@@ -62,22 +65,21 @@ pub(crate) fn doctor(config: &Path) -> Report {
     let mut report = Report::new(match faults.len() + agent_faults.len() {
         0 => format!("{name}: no faults found"),
         1 => format!("{name}: 1 fault; {consequence}"),
-        many => format!("{name}: {many} faults; {consequence}"),
+        count => format!("{name}: {count} faults; {consequence}"),
     });
-    let all_faults = faults
-        .iter()
-        .map(ToString::to_string)
-        .chain(agent_faults.iter().cloned());
-    report = report
-        .lines(all_faults.map(|fault| format!("  fault    {fault}")))
-        .lines(
-            warnings
-                .iter()
-                .map(|warning| format!("  warning  {warning}")),
-        );
+
+    let node_faults = faults.iter().map(ToString::to_string);
+    for fault in node_faults.chain(agent_faults.iter().cloned()) {
+        report = report.line(format!("  fault    {fault}"));
+    }
+    for warning in &warnings {
+        report = report.line(format!("  warning  {warning}"));
+    }
+
     if let Some(address) = running_at {
         report = report.line(format!("  running  the node serves at {address} now"));
     }
+
     if let (Some(cluster), Some(expires_at)) = (&cluster, not_after) {
         let node = node_id
             .as_ref()
@@ -88,8 +90,10 @@ pub(crate) fn doctor(config: &Path) -> Report {
         ));
     }
     report = report.lines(anchors.iter().map(describe_anchor));
+
     let json_faults = faults_as_json(&faults, &agent_faults);
     let is_sound = json_faults.is_empty();
+    let json_anchors: Vec<_> = anchors.iter().map(anchor_as_json).collect();
     let report = report
         .field("config", name.to_string())
         .field("faults", json_faults)
@@ -97,11 +101,9 @@ pub(crate) fn doctor(config: &Path) -> Report {
         .field("node_id", node_id.as_ref().map(NodeId::as_str))
         .field("cluster", cluster)
         .field("not_after", not_after.map(utc))
-        .field(
-            "anchors",
-            anchors.iter().map(anchor_as_json).collect::<Vec<_>>(),
-        )
+        .field("anchors", json_anchors)
         .field("running", running_at.is_some());
+
     if is_sound {
         let next = if running_at.is_some() {
             "phalanx reload, to apply changes"
@@ -110,12 +112,9 @@ pub(crate) fn doctor(config: &Path) -> Report {
         };
         return report.next(next);
     }
-    report
-        .next(format!(
-            "fix these, then: phalanx doctor --config {}",
-            shell(config)
-        ))
-        .no()
+
+    let next = format!("fix these, then: phalanx doctor --config {}", shell(config));
+    report.next(next).no()
 }
 
 fn faults_as_json(node_faults: &[ConfigFault], agent_faults: &[String]) -> Vec<serde_json::Value> {
@@ -128,6 +127,7 @@ fn faults_as_json(node_faults: &[ConfigFault], agent_faults: &[String]) -> Vec<s
     for fault in agent_faults {
         objects.push(json!({ "key": "agent", "value": "", "fault": fault, "remedy": "" }));
     }
+
     objects
 }
 
@@ -142,12 +142,14 @@ fn anchor_as_json((subject, expires_at): &(String, SystemTime)) -> serde_json::V
     json!({ "subject": subject, "not_after": utc(*expires_at) })
 }
 
-/// The address of the configured node, if it is running: its agent says so, or the process on its
-/// port presents the same name. The handshake comes last, because the node logs it as a stranger's.
+/// The address of the configured node, if it is running: either its agent reports that, or the
+/// process on its port presents the same name. The handshake comes last, because the node logs it
+/// as a connection from an unknown peer.
 fn running(path: &Path, diagnosis: &Diagnosis, has_agent: bool) -> Option<SocketAddr> {
     if !diagnosis.faults.iter().any(|fault| fault.key == PORT) {
         return None;
     }
+
     let config = Config::load(path).ok()?;
     let host = match config.bind_address {
         IpAddr::V4(any) if any.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -155,20 +157,22 @@ fn running(path: &Path, diagnosis: &Diagnosis, has_agent: bool) -> Option<Socket
         host => host,
     };
     let address = SocketAddr::new(host, config.bind_port);
+
     if has_agent {
         return Some(address);
     }
-    let shown = fetch_certificate::certificate(&address.to_string()).ok()?;
+
     // Compares names, since the file may already have a renewed certificate.
-    let (_, shown) = X509Certificate::from_der(&shown).ok()?;
-    let names = &shown.subject_alternative_name().ok()??.value.general_names;
-    let own_name = Inspected::read_file(config.tls.cert?)
-        .ok()?
-        .into_iter()
-        .find_map(|item| match item {
-            Inspected::Certificate(certificate) => certificate.name,
-            _ => None,
-        })?;
+    let der = fetch_certificate::certificate(&address.to_string()).ok()?;
+    let (_, presented) = X509Certificate::from_der(&der).ok()?;
+    let extension = presented.subject_alternative_name().ok()??;
+    let names = &extension.value.general_names;
+
+    let items = Inspected::read_file(config.tls.cert?).ok()?;
+    let own_name = items.into_iter().find_map(|item| match item {
+        Inspected::Certificate(certificate) => certificate.name,
+        _ => None,
+    })?;
     names
         .contains(&GeneralName::URI(&own_name))
         .then_some(address)

@@ -61,6 +61,7 @@ pub(crate) fn command() -> Command {
     } else {
         "This build only manages certificates. The feature `agent` adds the other commands.\n"
     };
+
     command.help_template(format!(
         "{{about-with-newline}}{build_notice}\n{{usage-heading}} {{usage}}\n       phalanx <COMMAND> --help\n\n\
          {groups}Options:\n{{options}}{{after-help}}"
@@ -74,25 +75,27 @@ fn groups(program: &Command) -> String {
         .map(|command| command.get_name().len())
         .max()
         .unwrap_or_default();
-    let line = |command: &Command| {
-        let about = command
-            .get_about()
-            .map(ToString::to_string)
-            .unwrap_or_default();
-        format!("  {:width$}  {about}", command.get_name())
-    };
+
     let mut paragraphs = Vec::new();
     for (heading, names) in GROUPS {
         let lines: Vec<_> = names
             .iter()
             .filter_map(|name| program.find_subcommand(name))
-            .map(line)
+            .map(|command| command_line(command, width))
             .collect();
         if !lines.is_empty() {
             paragraphs.push(format!("{heading}:\n{}\n\n", lines.join("\n")));
         }
     }
     paragraphs.concat()
+}
+
+fn command_line(command: &Command, width: usize) -> String {
+    let about = command
+        .get_about()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    format!("  {:width$}  {about}", command.get_name())
 }
 
 #[cfg(test)]
@@ -110,10 +113,12 @@ mod tests {
 
     #[test]
     fn each_visible_command_is_in_exactly_one_group() {
-        for command in Cli::command()
+        let program = Cli::command();
+        let visible = program
             .get_subcommands()
-            .filter(|command| !command.is_hide_set())
-        {
+            .filter(|command| !command.is_hide_set());
+
+        for command in visible {
             let name = command.get_name();
             let grouped = GROUPS.iter().flat_map(|(_, names)| *names);
             assert_eq!(grouped.filter(|other| **other == name).count(), 1, "{name}");

@@ -36,19 +36,22 @@ fn main() -> ExitCode {
     if let Err(code) = shell::become_session_if_asked() {
         return code;
     }
+
     let (options, name) = match options() {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
+
     let json = options.json;
     run(options, &name).unwrap_or_else(|failure| failure.print(&name, json))
 }
 
 /// Parses the arguments, and returns them with the command's name.
 ///
-/// Refuses key material, except as shared state, because messages quote arguments.
+/// Refuses key material, except as shared state, because error messages quote arguments.
 fn options() -> Result<(Cli, String), ExitCode> {
     let parsed = parse_arguments();
+
     // The program's own path is no argument, and a hash in it may look like a key.
     let arguments: Vec<_> = env::args_os()
         .skip(1)
@@ -60,6 +63,7 @@ fn options() -> Result<(Cli, String), ExitCode> {
         }
         Err(_) => arguments.iter().any(|argument| shown::may_be_key(argument)),
     };
+
     if has_key_material && arguments.iter().any(|argument| shown::is_token(argument)) {
         eprintln!(
             "error: an argument is a token, which other users can see there; put it in a file or in PHALANX_TOKEN"
@@ -72,6 +76,7 @@ fn options() -> Result<(Cli, String), ExitCode> {
         );
         return Err(ExitCode::from(2));
     }
+
     match parsed {
         Ok(parsed) => Ok(parsed),
         Err(error) => error.exit(),
@@ -83,6 +88,7 @@ fn parse_arguments() -> Result<(Cli, String), clap::Error> {
     let options =
         Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
     default_config::check(&matches)?;
+
     Ok((options, command_name(&matches)))
 }
 
@@ -117,24 +123,26 @@ fn run_agent_command(
 
     match command {
         AgentCommand::Ask(request) => client::run(&request, name, socket, json),
-        AgentCommand::Agent(_) if std::process::id() == 1 => {
-            agent::init::run_as_init().map_err(|error| {
-                Failure::new(format!(
-                    "process 1 cannot start the agent: {error}; give the container an init process"
-                ))
-            })
-        }
+        AgentCommand::Agent(_) if std::process::id() == 1 => match agent::init::run_as_init() {
+            Ok(code) => Ok(code),
+            Err(error) => Err(Failure::new(format!(
+                "process 1 cannot start the agent: {error}; give the container an init process"
+            ))),
+        },
         AgentCommand::Agent(options) => {
             enrol::if_unconfigured(options.token_file.as_deref(), &options.config)?;
-            Ok(match agent::run(&options, socket) {
-                Ok(()) => ExitCode::SUCCESS,
-                Err(fault) => Failure::new(fault).print_within(Duration::from_secs(1), name, json),
-            })
+
+            let Err(error) = agent::run(&options, socket) else {
+                return Ok(ExitCode::SUCCESS);
+            };
+            Ok(Failure::new(error).print_within(Duration::from_secs(1), name, json))
         }
         AgentCommand::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "phalanx", &mut script);
-            report::is_read(stdout().write_all(&script).and_then(|()| stdout().flush()))?;
+
+            let written = stdout().write_all(&script).and_then(|()| stdout().flush());
+            report::is_read(written)?;
             Ok(ExitCode::SUCCESS)
         }
     }
@@ -211,5 +219,6 @@ fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
             return run_agent_command(command, name, options.socket, options.json);
         }
     };
+
     Ok(report?.print(name, options.json))
 }

@@ -34,20 +34,23 @@ The package's guides. Begin with deploying.md.
 pub(crate) fn write(out: &Path) -> Result<Report, Failure> {
     let mut command = Cli::command().disable_help_subcommand(true);
     command.build(); // gives each subcommand its full name
-    let unwritable = |error: io::Error| {
-        Failure::new(format!(
-            "{}: it cannot be written ({error}); choose another directory",
-            out.display()
-        ))
-    };
-    files::create_dir(out).map_err(unwritable)?;
-    let count = write_pages(&command, FILES, out).map_err(unwritable)?;
-    Ok(
-        Report::new(format!("wrote {count} manual pages to {}", out.display()))
-            .next(format!("man -l {}", shell(&out.join("phalanx.1"))))
-            .field("dir", out.display().to_string())
-            .field("count", count),
-    )
+
+    let count = files::create_dir(out)
+        .and_then(|()| write_pages(&command, FILES, out))
+        .map_err(|error| unwritable_dir(out, &error))?;
+
+    let report = Report::new(format!("wrote {count} manual pages to {}", out.display()))
+        .next(format!("man -l {}", shell(&out.join("phalanx.1"))))
+        .field("dir", out.display().to_string())
+        .field("count", count);
+    Ok(report)
+}
+
+fn unwritable_dir(out: &Path, error: &io::Error) -> Failure {
+    Failure::new(format!(
+        "{}: it cannot be written ({error}); choose another directory",
+        out.display()
+    ))
 }
 
 /// Writes the pages of a command and its subcommands, and returns their number.
@@ -57,19 +60,14 @@ fn write_pages(command: &Command, footer: &str, out: &Path) -> io::Result<usize>
     let man = man
         .date("\"\"")
         .source(concat!("phalanx ", env!("CARGO_PKG_VERSION")));
+
     let mut page = Vec::new();
     man.render(&mut page)?;
-    page.extend(
-        sections(
-            &command
-                .get_after_help()
-                .map(ToString::to_string)
-                .unwrap_or_default(),
-        )
-        .bytes(),
-    );
+    let after_help = command.get_after_help().map(ToString::to_string);
+    page.extend(sections(&after_help.unwrap_or_default()).bytes());
     page.extend(footer.bytes());
     files::replace(&out.join(man.get_filename()), &page)?;
+
     let mut count = 1;
     for subcommand in command.get_subcommands() {
         count += write_pages(subcommand, ".SH SEE ALSO\nphalanx(1)\n", out)?;
@@ -86,9 +84,11 @@ fn sections(help: &str) -> String {
             roff.control("PP", []).text([roman(paragraph)]);
             continue;
         };
+
         roff.control("SH", [heading.to_uppercase().as_str()])
             .control("nh", [])
             .control("na", []);
+
         // A line continues the one before it if that ends with a backslash, or if it has a deeper
         // indent.
         let items = items.replace("\\\n    ", "");
@@ -96,5 +96,6 @@ fn sections(help: &str) -> String {
             roff.control("PP", []).text([roman(item.trim())]);
         }
     }
+
     roff.render()
 }

@@ -132,7 +132,7 @@ Examples:
 }
 
 impl Cli {
-    /// Whether an argument is a key or a value of shared state, and may be any text.
+    /// Whether an argument is a key or a value of shared state, and may be any string.
     #[cfg_attr(
         not(feature = "agent"),
         expect(clippy::unused_self, reason = "only the agent has state")
@@ -516,6 +516,7 @@ mod tests {
             .map(ToString::to_string)
             .unwrap_or_default();
         let help = help.replace("\\\n", "");
+
         let lines = help
             .lines()
             .skip_while(|line| !matches!(*line, "Example:" | "Examples:"));
@@ -526,7 +527,9 @@ mod tests {
     }
 
     fn arguments(line: &str) -> Vec<String> {
-        let (mut words, mut quote) = (vec![String::new()], None);
+        let mut words = vec![String::new()];
+        let mut quote = None;
+
         for letter in line.chars() {
             match (quote, letter) {
                 (None, '|' | '&' | '<' | '>' | '#') => break,
@@ -536,6 +539,7 @@ mod tests {
                 _ => words.last_mut().unwrap().push(letter),
             }
         }
+
         words.retain(|word| !word.is_empty());
         words
     }
@@ -544,10 +548,8 @@ mod tests {
     fn each_main_command_has_an_example_of_itself() {
         for command in Cli::command().get_subcommands() {
             let name = command.get_name();
-            assert!(
-                examples(command).iter().any(|example| example[1] == name),
-                "{name} has no example"
-            );
+            let has_example = examples(command).iter().any(|example| example[1] == name);
+            assert!(has_example, "{name} has no example");
         }
     }
 
@@ -556,8 +558,9 @@ mod tests {
         let mut commands = vec![Cli::command()];
         while let Some(command) = commands.pop() {
             for example in examples(&command) {
-                Cli::try_parse_from(&example)
-                    .unwrap_or_else(|error| panic!("{example:?}: {error}"));
+                if let Err(error) = Cli::try_parse_from(&example) {
+                    panic!("{example:?}: {error}");
+                }
             }
             commands.extend(command.get_subcommands().cloned());
         }

@@ -28,14 +28,14 @@ const LEFT_OUT: u8 = 5;
 pub(crate) struct Report {
     /// The first line says what was done.
     lines: Vec<String>,
-    /// The commands to run next, or what to do by hand.
+    /// The commands to run next, or the steps to take by hand.
     next: Vec<String>,
     fields: Map<String, Value>,
     warning: Option<String>,
     /// The only text for standard output, if any. The lines then go to standard error.
     product: Option<String>,
     is_no: bool,
-    /// A script would take any text on standard output for a value.
+    /// Standard output stays empty, because a script would take any text there for a value.
     has_no_output: bool,
 }
 
@@ -94,7 +94,7 @@ impl Report {
         if applies { self.next(next) } else { self }
     }
 
-    /// Sets the command's product, so that redirecting the output yields a file with nothing else.
+    /// Sets the command's payload, so that redirecting the output yields a file with nothing else.
     pub(crate) fn product(mut self, payload: String) -> Self {
         self.product = Some(payload);
         self
@@ -107,23 +107,22 @@ impl Report {
         self
     }
 
-    /// Gives the suggested commands the `--socket` that this one had, before any remark.
+    /// Adds this command's `--socket` to each suggested command, before any remark that follows it.
     #[cfg(feature = "agent")]
     pub(crate) fn next_at(mut self, socket: Option<&Path>) -> Self {
         let Some(socket) = socket else { return self };
-        for next in self
-            .next
-            .iter_mut()
-            .filter(|next| next.starts_with("phalanx "))
-        {
-            let remark = ["   (", ", or connect", ", and connect"]
-                .iter()
-                .find_map(|start| next.rfind(start));
-            next.insert_str(
-                remark.unwrap_or(next.len()),
-                &format!(" --socket {}", shell(socket)),
-            );
+
+        for next in &mut self.next {
+            if !next.starts_with("phalanx ") {
+                continue;
+            }
+
+            let remark_starts = ["   (", ", or connect", ", and connect"];
+            let remark = remark_starts.iter().find_map(|start| next.rfind(start));
+            let option = format!(" --socket {}", shell(socket));
+            next.insert_str(remark.unwrap_or(next.len()), &option);
         }
+
         self
     }
 
@@ -161,20 +160,22 @@ impl Report {
         if let Some(warning) = &self.warning {
             let _ = writeln!(io::stderr(), "warning: {warning}"); // nowhere else to report it
         }
+
         let text = match self.product.take() {
             _ if json => self.into_json(command).to_string(),
             None if self.has_no_output => {
-                // The exit code is what counts.
+                // A failed write is ignored, because the exit code carries the result.
                 let _ = writeln!(io::stderr(), "{}", self.into_text());
                 return ExitCode::from(code);
             }
             None => self.into_text(),
             Some(payload) => {
-                // The product is what counts.
+                // A failed write is ignored, because only the payload matters.
                 let _ = writeln!(io::stderr(), "{}", self.into_text());
                 payload
             }
         };
+
         match is_read(writeln!(stdout(), "{text}")) {
             Ok(_) => ExitCode::from(code),
             // Standard output may hold part of an object.
@@ -197,7 +198,7 @@ impl Report {
 pub(crate) struct Failure {
     message: String,
     code: u8,
-    /// The command that goes on from where this one has stopped.
+    /// The command that continues from where this one has stopped.
     next: Option<String>,
     fields: Map<String, Value>,
 }
@@ -244,6 +245,7 @@ impl Failure {
         if let Some(next) = &self.next {
             let _ = writeln!(io::stderr(), "next: {next}");
         }
+
         if json {
             let next = Vec::from_iter(self.next);
             let mut object = json!({
@@ -254,6 +256,7 @@ impl Failure {
             }
             let _ = writeln!(stdout(), "{object}"); // the exit code still reports the failure
         }
+
         ExitCode::from(self.code)
     }
 }
@@ -299,7 +302,7 @@ impl Failure {
         self.code == UNHEARD
     }
 
-    /// Prints the failure, but gives up after `limit`, so that a full pipe cannot keep a service
+    /// Prints the failure, but gives up after `timeout`, so that a full pipe cannot keep a service
     /// from exiting.
     pub(crate) fn print_within(self, timeout: Duration, command: &str, json: bool) -> ExitCode {
         let code = self.code;
@@ -307,9 +310,11 @@ impl Failure {
         let failure = self.clone();
         let name = command.to_owned();
         let thread = thread::Builder::new().spawn(move || sender.send(failure.print(&name, json)));
+
         if thread.is_err() {
             return self.print(command, json);
         }
+
         let _ = receiver.recv_timeout(timeout); // the exit code still reports the failure
         ExitCode::from(code)
     }
@@ -340,6 +345,7 @@ pub(crate) fn shell(path: &Path) -> String {
     if !text.is_empty() && text.chars().all(is_plain) {
         return text;
     }
+
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 

@@ -24,7 +24,7 @@ use crate::shown;
 
 /// The time limit of a command that has no setting for it.
 const LIMIT: Duration = Duration::from_secs(30);
-/// The bytes of a failed command's output that are logged.
+/// The maximum number of bytes of a failed command's output that are logged.
 const OUTPUT_MAX: u64 = 1_000;
 /// The name under which this program starts itself to run a command in a new session.
 const SESSION: &str = "phalanx (new session)";
@@ -66,8 +66,8 @@ impl ShellCommand {
         Self::spawn(command, variables, stdout, stderr)
     }
 
-    /// Starts a command that cannot open the terminal, so that it fails at once if it has a
-    /// question.
+    /// Starts a command that cannot open the terminal, so that it fails immediately if it has a
+    /// prompt.
     ///
     /// A command that is only in a process group of its own would be stopped at its prompt. The
     /// answer, which may be a password, would then be echoed and left for the user's shell. Only a
@@ -82,12 +82,14 @@ impl ShellCommand {
         if !has_terminal() {
             return Self::start_with(line, Path::new("."), variables, stdout, stderr);
         }
+
         // The link in `/proc` still leads to this program after a deploy has replaced its file.
         let program = if Path::new(OWN_PROGRAM).exists() {
             OWN_PROGRAM.into()
         } else {
             env::current_exe()?
         };
+
         let mut command = Command::new(program);
         command.arg0(SESSION).arg(line);
         Self::spawn(command, variables, stdout, stderr)
@@ -103,6 +105,7 @@ impl ShellCommand {
         command.env_remove(crate::ca::enrol::VARIABLE); // the command's output is logged
         command.env_remove("NOTIFY_SOCKET"); // a daemon would report its own state as the agent's
         command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
+
         Ok(Self {
             child: command.spawn()?,
             end: watch::Sender::new(false),
@@ -121,15 +124,16 @@ impl ShellCommand {
         time_limit: Duration,
         reading: impl Future<Output = io::Result<T>>,
     ) -> Result<(ExitStatus, T), ShellError> {
-        let both = async { tokio::try_join!(reading, self.wait()) };
-        let Ok(both) = timeout(time_limit, both).await else {
+        let joined = async { tokio::try_join!(reading, self.wait()) };
+        let Ok(result) = timeout(time_limit, joined).await else {
             return Err(ShellError::TimedOut(time_limit));
         };
-        let (read, status) = both?;
-        Ok((status, read))
+
+        let (output, status) = result?;
+        Ok((status, output))
     }
 
-    /// Awaits the end of a command without pipes, for the usual time.
+    /// Awaits the end of a command without pipes, with the default timeout.
     async fn status(self) -> Result<ExitStatus, ShellError> {
         let (status, ()) = self.finish(LIMIT, ready(Ok(()))).await?;
         Ok(status)
@@ -143,19 +147,19 @@ impl ShellCommand {
 
     /// Sends a signal to all processes of the command, unless its end has been awaited.
     pub(crate) fn signal(&self, signal: Signal) {
-        if let Some(group) = self
-            .child
-            .id()
-            .and_then(|id| Pid::from_raw(id.try_into().ok()?))
-        {
-            if kill_process_group(group, signal).is_err() {
-                // It has not begun its session yet, or has just ended.
-                let _ = kill_process(group, signal);
-            }
-            // A command that has tried to read the terminal is stopped, and would not act on the
-            // signal.
-            let _ = kill_process_group(group, Signal::CONT);
+        let id = self.child.id();
+        let Some(group) = id.and_then(|id| Pid::from_raw(id.try_into().ok()?)) else {
+            return;
+        };
+
+        if kill_process_group(group, signal).is_err() {
+            // The command has not begun its session yet, or has just ended.
+            let _ = kill_process(group, signal);
         }
+
+        // A command that has tried to read the terminal is stopped, and would not act on the
+        // signal.
+        let _ = kill_process_group(group, Signal::CONT);
     }
 }
 
@@ -170,13 +174,14 @@ pub(crate) fn has_terminal() -> bool {
     File::open("/dev/tty").is_ok()
 }
 
-/// If this program was started for that, begins a session and becomes the shell of a command.
-/// Returns only its failure.
+/// Begins a session and replaces this process with a command's shell, if the program was started
+/// for that purpose. In that case it returns only on failure.
 pub(crate) fn become_session_if_asked() -> Result<(), ExitCode> {
     let mut arguments = env::args_os();
     if arguments.next().is_none_or(|name| name != SESSION) {
         return Ok(());
     }
+
     let error = match setsid() {
         Ok(_) => std::process::Command::new("sh")
             .arg("-c")
@@ -184,6 +189,7 @@ pub(crate) fn become_session_if_asked() -> Result<(), ExitCode> {
             .exec(),
         Err(error) => error.into(),
     };
+
     eprintln!(
         "error: sh cannot be run in a new session ({error}); check the PATH and this user's limits"
     );
@@ -198,6 +204,7 @@ pub(crate) async fn check(line: &str) -> Result<(), String> {
     if !holds(r#"sh -n -c "$TEXT""#, line).await? {
         return Err("the shell cannot read it; check its quotes and brackets".into());
     }
+
     // Any other first word may be an assignment, or may be expanded.
     let is_plain = program
         .chars()
@@ -213,6 +220,7 @@ pub(crate) async fn check(line: &str) -> Result<(), String> {
             shown::quoted(program)
         ));
     }
+
     Ok(())
 }
 
@@ -221,7 +229,7 @@ pub(crate) async fn ignores_hangups() -> bool {
     holds("kill -HUP $$", "").await.unwrap_or_default()
 }
 
-/// Whether a command succeeds that has `text` in the variable `TEXT`.
+/// Runs a command with `text` in the variable `TEXT`, and returns whether it has succeeded.
 async fn holds(line: &str, text: &str) -> Result<bool, String> {
     let spawned = ShellCommand::start_with(
         line,
@@ -241,7 +249,7 @@ async fn holds(line: &str, text: &str) -> Result<bool, String> {
 }
 
 /// Runs a command in `dir`. Its output goes to the file `output`, not to a pipe: a daemon that it
-/// starts would keep a pipe open, and die of it when the agent ends.
+/// starts would keep a pipe open, and be killed by it when the agent ends.
 pub(crate) async fn run_into_file(line: &str, dir: &Path, output: &Path) -> Result<(), String> {
     let reason = match status_and_output(line, dir, output).await {
         Ok((status, _)) if status.success() => return Ok(()),
@@ -252,7 +260,7 @@ pub(crate) async fn run_into_file(line: &str, dir: &Path, output: &Path) -> Resu
     Err(format!("{line:?} {reason}"))
 }
 
-/// Joins the lines of a command's output, since a balancer's fault is printed on one line.
+/// Joins the lines of a command's output, since a balancer's error is printed on one line.
 fn on_one_line(output: &[u8]) -> String {
     let output = String::from_utf8_lossy(output).replace('\t', " ");
     let lines: Vec<_> = output
@@ -271,13 +279,12 @@ async fn status_and_output(
 ) -> Result<(ExitStatus, Vec<u8>), ShellError> {
     let _ = files::remove(output); // an earlier daemon may still write there
     let mut file = files::create_new(output, 0o600)?;
-    let command = ShellCommand::start(
-        line,
-        dir,
-        file.try_clone()?.into(),
-        file.try_clone()?.into(),
-    )?;
+
+    let stdout = file.try_clone()?.into();
+    let stderr = file.try_clone()?.into();
+    let command = ShellCommand::start(line, dir, stdout, stderr)?;
     let status = command.status().await?;
+
     let mut text = Vec::new();
     file.rewind()?;
     file.take(OUTPUT_MAX).read_to_end(&mut text)?;
@@ -292,12 +299,13 @@ mod tests {
     async fn the_output_of_a_failed_command_is_quoted_on_one_line() {
         let dir = tempfile::tempdir().unwrap();
         let line = r"printf 'unknown\tdirective\r\n\n  test failed\n'; false";
-        let fault = run_into_file(line, dir.path(), &dir.path().join("output"))
-            .await
-            .unwrap_err();
+
+        let result = run_into_file(line, dir.path(), &dir.path().join("output")).await;
+
+        let error = result.unwrap_err();
         assert!(
-            fault.ends_with(": unknown directive; test failed"),
-            "{fault}"
+            error.ends_with(": unknown directive; test failed"),
+            "{error}"
         );
     }
 }

@@ -1,5 +1,6 @@
-//! Reads the agent's systemd unit: whether it is installed, so that advice starts the service and
-//! not a second agent beside it, and whether its order at boot is possible.
+//! Reads the agent's systemd unit, to learn whether it is installed and whether its order at boot
+//! is possible. If it is installed, the advice is to start the service, and not a second agent
+//! beside it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +20,7 @@ const DIRS: [&str; 5] = [
     "lib/systemd/system",
 ];
 
-/// Whether the system below `root` has the unit. A masked one is a device.
+/// Whether the system below `root` has the unit. The file of a masked unit is a device.
 pub(crate) fn is_installed(root: &Path) -> bool {
     unit_file(root, AGENT).is_some_and(|file| file.is_file())
 }
@@ -45,13 +46,13 @@ pub(crate) fn ordering_cycles(root: &Path) -> Vec<String> {
     warnings
 }
 
-/// The first file of a unit's name, which hides the others.
+/// The first file with a unit's name, which hides the others.
 fn unit_file(root: &Path, unit: &str) -> Option<PathBuf> {
     let mut files = DIRS.iter().map(|dir| root.join(dir).join(unit));
     files.find(|file| file.exists())
 }
 
-/// A unit's drop-ins. Among those of one name, the first hides the others.
+/// A unit's drop-ins. Among drop-ins with the same name, the first hides the others.
 fn drop_ins(root: &Path, unit: &str) -> impl Iterator<Item = PathBuf> {
     let mut by_name = BTreeMap::new();
     for dir in DIRS {
@@ -68,7 +69,7 @@ fn drop_ins(root: &Path, unit: &str) -> impl Iterator<Item = PathBuf> {
     })
 }
 
-/// The units that `unit` names under `key`. No drop-in can take a name out again.
+/// The units that `unit` names under `key`. No drop-in can remove a name from the list.
 fn ordered_units(root: &Path, unit: &str, key: &str) -> BTreeSet<String> {
     let files = unit_file(root, unit)
         .into_iter()

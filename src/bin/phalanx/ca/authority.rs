@@ -18,32 +18,38 @@ pub(crate) fn init(cluster: &str, dir: &Path) -> Result<Report, Failure> {
         );
         return Err(Failure::new(message));
     }
+
     let authority = Authority::generate(cluster)?;
     authority.write_to(dir)?;
-    let end = utc(authority.not_after());
-    Ok(Report::new(format!(
-        "made the authority of cluster {cluster} in {}",
-        dir.display()
-    ))
-    .line(format!(
-        "  {}  its certificate, valid until {end}",
+
+    let expires_at = utc(authority.not_after());
+    let certificate_line = format!(
+        "  {}  its certificate, valid until {expires_at}",
         dir.join("ca.pem").display()
-    ))
-    .line(format!(
+    );
+    let key_line = format!(
         "  {}  its key: whoever has it can be any node",
         dir.join("ca.key").display()
-    ))
-    .line(format!(
+    );
+    let crl_line = format!(
         "  {}  its revocation list, still empty",
         dir.join("crl.pem").display()
-    ))
-    .next(format!(
+    );
+    let summary = format!(
+        "made the authority of cluster {cluster} in {}",
+        dir.display()
+    );
+    let next = format!(
         "phalanx node issue lb-1 --out certs/lb-1{}",
         dir_option(dir)
-    ))
-    .field("cluster", cluster)
-    .field("dir", dir.display().to_string())
-    .field("not_after", end))
+    );
+
+    Ok(Report::new(summary)
+        .lines([certificate_line, key_line, crl_line])
+        .next(next)
+        .field("cluster", cluster)
+        .field("dir", dir.display().to_string())
+        .field("not_after", expires_at))
 }
 
 pub(crate) fn allow_issuers(dir: &Path) -> Result<Report, Failure> {
@@ -51,15 +57,17 @@ pub(crate) fn allow_issuers(dir: &Path) -> Result<Report, Failure> {
     let changed = authority.allow_issuers()?;
     let ca = shell(&dir.join("ca.pem"));
     authority.write_to(dir)?;
+
     let report = if changed {
-        Report::new("signed the root again, with room for issuers; all certificates stay valid").next(
-            format!(
-                "copy {ca} to tls.ca of every node, and reload them; until then they refuse enrolled nodes"
-            ),
-        )
+        let next = format!(
+            "copy {ca} to tls.ca of every node, and reload them; until then they refuse enrolled nodes"
+        );
+        Report::new("signed the root again, with room for issuers; all certificates stay valid")
+            .next(next)
     } else {
         Report::new("the root allows issuers already")
     };
+
     let create = format!(
         "phalanx issuer create NAME --address HOST:7947 --out issuer-NAME{}",
         dir_option(dir)
@@ -69,6 +77,7 @@ pub(crate) fn allow_issuers(dir: &Path) -> Result<Report, Failure> {
 
 pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Report, Failure> {
     let authority = load(dir)?;
+
     authority.refresh_crl()?;
     // Stored first, so that a CRL number that nodes have seen is never reused.
     authority.write_to(dir)?;
@@ -77,12 +86,14 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
     } else {
         authority.write_crl(out)?;
     }
+
     let mut report = Report::new(format!("wrote the revocation list {}", out.display()));
     let mut lists = Vec::new();
     for item in Inspected::read_file(out)? {
         let Inspected::List(list) = item else {
             continue;
         };
+
         let number = &list.number;
         let revoked = list.revoked.len();
         report = report.line(format!(
@@ -93,27 +104,38 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
             "issuer": list.issuer, "number": number, "revoked": revoked, "this_update": utc(list.this_update),
         }));
     }
-    if !with_issuers
-        && authority
-            .issuers()
-            .iter()
-            .any(|issuer| issuer.standing == Standing::Valid)
-    {
+
+    if !with_issuers && has_valid_issuer(&authority) {
         report = report.line(
             "  it lacks the issuers' lists: if nodes set tls.crl-required, publish with --with-issuers",
         );
     }
+
     if authority.rotation(&phalanx::Shown::default()).is_some() {
         let line = "  a rotation is under way: give it only to nodes whose CA file has both roots";
         report = report.line(line);
     }
+
+    let next = format!(
+        "copy {} to tls.crl of every node; the first node that reloads sends it to the others",
+        shell(out)
+    );
     Ok(report
-        .next(format!(
-            "copy {} to tls.crl of every node; the first node that reloads sends it to the others",
-            shell(out)
-        ))
+        .next(next)
         .field("file", out.display().to_string())
         .field("lists", lists))
+}
+
+pub(super) fn has_valid_issuer(authority: &Authority) -> bool {
+    let issuers = authority.issuers();
+    issuers
+        .iter()
+        .any(|issuer| issuer.standing == Standing::Valid)
+}
+
+/// The command that publishes the revocation list of the authority in `dir`.
+pub(super) fn publish_command(dir: &Path) -> String {
+    format!("phalanx crl publish --out crl.pem{}", dir_option(dir))
 }
 
 /// Loads the authority. If the directory holds none, the failure names `--dir`.
@@ -123,11 +145,13 @@ pub(super) fn load(dir: &Path) -> Result<Authority, Failure> {
         Err(error @ Error::File { .. }) => error,
         Err(error) => return Err(error.into()),
     };
+
     // A node's directory has a ca.pem too, but no ca.key.
     let is_missing = |name: &&str| matches!(dir.join(name).try_exists(), Ok(false));
     let Some(missing) = ["ca.pem", "ca.key"].into_iter().find(is_missing) else {
         return Err(error.into());
     };
+
     Err(Failure::new(format!(
         "there is no {}; name the authority's directory with --dir DIR, or create an authority with phalanx ca init",
         shown::path(&dir.join(missing))

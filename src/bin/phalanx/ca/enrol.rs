@@ -18,7 +18,8 @@ use crate::{
 };
 
 pub(crate) const VARIABLE: &str = "PHALANX_TOKEN";
-/// More than any token has, so that the library refuses a longer input with its reason.
+/// The maximum input length. It exceeds that of any token, so that the library refuses a longer
+/// input with its reason.
 const INPUT_LEN_MAX: u64 = 1 << 20;
 /// The beginning of each configuration that a command writes.
 pub(super) const NODE_SETTINGS: &str = "\
@@ -36,6 +37,7 @@ tls.crl = \"crl.pem\"
 pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, Failure> {
     let token = read_token(token_file)?;
     let dir = config.parent().unwrap_or(Path::new(""));
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -45,6 +47,7 @@ pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, 
         ))
     })?;
     let identity = runtime.block_on(token.enrol(dir))?;
+
     let is_new = !config.exists();
     if is_new {
         let issuer_settings = settings_of_issuer(&dir.join("cert.pem"));
@@ -53,30 +56,31 @@ pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, 
             &format!("{NODE_SETTINGS}{issuer_settings}\n[agent]\n"),
         )?;
     }
+
     let node = identity.node_id();
     let expires_at = utc(identity.not_after());
     let node = node.as_ref().map_or("", NodeId::as_str);
-    Ok(Report::new(format!(
-        "enrolled {node} in cluster {}",
-        identity.cluster_name()
-    ))
-    .line(format!("  in {}", dir.display()))
-    .line(format!(
-        "  cert.pem    valid until {expires_at}; a running node renews it"
-    ))
-    .line("  key.pem     its key, which stays here")
-    .line(if is_new {
+    let summary = format!("enrolled {node} in cluster {}", identity.cluster_name());
+    let certificate_line =
+        format!("  cert.pem    valid until {expires_at}; a running node renews it");
+    let config_line = if is_new {
         "  agent.toml  a configuration that uses them"
     } else {
         "  agent.toml  left as it was"
-    })
-    .next(start_command(config, Path::new("/")))
-    .field("node_id", node)
-    .field("cluster", identity.cluster_name())
-    .field("zone", identity.zone())
-    .field("serial", identity.serial())
-    .field("not_after", expires_at)
-    .field("dir", dir.display().to_string()))
+    };
+
+    Ok(Report::new(summary)
+        .line(format!("  in {}", dir.display()))
+        .line(certificate_line)
+        .line("  key.pem     its key, which stays here")
+        .line(config_line)
+        .next(start_command(config, Path::new("/")))
+        .field("node_id", node)
+        .field("cluster", identity.cluster_name())
+        .field("zone", identity.zone())
+        .field("serial", identity.serial())
+        .field("not_after", expires_at)
+        .field("dir", dir.display().to_string()))
 }
 
 /// The command that starts the agent of a configuration, on the system below `root`.
@@ -86,6 +90,7 @@ fn start_command(config: &Path, root: &Path) -> String {
     if is_service_config && systemd_unit::is_installed(root) {
         return systemd_unit::START.into();
     }
+
     format!("phalanx agent --config {}", shell(config))
 }
 
@@ -103,16 +108,7 @@ pub(crate) fn if_unconfigured(token_file: Option<&Path>, config: &Path) -> Resul
 fn read_token(file: Option<&Path>) -> Result<Token, Failure> {
     let text = match (file, env::var_os(VARIABLE)) {
         (Some(file), _) if file != Path::new("-") => return Ok(Token::read_file(file)?),
-        (Some(_), _) => {
-            let mut bytes = Vec::new();
-            let read = io::stdin().take(INPUT_LEN_MAX).read_to_end(&mut bytes);
-            read.map_err(|error| {
-                Failure::new(format!(
-                    "standard input: it cannot be read ({error}); name a file"
-                ))
-            })?;
-            String::from_utf8_lossy(&bytes).into_owned()
-        }
+        (Some(_), _) => read_stdin()?,
         (None, Some(text)) => text.to_string_lossy().into_owned(),
         (None, None) => {
             return Err(Failure::new(format!(
@@ -120,10 +116,22 @@ fn read_token(file: Option<&Path>) -> Result<Token, Failure> {
             )));
         }
     };
+
     Ok(text.parse()?)
 }
 
-/// Creates a file whole or not at all, and never replaces one.
+fn read_stdin() -> Result<String, Failure> {
+    let mut bytes = Vec::new();
+    if let Err(error) = io::stdin().take(INPUT_LEN_MAX).read_to_end(&mut bytes) {
+        return Err(Failure::new(format!(
+            "standard input: it cannot be read ({error}); name a file"
+        )));
+    }
+
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Creates a file atomically, and never replaces one.
 pub(super) fn write_new(path: &Path, text: &str) -> Result<(), Failure> {
     publish_new(path, text).map_err(|error| {
         Failure::new(format!(
@@ -147,10 +155,13 @@ mod tests {
     fn the_installed_service_is_advised_for_its_own_configuration_only() {
         let root = systemd_unit::root_with_unit();
         let config = Path::new(SYSTEM_CONFIG);
+
         assert_eq!(start_command(config, root.path()), systemd_unit::START);
-        assert!(start_command(config, &root.path().join("bare")).starts_with("phalanx agent"));
-        assert!(
-            start_command(Path::new("lb-4/agent.toml"), root.path()).starts_with("phalanx agent")
-        );
+
+        let without_unit = start_command(config, &root.path().join("bare"));
+        assert!(without_unit.starts_with("phalanx agent"));
+
+        let other_config = start_command(Path::new("lb-4/agent.toml"), root.path());
+        assert!(other_config.starts_with("phalanx agent"));
     }
 }

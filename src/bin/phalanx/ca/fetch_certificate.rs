@@ -33,6 +33,7 @@ pub(crate) fn certificate(address: &str) -> Result<CertificateDer<'static>, Stri
         .map_err(|error| {
             format!("cannot ask {address}: {error}; check the limits of this process")
         })?;
+
     let mut reason = "it has no address".to_owned();
     for address in addresses {
         match runtime.block_on(shown_by(address)) {
@@ -40,6 +41,7 @@ pub(crate) fn certificate(address: &str) -> Result<CertificateDer<'static>, Stri
             Err(error) => reason = error,
         }
     }
+
     Err(format!(
         "node {address}: it showed no certificate ({reason}); check the address, the port and the firewall \
          (UDP), or give its certificate file with --shown"
@@ -60,23 +62,22 @@ async fn shown_by(address: SocketAddr) -> Result<CertificateDer<'static>, String
         .with_no_client_auth();
     tls.alpn_protocols = vec![ALPN.to_vec()];
     let tls = QuicClientConfig::try_from(tls).map_err(|error| error.to_string())?;
+
     let local: SocketAddr = match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
     let mut endpoint = quinn::Endpoint::client(local).map_err(|error| error.to_string())?;
     endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(tls)));
+
     let dialling = endpoint
         .connect(address, "phalanx")
         .map_err(|error| error.to_string())?;
-    // The node refuses us for lack of a certificate, but only after presenting its own.
+    // The node refuses a client without a certificate, but only after presenting its own.
     let handshake = tokio::time::timeout(LIMIT, dialling).await;
-    let presented = recorder
-        .shown
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .take();
+    let presented = recorder.take_certificate();
     endpoint.close(0_u32.into(), b"asked");
+
     presented.ok_or_else(|| match handshake {
         Err(_) => format!("no answer within {LIMIT:?}"),
         Ok(Err(error)) => error.to_string(),
@@ -84,11 +85,18 @@ async fn shown_by(address: SocketAddr) -> Result<CertificateDer<'static>, String
     })
 }
 
-/// Keeps the certificate whose key the peer has proved to hold.
+/// Records the certificate whose key the peer has proved to hold.
 #[derive(Debug)]
 struct Witness {
     provider: Arc<CryptoProvider>,
     shown: Mutex<Option<CertificateDer<'static>>>,
+}
+
+impl Witness {
+    fn take_certificate(&self) -> Option<CertificateDer<'static>> {
+        let mut presented = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        presented.take()
+    }
 }
 
 impl ServerCertVerifier for Witness {
@@ -121,6 +129,7 @@ impl ServerCertVerifier for Witness {
         let algorithms = &self.provider.signature_verification_algorithms;
         let valid =
             rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)?;
+
         let mut presented = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         *presented = Some(certificate.clone().into_owned());
         Ok(valid)

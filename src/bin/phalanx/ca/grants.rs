@@ -1,4 +1,4 @@
-//! Shows grants in the output of the certificate commands, and keeps a revocation from ending the
+//! Formats grants for the output of the certificate commands, and prevents the revocation of the
 //! last operator.
 
 use std::collections::BTreeSet;
@@ -18,10 +18,11 @@ impl OperatorsBefore {
         Self(authority.operators())
     }
 
-    /// Stores the authority's revocations, unless they end the last operator.
+    /// Stores the authority's revocations, unless they revoke the last operator.
     pub(super) fn store(self, authority: &Authority, options: &Revoking) -> Result<(), Failure> {
         let dir = &options.home.dir;
-        if !self.0.is_empty() && authority.operators().is_empty() && !options.last_operator {
+        let revokes_last_operator = !self.0.is_empty() && authority.operators().is_empty();
+        if revokes_last_operator && !options.last_operator {
             return Err(Failure::new(format!(
                 "this would revoke the last operator ({}), and nobody could adopt its orders; first make another and \
                  start its agent: phalanx node issue ID --grant operator --out DIR{}; or add --last-operator; nothing \
@@ -30,6 +31,7 @@ impl OperatorsBefore {
                 dir_option(dir)
             )));
         }
+
         Ok(authority.write_to(dir)?)
     }
 }
@@ -42,6 +44,7 @@ pub(super) fn adoption<'a>(
     if revoked.all(Grants::is_empty) {
         return None;
     }
+
     Some(format!(
         "another operator's agent should be running when the list is distributed, because it adopts the orders of \
          the revoked certificates; phalanx roles there lists them for review (operators on record: {})",

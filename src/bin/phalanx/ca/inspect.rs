@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::report::{Failure, Report, utc};
 
-/// The most revoked serial numbers in text output; JSON has all.
+/// The maximum number of revoked serial numbers in text output; JSON has all.
 const REVOKED_SHOWN: usize = 20;
 
 pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
@@ -17,6 +17,7 @@ pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
     } else {
         &format!("{} items", contents.len())
     };
+
     let mut report = Report::new(format!("{}: {item_count}", file.display()));
     let mut items = Vec::with_capacity(contents.len());
     for inspected in &contents {
@@ -30,6 +31,7 @@ pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
         report = report.lines(lines);
         items.push(item);
     }
+
     Ok(report
         .field("file", file.display().to_string())
         .field("items", items))
@@ -54,19 +56,19 @@ fn of_certificate(certificate: &InspectedCertificate) -> (Vec<String>, Value) {
         grants,
         ..
     } = certificate;
+
     let not_before = utc(*not_before);
     let not_after = utc(*not_after);
+    let name_text = name.as_deref().unwrap_or("none that nodes know");
     let kind = match name.as_deref().and_then(|name| name.split('/').nth(3)) {
         _ if *is_authority => "an authority's certificate",
         Some("token") => "a token, whose key is not shown",
         _ => "a node's certificate",
     };
+
     let mut lines = vec![
         format!("  {kind}"),
-        format!(
-            "    name         {}",
-            name.as_deref().unwrap_or("none that nodes know")
-        ),
+        format!("    name         {name_text}"),
         format!("    subject      {subject}"),
         format!("    issuer       {issuer}"),
         format!("    serial       {serial}"),
@@ -81,6 +83,7 @@ fn of_certificate(certificate: &InspectedCertificate) -> (Vec<String>, Value) {
     if let Some(defect) = defect {
         lines.push(format!("    fault        {defect}; no node would admit it"));
     }
+
     let item = json!({
         "kind": "certificate", "name": name, "subject": subject, "issuer": issuer, "serial": serial,
         "not_before": not_before, "not_after": not_after, "is_authority": is_authority, "key": key,
@@ -98,6 +101,7 @@ fn of_list(list: &InspectedList) -> (Vec<String>, Value) {
         revoked,
         ..
     } = list;
+
     let made_at = utc(*this_update);
     let mut lines = vec![
         "  a revocation list".to_owned(),
@@ -106,15 +110,13 @@ fn of_list(list: &InspectedList) -> (Vec<String>, Value) {
         format!("    made         {made_at}"),
         format!("    revoked      {}", revoked.len()),
     ];
-    lines.extend(
-        revoked
-            .iter()
-            .take(REVOKED_SHOWN)
-            .map(|(serial, revoked_at)| format!("      {serial}  at {}", utc(*revoked_at))),
-    );
+    for (serial, revoked_at) in revoked.iter().take(REVOKED_SHOWN) {
+        lines.push(format!("      {serial}  at {}", utc(*revoked_at)));
+    }
     if revoked.len() > REVOKED_SHOWN {
         lines.push(format!("      and {} more", revoked.len() - REVOKED_SHOWN));
     }
+
     let revoked: Vec<_> = revoked
         .iter()
         .map(|(serial, revoked_at)| json!({ "serial": serial, "revoked_at": utc(*revoked_at) }))
@@ -136,6 +138,7 @@ fn of_request(request: &InspectedRequest) -> (Vec<String>, Value) {
         fault: defect,
         ..
     } = request;
+
     let mut lines = vec![
         "  a signing request".to_owned(),
         format!("    subject      {subject}"),
@@ -149,12 +152,13 @@ fn of_request(request: &InspectedRequest) -> (Vec<String>, Value) {
         ));
     }
     if *asks_for_authority {
-        lines
-            .push("    asks for     the rights of an authority (ignored when it is signed)".into());
+        let line = "    asks for     the rights of an authority (ignored when it is signed)";
+        lines.push(line.into());
     }
     if let Some(defect) = defect {
         lines.push(format!("    fault        {defect}"));
     }
+
     let item = json!({
         "kind": "signing-request", "subject": subject, "asks_for": asks_for,
         "asks_for_authority": asks_for_authority, "key": key, "public_key_sha256": public_key, "fault": defect,
@@ -169,6 +173,7 @@ fn of_key(inspected: &InspectedKey) -> (Vec<String>, Value) {
         fault: defect,
         ..
     } = inspected;
+
     let mut lines = vec![
         "  a private key, which is not shown".to_owned(),
         format!("    key          {key}"),
@@ -177,6 +182,7 @@ fn of_key(inspected: &InspectedKey) -> (Vec<String>, Value) {
     if let Some(defect) = defect {
         lines.push(format!("    fault        {defect}"));
     }
+
     let item = json!({ "kind": "private-key", "key": key, "public_key_sha256": public_key, "fault": defect });
     (lines, item)
 }

@@ -21,6 +21,9 @@ use crate::{
 
 /// The default port of a node, which is assumed for the agents of other issuers.
 const CLUSTER_PORT: u16 = 7946;
+/// The line of a report that describes an issuer's key file.
+const KEY_LINE: &str =
+    "  issuer.key  its key: whoever has it can be any node, so keep it away from the edge";
 
 pub(crate) fn create(options: &NewIssuer) -> Result<Report, Failure> {
     let NewIssuer {
@@ -39,6 +42,7 @@ pub(crate) fn create(options: &NewIssuer) -> Result<Report, Failure> {
             existing.display()
         )));
     }
+
     let authority = authority::load(&home.dir)?;
     let validity = Validity::days(options.days);
     let seeds = if options.seed.is_empty() {
@@ -48,6 +52,7 @@ pub(crate) fn create(options: &NewIssuer) -> Result<Report, Failure> {
     };
     let grants = options.grant.iter().cloned().collect();
     let issuer = authority.create_issuer_granted(name, address, validity, &grants)?;
+
     let node = node_of(name)?;
     if let Some(zone) = &options.zone {
         authority.pin_zone(&node, (!zone.is_empty()).then_some(zone.as_str()))?;
@@ -56,41 +61,40 @@ pub(crate) fn create(options: &NewIssuer) -> Result<Report, Failure> {
         authority.grant_next(&node, &Grants::operator());
     }
     let identity = write_files(&authority, &home.dir, &issuer, validity, out)?;
-    write_new(
-        &out.join("agent.toml"),
-        &settings(address, seeds, identity.zone()),
-    )?;
+    let config = settings(address, seeds, identity.zone());
+    write_new(&out.join("agent.toml"), &config)?;
+
     let info = issuer.info();
     let summary = format!(
         "made the issuer {name} at {address}, valid until {}",
         utc(info.not_after)
     );
+    let certificate_line = format!(
+        "  cert.pem    the certificate of that agent, {node}{}",
+        suffix(&identity.grants())
+    );
+    let start_step = format!(
+        "move {} to the issuer's host, and run there: phalanx agent --config agent.toml",
+        shell(out)
+    );
+    let token_step = format!("phalanx token lb-1 --out token{}", dir_option(&home.dir));
+
     Ok(Report::new(summary + &suffix(&grants))
         .warning(lost_grants(&authority, info))
         .line(format!("  in {}", out.display()))
-        .line(
-            "  issuer.key  its key: whoever has it can be any node, so keep it away from the edge",
-        )
+        .line(KEY_LINE)
         .line("  agent.toml  the configuration of its agent, which uses the other files")
-        .line(format!(
-            "  cert.pem    the certificate of that agent, {node}{}",
-            suffix(&identity.grants())
-        ))
+        .line(certificate_line)
         .lines(tokens_of_predecessors(&authority, info))
-        .next(format!(
-            "move {} to the issuer's host, and run there: phalanx agent --config agent.toml",
-            shell(out)
-        ))
-        .next(format!(
-            "phalanx token lb-1 --out token{}",
-            dir_option(&home.dir)
-        ))
+        .next(start_step)
+        .next(token_step)
         .field("dir", out.display().to_string())
         .field("issuer", described(info)))
 }
 
 pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Report, Failure> {
     let authority = authority::load(dir)?;
+
     let newest = authority
         .issuers()
         .into_iter()
@@ -102,43 +106,45 @@ pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Rep
             dir_option(dir)
         )));
     };
+
     let node = node_of(name)?;
     refuse_foreign_key(out, &node)?;
-    let mut agent_certificates = authority.issued();
-    agent_certificates.retain(|leaf| {
-        leaf.node_id.as_ref() == Some(&node)
-            && matches!(leaf.standing, Standing::Valid | Standing::Expired)
-    });
-    authority.grant_next(
-        &node,
-        &agent_certificates
-            .into_iter()
-            .map(|leaf| leaf.grants)
-            .collect(),
-    );
+
+    // The agent's next certificate keeps the grants of its unrevoked certificates.
+    let agent_grants = authority
+        .issued()
+        .into_iter()
+        .filter(|leaf| leaf.node_id.as_ref() == Some(&node))
+        .filter(|leaf| matches!(leaf.standing, Standing::Valid | Standing::Expired))
+        .map(|leaf| leaf.grants)
+        .collect();
+    authority.grant_next(&node, &agent_grants);
+
     let validity = Validity::days(days);
     let issuer = authority.create_issuer_granted(name, &old.address, validity, &old.grants)?;
     let identity = write_files(&authority, dir, &issuer, validity, out)?;
+
     let info = issuer.info();
     let summary = format!(
         "renewed the issuer {name} at {}, valid until {}",
         info.address,
         utc(info.not_after)
     );
+    let certificate_line = format!(
+        "  cert.pem    the certificate of its agent, {node}{}",
+        suffix(&identity.grants())
+    );
+    let next = format!(
+        "copy the files in {} over those at the issuer's host, and restart its agent",
+        shell(out)
+    );
+
     Ok(Report::new(summary + &suffix(&info.grants))
         .line(format!("  in {}", out.display()))
-        .line(
-            "  issuer.key  its key: whoever has it can be any node, so keep it away from the edge",
-        )
-        .line(format!(
-            "  cert.pem    the certificate of its agent, {node}{}",
-            suffix(&identity.grants())
-        ))
+        .line(KEY_LINE)
+        .line(certificate_line)
         .lines(tokens_of_predecessors(&authority, info))
-        .next(format!(
-            "copy the files in {} over those at the issuer's host, and restart its agent",
-            shell(out)
-        ))
+        .next(next)
         .field("dir", out.display().to_string())
         .field("issuer", described(info)))
 }
@@ -152,8 +158,10 @@ fn write_files(
     validity: Validity,
     out: &Path,
 ) -> Result<Identity, Failure> {
-    // From the root, so that the only issuer can start after its nodes' certificates have expired.
+    // The root signs the agent's certificate, so that the only issuer can start after its nodes'
+    // certificates have expired.
     let identity = authority.issue_for(&node_of(&issuer.info().name)?, validity)?;
+
     authority.write_to(authority_dir)?;
     identity.write_to(out)?;
     authority.write_crl_with_issuers(out.join("crl.pem"))?;
@@ -161,16 +169,14 @@ fn write_files(
     Ok(identity)
 }
 
-/// Names the tokens that end when a new issuer takes its predecessor's address.
+/// Lists the tokens that stop working when a new issuer takes its predecessor's address.
 fn tokens_of_predecessors(authority: &Authority, successor: &IssuerInfo) -> Vec<String> {
     let mut replaced = authority.issuers();
     replaced.retain(|old| old.address == successor.address && old.serial != successor.serial);
+
     let is_affected = |token: &TokenInfo| token.under_old_root || is_bound_to(token, &replaced);
-    token::ending(
-        authority,
-        "these tokens do not work at the new issuer",
-        is_affected,
-    )
+    let heading = "these tokens do not work at the new issuer";
+    token::ending(authority, heading, is_affected)
 }
 
 fn is_bound_to(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
@@ -179,22 +185,22 @@ fn is_bound_to(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
         .any(|issuer| token.issuer.as_ref() == Some(&issuer.serial))
 }
 
-/// Refuses a name that would end a valid issuer together with its predecessor or successor.
+/// Refuses a name that would revoke a valid issuer together with its predecessor or successor.
 fn refuse_ambiguous(name: &str, mut matches: Vec<IssuerInfo>, dir: &Path) -> Result<(), Failure> {
     matches.retain(|issuer| matches!(issuer.standing, Standing::Valid | Standing::Expired));
-    if matches.len() < 2
-        || matches
-            .iter()
-            .all(|issuer| issuer.standing == Standing::Expired)
-    {
+    let is_expired = |issuer: &IssuerInfo| issuer.standing == Standing::Expired;
+    if matches.len() < 2 || matches.iter().all(is_expired) {
         return Ok(());
     }
-    let each = |issuer: &IssuerInfo| format!("{} (until {})", issuer.serial, utc(issuer.not_after));
-    let all: Vec<_> = matches.iter().map(each).collect();
+
+    let candidates: Vec<_> = matches
+        .iter()
+        .map(|issuer| format!("{} (until {})", issuer.serial, utc(issuer.not_after)))
+        .collect();
     Err(Failure::new(format!(
         "issuer {name}: {} have that name: {}; choose one with phalanx issuer revoke SERIAL{}; nothing was revoked",
-        all.len(),
-        all.join(", "),
+        candidates.len(),
+        candidates.join(", "),
         dir_option(dir)
     )))
 }
@@ -202,11 +208,12 @@ fn refuse_ambiguous(name: &str, mut matches: Vec<IssuerInfo>, dir: &Path) -> Res
 /// A warning if a predecessor has more grants. A refusal would force its revocation before its
 /// nodes have moved.
 fn lost_grants(authority: &Authority, successor: &IssuerInfo) -> Option<String> {
-    let IssuerInfo { serial, grants, .. } = authority.issuers().into_iter().find(|old| {
-        old.name == successor.name
-            && matches!(old.standing, Standing::Valid | Standing::Expired)
-            && !successor.grants.covers(&old.grants)
+    let predecessor = authority.issuers().into_iter().find(|old| {
+        let is_unrevoked = matches!(old.standing, Standing::Valid | Standing::Expired);
+        old.name == successor.name && is_unrevoked && !successor.grants.covers(&old.grants)
     })?;
+
+    let IssuerInfo { serial, grants, .. } = predecessor;
     Some(format!(
         "its predecessor may grant {grants}, and this issuer renews no such node; the old key keeps that right even \
          after it expires, until you run phalanx issuer revoke {serial}"
@@ -222,6 +229,7 @@ fn agents_of_others(authority: &Authority, name: &str) -> Vec<String> {
         .issuers()
         .into_iter()
         .filter(|other| other.standing == Standing::Valid && other.name != name);
+
     let mut seeds = Vec::new();
     for other in others {
         let Some((host, _)) = other.address.rsplit_once(':') else {
@@ -232,6 +240,7 @@ fn agents_of_others(authority: &Authority, name: &str) -> Vec<String> {
             seeds.push(seed);
         }
     }
+
     seeds
 }
 
@@ -239,87 +248,94 @@ fn settings(address: &str, seeds: Vec<String>, zone: Option<&str>) -> String {
     let is_ipv6 = address
         .parse::<SocketAddr>()
         .is_ok_and(|address| address.is_ipv6());
+    let zone_line = match zone {
+        Some(zone) => format!("zone = {}\n", toml::Value::from(zone)),
+        None => String::new(),
+    };
+    let bind_line = if is_ipv6 {
+        "bind-address = \"::\"\n"
+    } else {
+        ""
+    };
+
     format!(
         "{NODE_SETTINGS}tls.watch = true # copy each new crl.pem here, and it spreads to all nodes\n\
          seeds = {}\n{}{}\n[agent]\n\n[issuer]\ncert = \"issuer.pem\"\nkey = \"issuer.key\"\n",
         toml::Value::from(seeds),
-        zone.map(|zone| format!("zone = {}\n", toml::Value::from(zone)))
-            .unwrap_or_default(),
-        if is_ipv6 {
-            "bind-address = \"::\"\n"
-        } else {
-            ""
-        },
+        zone_line,
+        bind_line,
     )
 }
 
 pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
     let authority = authority::load(dir)?;
     let issuers = authority.issuers();
-    Ok(Report::new(format!(
+
+    let summary = format!(
         "{} on record for cluster {}",
         issuers.len(),
         authority.cluster_name()
-    ))
-    .lines(issuers.iter().map(line))
-    .field("issuers", issuers.iter().map(described).collect::<Vec<_>>()))
+    );
+    Ok(Report::new(summary)
+        .lines(issuers.iter().map(line))
+        .field("issuers", issuers.iter().map(described).collect::<Vec<_>>()))
 }
 
 pub(crate) fn revoke(options: &Revoking, target: &str) -> Result<Report, Failure> {
     let dir = &options.home.dir;
     let authority = authority::load(dir)?;
     let operators = OperatorsBefore::of(&authority);
-    let is_meant =
-        |issuer: &IssuerInfo| issuer.name == target || issuer.serial.eq_ignore_ascii_case(target);
-    let meant = || {
-        authority
-            .issuers()
-            .into_iter()
-            .filter(is_meant)
-            .collect::<Vec<_>>()
-    };
-    if meant().is_empty() {
+
+    if matching_issuers(&authority, target).is_empty() {
         let target = crate::shown::quoted(target);
         let dir = dir_option(dir);
         return Err(Failure::new(format!(
             "issuer {target}: none has that name or serial number; see phalanx issuer list{dir}"
         )));
     }
-    refuse_ambiguous(target, meant(), dir)?;
-    let mut grants: Vec<_> = meant().into_iter().map(|issuer| issuer.grants).collect();
-    for issuer in meant() {
+    refuse_ambiguous(target, matching_issuers(&authority, target), dir)?;
+
+    let mut grants: Vec<_> = matching_issuers(&authority, target)
+        .into_iter()
+        .map(|issuer| issuer.grants)
+        .collect();
+    for issuer in matching_issuers(&authority, target) {
         authority.revoke_issuer(&issuer.serial)?;
         grants.extend(revoke_agent(&authority, &issuer)?);
     }
+
     operators.store(&authority, options)?;
+
     let warning = "once the list is published, every node whose certificate comes from this issuer is shut out, until it \
                    enrols again with a valid token";
     let warning = match adoption(&authority, grants.iter()) {
         Some(adoption) => format!("{warning}; {adoption}"),
         None => warning.into(),
     };
-    let revoked = meant();
+
+    let revoked = matching_issuers(&authority, target);
     let is_orphaned =
         |token: &TokenInfo| is_bound_to(token, &revoked) || !has_issuer(&authority, token);
-    Ok(
-        Report::new(format!("revoked the issuer {target}, and its agent"))
-            .lines(revoked.iter().map(line))
-            .lines(token::ending(
-                &authority,
-                "these tokens have no issuer now",
-                is_orphaned,
-            ))
-            .warning(Some(warning))
-            .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
-            .next(format!(
-                "phalanx crl publish --out crl.pem{}",
-                dir_option(dir)
-            )),
-    )
+    let orphaned_tokens = token::ending(&authority, "these tokens have no issuer now", is_orphaned);
+
+    let report = Report::new(format!("revoked the issuer {target}, and its agent"))
+        .lines(revoked.iter().map(line))
+        .lines(orphaned_tokens)
+        .warning(Some(warning))
+        .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
+        .next(authority::publish_command(dir));
+    Ok(report)
 }
 
-/// Revokes the certificate of an issuer's agent, which was made with the issuer and lay beside its
-/// key. Returns the grants of each revoked certificate.
+/// The issuers whose name or serial number is `target`.
+fn matching_issuers(authority: &Authority, target: &str) -> Vec<IssuerInfo> {
+    let mut issuers = authority.issuers();
+    issuers.retain(|issuer| issuer.name == target || issuer.serial.eq_ignore_ascii_case(target));
+    issuers
+}
+
+/// Revokes the certificate of an issuer's agent, which was made with the issuer and stored beside
+/// its key. Returns the grants of each revoked certificate.
 fn revoke_agent(authority: &Authority, issuer: &IssuerInfo) -> Result<Vec<Grants>, Failure> {
     let node = node_of(&issuer.name)?;
     let mut grants = Vec::new();
@@ -329,11 +345,13 @@ fn revoke_agent(authority: &Authority, issuer: &IssuerInfo) -> Result<Vec<Grants
         // The key of an expired operator can still backdate an order.
         let has_rights = leaf.standing == Standing::Valid
             || (leaf.standing == Standing::Expired && !leaf.grants.is_empty());
+
         if belongs_to_agent && has_rights {
             authority.revoke_serial(&leaf.serial)?;
             grants.push(leaf.grants);
         }
     }
+
     Ok(grants)
 }
 
@@ -388,6 +406,7 @@ mod tests {
                 .create_issuer(name, address, Validity::days(400))
                 .unwrap();
         }
+
         assert_eq!(
             agents_of_others(&authority, "d"),
             ["one.example:7946", "two.example:7946"]

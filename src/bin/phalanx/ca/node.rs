@@ -3,8 +3,7 @@
 use std::{path::Path, time::SystemTime};
 
 use phalanx::{
-    Authority, Grants, Inspected, InspectedRequest, Issued, NodeId, SigningRequest, Standing,
-    TokenInfo, Validity,
+    Authority, Grants, Inspected, Issued, NodeId, SigningRequest, Standing, TokenInfo, Validity,
 };
 use serde_json::{Value, json};
 
@@ -20,24 +19,13 @@ use crate::{
 pub(crate) fn issue(dir: &Path, id: &str, out: &Path, options: &Terms) -> Result<Report, Failure> {
     let id = NodeId::new(id)?;
     let authority = authority::load(dir)?;
-    let in_force =
+
+    let is_current =
         |leaf: &Issued| leaf.node_id.as_ref() == Some(&id) && leaf.standing == Standing::Valid;
-    if let Some(leaf) = authority.issued().iter().find(|leaf| in_force(leaf)) {
-        let serial = &leaf.serial;
-        let out = shell(out);
-        let dir = dir_option(dir);
-        let grants: Vec<_> = options
-            .grant
-            .iter()
-            .map(|it| format!(" --grant {}", shell(it.to_string().as_ref())))
-            .collect();
-        return Err(Failure::new(format!(
-            "node {id}: it has a certificate already ({serial}, valid until {}); to replace it: phalanx \
-             node renew {id}{} --out {out}{dir}; two nodes may not share an id",
-            utc(leaf.not_after),
-            grants.concat()
-        )));
+    if let Some(leaf) = authority.issued().into_iter().find(is_current) {
+        return Err(already_issued(&id, &leaf, dir, out, options));
     }
+
     let key = out.join("key.pem");
     if key.symlink_metadata().is_ok() {
         let message = format!(
@@ -46,6 +34,7 @@ pub(crate) fn issue(dir: &Path, id: &str, out: &Path, options: &Terms) -> Result
         );
         return Err(Failure::new(message));
     }
+
     let validity = agree(&authority, &id, options)?;
     let identity = authority.issue_for(&id, validity)?;
     let leaf = Fresh::new(
@@ -55,16 +44,36 @@ pub(crate) fn issue(dir: &Path, id: &str, out: &Path, options: &Terms) -> Result
         options,
         &authority,
     );
+
     authority.write_to(dir)?;
     identity
         .write_to(out)
         .map_err(|error| leaf.unwritten(&error))?;
-    let report = leaf
+
+    Ok(leaf
         .report(format!("issued a certificate to {id}"), out)
-        .line("  key.pem    its key: move it, do not leave a copy here");
-    Ok(report
+        .line("  key.pem    its key: move it, do not leave a copy here")
         .next(to_node(out))
         .next("phalanx doctor --config FILE   (on the node, before it starts)"))
+}
+
+/// The failure of `node issue` for a node that has a valid certificate.
+fn already_issued(id: &NodeId, leaf: &Issued, dir: &Path, out: &Path, options: &Terms) -> Failure {
+    let serial = &leaf.serial;
+    let out = shell(out);
+    let dir = dir_option(dir);
+    let grants: Vec<_> = options
+        .grant
+        .iter()
+        .map(|grant| format!(" --grant {}", shell(grant.to_string().as_ref())))
+        .collect();
+
+    Failure::new(format!(
+        "node {id}: it has a certificate already ({serial}, valid until {}); to replace it: phalanx \
+         node renew {id}{} --out {out}{dir}; two nodes may not share an id",
+        utc(leaf.not_after),
+        grants.concat()
+    ))
 }
 
 /// Sets the requested zone and grants, and returns the validity of the node's next certificate.
@@ -75,6 +84,7 @@ fn agree(authority: &Authority, id: &NodeId, options: &Terms) -> Result<Validity
     if !options.grant.is_empty() {
         authority.grant_next(id, &options.grant.iter().cloned().collect());
     }
+
     authority.validity(options.days)
 }
 
@@ -86,26 +96,26 @@ pub(crate) fn csr(id: &str, out: &Path, keep_key: bool) -> Result<Report, Failur
         SigningRequest::generate(&id)
     };
     let paths = request?.write_to(out)?;
+
     let key_origin = if keep_key {
         "the key that was there"
     } else {
         "a new key"
     };
-    Ok(
-        Report::new(format!("made a signing request for {key_origin} of {id}"))
-            .line(format!("  {}  the key; it stays here", paths.key.display()))
-            .line(format!(
-                "  {}  the request, for the authority",
-                paths.csr.display()
-            ))
-            .next(format!(
-                "phalanx node sign {} --id {id} --out certs/{id}   (where the authority is)",
-                shell(&paths.csr)
-            ))
-            .field("node_id", id.as_str())
-            .field("key", paths.key.display().to_string())
-            .field("csr", paths.csr.display().to_string()),
-    )
+    let summary = format!("made a signing request for {key_origin} of {id}");
+    let request_line = format!("  {}  the request, for the authority", paths.csr.display());
+    let next = format!(
+        "phalanx node sign {} --id {id} --out certs/{id}   (where the authority is)",
+        shell(&paths.csr)
+    );
+
+    Ok(Report::new(summary)
+        .line(format!("  {}  the key; it stays here", paths.key.display()))
+        .line(request_line)
+        .next(next)
+        .field("node_id", id.as_str())
+        .field("key", paths.key.display().to_string())
+        .field("csr", paths.csr.display().to_string()))
 }
 
 pub(crate) fn sign(
@@ -118,10 +128,12 @@ pub(crate) fn sign(
     let id = NodeId::new(id)?;
     let authority = authority::load(dir)?;
     let validity = agree(&authority, &id, options)?;
-    // A directory without a key is no node's own, and may serve one request after another.
+
+    // A directory without a key belongs to no node, and may serve one request after another.
     if out.join("key.pem").exists() {
         refuse_foreign_key(out, &id)?;
     }
+
     let certificate = authority.sign_csr_file(csr, &id, validity)?;
     let leaf = Fresh::new(
         &id,
@@ -130,14 +142,14 @@ pub(crate) fn sign(
         options,
         &authority,
     );
+
     authority.write_to(dir)?;
     certificate
         .write_to(out)
         .map_err(|error| leaf.unwritten(&error))?;
-    let mut report = leaf.report(
-        format!("certified the key of {} as {id}'s", csr.display()),
-        out,
-    );
+
+    let summary = format!("certified the key of {} as {id}'s", csr.display());
+    let mut report = leaf.report(summary, out);
     let ignored = requested(csr);
     if !ignored.is_empty() {
         report = report.line(format!(
@@ -145,27 +157,26 @@ pub(crate) fn sign(
             ignored.join(", ")
         ));
     }
-    Ok(report.field("ignored", ignored).next(format!(
+
+    let next = format!(
         "copy ca.pem and cert.pem from {} to the node, beside its key.pem",
         shell(out)
-    )))
+    );
+    Ok(report.field("ignored", ignored).next(next))
 }
 
 /// The requested extensions, which the authority ignores.
 fn requested(csr: &Path) -> Vec<String> {
-    let found = Inspected::read_file(csr).unwrap_or_default();
-    let Some(Inspected::Request(InspectedRequest {
-        asks_for,
-        asks_for_authority,
-        ..
-    })) = found
+    let contents = Inspected::read_file(csr).unwrap_or_default();
+    let request = contents
         .into_iter()
-        .find(|found| matches!(found, Inspected::Request(_)))
-    else {
+        .find(|item| matches!(item, Inspected::Request(_)));
+    let Some(Inspected::Request(request)) = request else {
         return Vec::new();
     };
-    let mut requested = asks_for;
-    if asks_for_authority {
+
+    let mut requested = request.asks_for;
+    if request.asks_for_authority {
         requested.push("the rights of an authority".into());
     }
     requested
@@ -182,6 +193,7 @@ pub(crate) fn renew(
     let authority = authority::load(dir)?;
     let validity = agree(&authority, &id, options)?;
     refuse_foreign_key(out, &id)?;
+
     let leaf = if keep_key {
         let certificate = authority.renew_certificate(&id, validity)?;
         let leaf = Fresh::new(
@@ -191,6 +203,7 @@ pub(crate) fn renew(
             options,
             &authority,
         );
+
         authority.write_to(dir)?;
         certificate
             .write_to(out)
@@ -205,22 +218,22 @@ pub(crate) fn renew(
             options,
             &authority,
         );
+
         authority.write_to(dir)?;
         identity
             .write_to(out)
             .map_err(|error| leaf.unwritten(&error))?;
         leaf
     };
+
     let key_origin = if keep_key {
         "the key that it has"
     } else {
         "a new key"
     };
-    let report = leaf.report(
-        format!("renewed the certificate of {id}, with {key_origin}"),
-        out,
-    );
-    Ok(report
+    let summary = format!("renewed the certificate of {id}, with {key_origin}");
+    Ok(leaf
+        .report(summary, out)
         .field("key_kept", keep_key)
         .next(to_node(out))
         .next("reload the node's identity"))
@@ -235,71 +248,77 @@ pub(crate) fn revoke(
     let dir = &options.home.dir;
     let authority = authority::load(dir)?;
     let operators = OperatorsBefore::of(&authority);
+
     let enrolled = match (target, cert) {
         (Some(target), None) => enrolled_id(&authority, target, force),
         _ => None,
     };
     let revoked = match (target, cert) {
         (_, Some(cert)) => vec![authority.revoke_certificate_file(cert)?],
-        (Some(target), None) => {
-            let known = authority.issued();
-            let is_node = known.iter().any(|leaf| {
-                leaf.node_id
-                    .as_ref()
-                    .is_some_and(|id| id.as_str() == target)
-            });
-            // A serial number is also a possible id; what is on record decides.
-            match NodeId::new(target) {
-                Ok(id) if is_node => authority.revoke_node(&id)?,
-                Ok(_) if enrolled.is_some() => Vec::new(),
-                Ok(id) => match authority.revoke_serial(target) {
-                    Ok(leaf) => vec![leaf],
-                    Err(_) if !looks_like_serial(target) => authority.revoke_node(&id)?,
-                    Err(error) => return Err(Failure::new(error)),
-                },
-                Err(_) => vec![authority.revoke_serial(target)?],
-            }
-        }
-        (None, None) => Vec::new(), // clap asks for one of the two
+        (Some(target), None) => revoke_id_or_serial(&authority, target, enrolled.is_some())?,
+        (None, None) => Vec::new(), // clap requires one of the two
     };
+
     if let Some(id) = &enrolled {
         authority.revoke_id(id)?;
     }
     operators.store(&authority, options)?;
+
     let group = enrolled.as_ref().and_then(|id| group_of(&authority, id));
-    let report = match revoked.len() {
-        _ if group.is_some() => Report::new(format!(
-            "revoked {}: its certificates and their renewals; a new token readmits its host",
-            target.unwrap_or_default()
-        )),
-        _ if enrolled.is_some() => Report::new(format!(
-            "revoked {}: its certificates, their renewals and its tokens; a new token readmits the id",
-            target.unwrap_or_default()
-        )),
-        0 => Report::new(format!(
-            "{}: no certificate of it is in force",
-            target.unwrap_or_default()
-        )),
-        1 => Report::new("revoked 1 certificate"),
-        many => Report::new(format!("revoked {many} certificates")),
+    let target = target.unwrap_or_default();
+    let summary = match revoked.len() {
+        _ if group.is_some() => format!(
+            "revoked {target}: its certificates and their renewals; a new token readmits its host"
+        ),
+        _ if enrolled.is_some() => format!(
+            "revoked {target}: its certificates, their renewals and its tokens; a new token readmits the id"
+        ),
+        0 => format!("{target}: no certificate of it is in force"),
+        1 => "revoked 1 certificate".into(),
+        count => format!("revoked {count} certificates"),
     };
-    Ok(report
-        .lines(
-            revoked
-                .iter()
-                .map(|leaf| format!("  {}  {}", leaf.serial, of_whom(leaf))),
-        )
+    let certificate_lines = revoked
+        .iter()
+        .map(|leaf| format!("  {}  {}", leaf.serial, of_whom(leaf)));
+
+    Ok(Report::new(summary)
+        .lines(certificate_lines)
         .lines(group.and_then(|group| open_tokens(&authority, &group, dir)))
         .warning(advice(&authority, &revoked, enrolled.as_ref()))
         .field("revoked_id", enrolled.as_ref().map(NodeId::as_str))
         .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
-        .next(format!(
-            "phalanx crl publish --out crl.pem{}",
-            dir_option(dir)
-        )))
+        .next(authority::publish_command(dir)))
 }
 
-/// The id that `what` names, if a token on record can have enrolled it, or with `force`.
+/// Revokes the certificates of the node that `target` names, or the certificate with that serial
+/// number. A serial number is also a possible id, so the authority's records decide.
+fn revoke_id_or_serial(
+    authority: &Authority,
+    target: &str,
+    is_enrolled: bool,
+) -> Result<Vec<Issued>, Failure> {
+    let issued = authority.issued();
+    let mut node_ids = issued.iter().filter_map(|leaf| leaf.node_id.as_ref());
+    let is_node = node_ids.any(|id| id.as_str() == target);
+
+    let Ok(id) = NodeId::new(target) else {
+        return Ok(vec![authority.revoke_serial(target)?]);
+    };
+    if is_node {
+        return Ok(authority.revoke_node(&id)?);
+    }
+    if is_enrolled {
+        return Ok(Vec::new());
+    }
+
+    match authority.revoke_serial(target) {
+        Ok(leaf) => Ok(vec![leaf]),
+        Err(_) if !looks_like_serial(target) => Ok(authority.revoke_node(&id)?),
+        Err(error) => Err(Failure::new(error)),
+    }
+}
+
+/// The id that `target` names, if a token on record can have enrolled it, or with `force`.
 fn enrolled_id(authority: &Authority, target: &str, force: bool) -> Option<NodeId> {
     let id = NodeId::new(target).ok()?;
     let is_enrolled = force || authority.tokens().iter().any(|token| token.may_enrol(&id));
@@ -315,16 +334,18 @@ fn group_of(authority: &Authority, id: &NodeId) -> Option<NodeId> {
     Some(token.name)
 }
 
-/// Says that a group has valid tokens, which the revocation of one of its nodes does not end.
+/// A notice that a group has valid tokens, which stay valid when one of its nodes is revoked.
 fn open_tokens(authority: &Authority, group: &NodeId, dir: &Path) -> Option<String> {
     let is_valid = |token: &TokenInfo| token.name == *group && token.standing == Standing::Valid;
-    authority.tokens().iter().any(is_valid).then(|| {
-        format!(
-            "  the tokens of {group} stay valid, and whoever has one can enrol under a new id; to end them: phalanx \
-             token revoke {group}{}",
-            dir_option(dir)
-        )
-    })
+    if !authority.tokens().iter().any(is_valid) {
+        return None;
+    }
+
+    Some(format!(
+        "  the tokens of {group} stay valid, and whoever has one can enrol under a new id; to end them: phalanx \
+         token revoke {group}{}",
+        dir_option(dir)
+    ))
 }
 
 /// The advice after revoking certificates, or an enrolled id, with grants.
@@ -336,6 +357,7 @@ fn advice(authority: &Authority, revoked: &[Issued], enrolled: Option<&NodeId>) 
         .map(|leaf| &leaf.grants)
         .chain(tokens.iter().map(|token| &token.grants));
     let adoption = adoption(authority, grants)?;
+
     let remaining = authority
         .issued()
         .into_iter()
@@ -358,10 +380,8 @@ fn keeps_grants(other: &Issued, revoked: &[Issued]) -> bool {
 }
 
 fn looks_like_serial(text: &str) -> bool {
-    text.len() >= 16
-        && text
-            .bytes()
-            .all(|c| c.is_ascii_hexdigit() || c == b':' || c == b'x')
+    let is_serial_byte = |byte: u8| byte.is_ascii_hexdigit() || byte == b':' || byte == b'x';
+    text.len() >= 16 && text.bytes().all(is_serial_byte)
 }
 
 pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
@@ -372,6 +392,7 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
         "{count} on record for cluster {}",
         authority.cluster_name()
     ));
+
     for leaf in &issued {
         let root_suffix = if leaf.under_old_root {
             "  under the old root"
@@ -386,16 +407,18 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
             of_whom(leaf)
         ));
     }
+
     Ok(report
         .field("cluster", authority.cluster_name())
         .field("issued", issued.iter().map(described).collect::<Vec<_>>()))
 }
 
 fn of_whom(leaf: &Issued) -> String {
-    leaf.node_id
-        .as_ref()
-        .map_or_else(|| "shared by nodes".into(), ToString::to_string)
-        + &suffix(&leaf.grants)
+    let name = match &leaf.node_id {
+        Some(id) => id.to_string(),
+        None => "shared by nodes".into(),
+    };
+    name + &suffix(&leaf.grants)
 }
 
 fn described(leaf: &Issued) -> Value {
@@ -441,11 +464,13 @@ impl<'a> Fresh<'a> {
         } else {
             None
         };
+
         let recorded = authority
             .issued()
             .into_iter()
             .find(|leaf| leaf.serial == serial);
         let grants = recorded.map(|leaf| leaf.grants).unwrap_or_default();
+
         Self {
             id,
             serial: serial.to_owned(),
@@ -458,16 +483,14 @@ impl<'a> Fresh<'a> {
     fn report(&self, summary: String, out: &Path) -> Report {
         let serial = self.serial.as_str();
         let expires_at = self.end.as_str();
+        let certificate_line =
+            format!("  cert.pem   serial number {serial}, valid until {expires_at}");
+        let remark = self.note.as_ref();
+
         Report::new(summary + &suffix(&self.grants))
             .line(format!("  in {}", out.display()))
-            .line(format!(
-                "  cert.pem   serial number {serial}, valid until {expires_at}"
-            ))
-            .lines(
-                self.note
-                    .as_ref()
-                    .map(|remark| format!("             ({remark})")),
-            )
+            .line(certificate_line)
+            .lines(remark.map(|remark| format!("             ({remark})")))
             .line("  ca.pem     the trusted roots")
             .field("dir", out.display().to_string())
             .field("node_id", self.id.as_str())
@@ -495,6 +518,7 @@ pub(super) fn refuse_foreign_key(out: &Path, id: &NodeId) -> Result<(), Failure>
     if !cert.exists() {
         return Ok(());
     }
+
     let name_suffix = format!("/node/{id}");
     let contents = Inspected::read_file(&cert).map_err(|error| match error {
         // The library's remedy assumes that the user named this file.
@@ -509,12 +533,18 @@ pub(super) fn refuse_foreign_key(out: &Path, id: &NodeId) -> Result<(), Failure>
         }
         other => Failure::new(other),
     })?;
-    let is_own = contents.iter().any(|found| {
-        matches!(found, Inspected::Certificate(found) if found.name.as_ref().is_some_and(|name| name.ends_with(&name_suffix)))
+
+    let is_own = contents.iter().any(|item| match item {
+        Inspected::Certificate(certificate) => {
+            let name = certificate.name.as_ref();
+            name.is_some_and(|name| name.ends_with(&name_suffix))
+        }
+        _ => false,
     });
     if is_own {
         return Ok(());
     }
+
     let message = format!(
         "directory {}: its cert.pem is not {id}'s; choose another directory",
         out.display()
@@ -542,16 +572,17 @@ mod tests {
             zone: None,
             grant: Vec::new(),
         };
-        Authority::generate("edge")
-            .unwrap()
-            .write_to(&home)
-            .unwrap();
+        let authority = Authority::generate("edge").unwrap();
+        authority.write_to(&home).unwrap();
+
         assert!(issue(&home, "lb-1", &first, &options).is_ok());
         assert!(csr("lb-2", &second, false).is_ok());
+
         let request = second.join("node.csr");
         let before = std::fs::read(first.join("cert.pem")).unwrap();
         assert!(sign(&home, &request, "lb-2", &first, &options).is_err());
         assert_eq!(std::fs::read(first.join("cert.pem")).unwrap(), before);
+
         assert!(sign(&home, &request, "lb-2", &second, &options).is_ok());
     }
 }

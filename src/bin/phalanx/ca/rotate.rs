@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use phalanx::{Authority, NodeId, Rotation, Shown, Standing, Waiting};
+use phalanx::{Authority, NodeId, Rotation, Shown, Waiting};
 use serde_json::{Value, json};
 
 use super::authority;
@@ -16,26 +16,40 @@ pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
     let mut authority = authority::load(dir)?;
     authority.begin_rotation()?;
     authority.write_to(dir)?;
+
     let bundle = dir.join("ca.pem");
     let expires_at = utc(authority.not_after());
     let waiting = authority
         .rotation(&Shown::default())
         .map_or(0, |rotation| rotation.waiting.len());
-    let has_issuers = authority
-        .issuers()
-        .iter()
-        .any(|issuer| issuer.standing == Standing::Valid);
-    Ok(Report::new(format!("made a second root for cluster {}", authority.cluster_name()))
-        .line(format!("  {}  both roots, the new one first; it ends {expires_at}", bundle.display()))
-        .line(format!("  {waiting} certificates are under the old root; from now on the new one issues"))
+    let has_issuers = authority::has_valid_issuer(&authority);
+
+    let summary = format!(
+        "made a second root for cluster {}",
+        authority.cluster_name()
+    );
+    let bundle_line = format!(
+        "  {}  both roots, the new one first; it ends {expires_at}",
+        bundle.display()
+    );
+    let waiting_line =
+        format!("  {waiting} certificates are under the old root; from now on the new one issues");
+    let copy_step = format!(
+        "copy {} to tls.ca of every node, and reload their identities",
+        shell(&bundle)
+    );
+    let node_step =
+        "only then, for each node: phalanx node renew ID --out DIR, or node csr and node sign";
+    let issuer_step = "for each issuer: phalanx issuer renew NAME --out DIR; replace the group tokens before it starts";
+
+    Ok(Report::new(summary)
+        .line(bundle_line)
+        .line(waiting_line)
         .lines(old_tokens(&authority))
-        .next(format!("copy {} to tls.ca of every node, and reload their identities", shell(&bundle)))
+        .next(copy_step)
         .next(publish_step(dir))
-        .next("only then, for each node: phalanx node renew ID --out DIR, or node csr and node sign")
-        .next_if(
-            has_issuers,
-            "for each issuer: phalanx issuer renew NAME --out DIR; replace the group tokens before it starts",
-        )
+        .next(node_step)
+        .next_if(has_issuers, issuer_step)
         .next(format!("phalanx ca rotate status{}", dir_option(dir)))
         .field("ca", bundle.display().to_string())
         .field("waiting", waiting)
@@ -51,6 +65,7 @@ pub(crate) fn status(dir: &Path, evidence: &Seen) -> Result<Report, Failure> {
             .field("waiting", Vec::<Value>::new())
             .next(format!("phalanx ca rotate begin{}", dir_option(dir))));
     };
+
     let summary = match rotation.waiting.len() {
         0 => "a rotation is under way, and it can be finished".into(),
         count => {
@@ -58,39 +73,41 @@ pub(crate) fn status(dir: &Path, evidence: &Seen) -> Result<Report, Failure> {
         }
     };
     let next = next_step(&rotation, evidence, dir);
-    Ok(with_waiting(Report::new(summary), &rotation, in_use.len())
-        .lines(old_tokens(&authority))
-        .next(next))
+    let report = with_waiting(Report::new(summary), &rotation, in_use.len());
+    Ok(report.lines(old_tokens(&authority)).next(next))
 }
 
 pub(crate) fn finish(dir: &Path, evidence: &Seen) -> Result<Report, Failure> {
     let mut authority = authority::load(dir)?;
     let in_use = shown(evidence)?;
+
     if let Some(rotation) = authority.rotation(&in_use)
         && !rotation.waiting.is_empty()
     {
         let count = rotation.waiting.len();
         let summary = format!("not finished: {count} certificates of the old root may be in use");
         let next = next_step(&rotation, evidence, dir);
-        return Ok(with_waiting(Report::new(summary), &rotation, in_use.len())
-            .next(next)
-            .no());
+        let report = with_waiting(Report::new(summary), &rotation, in_use.len());
+        return Ok(report.next(next).no());
     }
+
     let token_lines = old_tokens(&authority);
     authority.finish_rotation(&in_use)?;
     authority.write_to(dir)?;
+
     let ca = dir.join("ca.pem");
-    Ok(Report::new(format!(
+    let summary = format!(
         "dropped the old root of cluster {}",
         authority.cluster_name()
-    ))
-    .line(format!("  {}  the new root alone", ca.display()))
-    .lines(token_lines)
-    .next(format!("copy {} to tls.ca of every node", shell(&ca)))
-    .next(publish_step(dir))
-    .field("ca", ca.display().to_string())
-    .field("rotating", false)
-    .field("waiting", Vec::<Value>::new()))
+    );
+    Ok(Report::new(summary)
+        .line(format!("  {}  the new root alone", ca.display()))
+        .lines(token_lines)
+        .next(format!("copy {} to tls.ca of every node", shell(&ca)))
+        .next(publish_step(dir))
+        .field("ca", ca.display().to_string())
+        .field("rotating", false)
+        .field("waiting", Vec::<Value>::new()))
 }
 
 fn publish_step(dir: &Path) -> String {
@@ -101,11 +118,8 @@ fn publish_step(dir: &Path) -> String {
 }
 
 fn old_tokens(authority: &Authority) -> Vec<String> {
-    token::ending(
-        authority,
-        "these tokens work at no issuer of the new root",
-        |token| token.under_old_root,
-    )
+    let heading = "these tokens work at no issuer of the new root";
+    token::ending(authority, heading, |token| token.under_old_root)
 }
 
 /// Collects the certificates given by `--shown` and `--ask`.
@@ -121,43 +135,44 @@ fn shown(evidence: &Seen) -> Result<Shown, Failure> {
     Ok(in_use)
 }
 
-fn with_waiting(mut report: Report, rotation: &Rotation, presented_count: usize) -> Report {
-    for leaf in &rotation.waiting {
-        let of = leaf
-            .node_id
-            .as_ref()
-            .map(NodeId::as_str)
-            .or(leaf.issuer.as_deref())
-            .unwrap_or("shared by nodes");
-        let how = match (leaf.seen, &leaf.renewed_as) {
-            _ if leaf.issuer.is_some() => {
-                "an issuer, whose nodes may not have renewed at a new one".to_owned()
-            }
-            (true, _) => "seen in use".to_owned(),
-            (false, Some(serial)) => {
-                format!("renewed as {serial}; nobody has seen the node with it")
-            }
-            (false, None) => "not renewed".to_owned(),
-        };
-        report = report.line(format!(
-            "  {}  until {}  {of}: {how}",
-            leaf.serial,
-            utc(leaf.not_after)
-        ));
-    }
+fn with_waiting(report: Report, rotation: &Rotation, presented_count: usize) -> Report {
+    let totals = format!(
+        "  {} certificates are under the new root; {presented_count} were shown",
+        rotation.moved
+    );
+    let waiting: Vec<_> = rotation.waiting.iter().map(described).collect();
+
     report
-        .line(format!(
-            "  {} certificates are under the new root; {presented_count} were shown",
-            rotation.moved
-        ))
+        .lines(rotation.waiting.iter().map(waiting_line))
+        .line(totals)
         .field("rotating", true)
-        .field(
-            "waiting",
-            rotation.waiting.iter().map(described).collect::<Vec<_>>(),
-        )
+        .field("waiting", waiting)
         .field("moved", rotation.moved)
         .field("shown", presented_count)
         .field("old_root_not_after", utc(rotation.old_root_not_after))
+}
+
+fn waiting_line(leaf: &Waiting) -> String {
+    let node_id = leaf.node_id.as_ref().map(NodeId::as_str);
+    let holder = node_id
+        .or(leaf.issuer.as_deref())
+        .unwrap_or("shared by nodes");
+    let status = match (leaf.seen, &leaf.renewed_as) {
+        _ if leaf.issuer.is_some() => {
+            "an issuer, whose nodes may not have renewed at a new one".to_owned()
+        }
+        (true, _) => "seen in use".to_owned(),
+        (false, Some(serial)) => {
+            format!("renewed as {serial}; nobody has seen the node with it")
+        }
+        (false, None) => "not renewed".to_owned(),
+    };
+
+    format!(
+        "  {}  until {}  {holder}: {status}",
+        leaf.serial,
+        utc(leaf.not_after)
+    )
 }
 
 fn described(leaf: &Waiting) -> Value {
@@ -173,11 +188,13 @@ fn described(leaf: &Waiting) -> Value {
 
 fn next_step(rotation: &Rotation, evidence: &Seen, dir: &Path) -> String {
     let option = dir_option(dir);
-    match rotation
+    let has_evidence = !evidence.shown.is_empty() || !evidence.ask.is_empty();
+    let unrenewed = rotation
         .waiting
         .iter()
-        .find(|leaf| leaf.renewed_as.is_none())
-    {
+        .find(|leaf| leaf.renewed_as.is_none());
+
+    match unrenewed {
         Some(Waiting {
             node_id: Some(id), ..
         }) => match id.as_str().strip_prefix("issuer-") {
@@ -197,10 +214,7 @@ fn next_step(rotation: &Rotation, evidence: &Seen, dir: &Path) -> String {
             "phalanx node revoke {}{option}   (once no node uses it)",
             leaf.serial
         ),
-        None if rotation.waiting.is_empty()
-            && evidence.shown.is_empty()
-            && evidence.ask.is_empty() =>
-        {
+        None if rotation.waiting.is_empty() && !has_evidence => {
             format!("phalanx ca rotate finish{option}")
         }
         None if rotation.waiting.is_empty() => {

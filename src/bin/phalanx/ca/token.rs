@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     options::{Revoking, TokenCommand, TokenOptions},
-    report::{Failure, Report, dir_option, utc},
+    report::{Failure, Report, utc},
 };
 
 pub(crate) fn run(options: &TokenOptions) -> Result<Report, Failure> {
@@ -27,13 +27,8 @@ pub(crate) fn run(options: &TokenOptions) -> Result<Report, Failure> {
 }
 
 fn create(options: &TokenOptions) -> Result<Report, Failure> {
-    let name = NodeId::new(
-        options
-            .group
-            .as_deref()
-            .or(options.id.as_deref())
-            .unwrap_or_default(),
-    )?;
+    let name = options.group.as_deref().or(options.id.as_deref());
+    let name = NodeId::new(name.unwrap_or_default())?;
     let params = if options.group.is_some() {
         TokenTerms::for_group(name, options.uses)
     } else {
@@ -47,23 +42,34 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
         params = params.at_issuer(issuer);
     }
     let params = params.with_grants(options.grant.iter().cloned().collect());
+
     let authority = authority::load(&options.home.dir)?;
     let zone_warning = options
         .zone
         .as_deref()
         .and_then(|zone| unknown_zone(&authority, zone));
+
     let token = authority.create_token(&params)?;
-    // On record before anybody has it, so that it can be revoked.
+    // The token is recorded before anybody has it, so that it can be revoked.
     authority.write_to(&options.home.dir)?;
+
     let info = token.info();
+    let serial_line = format!(
+        "  serial number {}, valid until {}",
+        info.serial,
+        utc(info.not_after)
+    );
+    let agent_step = "phalanx agent --config /etc/phalanx/agent.toml --token-file FILE   (on the new host, with the token in FILE)";
+    let package_step = "install -m 640 -g phalanx FILE /etc/phalanx/token && systemctl start phalanx-agent   (instead, with the Debian package)";
     let report = Report::new(format!("made a token for {}", for_whom(info)))
         .warning(zone_warning)
-        .line(format!("  serial number {}, valid until {}", info.serial, utc(info.not_after)))
-        .next("phalanx agent --config /etc/phalanx/agent.toml --token-file FILE   (on the new host, with the token in FILE)")
-        .next("install -m 640 -g phalanx FILE /etc/phalanx/token && systemctl start phalanx-agent   (instead, with the Debian package)")
+        .line(serial_line)
+        .next(agent_step)
+        .next(package_step)
         .field("serial", info.serial.as_str())
         .field("not_after", utc(info.not_after))
         .field("terms", described(info));
+
     Ok(match &options.out {
         Some(out) => {
             token.write_to(out)?;
@@ -77,30 +83,25 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
     })
 }
 
-/// A warning if the authority has not met a zone before. An issuer is often named like its zone.
+/// A warning if the authority has no record of a zone. An issuer is often named like its zone.
 fn unknown_zone(authority: &Authority, zone: &str) -> Option<String> {
-    let mut known_zones: BTreeSet<_> = authority
-        .issued()
-        .into_iter()
-        .filter_map(|leaf| leaf.zone)
-        .collect();
-    known_zones.extend(
-        authority
-            .tokens()
-            .into_iter()
-            .filter_map(|token| token.zone),
-    );
+    let mut known_zones = BTreeSet::new();
+    known_zones.extend(authority.issued().into_iter().filter_map(|leaf| leaf.zone));
+    let tokens = authority.tokens();
+    known_zones.extend(tokens.into_iter().filter_map(|token| token.zone));
     known_zones.extend(authority.issuers().into_iter().map(|issuer| issuer.name));
+
     if known_zones.contains(zone) {
         return None;
     }
+
     let known_zones = Vec::from_iter(known_zones).join(", ");
     Some(format!(
         "no certificate, token or issuer on record has the zone {zone}, only {known_zones}; check it unless it is new"
     ))
 }
 
-/// The lines that name the valid tokens which another command ends, under a heading.
+/// Lists, under a heading, the valid tokens that stop working because of another command.
 pub(super) fn ending(
     authority: &Authority,
     heading: &str,
@@ -111,6 +112,7 @@ pub(super) fn ending(
     if tokens.is_empty() {
         return Vec::new();
     }
+
     let mut lines = vec![format!("  {heading}; replace those that are still in use:")];
     lines.extend(tokens.iter().map(|token| format!("  {}", line(token))));
     lines
@@ -119,19 +121,22 @@ pub(super) fn ending(
 fn list(dir: &Path) -> Result<Report, Failure> {
     let authority = authority::load(dir)?;
     let tokens = authority.tokens();
-    Ok(Report::new(format!(
+
+    let summary = format!(
         "{} on record for cluster {}",
         tokens.len(),
         authority.cluster_name()
-    ))
-    .lines(tokens.iter().map(line))
-    .field("tokens", tokens.iter().map(described).collect::<Vec<_>>()))
+    );
+    Ok(Report::new(summary)
+        .lines(tokens.iter().map(line))
+        .field("tokens", tokens.iter().map(described).collect::<Vec<_>>()))
 }
 
 fn revoke(options: &Revoking, target: &str, with_nodes: bool) -> Result<Report, Failure> {
     let dir = &options.home.dir;
     let authority = authority::load(dir)?;
     let operators = OperatorsBefore::of(&authority);
+
     let same_name = authority
         .tokens()
         .into_iter()
@@ -140,6 +145,7 @@ fn revoke(options: &Revoking, target: &str, with_nodes: bool) -> Result<Report, 
     if serials.is_empty() {
         serials.push(target.into());
     }
+
     let before = authority.tokens();
     for serial in &serials {
         if with_nodes {
@@ -149,6 +155,7 @@ fn revoke(options: &Revoking, target: &str, with_nodes: bool) -> Result<Report, 
         }
     }
     operators.store(&authority, options)?;
+
     let mut revoked = authority.tokens();
     revoked.retain(|token| serials.contains(&token.serial) || !before.contains(token));
     let advice = if with_nodes {
@@ -161,17 +168,15 @@ fn revoke(options: &Revoking, target: &str, with_nodes: bool) -> Result<Report, 
     } else {
         "stay; --with-nodes revokes them"
     };
-    Ok(Report::new(format!(
-        "revoked {target}; the nodes that have enrolled with it {effect_on_nodes}"
-    ))
-    .lines(revoked.iter().map(line))
-    .warning(advice)
-    .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
-    .field("with_nodes", with_nodes)
-    .next(format!(
-        "phalanx crl publish --out crl.pem{}",
-        dir_option(dir)
-    )))
+
+    let summary =
+        format!("revoked {target}; the nodes that have enrolled with it {effect_on_nodes}");
+    Ok(Report::new(summary)
+        .lines(revoked.iter().map(line))
+        .warning(advice)
+        .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
+        .field("with_nodes", with_nodes)
+        .next(authority::publish_command(dir)))
 }
 
 fn line(token: &TokenInfo) -> String {
@@ -199,6 +204,7 @@ fn for_whom(token: &TokenInfo) -> String {
         .map(|zone| format!(" in zone {zone}"))
         .unwrap_or_default();
     let grants = suffix(&token.grants);
+
     if token.is_group {
         format!(
             "up to {} nodes of group {}{zone} at each issuer{grants}",

@@ -20,8 +20,8 @@ use crate::{
     report::{Failure, Report},
 };
 
-/// The bytes of declarations in one request. The rest of its length is for the flags and the user's
-/// name.
+/// The maximum number of bytes of declarations in one request. The rest of its length is for the
+/// flags and the user's name.
 const PART_LEN_MAX: usize = REQUEST_LEN_MAX - 4_096;
 
 pub(super) fn exported(items: Vec<Value>, json: bool) -> Result<Report, Failure> {
@@ -33,9 +33,11 @@ pub(super) fn exported(items: Vec<Value>, json: bool) -> Result<Report, Failure>
         list.backends.extend(backends);
         list.limits.extend(limits);
     }
+
     if !json {
         return Ok(Report::new(list_file::written(&list)));
     }
+
     let counts = [
         plural(list.backends.len(), "backend"),
         plural(list.limits.len(), "limit rule"),
@@ -62,6 +64,7 @@ pub(super) async fn apply(
     let refusal = |reason: String| Failure::new(format!("{}; nothing was changed", clean(&reason)));
     let (file, list) = ListFile::read(&options.file).map_err(refusal)?;
     let mut agent = Agent::connect(socket).await?;
+
     let mut backends = list.backends.into_iter().peekable();
     let mut limits = list.limits.into_iter().peekable();
     let mut parts_sent = 0;
@@ -73,6 +76,7 @@ pub(super) async fn apply(
         let has_more = backends.peek().is_some() || limits.peek().is_some();
         part.part = parts_sent;
         part.more = has_more;
+
         let (_, answer) = agent.ask(&Request::Apply(part)).await?;
         match answer.get("mistake") {
             Some(mistake) => return Err(refusal(file.locate(&typed(mistake.clone())?))),
@@ -82,7 +86,8 @@ pub(super) async fn apply(
     }
 }
 
-/// Takes the items that fit a part of `len` bytes so far. An empty part takes one in any case.
+/// Removes and returns the items that fit into a part that already has `len` bytes. An empty part
+/// always gets one item.
 fn fitting<T: Serialize>(items: &mut Peekable<impl Iterator<Item = T>>, len: &mut usize) -> Vec<T> {
     let mut part = Vec::new();
     while let Some(item) = items.peek() {
@@ -93,6 +98,7 @@ fn fitting<T: Serialize>(items: &mut Peekable<impl Iterator<Item = T>>, len: &mu
         }
         part.extend(items.next());
     }
+
     part
 }
 
@@ -102,6 +108,7 @@ pub(super) fn applied(answer: &ApplyReport) -> Report {
         (true, true) => "dry run: nothing was changed",
         (true, false) => "applied",
     };
+
     let mut lines = vec![outcome.to_owned()];
     for (label, changes) in [
         ("backends", &answer.backends),
@@ -116,11 +123,9 @@ pub(super) fn applied(answer: &ApplyReport) -> Report {
         } = changes;
         lines.push(format!("{label}: {changes}"));
         lines.extend(added.iter().map(|name| format!("  + {name}")));
-        lines.extend(
-            changed
-                .iter()
-                .map(|(name, change)| format!("  ~ {name}: {change}")),
-        );
+        for (name, change) in changed {
+            lines.push(format!("  ~ {name}: {change}"));
+        }
         lines.extend(removed.iter().map(|name| format!("  - {name}")));
         if *undeclared > 0 {
             lines.push(format!(
@@ -128,13 +133,9 @@ pub(super) fn applied(answer: &ApplyReport) -> Report {
             ));
         }
     }
-    lines.extend(
-        answer
-            .notes
-            .iter()
-            .cloned()
-            .chain(orders::consequences(&answer.emptied, &answer.silent)),
-    );
+
+    lines.extend(answer.notes.iter().cloned());
+    lines.extend(orders::consequences(&answer.emptied, &answer.silent));
     report_of(lines).fields(answer)
 }
 
@@ -147,15 +148,17 @@ pub(super) fn sources(answer: &SourceList) -> Report {
     if count == 0 {
         return report.next("add a [[source]] to an agent's configuration: docs/sources.md");
     }
+
     let rows = answer.sources.iter().map(|row| {
-        let found = row
-            .found
-            .map_or_else(|| "-".into(), |found| found.to_string());
+        let backend_count = match row.found {
+            Some(count) => count.to_string(),
+            None => "-".into(),
+        };
         [
             clean(&row.source),
             row.node_id.to_string(),
             row.state.as_str().into(),
-            found,
+            backend_count,
             clean(&row.why),
         ]
     });

@@ -6,13 +6,13 @@ use serde_json::{Number, json};
 
 use crate::{
     client::{
-        protocol::{AtBalancer, BackendList, BackendRow},
+        protocol::{AtBalancer, BackendList, BackendRow, OrderPart},
         show::{ago, clean, has_colours, has_text, painted, plural, report_of, table, worst_first},
     },
     report::Report,
 };
 
-/// How many balancers a row of the list names.
+/// The maximum number of balancers that a row of the list names.
 const BALANCERS_MAX: usize = 4;
 const STATES: [BackendState; 6] = {
     use BackendState::{Broken, Disabled, Down, Drained, Draining, Ready};
@@ -33,15 +33,18 @@ pub(super) fn list(answer: &BackendList) -> Report {
             "phalanx backends add NAME HOST:PORT, or connect a balancer: docs/configuration.md",
         );
     }
+
     let mut sorted: Vec<_> = backends.iter().collect();
     sort(&mut sorted);
+
+    let table = rows(
+        &sorted,
+        |backend| backend.state.to_string(),
+        usize::MAX,
+        has_colours(),
+    );
     report = report
-        .lines(rows(
-            &sorted,
-            |backend| backend.state.to_string(),
-            usize::MAX,
-            has_colours(),
-        ))
+        .lines(table)
         .lines(backends.iter().flat_map(differences));
     noted(report, answer).fields(answer)
 }
@@ -58,29 +61,29 @@ fn counts_by_state(backends: &[BackendRow]) -> Vec<String> {
         if count == 0 {
             continue;
         }
+
         if state == BackendState::Ready && !remarks.is_empty() {
             counts.push(format!("{count} {state} ({})", remarks.join("; ")));
         } else {
             counts.push(format!("{count} {state}"));
         }
     }
+
     counts
 }
 
-/// Counts the backends that are ready only with a reservation.
+/// Counts the backends that count as ready, but are down or not in use everywhere.
 fn remarks_on_ready(backends: &[BackendRow]) -> Vec<String> {
     let mut remarks = Vec::new();
-    // `held` has no type, so that a newer agent's cause cannot make the list unreadable.
-    let is_kept_by_floor = |backend: &&BackendRow| {
-        backend
-            .rest
-            .get("held")
-            .is_some_and(|hold| hold["cause"] == "health")
-    };
-    let kept_by_floor = backends.iter().filter(is_kept_by_floor).count();
+
+    let kept_by_floor = backends
+        .iter()
+        .filter(|backend| is_kept_by_floor(backend))
+        .count();
     if kept_by_floor > 0 {
         remarks.push(format!("{kept_by_floor} down, but kept by the floor"));
     }
+
     let partly_used = backends
         .iter()
         .filter(|backend| backend.state == BackendState::Ready && backend.used_at.is_some())
@@ -88,7 +91,14 @@ fn remarks_on_ready(backends: &[BackendRow]) -> Vec<String> {
     if partly_used > 0 {
         remarks.push(format!("{partly_used} not in use at every balancer"));
     }
+
     remarks
+}
+
+fn is_kept_by_floor(backend: &BackendRow) -> bool {
+    // `held` has no type, so that a newer agent's cause cannot make the list unreadable.
+    let hold = backend.rest.get("held");
+    hold.is_some_and(|hold| hold["cause"] == "health")
 }
 
 /// Puts the worst state first.
@@ -105,23 +115,23 @@ pub(super) fn matches(backend: &BackendRow, filter: &str) -> bool {
         pool,
         ..
     } = &backend.entry;
-    has_text(
-        [&backend.name, &state]
-            .into_iter()
-            .chain(&labels(&backend.entry))
-            .chain(&backend.pools)
-            .chain(address)
-            .chain(zone)
-            .chain(pool),
-        filter,
-    )
+    let labels = labels(&backend.entry);
+
+    let texts = [&backend.name, &state]
+        .into_iter()
+        .chain(&labels)
+        .chain(&backend.pools)
+        .chain(address)
+        .chain(zone)
+        .chain(pool);
+    has_text(texts, filter)
 }
 
 fn pools(entry: &Backend) -> Option<String> {
     entry
         .pools()
         .map(str::to_owned)
-        .reduce(|backends, pool| backends + "," + &pool)
+        .reduce(|joined, pool| joined + "," + &pool)
 }
 
 fn labels(entry: &Backend) -> Option<String> {
@@ -129,11 +139,11 @@ fn labels(entry: &Backend) -> Option<String> {
         .labels
         .iter()
         .map(|(name, text)| format!("{name}={text}"))
-        .reduce(|backends, label| backends + " " + &label)
+        .reduce(|joined, label| joined + " " + &label)
 }
 
 /// The backend table with its header, omitting empty columns. A narrow terminal also omits HEALTH
-/// to POOL, to fit the reason. `state_of` gives the word for STATE.
+/// to POOL, to fit the reason. `state_text` gives the word for STATE.
 pub(super) fn rows(
     backends: &[&BackendRow],
     state_text: fn(&BackendRow) -> String,
@@ -143,24 +153,28 @@ pub(super) fn rows(
     const HEADS: [&str; 10] = [
         "BACKEND", "STATE", "FOR", "HEALTH", "ADDRESS", "WEIGHT", "ZONE", "POOL", "OPEN", "DETAIL",
     ];
+
     let rows: Vec<[String; 10]> = backends
         .iter()
         .map(|backend| row(backend, state_text(backend)))
         .collect();
-    let fitting = (0..HEADS.len()).filter(|column| columns >= 110 || !(3..8).contains(column));
-    let wanted: Vec<_> = fitting
-        .filter(|column| *column < 2 || rows.iter().any(|row| row[*column] != "-"))
-        .collect();
     if rows.is_empty() {
         return Vec::new();
     }
-    let heads: Vec<_> = wanted.iter().map(|column| HEADS[*column]).collect();
-    let lines = table(
-        &heads,
-        rows.iter()
-            .map(|row| wanted.iter().map(|column| row[*column].clone())),
-    );
-    let states = std::iter::once(String::new()).chain(backends.iter().copied().map(state_text));
+
+    let fits = |column: &usize| columns >= 110 || !(3..8).contains(column);
+    let is_needed = |&column: &usize| column < 2 || rows.iter().any(|row| row[column] != "-");
+    let visible: Vec<_> = (0..HEADS.len()).filter(fits).filter(is_needed).collect();
+
+    let headers: Vec<_> = visible.iter().map(|&column| HEADS[column]).collect();
+    let cells = rows
+        .iter()
+        .map(|row| visible.iter().map(|&column| row[column].clone()));
+    let lines = table(&headers, cells);
+
+    // The header has no state, and so no colour.
+    let backend_states = backends.iter().copied().map(state_text);
+    let states = std::iter::once(String::new()).chain(backend_states);
     states
         .zip(lines)
         .map(|(state, line)| painted(&state, &line, colours))
@@ -174,6 +188,7 @@ fn row(backend: &BackendRow, state: String) -> [String; 10] {
         zone,
         ..
     } = backend.entry.clone();
+
     let cells = [
         Some(backend.name.clone()),
         Some(state),
@@ -186,37 +201,33 @@ fn row(backend: &BackendRow, state: String) -> [String; 10] {
         backend.open.map(|open| open.to_string()),
         Some(detail(backend)),
     ];
-    cells.map(|cell| {
-        cell.filter(|text| !text.is_empty())
-            .unwrap_or_else(|| "-".into())
+
+    cells.map(|cell| match cell {
+        Some(text) if !text.is_empty() => text,
+        _ => "-".into(),
     })
 }
 
 /// The reason for the state, and the connections per balancer:
 /// `kernel update; open: lb-1/haproxy 7, lb-2/envoy 5`.
 fn detail(backend: &BackendRow) -> String {
-    let busy_balancers = backend
+    let counts: Vec<_> = backend
         .balancers
         .iter()
-        .filter(|balancer| balancer.open != 0);
-    let named: Vec<_> = busy_balancers
+        .filter(|balancer| balancer.open != 0)
         .map(|balancer| format!("{} {}", place(balancer), balancer.open))
         .collect();
-    if named.is_empty() {
+    if counts.is_empty() {
         return backend.why.clone();
     }
-    let more = named.len().saturating_sub(BALANCERS_MAX);
-    let more = if more > 0 {
-        format!(" and {more} more")
-    } else {
-        String::new()
+
+    let listed = counts[..counts.len().min(BALANCERS_MAX)].join(", ");
+    let more = match counts.len().saturating_sub(BALANCERS_MAX) {
+        0 => String::new(),
+        omitted => format!(" and {omitted} more"),
     };
     let separator = if backend.why.is_empty() { "" } else { "; " };
-    format!(
-        "{}{separator}open: {}{more}",
-        backend.why,
-        named[..named.len().min(BALANCERS_MAX)].join(", ")
-    )
+    format!("{}{separator}open: {listed}{more}", backend.why)
 }
 
 fn place(balancer: &AtBalancer) -> String {
@@ -225,22 +236,14 @@ fn place(balancer: &AtBalancer) -> String {
 
 /// One line for each way in which a balancer does not follow the fleet on a backend.
 fn differences(backend: &BackendRow) -> Vec<String> {
-    let notes = backend.balancers.iter().flat_map(|balancer| {
-        balancer
-            .differs
-            .iter()
-            .chain(&balancer.unusable)
-            .map(move |text| (balancer, text))
-    });
-    notes
-        .map(|(balancer, text)| {
-            clean(&format!(
-                "  {} at {}: {text}",
-                backend.name,
-                place(balancer)
-            ))
-        })
-        .collect()
+    let mut lines = Vec::new();
+    for balancer in &backend.balancers {
+        for text in balancer.differs.iter().chain(&balancer.unusable) {
+            let line = format!("  {} at {}: {text}", backend.name, place(balancer));
+            lines.push(clean(&line));
+        }
+    }
+    lines
 }
 
 /// A backend's open connections, or the answer on its drain, and its differences at one balancer.
@@ -251,44 +254,40 @@ pub(super) fn standing(balancer: &AtBalancer) -> String {
         None => format!("{} open", balancer.open),
     };
     let mut text = format!("  {}: {answer}", place(balancer));
-    let mut remarks: Vec<_> = balancer
-        .differs
-        .iter()
-        .chain(&balancer.unusable)
-        .cloned()
-        .collect();
-    for unused in balancer
-        .unused
-        .iter()
-        .filter(|unused| unused.cause != UnusedCause::Pending)
-    {
+
+    let differences = balancer.differs.iter().chain(&balancer.unusable);
+    let mut remarks: Vec<_> = differences.cloned().collect();
+    for unused in &balancer.unused {
+        if unused.cause == UnusedCause::Pending {
+            continue;
+        }
+
         if unused.is_used_elsewhere {
             remarks.push(format!("in pool {}, {}", unused.pool, unused.why));
         } else {
             remarks.push(unused.why.clone());
         }
     }
+
     for remark in remarks {
-        // The answer or an earlier note may say the same in other words.
-        if !text.contains(
-            remark
-                .trim_start_matches("it is out of date: ")
-                .trim_start_matches("it "),
-        ) {
+        // The answer or an earlier remark may say the same in other words.
+        let gist = remark
+            .trim_start_matches("it is out of date: ")
+            .trim_start_matches("it ");
+        if !text.contains(gist) {
             text = format!("{text}; {remark}");
         }
     }
+
     clean(&text)
 }
 
-/// Adds the rolls that are under way, and warnings if the answer may be incomplete or stale.
+/// Adds the rolls that are in progress, and warnings if the answer may be incomplete or stale.
 fn noted(mut report: Report, answer: &BackendList) -> Report {
-    report = report.lines(
-        answer
-            .rolls
-            .iter()
-            .map(|roll| clean(&format!("  {}", roll.progress()))),
-    );
+    for roll in &answer.rolls {
+        report = report.line(clean(&format!("  {}", roll.progress())));
+    }
+
     let silent: Vec<_> = answer.silent.iter().map(ToString::to_string).collect();
     if !silent.is_empty() {
         report = report.line(format!(
@@ -322,6 +321,7 @@ pub(super) fn entry_fields(entry: &Backend) -> impl Iterator<Item = (&'static st
     } = entry.clone();
     let weight = weight.map(|weight| weight.to_string());
     let below_floor = below_floor.then(|| "true".into());
+
     let fields = [
         ("address", address),
         ("below_floor", below_floor),
@@ -331,6 +331,7 @@ pub(super) fn entry_fields(entry: &Backend) -> impl Iterator<Item = (&'static st
         ("weight", weight),
         ("zone", zone),
     ];
+
     fields
         .into_iter()
         .filter_map(|(name, value)| Some((name, clean(&value?))))
@@ -339,42 +340,32 @@ pub(super) fn entry_fields(entry: &Backend) -> impl Iterator<Item = (&'static st
 /// The report of `backends show`.
 pub(super) fn one(mut answer: BackendList) -> Report {
     let backend = answer.backends.pop().unwrap_or_default();
-    let said = |text: &str| {
-        if text.is_empty() {
-            String::new()
-        } else {
-            format!(": {text}")
-        }
-    };
-    let mut lines = vec![format!(
-        "{} is {}{}",
-        backend.name,
-        backend.state,
-        said(&backend.why)
-    )];
+    let reason = reason_suffix(&backend.why);
+    let mut lines = vec![format!("{} is {}{reason}", backend.name, backend.state)];
+
     if let Some(since) = &backend.since {
         lines.push(format!(
             "  since     {since} ({} ago)",
             ago(backend.since_ago.as_ref())
         ));
     }
-    lines.extend(entry_fields(&backend.entry).map(|(name, value)| format!("  {name:<9} {value}")));
+    for (name, value) in entry_fields(&backend.entry) {
+        lines.push(format!("  {name:<9} {value}"));
+    }
     if let Some(source) = &backend.source {
         lines.push(format!("  source    {source}"));
     }
+
     for (field, author) in &backend.authors {
-        let by = if author.who.is_empty() {
-            String::new()
-        } else {
-            format!(" by {}", author.who)
-        };
-        let what = if field == "weight" {
+        let by = author_suffix(&author.who);
+        let label = if field == "weight" {
             "given its weight"
         } else {
             field
         };
-        lines.push(format!("  {what}{by} at {}", author.given_at));
+        lines.push(format!("  {label}{by} at {}", author.given_at));
     }
+
     for opinion in backend.health.opinions.iter().flatten() {
         let node = &opinion.node;
         let health = &opinion.health;
@@ -382,33 +373,15 @@ pub(super) fn one(mut answer: BackendList) -> Report {
             "  {node} reported {} ago that it is {}{}",
             ago(health.checked_ago.as_ref()),
             health.status,
-            said(&health.reason)
+            reason_suffix(&health.reason)
         ));
     }
+
     for order in backend.drain.iter().flat_map(|drain| &drain.orders) {
-        let drain = &order.drain;
-        let by = if drain.who.is_empty() {
-            String::new()
-        } else {
-            format!(" by {}", drain.who)
-        };
-        let limit = drain
-            .deadline
-            .map(|limit| {
-                format!(
-                    " for {}",
-                    ago(Number::from_f64(limit.as_secs_f64() * 1_000.0).as_ref())
-                )
-            })
-            .unwrap_or_default();
-        let node = &order.given_through;
-        lines.push(format!(
-            "  drained{by} through {node}{limit}{} (at {})",
-            said(&drain.why),
-            order.given_at
-        ));
+        lines.push(drain_order_line(order));
     }
     lines.extend(backend.balancers.iter().map(standing));
+
     let report = noted(report_of(lines), &answer);
     let BackendList {
         silent,
@@ -417,5 +390,46 @@ pub(super) fn one(mut answer: BackendList) -> Report {
         observing,
         ..
     } = answer;
-    report.fields(&json!({ "backend": backend, "silent": silent, "current": current, "frozen": frozen, "observing": observing }))
+    let fields = json!({
+        "backend": backend, "silent": silent, "current": current, "frozen": frozen,
+        "observing": observing,
+    });
+    report.fields(&fields)
+}
+
+fn drain_order_line(order: &OrderPart) -> String {
+    let drain = &order.drain;
+    let by = author_suffix(&drain.who);
+    let node = &order.given_through;
+    let limit = match drain.deadline {
+        Some(limit) => {
+            let millis = Number::from_f64(limit.as_secs_f64() * 1_000.0);
+            format!(" for {}", ago(millis.as_ref()))
+        }
+        None => String::new(),
+    };
+
+    format!(
+        "  drained{by} through {node}{limit}{} (at {})",
+        reason_suffix(&drain.why),
+        order.given_at
+    )
+}
+
+/// ` by AUTHOR`, or nothing for an unknown author.
+fn author_suffix(author: &str) -> String {
+    if author.is_empty() {
+        String::new()
+    } else {
+        format!(" by {author}")
+    }
+}
+
+/// `: REASON`, or nothing for an empty reason.
+fn reason_suffix(reason: &str) -> String {
+    if reason.is_empty() {
+        String::new()
+    } else {
+        format!(": {reason}")
+    }
 }

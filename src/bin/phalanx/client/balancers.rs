@@ -50,7 +50,7 @@ fn headline(present: &[&BalancerRow]) -> String {
     }
 }
 
-/// The condition as one word, so that a script can split the table at blanks.
+/// The condition as one word, so that a script can split the table at spaces.
 fn plain_condition(row: &BalancerRow) -> String {
     if row.departed {
         row.shown_condition()
@@ -59,8 +59,8 @@ fn plain_condition(row: &BalancerRow) -> String {
     }
 }
 
-/// The table with its header; nothing if there are no balancers. `condition_of` gives the word for
-/// CONDITION.
+/// The table with its header; nothing if there are no balancers. `condition_text` gives the word
+/// for CONDITION.
 pub(super) fn rows(
     balancers: &[&BalancerRow],
     condition_text: fn(&BalancerRow) -> String,
@@ -69,7 +69,8 @@ pub(super) fn rows(
     if balancers.is_empty() {
         return Vec::new();
     }
-    let heads = [
+
+    let headers = [
         "BALANCER",
         "CONDITION",
         "ZONE",
@@ -80,15 +81,16 @@ pub(super) fn rows(
     let cells = balancers
         .iter()
         .map(|row| cells_of(row, condition_text(row)));
-    let levels = std::iter::once("").chain(balancers.iter().map(|row| {
-        if row.level == SummaryLevel::Ok {
-            ""
-        } else {
-            row.level.as_str()
-        }
-    }));
-    levels
-        .zip(table(&heads, cells))
+    let lines = table(&headers, cells);
+
+    // Neither the header nor a balancer without a problem gets a colour.
+    let levels = balancers.iter().map(|row| match row.level {
+        SummaryLevel::Ok => "",
+        _ => row.level.as_str(),
+    });
+    std::iter::once("")
+        .chain(levels)
+        .zip(lines)
         .map(|(level, line)| painted(level, &line, colours))
         .collect()
 }

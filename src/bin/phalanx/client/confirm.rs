@@ -18,6 +18,7 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
     if !(stdin().is_terminal() && stderr().is_terminal()) {
         return Ok(true);
     }
+
     let (backend, also, zone) = match request.clone() {
         Request::Drain {
             backend,
@@ -54,23 +55,24 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
         } => (backend, Vec::new(), None),
         _ => return Ok(true),
     };
+
     let subject = if also.is_empty() && zone.is_none() {
         format!("{} is", clean(&backend))
     } else {
         "The order takes".into()
     };
-    // An older agent does not know this request; any other failure shows again with the order
+
+    // An older agent does not know this request. Any other failure occurs again with the order
     // itself.
-    let Ok(MarginList { margins, .. }) = agent
-        .ask_for(&Request::Margins {
-            backend,
-            also,
-            zone,
-        })
-        .await
-    else {
+    let margins_request = Request::Margins {
+        backend,
+        also,
+        zone,
+    };
+    let Ok(MarginList { margins, .. }) = agent.ask_for(&margins_request).await else {
         return Ok(true);
     };
+
     let emptied: Vec<_> = margins
         .iter()
         .filter(|margin| margin.is_last)
@@ -79,18 +81,21 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
     if emptied.is_empty() || margins.iter().any(|margin| margin.crosses_floor) {
         return Ok(true); // the agent refuses an order that crosses a floor
     }
-    agent
-        .check_write(if matches!(request, Request::Drain { .. }) {
-            DRAINS
-        } else {
-            BACKENDS
-        })
-        .await?;
+
+    let state_type = match request {
+        Request::Drain { .. } => DRAINS,
+        _ => BACKENDS,
+    };
+    agent.check_write(state_type).await?;
+
     eprint!(
         "{subject} the last ready backend of {}. Continue? [y/N] ",
         emptied.join(" and ")
     );
+
     let mut answer = String::new();
-    let read = stdin().read_line(&mut answer);
-    Ok(read.is_ok() && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+    if stdin().read_line(&mut answer).is_err() {
+        return Ok(false);
+    }
+    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }

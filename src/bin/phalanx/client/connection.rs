@@ -40,7 +40,7 @@ pub(super) struct Agent {
     line: Vec<u8>,
     /// Timeout of an answer, on top of the request's own `wait`.
     patience: Duration,
-    /// The agent is of a release that refuses `who` with any order but `drain` and `disable`.
+    /// The agent runs a release that refuses `who` with any order but `drain` and `disable`.
     is_older: bool,
 }
 
@@ -64,18 +64,17 @@ impl Agent {
     /// detects that within seconds without limiting slow commands.
     pub(super) async fn connect(socket: Option<PathBuf>) -> Result<Self, Failure> {
         let (mut agent, path) = Self::open(socket).await?;
-        let process = agent
-            .stream
-            .get_ref()
-            .peer_cred()
-            .ok()
-            .and_then(|peer| peer.pid());
-        if let Ok(greeting) = timeout(GREETING_WITHIN, agent.ask(&Request::Latency {})).await {
-            // Every command greets, so none may depend on the shape of the latencies.
+        let credentials = agent.stream.get_ref().peer_cred().ok();
+        let process = credentials.and_then(|peer| peer.pid());
+
+        let greeting = timeout(GREETING_WITHIN, agent.ask(&Request::Latency {})).await;
+        if let Ok(greeting) = greeting {
+            // Every command sends this request, so none may depend on the shape of the latencies.
             let (_, end) = greeting?;
             agent.is_older = end.get("version").is_none();
             return Ok(agent);
         }
+
         let location = path.display();
         let seconds = GREETING_WITHIN.as_secs();
         let process = process
@@ -90,16 +89,19 @@ impl Agent {
 
     /// Connects without timeouts, for views that outlast a pause of the agent.
     pub(super) async fn connect_patiently(socket: Option<PathBuf>) -> Result<Self, Failure> {
-        Ok(Self {
-            patience: Duration::MAX,
-            ..Self::open(socket).await?.0
-        })
+        let (mut agent, _) = Self::open(socket).await?;
+        agent.patience = Duration::MAX;
+        Ok(agent)
     }
 
     async fn open(socket: Option<PathBuf>) -> Result<(Self, PathBuf), Failure> {
-        let paths = socket.map_or_else(|| default_sockets(me()), |socket| vec![socket]);
+        let paths = match socket {
+            Some(socket) => vec![socket],
+            None => default_sockets(me()),
+        };
         let mut errors = Vec::new();
         let mut is_service_stopped = false;
+
         for path in &paths {
             let location = crate::shown::path(path);
             let stream = match UnixStream::connect(path).await {
@@ -110,10 +112,9 @@ impl Agent {
                     continue;
                 }
             };
-            if stream
-                .peer_cred()
-                .is_ok_and(|peer| socket_owner::is_trusted(path, peer.uid()))
-            {
+
+            let credentials = stream.peer_cred();
+            if credentials.is_ok_and(|peer| socket_owner::is_trusted(path, peer.uid())) {
                 let stream = BufReader::new(stream);
                 let agent = Self {
                     stream,
@@ -127,6 +128,7 @@ impl Agent {
                 "{location}: another user's program listens there, at a path that is not reserved for that user"
             ));
         }
+
         let start_command = if is_service_stopped {
             systemd_unit::START
         } else {
@@ -157,29 +159,28 @@ impl Agent {
 
     /// Fails if the agent would refuse this client's write of a type.
     pub(super) async fn check_write(&mut self, state_type: &str) -> Result<(), Failure> {
-        match self
-            .ask_for(&Request::CheckWrite {
-                state_type: state_type.into(),
-            })
-            .await
-        {
+        let request = Request::CheckWrite {
+            state_type: state_type.into(),
+        };
+        match self.ask_for(&request).await {
             Ok(WriteCheck {
                 refusal: Some(refusal),
                 ..
             }) => Err(Failure::new(refusal)),
-            // An older agent does not know this request; any other failure shows again with the
-            // next one.
+            // An older agent does not know this request. Any other failure occurs again with the
+            // next request.
             _ => Ok(()),
         }
     }
 
-    /// Sends a request, passes each item to `take` as it arrives, and returns the final line.
+    /// Sends a request, passes each item to `on_item` as it arrives, and returns the final line.
     pub(super) async fn follow(
         &mut self,
         request: &Request,
         mut on_item: impl FnMut(Value),
     ) -> Result<Value, Failure> {
         self.send(request).await?;
+
         let answer_timeout = match request {
             Request::Set {
                 wait: Some(wait), ..
@@ -189,12 +190,11 @@ impl Agent {
             } => self.patience.saturating_add(Duration::from_millis(*wait)),
             _ => self.patience,
         };
+
         loop {
             let Ok(line) = timeout(answer_timeout, self.next()).await else {
-                return Err(failed(&format!(
-                    "no answer within {} s",
-                    answer_timeout.as_secs()
-                )));
+                let reason = format!("no answer within {} s", answer_timeout.as_secs());
+                return Err(failed(&reason));
             };
             match line? {
                 AnswerLine::Item(item) => on_item(item),
@@ -205,12 +205,14 @@ impl Agent {
 
     pub(super) async fn send(&mut self, request: &Request) -> Result<(), Failure> {
         let mut fields = serde_json::to_value(request).map_err(|error| failed(&error))?;
+        let always_has_author = matches!(request, Request::Drain { .. } | Request::Disable { .. });
         if self.is_older
-            && !matches!(request, Request::Drain { .. } | Request::Disable { .. })
+            && !always_has_author
             && let Value::Object(fields) = &mut fields
         {
             fields.remove("who");
         }
+
         let mut line = fields.to_string().into_bytes();
         line.push(b'\n');
         match self.stream.write_all(&line).await {
@@ -224,10 +226,12 @@ impl Agent {
     pub(super) async fn next(&mut self) -> Result<AnswerLine, Failure> {
         let read = self.stream.read_until(b'\n', &mut self.line).await;
         read.map_err(|error| failed(&error))?;
+
         let line = std::mem::take(&mut self.line);
         if line.last() != Some(&b'\n') {
             return Err(failed(&"it hung up"));
         }
+
         let mut answer: Value = serde_json::from_slice(&line).map_err(|error| failed(&error))?;
         if let Some(item) = answer.get_mut("item") {
             return Ok(AnswerLine::Item(item.take()));
@@ -240,7 +244,8 @@ impl Agent {
     }
 }
 
-/// The answer to a refused request. Its details only tell its kind, so their contents are not read.
+/// The answer to a refused request. Its details only indicate its kind, so their contents are not
+/// read.
 #[derive(Deserialize)]
 struct RefusalLine {
     error: String,
@@ -274,6 +279,7 @@ impl RefusalLine {
         if self.unknown.is_some() || self.choices.is_some() || self.margins.is_some() {
             return RefusalKind::OfBackend;
         }
+
         // Agents pass serde's message on, and have no code for it. The text of a released agent
         // cannot change.
         if self.error.starts_with("no request: unknown ") {
@@ -333,28 +339,18 @@ mod tests {
     fn systemctl_is_advised_only_for_the_unserved_socket_of_an_installed_unit() {
         let shipped = include_str!("../../../../contrib/phalanx-agent.service");
         assert!(shipped.contains(&format!("PHALANX_SOCKET={SERVICE_SOCKET}\n")));
+
         let root = systemd_unit::root_with_unit();
         let socket = Path::new(SERVICE_SOCKET);
-        assert!(shows_stopped_service(socket, NotFound, root.path()));
-        assert!(shows_stopped_service(
-            socket,
-            ConnectionRefused,
-            root.path()
-        ));
-        assert!(!shows_stopped_service(
-            socket,
-            PermissionDenied,
-            root.path()
-        ));
-        assert!(!shows_stopped_service(
-            Path::new("lb-1.sock"),
-            NotFound,
-            root.path()
-        ));
-        assert!(!shows_stopped_service(
-            socket,
-            NotFound,
-            &root.path().join("bare")
-        ));
+        let root = root.path();
+        let without_unit = root.join("bare");
+        let other_socket = Path::new("lb-1.sock");
+
+        assert!(shows_stopped_service(socket, NotFound, root));
+        assert!(shows_stopped_service(socket, ConnectionRefused, root));
+
+        assert!(!shows_stopped_service(socket, PermissionDenied, root));
+        assert!(!shows_stopped_service(other_socket, NotFound, root));
+        assert!(!shows_stopped_service(socket, NotFound, &without_unit));
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps a script from taking the answer of an agent that has no state yet for the cluster's.
+//! Prevents a script from mistaking the answer of an agent that has no state yet for the cluster's
+//! state.
 
 use std::time::Duration;
 
@@ -9,12 +10,12 @@ use crate::client::connection::Agent;
 use crate::client::protocol::{InfoAnswer, Request};
 use crate::report::Failure;
 
-/// The wait for the first sync is five seconds.
+/// The polls add up to a wait of five seconds for the first sync.
 const POLL: Duration = Duration::from_millis(50);
 const POLLS: usize = 100;
 
-/// Sends a request. If it finds nothing, or only the agent's own writes, repeats it once the agent
-/// is known to have state.
+/// Sends a request. If the answer has nothing, or only the agent's own writes, repeats it once the
+/// agent is known to have state.
 pub(super) async fn ask(
     agent: &mut Agent,
     request: &Request,
@@ -33,30 +34,33 @@ pub(super) async fn ask(
         }
         sleep(POLL).await;
     }
+
     Err(Failure::new(
         "this node has not had its cluster's state yet; check that its seeds answer, or ask another agent",
     ))
 }
 
 fn is_empty(request: &Request, answer: &Value) -> bool {
-    let rows = |field: &str| {
-        answer[field]
-            .as_array()
-            .map(Vec::as_slice)
-            .unwrap_or_default()
-    };
     match request {
         Request::Get { .. }
         | Request::Keys {
             state_type: Some(_),
             ..
         } => true,
-        // The node's own reports.
-        Request::Keys { .. } => rows("types").iter().all(|of| of["per_node"] == true),
-        Request::Backends { backend: None } => rows("backends").is_empty(),
-        Request::Balancers {} => rows("balancers").is_empty(),
-        Request::Limits {} => rows("rules").is_empty(),
-        Request::Sources {} => rows("sources").is_empty(),
+        // Per-node types may hold nothing but the node's own reports.
+        Request::Keys { .. } => {
+            let types = rows(answer, "types");
+            types.iter().all(|row| row["per_node"] == true)
+        }
+        Request::Backends { backend: None } => rows(answer, "backends").is_empty(),
+        Request::Balancers {} => rows(answer, "balancers").is_empty(),
+        Request::Limits {} => rows(answer, "rules").is_empty(),
+        Request::Sources {} => rows(answer, "sources").is_empty(),
         _ => false,
     }
+}
+
+/// The items of an array in an answer; none if the field is missing.
+fn rows<'a>(answer: &'a Value, field: &str) -> &'a [Value] {
+    answer[field].as_array().map_or(&[], Vec::as_slice)
 }

@@ -9,7 +9,7 @@ use crate::client::{
     show::{clean, value},
 };
 
-/// The fields that are shown, of all kinds of event and item together.
+/// The displayed fields of all kinds of event and item.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Happening {
@@ -41,23 +41,18 @@ pub(super) fn happening(item: &Value) -> String {
 /// Formats an event with its date and time.
 pub(super) fn dated(event: &Value) -> String {
     let event = Happening::deserialize(event).unwrap_or_default();
-    let date = event
-        .timestamp
-        .as_deref()
-        .and_then(|timestamp| timestamp.get(..10));
+    let timestamp = event.timestamp.as_deref();
+    let date = timestamp.and_then(|timestamp| timestamp.get(..10));
     format!("{} {}", date.unwrap_or_default(), event.line())
 }
 
 impl Happening {
     fn line(&self) -> String {
         if let Some(record) = &self.record {
-            return format!(
-                "{}  {:<7}  {}",
-                time_of_day(&record.timestamp),
-                self.kind,
-                record_text(record)
-            );
+            let time = time_of_day(&record.timestamp);
+            return format!("{time}  {:<7}  {}", self.kind, record_text(record));
         }
+
         let time = self.timestamp.as_deref().map_or("        ", time_of_day);
         format!("{time}  {}", self.description())
     }
@@ -70,6 +65,7 @@ impl Happening {
             let action = if *removed { "removed" } else { "put" };
             return format!("{action:<7}  {}", record_text(record));
         }
+
         match (self.kind.as_str(), &self.backend, &self.text) {
             (
                 "backend",
@@ -119,6 +115,7 @@ mod tests {
         let record = json!({ "state_type": "t", "key": "k", "value": 1, "source_node": "a", "timestamp": time });
         let removal = json!({ "state": { "record": record, "removed": true } });
         let down = json!({ "name": "web-1", "state": "down", "why": "refused" });
+
         for (item, line) in [
             (
                 json!({ "kind": "novel", "record": record }),
@@ -153,6 +150,7 @@ mod tests {
     fn control_characters_in_events_and_records_are_replaced() {
         let event = json!({ "text": "x\x07", "timestamp": "2026-01-02T03:04:05.678Z" });
         assert_eq!(happening(&event), "03:04:05  x\u{fffd}");
+
         let put = json!({ "kind": "put", "record": { "key": "\x1b]0;", "value": "\x1b" } });
         assert!(!happening(&put).chars().any(char::is_control));
     }

@@ -1,5 +1,6 @@
 //! The `limits` commands: their requests, and the formatting of the answers.
 
+use phalanx::lb::Rate;
 use serde_json::Value;
 
 use crate::{
@@ -13,7 +14,7 @@ use crate::{
     report::{Failure, Report},
 };
 
-/// Nodes named in the row of a limited key.
+/// The maximum number of nodes named in the row of a limited key.
 const NODES_MAX: usize = 4;
 
 pub(super) fn request(command: Option<LimitsCommand>, author: String) -> Result<Request, Failure> {
@@ -29,12 +30,13 @@ pub(super) fn request(command: Option<LimitsCommand>, author: String) -> Result<
             dry_run,
             debt,
         }) => {
-            if rate.is_none() && (burst.is_some() || strict || shared || dry_run || debt) {
+            let has_counting_option = burst.is_some() || strict || shared || dry_run || debt;
+            if rate.is_none() && has_counting_option {
                 let message = "an unlimited rule counts nothing; leave out --burst, --strict, --shared, --dry-run and --debt";
                 return Err(Failure::usage(message));
             }
-            let rate = rate.map(|rate| burst.map_or(rate, |burst| rate.burst(burst)));
-            let rate = rate.map(|rate| if strict { rate.strict() } else { rate });
+
+            let rate = rate.map(|rate| with_options(rate, burst, strict));
             Request::SetLimit {
                 name,
                 keys,
@@ -56,8 +58,19 @@ pub(super) fn request(command: Option<LimitsCommand>, author: String) -> Result<
     })
 }
 
+fn with_options(mut rate: Rate, burst: Option<u64>, is_strict: bool) -> Rate {
+    if let Some(burst) = burst {
+        rate = rate.burst(burst);
+    }
+    if is_strict {
+        rate = rate.strict();
+    }
+    rate
+}
+
 pub(super) fn report(command: Option<&LimitsCommand>, answer: Value) -> Result<Report, Failure> {
     let report = |text: String| Report::new(clean(&text));
+
     Ok(match command {
         None | Some(LimitsCommand::List) => list(&typed(answer)?),
         Some(LimitsCommand::Set { name, .. }) => {
@@ -100,7 +113,8 @@ pub(super) fn report(command: Option<&LimitsCommand>, answer: Value) -> Result<R
                 report(format!("removed the rule {name}")).field("removed", true)
             }
             RuleRemoval { current, .. } => {
-                unless_stale(report(format!("there is no rule {name}")), current)
+                let report = report(format!("there is no rule {name}"));
+                unless_stale(report, current)
                     .field("removed", false)
                     .next("phalanx limits")
                     .no()
@@ -114,6 +128,7 @@ fn with_buckets(report: Report, answer: &KeyUsage) -> Report {
     if answer.rules.is_empty() {
         return report.next("phalanx limits").no();
     }
+
     let rows = answer.rules.iter().map(|row| {
         let [used, remaining, full_in, keeper] = match &row.usage {
             Some(usage) => [
@@ -134,18 +149,17 @@ fn with_buckets(report: Report, answer: &KeyUsage) -> Report {
             keeper,
         ]
     });
-    report.lines(table(
-        &[
-            "RULE",
-            "RATE",
-            "FOR",
-            "USED",
-            "REMAINING",
-            "FULL IN",
-            "KEEPER",
-        ],
-        rows,
-    ))
+
+    let headers = [
+        "RULE",
+        "RATE",
+        "FOR",
+        "USED",
+        "REMAINING",
+        "FULL IN",
+        "KEEPER",
+    ];
+    report.lines(table(&headers, rows))
 }
 
 fn rounded_up(millis: u64) -> String {
@@ -197,25 +211,17 @@ fn list(answer: &LimitList) -> Report {
         plural(rules.len(), "rule"),
         plural(limited.len() - dry_run_count, "key")
     );
+
     let mut report = Report::new(summary);
     if rules.is_empty() {
         report = report.next(
             "phalanx limits set per-client '*' 100/s, and connect a balancer: docs/limits.md",
         );
     } else {
-        let row = |rule: &RuleRow| {
-            [
-                rule.name.clone(),
-                rule.keys.clone(),
-                rate(rule),
-                scope(rule).into(),
-            ]
-        };
-        report = report.lines(table(
-            &["RULE", "KEYS", "RATE", "FOR"],
-            rules.iter().map(row),
-        ));
+        let rows = rules.iter().map(rule_cells);
+        report = report.lines(table(&["RULE", "KEYS", "RATE", "FOR"], rows));
     }
+
     if !limited.is_empty() {
         let rows = limited.iter().map(|limited_key| {
             let nodes = if limited_key.nodes.len() > NODES_MAX {
@@ -234,5 +240,15 @@ fn list(answer: &LimitList) -> Report {
             .line("")
             .lines(table(&["LIMITED", "LIMIT", "DENIED", "AT"], rows));
     }
+
     report.fields(answer)
+}
+
+fn rule_cells(rule: &RuleRow) -> [String; 4] {
+    [
+        rule.name.clone(),
+        rule.keys.clone(),
+        rate(rule),
+        scope(rule).into(),
+    ]
 }

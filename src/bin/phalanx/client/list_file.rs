@@ -17,7 +17,7 @@ use crate::{
     shown,
 };
 
-/// The longest file, in bytes: 800 for each backend of a full list.
+/// The maximum length of a file, in bytes: 800 for each backend of a full list.
 const FILE_LEN_MAX: u64 = 16 << 20;
 /// TOML that is cut off between two lines is still valid, so an export marks its beginning and its
 /// end.
@@ -48,6 +48,7 @@ impl ListFile {
         } else {
             shown::path(path)
         };
+
         let read = if is_stdin {
             read_bounded(stdin())
         } else {
@@ -60,6 +61,7 @@ impl ListFile {
                 FILE_LEN_MAX >> 20
             ));
         }
+
         let text = decoded(&bytes).map_err(|reason| format!("{name} {reason}"))?;
         let mut file = Self {
             name,
@@ -67,17 +69,16 @@ impl ListFile {
             starts: Vec::new(),
         };
         file.check_extent()?;
+
         let Tables { backend, limit } = toml::from_str(&file.text).map_err(|error| {
-            file.at(
-                error.span().map_or(0, |span| span.start),
-                &explained(error.message()),
-            )
+            let offset = error.span().map_or(0, |span| span.start);
+            file.at(offset, &explained(error.message()))
         })?;
-        let spans = backend
-            .iter()
-            .map(Spanned::span)
-            .chain(limit.iter().map(Spanned::span));
+
+        let backend_spans = backend.iter().map(Spanned::span);
+        let spans = backend_spans.chain(limit.iter().map(Spanned::span));
         file.starts = spans.map(|span| span.start).collect();
+
         let mut list = DeclaredList::default();
         list.backends = backend.into_iter().map(Spanned::into_inner).collect();
         list.limits = limit.into_iter().map(Spanned::into_inner).collect();
@@ -86,77 +87,69 @@ impl ListFile {
 
     /// Refuses a file that is cut off or has too many tables, without the cost of parsing it.
     fn check_extent(&self) -> Result<(), String> {
-        let count = |start: &str| {
-            self.text
-                .lines()
-                .filter(|line| line.trim_start().starts_with(start))
-                .count()
-        };
-        let begins = self
-            .text
-            .lines()
-            .filter(|line| line.trim() == FIRST_LINE)
-            .count();
-        if begins > count(LAST_LINE) {
+        let first_lines = self.text.lines().filter(|line| line.trim() == FIRST_LINE);
+        if first_lines.count() > self.count_lines_starting_with(LAST_LINE) {
             let reason = format!(
                 "the export is cut off; if it is whole, end it with the line {LAST_LINE:?}"
             );
             return Err(self.at(self.text.trim_end().len(), &reason));
         }
+
         for (header, max) in [("[[backend]]", BACKENDS_MAX), ("[[limit]]", RULES_MAX)] {
-            if count(header) > max {
+            let count = self.count_lines_starting_with(header);
+            if count > max {
                 return Err(format!(
-                    "{}: it has {} tables {header}, and the limit is {max}",
-                    self.name,
-                    count(header)
+                    "{}: it has {count} tables {header}, and the limit is {max}",
+                    self.name
                 ));
             }
         }
+
         Ok(())
+    }
+
+    fn count_lines_starting_with(&self, prefix: &str) -> usize {
+        self.text
+            .lines()
+            .filter(|line| line.trim_start().starts_with(prefix))
+            .count()
     }
 
     /// Names the line of a mistake's key, or that of its table if the key has no line of its own.
     pub(super) fn locate(&self, mistake: &DeclaredMistake) -> String {
         let start = self.starts.get(mistake.index).copied().unwrap_or_default();
-        let end = self
-            .starts
-            .iter()
-            .copied()
-            .filter(|other| *other > start)
-            .min()
-            .unwrap_or(self.text.len());
+        let later_starts = self.starts.iter().copied().filter(|other| *other > start);
+        let end = later_starts.min().unwrap_or(self.text.len());
         let table = &self.text[start..end];
-        let has_key = |at: &usize| {
-            let line = table[*at..].trim_start_matches([' ', '\t', '"', '\'']);
-            line.trim_start_matches("[backend.")
-                .starts_with(&mistake.key)
-        };
-        let line = table
-            .match_indices('\n')
-            .map(|(at, _)| at + 1)
-            .find(has_key);
-        self.at(start + line.unwrap_or_default(), &mistake.fault)
+
+        let mut line_starts = table.match_indices('\n').map(|(offset, _)| offset + 1);
+        let key_offset =
+            line_starts.find(|&offset| starts_with_key(&table[offset..], &mistake.key));
+        self.at(start + key_offset.unwrap_or_default(), &mistake.fault)
     }
 
     fn at(&self, offset: usize, reason: &str) -> String {
-        let line = self
-            .text
-            .match_indices('\n')
-            .take_while(|(at, _)| *at < offset)
-            .count()
-            + 1;
+        let newlines = self.text.match_indices('\n');
+        let line = 1 + newlines.take_while(|(index, _)| *index < offset).count();
         format!("{} line {line}: {reason}", self.name)
     }
 }
 
-/// Reads at most one byte more than the longest file has.
+/// Whether a line begins with `key`, which may be quoted or name a backend's subtable.
+fn starts_with_key(line: &str, key: &str) -> bool {
+    line.trim_start_matches([' ', '\t', '"', '\''])
+        .trim_start_matches("[backend.")
+        .starts_with(key)
+}
+
+/// Reads at most one byte more than `FILE_LEN_MAX`.
 fn read_bounded(source: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     source.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-/// Rewords the parser's messages for the usual slips.
+/// Rewords the parser's messages for the common mistakes.
 fn explained(message: &str) -> String {
     let rewordings = [
         (
@@ -176,96 +169,89 @@ fn explained(message: &str) -> String {
             "a text must be quoted; otherwise an invalid number",
         ),
     ];
-    let message = format!("{:.400}", shown::whole(message.into()));
-    rewordings.iter().fold(message, |message, (theirs, ours)| {
-        message.replace(theirs, ours)
-    })
+
+    let mut message = format!("{:.400}", shown::whole(message.into()));
+    for (original, replacement) in rewordings {
+        message = message.replace(original, replacement);
+    }
+    message
 }
 
 /// Decodes UTF-8, or the UTF-16 that a Windows shell writes. The error begins with the line.
 pub(crate) fn decoded(bytes: &[u8]) -> Result<String, String> {
-    let utf16 = |rest: &[u8], read: fn([u8; 2]) -> u16| {
-        let units: Option<Vec<_>> = rest
-            .chunks(2)
-            .map(|pair| pair.try_into().ok().map(read))
-            .collect();
-        units
-            .and_then(|units| String::from_utf16(&units).ok())
-            .ok_or(1)
-    };
+    // An error is the number of the line.
     let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes).ok_or(1),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes).ok_or(1),
         [0, ..] | [_, 0, ..] => Err(1),
         _ => match str::from_utf8(bytes) {
             Ok(text) => Ok(text.trim_start_matches('\u{feff}').into()),
-            Err(error) => Err(bytes[..error.valid_up_to()]
-                .split(|byte| *byte == b'\n')
-                .count()),
+            Err(error) => {
+                let valid = &bytes[..error.valid_up_to()];
+                Err(valid.split(|byte| *byte == b'\n').count())
+            }
         },
     };
+
     text.map_err(|line| format!("line {line}: it is not UTF-8; save it as UTF-8"))
+}
+
+fn decode_utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Option<String> {
+    let units: Option<Vec<_>> = bytes
+        .chunks(2)
+        .map(|pair| pair.try_into().ok().map(read_unit))
+        .collect();
+    String::from_utf16(&units?).ok()
 }
 
 /// Writes a list with one line for each value, so that a change makes a small diff.
 pub(super) fn written(list: &DeclaredList) -> String {
     let mut text = format!("{FIRST_LINE}\n");
-    for DeclaredBackend {
-        name,
-        address,
-        pools,
-        weight,
-        zone,
-        labels,
-        ..
-    } in &list.backends
-    {
-        let pools: Vec<_> = pools.iter().map(|pool| quoted(pool)).collect();
-        let values = [
-            ("name", Some(quoted(name))),
-            ("address", address.as_deref().map(quoted)),
-            ("pool", (pools.len() == 1).then(|| pools.concat())),
-            (
-                "pools",
-                (pools.len() > 1).then(|| format!("[{}]", pools.join(", "))),
-            ),
-            ("weight", weight.map(|weight| weight.to_string())),
-            ("zone", zone.as_deref().map(quoted)),
-        ];
-        write_table(&mut text, "backend", &values);
-        for (label, value) in labels.iter() {
-            let label = if label.contains(['.', '/']) {
-                quoted(label)
-            } else {
-                label.clone()
-            };
-            let _ = writeln!(text, "labels.{label} = {}", quoted(value)); // cannot fail
-        }
+    for backend in &list.backends {
+        write_backend(&mut text, backend);
     }
-    for DeclaredRule {
-        name,
-        keys,
-        rate,
-        shared,
-        dry_run,
-        debt,
-        ..
-    } in &list.limits
-    {
-        let [name, keys, rate] = [name, keys, rate].map(|text| Some(quoted(text)));
-        let [shared, dry_run, debt] =
-            [shared, dry_run, debt].map(|is_set| is_set.then(|| "true".into()));
-        let values = [
-            ("name", name),
-            ("keys", keys),
-            ("rate", rate),
-            ("shared", shared),
-            ("dry-run", dry_run),
-            ("debt", debt),
-        ];
-        write_table(&mut text, "limit", &values);
+    for rule in &list.limits {
+        write_rule(&mut text, rule);
     }
     text + "\n" + LAST_LINE
+}
+
+fn write_backend(text: &mut String, backend: &DeclaredBackend) {
+    let pools: Vec<_> = backend.pools.iter().map(|pool| quoted(pool)).collect();
+    let single_pool = (pools.len() == 1).then(|| pools.concat());
+    let pool_array = (pools.len() > 1).then(|| format!("[{}]", pools.join(", ")));
+
+    let values = [
+        ("name", Some(quoted(&backend.name))),
+        ("address", backend.address.as_deref().map(quoted)),
+        ("pool", single_pool),
+        ("pools", pool_array),
+        ("weight", backend.weight.map(|weight| weight.to_string())),
+        ("zone", backend.zone.as_deref().map(quoted)),
+    ];
+    write_table(text, "backend", &values);
+
+    for (label, value) in backend.labels.iter() {
+        let label = if label.contains(['.', '/']) {
+            quoted(label)
+        } else {
+            label.clone()
+        };
+        let _ = writeln!(text, "labels.{label} = {}", quoted(value)); // cannot fail
+    }
+}
+
+fn write_rule(text: &mut String, rule: &DeclaredRule) {
+    let flag = |is_set: bool| is_set.then(|| "true".into());
+    let values = [
+        ("name", Some(quoted(&rule.name))),
+        ("keys", Some(quoted(&rule.keys))),
+        ("rate", Some(quoted(&rule.rate))),
+        ("shared", flag(rule.shared)),
+        ("dry-run", flag(rule.dry_run)),
+        ("debt", flag(rule.debt)),
+    ];
+    write_table(text, "limit", &values);
 }
 
 fn write_table(text: &mut String, name: &str, values: &[(&str, Option<String>)]) {
@@ -277,7 +263,7 @@ fn write_table(text: &mut String, name: &str, values: &[(&str, Option<String>)])
     }
 }
 
-/// A TOML string on one line. The library would write a text with line breaks on several.
+/// A TOML string on one line. The library would write a string with line breaks on several lines.
 fn quoted(text: &str) -> String {
     let mut quoted = String::from('"');
     for letter in text.chars() {

@@ -32,7 +32,10 @@ use std::{
 #[cfg(feature = "ui")]
 pub(crate) use phalanx::control::json;
 pub(crate) use phalanx::control::protocol;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::{
+    runtime::{self, Runtime},
+    signal::unix::{Signal, SignalKind, signal},
+};
 
 use self::{
     connection::Agent,
@@ -47,35 +50,36 @@ pub(crate) fn run(
     socket: Option<PathBuf>,
     json: bool,
 ) -> Result<ExitCode, Failure> {
-    match tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-    {
+    match new_runtime() {
         Ok(runtime) => runtime.block_on(asked(command, name, socket, json)),
         Err(error) => {
-            Ok(Failure::new(format!("{error}; raise this user's limits")).print("ask", json))
+            let failure = Failure::new(format!("{error}; raise this user's limits"));
+            Ok(failure.print("ask", json))
         }
     }
 }
 
 /// Whether the agent at `socket` was started with this configuration file.
 pub(crate) fn runs_by(config: &Path, socket: &Path) -> bool {
-    let Ok(runtime) = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-    else {
+    let Ok(runtime) = new_runtime() else {
         return false;
     };
+
     let file = runtime.block_on(async {
         let mut agent = Agent::connect(Some(socket.into())).await.ok()?;
         let answer: InfoAnswer = agent.ask_for(&Request::Info {}).await.ok()?;
         answer.info.config
     });
+
     let Some(file) = file else { return false };
     let Ok(running) = Path::new(&file).canonicalize() else {
         return false;
     };
     config.canonicalize().is_ok_and(|config| config == running)
+}
+
+fn new_runtime() -> io::Result<Runtime> {
+    runtime::Builder::new_current_thread().enable_all().build()
 }
 
 async fn asked(
@@ -92,16 +96,20 @@ async fn asked(
         | Ask::Limits { every, .. } => every.watch,
         _ => None,
     };
+
     match (command, watch_interval) {
         (Ask::Top { filter }, _) if !json => top::top(socket, filter.clone()).await?,
         (Ask::Watch { .. }, _) => {
-            watch::watch(one_shot::request(command, json)?, socket, json).await?
+            let request = one_shot::request(command, json)?;
+            watch::watch(request, socket, json).await?;
         }
         (Ask::Apply(options), _) => {
-            return Ok(apply::apply(options, socket).await?.print(name, json));
+            let report = apply::apply(options, socket).await?;
+            return Ok(report.print(name, json));
         }
         (Ask::Roll(options), _) => {
-            return Ok(roll::roll(options, socket, json).await?.print(name, json));
+            let report = roll::roll(options, socket, json).await?;
+            return Ok(report.print(name, json));
         }
         (_, Some(interval)) => watch::refresh(command, name, interval, socket, json).await?,
         (_, None) => {
@@ -109,6 +117,7 @@ async fn asked(
             return Ok(report.next_at(socket.as_deref()).print(name, json));
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 

@@ -7,7 +7,7 @@ use phalanx::lb::{MinReady, Rate};
 
 use crate::client::protocol::{LIMIT, duration};
 
-/// The limit of a wait for which the user has named none.
+/// The timeout of a wait, unless the user has named one.
 pub(crate) const DEFAULT_WAIT: std::time::Duration = std::time::Duration::from_secs(600);
 
 #[derive(Debug, Args)]
@@ -622,7 +622,9 @@ impl fmt::Display for PoolFloor {
         if let Some(pool) = &self.pool {
             write!(f, "{pool}=")?;
         }
-        f.write_str(serde_json::json!(self.floor).to_string().trim_matches('"'))
+
+        let floor = serde_json::json!(self.floor).to_string();
+        f.write_str(floor.trim_matches('"'))
     }
 }
 
@@ -645,10 +647,10 @@ fn rule_rate(text: &str) -> Result<RuleRate, phalanx::Error> {
 }
 
 pub(crate) fn limits_wait(text: &str) -> Result<std::time::Duration, String> {
-    let span = seconds_from_zero(text)
-        .ok()
-        .filter(|span| span.as_millis() <= 5_000);
-    span.ok_or_else(|| "limits-wait: use a time from 0 to 5s, with a unit as in \"50ms\"".into())
+    match seconds_from_zero(text) {
+        Ok(span) if span.as_millis() <= 5_000 => Ok(span),
+        _ => Err("limits-wait: use a time from 0 to 5s, with a unit as in \"50ms\"".into()),
+    }
 }
 
 #[derive(Clone, Copy, Debug, Args)]
@@ -675,11 +677,8 @@ impl Which {
     /// The fields `backend`, `also` and `zone` of a request.
     pub(crate) fn into_fields(self) -> (String, Vec<String>, Option<String>) {
         let mut backends = self.backends.into_iter();
-        (
-            backends.next().unwrap_or_default(),
-            backends.collect(),
-            self.zone,
-        )
+        let first = backends.next().unwrap_or_default();
+        (first, backends.collect(), self.zone)
     }
 }
 
@@ -694,29 +693,29 @@ pub(crate) struct Every {
 
 /// Parses `PORT` or `IP:PORT`. A bare port means localhost.
 pub(crate) fn web_address(text: &str) -> Result<SocketAddr, String> {
-    let port = text.parse().map(|port: u16| ([127, 0, 0, 1], port).into());
-    port.or_else(|_| text.replace("localhost:", "127.0.0.1:").parse())
-        .map_err(|_| {
-            "use a port (on localhost) or a local address and port: 8946, 10.0.0.1:8946, [::1]:8946"
-                .into()
-        })
+    if let Ok(port) = text.parse::<u16>() {
+        return Ok(([127, 0, 0, 1], port).into());
+    }
+
+    let usage =
+        "use a port (on localhost) or a local address and port: 8946, 10.0.0.1:8946, [::1]:8946";
+    let address = text.replace("localhost:", "127.0.0.1:");
+    address.parse().map_err(|_| usage.into())
 }
 
 fn seconds(text: &str) -> Result<std::time::Duration, String> {
-    let span = seconds_from_zero(text)
-        .ok()
-        .filter(|span| span.as_millis() >= 100);
-    span.ok_or_else(|| {
-        "use a number of seconds, from 0.1 to a year, or a unit: 500ms, 30s, 10m, 2h".into()
-    })
+    match seconds_from_zero(text) {
+        Ok(span) if span.as_millis() >= 100 => Ok(span),
+        _ => Err(
+            "use a number of seconds, from 0.1 to a year, or a unit: 500ms, 30s, 10m, 2h".into(),
+        ),
+    }
 }
 
 fn seconds_from_zero(text: &str) -> Result<std::time::Duration, String> {
-    let bare = || std::time::Duration::try_from_secs_f64(text.parse().ok()?).ok();
-    let span = duration(text)
-        .or_else(bare)
-        .filter(|span| span.as_secs() <= 31_536_000);
-    span.ok_or_else(|| {
-        "use a number of seconds, up to a year, or a unit: 500ms, 30s, 10m, 2h".into()
-    })
+    let without_unit = || std::time::Duration::try_from_secs_f64(text.parse().ok()?).ok();
+    match duration(text).or_else(without_unit) {
+        Some(span) if span.as_secs() <= 31_536_000 => Ok(span),
+        _ => Err("use a number of seconds, up to a year, or a unit: 500ms, 30s, 10m, 2h".into()),
+    }
 }

@@ -33,7 +33,7 @@ pub(super) fn who() -> String {
     names.find(|name| !name.is_empty()).unwrap_or_default()
 }
 
-/// Says that "nothing to do" is only this node's view, unless that is current.
+/// Adds a warning that "nothing to do" is only this node's view, unless the node is in sync.
 pub(super) fn unless_stale(report: Report, is_current: bool) -> Report {
     if is_current {
         report
@@ -105,8 +105,9 @@ pub(super) fn words<'a>(backends: impl Iterator<Item = &'a String>) -> String {
 
 pub(super) fn removed(answer: &EntryRemoval) -> Report {
     let summary = format!("{} was removed from the shared list", answer.backend);
-    report_of(std::iter::once(summary).chain(consequences(&answer.emptied, &answer.silent)))
-        .fields(answer)
+    let mut lines = vec![summary];
+    lines.extend(consequences(&answer.emptied, &answer.silent));
+    report_of(lines).fields(answer)
 }
 
 /// The report of `freeze` and `thaw`.
@@ -114,10 +115,8 @@ pub(super) fn frozen(answer: &FreezeState) -> Report {
     let node = &answer.node_id;
     let unchanged = if answer.changed { "" } else { " (unchanged)" };
     let report = if answer.frozen {
-        Report::new(format!(
-            "{node} is frozen: its balancers ignore the fleet{unchanged}"
-        ))
-        .next("phalanx thaw")
+        let summary = format!("{node} is frozen: its balancers ignore the fleet{unchanged}");
+        Report::new(summary).next("phalanx thaw")
     } else {
         Report::new(format!("{node} follows the fleet{unchanged}"))
     };
@@ -145,10 +144,9 @@ pub(super) fn changed(answer: &ForEach<EntryChange>) -> Report {
         } else {
             fields.join(", ")
         };
-        lines.push(format!(
-            "{backend}: {description}{}",
-            if *changed { "" } else { " (unchanged)" }
-        ));
+        let unchanged = if *changed { "" } else { " (unchanged)" };
+        lines.push(format!("{backend}: {description}{unchanged}"));
+
         if *state != BackendState::Ready && entry.disabled.is_none() {
             let effect = if answer.ignored_by.is_empty() {
                 "it takes no requests: "
@@ -157,12 +155,12 @@ pub(super) fn changed(answer: &ForEach<EntryChange>) -> Report {
             };
             lines.push(format!("  {effect}it is {state}"));
         }
-        lines.extend(
-            hold.as_ref()
-                .map(|hold| format!("  at this node, {}", hold.why)),
-        );
+        if let Some(hold) = hold {
+            lines.push(format!("  at this node, {}", hold.why));
+        }
         lines.extend(notes.iter().map(|remark| format!("  {remark}")));
     }
+
     lines.extend(consequences(&answer.emptied, &answer.silent));
     lines.extend(ignored(answer));
     report_of(lines).fields(answer)
@@ -195,7 +193,8 @@ pub(super) fn show_progress(item: Value, json: bool) {
     }
 }
 
-/// With a wait, the exit code is 0 only if the answer on every backend is *drained*.
+/// The report of `drain`. With a wait, the exit code is 0 only if the answer on every backend is
+/// *drained*.
 pub(super) fn drained(
     wait_timeout: Option<Duration>,
     is_strict: bool,
@@ -209,6 +208,7 @@ pub(super) fn drained(
         .all()
         .filter(|report| report.answer() != DrainAnswer::Drained)
         .collect();
+
     if !pending.is_empty() && !answer.current {
         lines.push(
             "  this node is not in sync with its cluster: others may not have the order yet".into(),
@@ -218,10 +218,12 @@ pub(super) fn drained(
         lines.extend(departed(&answer.first.departed));
     }
     lines.extend(consequences(&answer.emptied, &answer.silent));
+
     let mut report = report_of(lines).fields(answer);
     if answer.first.balancers.is_none() {
         report = report.field("balancers", Value::Null);
     }
+
     let backends = words(pending.iter().map(|report| &report.progress.backend));
     let strict = if is_strict { " --strict" } else { "" };
     match wait_timeout {
@@ -229,30 +231,32 @@ pub(super) fn drained(
         None => report.next(format!(
             "phalanx drain {backends} --wait 600   (returns once none is open)"
         )),
-        Some(_) => report
-            .next(format!(
-                "phalanx drain {backends} --wait 600{strict}   (keeps waiting)"
-            ))
-            .next(format!("phalanx undrain {backends}"))
-            .no(),
+        Some(_) => {
+            let keep_waiting =
+                format!("phalanx drain {backends} --wait 600{strict}   (keeps waiting)");
+            let undrain = format!("phalanx undrain {backends}");
+            report.next(keep_waiting).next(undrain).no()
+        }
     }
 }
 
-/// The line on the hosts that have shut down in order, if there are any.
+/// The line on the hosts that have shut down cleanly, if there are any.
 fn departed(nodes: &BTreeSet<NodeId>) -> Option<String> {
     const NAMED_MAX: usize = 5;
+
+    if nodes.is_empty() {
+        return None;
+    }
 
     let names: Vec<_> = nodes.iter().take(NAMED_MAX).map(NodeId::as_str).collect();
     let more = match nodes.len() - names.len() {
         0 => String::new(),
         count => format!(" and {count} more"),
     };
-    (!names.is_empty()).then(|| {
-        format!(
-            "  departed, and not asked: {}{more}; a balancer that has started there without its agent lacks this drain",
-            names.join(", ")
-        )
-    })
+    Some(format!(
+        "  departed, and not asked: {}{more}; a balancer that has started there without its agent lacks this drain",
+        names.join(", ")
+    ))
 }
 
 fn drain_lines(wait_timeout: Option<Duration>, report: &DrainReport) -> Vec<String> {
@@ -260,7 +264,8 @@ fn drain_lines(wait_timeout: Option<Duration>, report: &DrainReport) -> Vec<Stri
     let backend = &report.progress.backend;
     let answer = report.answer();
     let lost: Vec<_> = progress.unconfirmed.iter().map(NodeId::as_str).collect();
-    let mut lines = vec![match (&answer, wait_timeout) {
+
+    let headline = match (&answer, wait_timeout) {
         (DrainAnswer::Drained, _) if !lost.is_empty() => {
             format!("{backend} is drained at every balancer that can be reached")
         }
@@ -287,26 +292,28 @@ fn drain_lines(wait_timeout: Option<Duration>, report: &DrainReport) -> Vec<Stri
             timeout.as_secs_f64()
         ),
         (_, None) => format!("{backend} {}", effect_of_drain(report)),
-    }];
+    };
+
+    let mut lines = vec![headline];
     if answer != DrainAnswer::Drained {
         lines.push(format!("  {}", progress.still_open()));
     }
-    lines.extend(
-        report
-            .other_orders
-            .iter()
-            .map(|order| format!("  it also has {}", order_text(order))),
-    );
-    lines.extend(progress.notes().map(|remark| clean(&format!("  {remark}"))));
+    for order in &report.other_orders {
+        lines.push(format!("  it also has {}", order_text(order)));
+    }
+    for remark in progress.notes() {
+        lines.push(clean(&format!("  {remark}")));
+    }
+
     let balancers = || report.balancers.iter().flatten();
     lines.extend(balancers().map(standing));
-    let without_balancer = progress
-        .unknown
-        .iter()
-        .filter(|(node, _)| balancers().all(|balancer| balancer.node_id != node.as_str()));
-    lines.extend(
-        without_balancer.map(|(node, reason)| format!("  {node}: unknown, because {reason}")),
-    );
+    for (node, reason) in &progress.unknown {
+        let has_line = balancers().any(|balancer| balancer.node_id == node.as_str());
+        if !has_line {
+            lines.push(format!("  {node}: unknown, because {reason}"));
+        }
+    }
+
     if !lost.is_empty() {
         lines.push(format!(
             "  {} never confirmed, and may still send it requests",
@@ -316,24 +323,23 @@ fn drain_lines(wait_timeout: Option<Duration>, report: &DrainReport) -> Vec<Stri
     lines
 }
 
-/// Says what a drain that is not complete does to new requests.
+/// Describes the effect of an incomplete drain on new requests.
 fn effect_of_drain(report: &DrainReport) -> &'static str {
     let holder_count = report.progress.held_by.len();
     if holder_count > 0 && holder_count == report.served_by {
         return "is ordered to drain, but no balancer obeys";
     }
+
     if holder_count > 0 || matches!(report.answer(), DrainAnswer::Unknown { .. }) {
         return "is ordered to drain, but not every balancer obeys";
     }
+
     // The record of a balancer with a fault does not say that its node only observes.
-    if report
-        .balancers
-        .iter()
-        .flatten()
-        .any(|balancer| matches!(balancer.answer, Some(DrainAnswer::Unknown { .. })))
-    {
+    let mut balancers = report.balancers.iter().flatten();
+    if balancers.any(|balancer| matches!(balancer.answer, Some(DrainAnswer::Unknown { .. }))) {
         return "is ordered to drain, but not every balancer is known to obey";
     }
+
     "gets no new requests"
 }
 
@@ -351,20 +357,20 @@ pub(super) fn undrained(answer: &ForEach<Undrained>) -> Report {
         });
         lines.extend(ended(result));
     }
+
     lines.extend(ignored(answer));
     let mut report = report_of(lines).fields(answer);
-    if let Some(result) = answer
+    let unready = answer
         .all()
-        .find(|result| result.undrained && result.state != BackendState::Ready)
-    {
-        report = report.next(format!(
-            "phalanx backends show {}",
-            words(std::iter::once(&result.backend))
-        ));
+        .find(|result| result.undrained && result.state != BackendState::Ready);
+    if let Some(result) = unready {
+        let backend = words(std::iter::once(&result.backend));
+        report = report.next(format!("phalanx backends show {backend}"));
     }
+
     match answer.all().filter(|report| !report.undrained).count() {
         0 => report,
-        // Of several backends some may be ready already, which only a node in sync can tell.
+        // Some of several backends may be ready already, which only a node in sync can know.
         not_drained if not_drained <= answer.others.len() && answer.current => report,
         _ => unless_stale(report, answer.current).no(),
     }
@@ -380,6 +386,7 @@ mod tests {
     fn a_drain_claims_to_stop_requests_only_if_no_balancer_is_in_doubt() {
         let observer = json!({ "lb-1": "its node only observes" });
         let unknown = json!([{ "answer": { "is": "unknown", "because": "it has no state yet" } }]);
+
         for (held_by, served_by, balancers, expected_suffix) in [
             (json!({}), 1, json!([]), "gets no new requests"),
             (observer.clone(), 1, json!([]), "no balancer obeys"),
@@ -387,6 +394,7 @@ mod tests {
             (json!({}), 1, unknown, "is known to obey"),
         ] {
             let report = json!({ "state": "draining", "held_by": held_by, "served_by": served_by, "balancers": balancers });
+
             let effect = effect_of_drain(&serde_json::from_value(report).unwrap());
             assert!(effect.ends_with(expected_suffix), "{effect}");
         }

@@ -23,11 +23,13 @@ pub(super) fn types(types: &[TypeRow]) -> Report {
             scope.into(),
         ]
     });
+
     let lines = if types.is_empty() {
         Vec::new()
     } else {
         table(&["TYPE", "RECORDS", "OF"], rows)
     };
+
     Report::new(format!("{} of state", plural(types.len(), "type")))
         .lines(lines)
         .field("types", json!(types))
@@ -52,18 +54,18 @@ pub(super) fn list(
 ) -> Report {
     let heading = amount(records.len(), "record", state_type, end);
     let report = match (key, records) {
-        (Some(key), []) => Report::new(clean(&format!(
-            "{state_type}/{key}: there is no such record"
-        )))
-        .without_output()
-        .no(),
+        (Some(key), []) => {
+            let message = format!("{state_type}/{key}: there is no such record");
+            Report::new(clean(&message)).without_output().no()
+        }
         (Some(_), [record]) if !end.per_node => Report::new(bare(&record.value)),
         _ if json || records.is_empty() => Report::new(heading),
-        _ => Report::new(heading).lines(table(
-            &["KEY", "VALUE", "BY", "AGE"],
-            records.iter().map(row),
-        )),
+        _ => {
+            let rows = records.iter().map(row);
+            Report::new(heading).lines(table(&["KEY", "VALUE", "BY", "AGE"], rows))
+        }
     };
+
     report
         .field("records", json!(records))
         .field("more", end.more)
@@ -71,15 +73,17 @@ pub(super) fn list(
 }
 
 fn cut_short(end: &ScanEnd) -> Option<String> {
-    end.more.then(|| {
-        format!(
-            "the list ends after {}; raise --limit to get the rest",
-            end.count
-        )
-    })
+    if !end.more {
+        return None;
+    }
+
+    Some(format!(
+        "the list ends after {}; raise --limit to get the rest",
+        end.count
+    ))
 }
 
-/// A value on its own. The control characters of a text are replaced only on a terminal.
+/// A value on its own. The control characters of a string are replaced only on a terminal.
 fn bare(json: &Value) -> String {
     match json {
         Value::String(text) if !stdout().is_terminal() => text.clone(),
@@ -96,7 +100,7 @@ fn row(record: &RecordRow) -> [String; 4] {
     ]
 }
 
-/// A heading such as `3 keys of drain`, which notes truncation.
+/// A heading such as `3 keys of drain`, which also says if the list is truncated.
 fn amount(count: usize, noun: &str, state_type: &str, end: &ScanEnd) -> String {
     let more = if end.more { ", and more (--limit)" } else { "" };
     format!("{} of {}{more}", plural(count, noun), clean(state_type))
@@ -111,42 +115,34 @@ pub(super) fn written(name: &str, answer: &RecordWritten) -> Report {
     let (Some(reached), Some(missing)) = (&answer.reached, &answer.missing) else {
         return report;
     };
+
     report = report.line(format!("  known to {}", plural(reached.len(), "node")));
     for (node, helper) in answer.second_hand.iter().flatten() {
         report = report.line(format!("  {node} confirmed second-hand, through {helper}"));
     }
+
     // Older agents do not send `silent`.
-    let is_silent = |node: &&str| {
-        answer
-            .silent
-            .iter()
-            .flatten()
-            .any(|silent| silent.as_str() == *node)
-    };
+    let silent_nodes = answer.silent.iter().flatten();
+    let is_silent = |node: &&str| silent_nodes.clone().any(|silent| silent.as_str() == *node);
     let (mut silent, pending): (Vec<&str>, Vec<&str>) =
         missing.iter().map(NodeId::as_str).partition(is_silent);
     if !pending.is_empty() {
-        report = report
-            .line(format!("  not yet to {}", pending.join(", ")))
-            .no();
+        let line = format!("  not yet to {}", pending.join(", "));
+        report = report.line(line).no();
     }
+
     let writer = record.map(|record| record.source_node.as_str());
     if let Some(index) = silent.iter().position(|node| Some(*node) == writer) {
         let writer_id = silent.remove(index);
-        report = report
-            .line(format!(
-                "  {writer_id} has it, but has not found its cluster yet"
-            ))
-            .no();
+        let line = format!("  {writer_id} has it, but has not found its cluster yet");
+        report = report.line(line).no();
     }
+
     if !silent.is_empty() {
-        report = report
-            .line(format!(
-                "  no answer from {}, which may have it",
-                silent.join(", ")
-            ))
-            .no();
+        let line = format!("  no answer from {}, which may have it", silent.join(", "));
+        report = report.line(line).no();
     }
+
     report
         .field("reached", json!(reached))
         .field("missing", json!(missing))
@@ -155,11 +151,10 @@ pub(super) fn written(name: &str, answer: &RecordWritten) -> Report {
 }
 
 pub(super) fn removed(name: &str, answer: &RecordRemoval) -> Report {
-    match &answer.removed {
-        Some(record) => Report::new(format!("removed {name}")).field("removed", json!(record)),
-        None => unless_stale(
-            Report::new(format!("{name}: there is no such record")).no(),
-            answer.current,
-        ),
-    }
+    let Some(record) = &answer.removed else {
+        let report = Report::new(format!("{name}: there is no such record")).no();
+        return unless_stale(report, answer.current);
+    };
+
+    Report::new(format!("removed {name}")).field("removed", json!(record))
 }

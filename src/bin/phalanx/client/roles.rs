@@ -10,25 +10,21 @@ use crate::{
     report::Report,
 };
 
-/// With `is_check`, an obstacle makes the exit code 1.
+/// The report of `roles`. With `is_check`, anything that blocks enforcement makes the exit code 1.
 pub(super) fn status(status: &RolesStatus, is_check: bool) -> Report {
     let mut lines = vec![verdict(status)];
-    lines.extend(
-        status
-            .obstacles
-            .iter()
-            .map(|obstacle| format!("  {obstacle}")),
-    );
-    let heads = ["NODE", "LIVE", "GRANTS", "ROLES", "ORPHANS", "GUARD-TYPES"];
-    lines.extend(table(&heads, status.members.iter().map(member)));
-    lines.extend(reviewed(
-        &status.adopted,
-        "adopted by this node; undo any that you do not want",
-    ));
-    lines.extend(reviewed(
-        &status.disputed,
-        "disputed: held by peers, and refused by this node",
-    ));
+    for blocker in &status.obstacles {
+        lines.push(format!("  {blocker}"));
+    }
+
+    let headers = ["NODE", "LIVE", "GRANTS", "ROLES", "ORPHANS", "GUARD-TYPES"];
+    lines.extend(table(&headers, status.members.iter().map(member)));
+
+    let adopted_label = "adopted by this node; undo any that you do not want";
+    lines.extend(reviewed(&status.adopted, adopted_label));
+    let disputed_label = "disputed: held by peers, and refused by this node";
+    lines.extend(reviewed(&status.disputed, disputed_label));
+
     let mut report = report_of(lines).fields(status);
     if !status.disputed.is_empty() {
         report = report.next("phalanx roles --adopt-from NODE   (a holder that you trust)");
@@ -41,12 +37,13 @@ pub(super) fn status(status: &RolesStatus, is_check: bool) -> Report {
 }
 
 pub(super) fn adopted(from: &str, answer: &AdoptedOrders) -> Report {
-    let report = match (answer.count, clean(from)) {
-        (0, from) => Report::new(format!(
-            "{from} holds no disputed order; nothing was changed"
-        ))
-        .no(),
-        (count, from) => Report::new(format!("adopted {} from {from}", plural(count, "order"))),
+    let from = clean(from);
+    let report = match answer.count {
+        0 => {
+            let message = format!("{from} holds no disputed order; nothing was changed");
+            Report::new(message).no()
+        }
+        count => Report::new(format!("adopted {} from {from}", plural(count, "order"))),
     };
     report.fields(answer).next("phalanx roles")
 }
@@ -62,6 +59,7 @@ fn verdict(status: &RolesStatus) -> String {
         "roles are enforced at {enforcing} of {}",
         plural(member_count, "member")
     );
+
     match status.obstacles.len() {
         0 if enforcing == member_count => "all members enforce roles".into(),
         0 => format!("{progress}; nothing is in the way of roles = \"enforce\""),
@@ -70,18 +68,18 @@ fn verdict(status: &RolesStatus) -> String {
 }
 
 fn member((node, member): (&NodeId, &MemberRole)) -> [String; 6] {
+    let live = if member.is_live { "yes" } else { "no" };
+    let (roles, orphans) = match member.roles {
+        Some(roles) => (roles.to_string(), member.orphans.to_string()),
+        None => ("off or older".into(), "-".into()),
+    };
+
     [
         node.to_string(),
-        if member.is_live { "yes" } else { "no" }.into(),
+        live.into(),
         member.grants.to_string(),
-        member
-            .roles
-            .map_or_else(|| "off or older".into(), |roles| roles.to_string()),
-        if member.roles.is_some() {
-            member.orphans.to_string()
-        } else {
-            "-".into()
-        },
+        roles,
+        orphans,
         listed(member.guard_types.iter().map(String::as_str)),
     ]
 }
@@ -90,22 +88,22 @@ fn reviewed(orders: &[ReviewedOrder], label: &str) -> Vec<String> {
     if orders.is_empty() {
         return Vec::new();
     }
+
     let mut lines = vec![
         String::new(),
         format!("{} {label}", plural(orders.len(), "order")),
     ];
-    lines.extend(table(
-        &["TYPE", "KEY", "CHANGE", "WRITER", "HOLDERS"],
-        orders.iter().map(order_row),
-    ));
+    let headers = ["TYPE", "KEY", "CHANGE", "WRITER", "HOLDERS"];
+    lines.extend(table(&headers, orders.iter().map(order_row)));
     lines
 }
 
 fn order_row(order: &ReviewedOrder) -> [String; 5] {
+    let change = if order.deleted { "removal" } else { "write" };
     [
         order.state_type.clone(),
         order.key.clone(),
-        if order.deleted { "removal" } else { "write" }.into(),
+        change.into(),
         order.writer.to_string(),
         listed(order.holders.iter().map(NodeId::as_str)),
     ]

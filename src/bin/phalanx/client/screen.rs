@@ -33,6 +33,7 @@ impl Screen {
             // Switch to the alternate screen and hide the cursor.
             write("\x1b[?1049h\x1b[?25l");
         }
+
         screen
     }
 
@@ -75,6 +76,7 @@ impl Screen {
                 frame += "\n";
             }
         }
+
         self.has_drawn = true;
         let mut out = stdout().lock();
         out.write_all(frame.as_bytes())?;
@@ -103,11 +105,13 @@ fn write(text: &str) {
 /// screen.
 fn quiet_keyboard() -> Option<Termios> {
     let saved = tcgetattr(stdin()).ok()?;
+
     let mut settings = saved.clone();
     settings.local_modes -= LocalModes::ECHO | LocalModes::ICANON;
     settings.special_codes[SpecialCodeIndex::VSUSP] = 0;
     settings.special_codes[SpecialCodeIndex::VMIN] = 1;
     settings.special_codes[SpecialCodeIndex::VTIME] = 0;
+
     tcsetattr(stdin(), OptionalActions::Now, &settings).ok()?;
     Some(saved)
 }
@@ -117,6 +121,7 @@ pub(super) fn fitted(line: &str, columns: usize) -> String {
     let mut clipped = String::with_capacity(line.len());
     let mut width = 0;
     let mut is_in_colour_code = false;
+
     for c in line.chars() {
         is_in_colour_code |= c == '\x1b';
         if is_in_colour_code {
@@ -129,6 +134,7 @@ pub(super) fn fitted(line: &str, columns: usize) -> String {
             }
         }
     }
+
     clipped
 }
 

@@ -17,25 +17,19 @@ const VALUE_COLUMNS_MAX: usize = 64;
 /// Whether to use colours: <https://no-color.org>.
 pub(super) fn has_colours() -> bool {
     let is_dumb_terminal = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-    stdout().is_terminal()
-        && !is_dumb_terminal
-        && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+    let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    stdout().is_terminal() && !is_dumb_terminal && !is_disabled
 }
 
 /// Makes untrusted text safe to print on one line.
 pub(super) fn clean(text: &str) -> String {
+    let is_unsafe = |c: char| c.is_control() || can_disguise(c);
     text.chars()
-        .map(|c| {
-            if c.is_control() || can_disguise(c) {
-                '\u{fffd}'
-            } else {
-                c
-            }
-        })
+        .map(|c| if is_unsafe(c) { '\u{fffd}' } else { c })
         .collect()
 }
 
-/// Makes a report of lines that may hold text of peers.
+/// Makes a report of lines that may hold text from peers.
 pub(super) fn report_of(lines: impl IntoIterator<Item = String>) -> Report {
     let mut lines = lines.into_iter().map(|line| clean(&line));
     Report::new(lines.next().unwrap_or_default()).lines(lines)
@@ -60,6 +54,7 @@ pub(super) fn shortened(json: &Value) -> String {
     let text = value(json);
     let mut width = 0;
     let mut end = 0;
+
     for (offset, c) in text.char_indices() {
         width += columns(c);
         if width > VALUE_COLUMNS_MAX {
@@ -74,9 +69,10 @@ pub(super) fn shortened(json: &Value) -> String {
 
 /// A string without quotes, or any other value as JSON.
 pub(super) fn value(value: &Value) -> String {
-    value
-        .as_str()
-        .map_or_else(|| clean(&value.to_string()), clean)
+    match value.as_str() {
+        Some(text) => clean(text),
+        None => clean(&value.to_string()),
+    }
 }
 
 /// The lines of a header and its rows, in aligned columns.
@@ -85,20 +81,16 @@ pub(super) fn table<R: IntoIterator<Item = String>>(
     rows: impl IntoIterator<Item = R>,
 ) -> Vec<String> {
     let mut cells: Vec<Vec<String>> = vec![headers.iter().map(ToString::to_string).collect()];
-    cells.extend(
-        rows.into_iter()
-            .map(|cells| cells.into_iter().map(|cell| clean(&cell)).collect()),
-    );
+    for row in rows {
+        cells.push(row.into_iter().map(|cell| clean(&cell)).collect());
+    }
+
+    // The last column is not padded.
     let last = headers.len() - 1;
     let widths: Vec<_> = (0..last)
-        .map(|column| {
-            cells
-                .iter()
-                .map(|row| width(&row[column]))
-                .max()
-                .unwrap_or_default()
-        })
+        .map(|column| column_width(&cells, column))
         .collect();
+
     let mut lines = Vec::new();
     for row in &cells {
         let mut line = String::new();
@@ -110,6 +102,11 @@ pub(super) fn table<R: IntoIterator<Item = String>>(
         lines.push(line.trim_end().to_owned());
     }
     lines
+}
+
+fn column_width(rows: &[Vec<String>], column: usize) -> usize {
+    let widths = rows.iter().map(|row| width(&row[column]));
+    widths.max().unwrap_or_default()
 }
 
 pub(super) const MEMBER: [&str; 8] = [
@@ -132,6 +129,7 @@ pub(super) fn member(member: &MemberPart) -> [String; 8] {
         .iter()
         .map(|(key, text)| format!("{key}={text}"))
         .collect();
+
     [
         member.node_id.clone(),
         member.status.clone(),
@@ -151,11 +149,14 @@ fn rtt(member: &MemberPart) -> String {
     if let Some(helper) = &member.reached_through {
         return format!("via {helper}");
     }
-    let millis = member.rtt.as_ref().and_then(Number::as_f64);
-    millis.map_or_else(|| "-".into(), |millis| format!("{millis:.2} ms"))
+
+    match member.rtt.as_ref().and_then(Number::as_f64) {
+        Some(millis) => format!("{millis:.2} ms"),
+        None => "-".into(),
+    }
 }
 
-/// How long ago something was, roughly.
+/// Formats an age, rounded to a readable unit.
 pub(super) fn ago(millis: Option<&Number>) -> String {
     let seconds = millis.and_then(Number::as_f64).unwrap_or_default() / 1_000.0;
     match seconds {
@@ -167,7 +168,7 @@ pub(super) fn ago(millis: Option<&Number>) -> String {
     }
 }
 
-/// Formats a time exactly, as an option takes it: `10m`, `90s`, `500ms`.
+/// Formats a duration exactly, as an option takes it: `10m`, `90s`, `500ms`.
 pub(super) fn span(time: Duration) -> String {
     match time.as_millis() {
         millis if millis % 1_000 != 0 => format!("{millis}ms"),
@@ -191,16 +192,10 @@ pub(super) fn worst_first(state: &str, name: &str) -> impl Ord + use<> {
         "dead", "suspect", "alive", "left", "down", "broken", "draining", "drained", "disabled",
         "ready",
     ];
-    let name = name.to_owned();
-    let stem = name
-        .trim_end_matches(|c: char| c.is_ascii_digit())
-        .to_owned();
-    (
-        ORDER.iter().position(|listed| state == *listed),
-        stem,
-        name.len(),
-        name,
-    )
+
+    let rank = ORDER.iter().position(|listed| state == *listed);
+    let stem = name.trim_end_matches(|c: char| c.is_ascii_digit());
+    (rank, stem.to_owned(), name.len(), name.to_owned())
 }
 
 /// Breaks a list such as `a; b; c` between its items, so that a narrow terminal shows them all.
@@ -224,6 +219,7 @@ pub(super) fn painted(status: &str, line: &str, has_colours: bool) -> String {
         "left" | "drained" | "disabled" => 90,
         _ => return line.into(),
     };
+
     if has_colours {
         format!("\x1b[{colour}m{line}\x1b[0m")
     } else {
@@ -231,7 +227,7 @@ pub(super) fn painted(status: &str, line: &str, has_colours: bool) -> String {
     }
 }
 
-/// How many nodes have each status: `3 alive, 1 dead`.
+/// The number of nodes with each status: `3 alive, 1 dead`.
 pub(super) fn counted<'a>(members: &(impl Iterator<Item = &'a MemberPart> + Clone)) -> String {
     let mut counts = Vec::new();
     for status in ["alive", "suspect", "dead", "left"] {
@@ -246,7 +242,7 @@ pub(super) fn counted<'a>(members: &(impl Iterator<Item = &'a MemberPart> + Clon
     counts.join(", ")
 }
 
-/// Whether any of the texts contains the filter, in either case.
+/// Whether any of the strings contains the filter, ignoring case.
 pub(super) fn has_text<'a>(texts: impl IntoIterator<Item = &'a String>, filter: &str) -> bool {
     let filter = filter.to_lowercase();
     texts
@@ -265,18 +261,13 @@ pub(super) fn no_answer_for(silence: Duration) -> String {
     )
 }
 
-/// A table of the non-zero counters by path, with their increase since `before`.
+/// A table of the non-zero counters by path, with their increase since `previous`.
 pub(super) fn counters(stats: &Value, previous: Option<&Value>) -> Vec<String> {
     let mut rows = Vec::new();
     add_counters(&mut rows, "", stats, previous);
-    table(
-        &[
-            "COUNTER",
-            "VALUE",
-            if previous.is_some() { "NEW" } else { "" },
-        ],
-        rows,
-    )
+
+    let increase_header = if previous.is_some() { "NEW" } else { "" };
+    table(&["COUNTER", "VALUE", increase_header], rows)
 }
 
 fn add_counters(rows: &mut Vec<[String; 3]>, path: &str, value: &Value, previous: Option<&Value>) {
@@ -292,12 +283,13 @@ fn add_counters(rows: &mut Vec<[String; 3]>, path: &str, value: &Value, previous
             }
         }
         Value::Number(number) if number.as_f64() != Some(0.0) => {
-            let grown =
+            let increase =
                 previous.and_then(|previous| value.as_u64()?.checked_sub(previous.as_u64()?));
-            let grown = grown
-                .filter(|grown| *grown > 0)
-                .map_or_else(String::new, |grown| format!("+{grown}"));
-            rows.push([path.to_owned(), number.to_string(), grown]);
+            let increase = match increase {
+                Some(increase) if increase > 0 => format!("+{increase}"),
+                _ => String::new(),
+            };
+            rows.push([path.to_owned(), number.to_string(), increase]);
         }
         _ => {}
     }
@@ -313,6 +305,7 @@ mod tests {
     fn control_characters_from_peers_are_replaced() {
         let hostile = json!({ "node_id": "lb-1", "zone": "a\x1b[2Jb", "tags": { "k\n": "\r" } });
         let table = table(&MEMBER, [member(&serde_json::from_value(hostile).unwrap())]);
+
         for text in [table.concat(), value(&json!(["\x1b"]))] {
             assert!(!text.chars().any(char::is_control), "{text:?}");
         }
@@ -326,25 +319,26 @@ mod tests {
         ] {
             assert_eq!(clean(&format!("a{c}b")), "a\u{fffd}b", "{c:?}");
         }
+
         assert_eq!(clean("שלום, 世界 – é"), "שלום, 世界 – é");
+    }
+
+    fn two_columns(cells: &[[&str; 2]]) -> Vec<String> {
+        let rows = cells.iter().map(|row| row.map(str::to_owned));
+        table(&["KEY", "BY"], rows)
     }
 
     #[test]
     fn columns_align_with_wide_and_combining_characters() {
-        let lines = |cells: &[[&str; 2]]| {
-            table(
-                &["KEY", "BY"],
-                cells.iter().map(|row| row.map(str::to_owned)),
-            )
-        };
         assert_eq!(
-            lines(&[["名前", "a"], ["e\u{301}", "b"]]),
+            two_columns(&[["名前", "a"], ["e\u{301}", "b"]]),
             ["KEY   BY", "名前  a", "e\u{301}     b"]
         );
+
         // Wider than `format!` can pad. The last column widens no other row.
         let long = "x".repeat(70_000);
-        assert_eq!(lines(&[[&long, "a"]])[1], format!("{long}  a"));
-        assert_eq!(lines(&[["k", &long], ["k", "a"]])[2], "k    a");
+        assert_eq!(two_columns(&[[&long, "a"]])[1], format!("{long}  a"));
+        assert_eq!(two_columns(&[["k", &long], ["k", "a"]])[2], "k    a");
     }
 
     #[test]
@@ -381,6 +375,7 @@ mod tests {
     fn non_zero_counters_are_listed_with_their_increase() {
         let previous = json!({ "net": { "dials": 3, "lost": 0 }, "config": { "port": 1 } });
         let now = json!({ "net": { "dials": 5, "lost": 0 }, "config": { "port": 1 } });
+
         assert_eq!(
             counters(&now, Some(&previous)),
             ["COUNTER    VALUE  NEW", "net.dials  5      +2"]

@@ -1,7 +1,7 @@
-//! Decides whether the program behind a socket may be taken for the agent.
+//! Decides whether the process behind a socket may be trusted as the agent.
 //!
 //! Any user can bind a free path in `/tmp`, and would then receive orders and invent answers. A
-//! service's socket differs in that root has set its directory aside for the service's user.
+//! service's socket differs in that root has reserved its directory for the service's user.
 
 use std::{io, os::unix::fs::MetadataExt as _, path::Path};
 
@@ -23,29 +23,37 @@ fn is_me_or_root(user: u32) -> bool {
     user == 0 || user == me()
 }
 
-/// Whether no part of the path can have been taken by whoever came first.
+/// Whether every part of the path is protected, so that no other user can have claimed it first.
 fn is_reserved(path: &Path, listener: u32, remaining_links: u8) -> io::Result<bool> {
     let path = std::path::absolute(path)?;
     for (ancestor, parent) in path.ancestors().zip(path.ancestors().skip(1)) {
         let entry = ancestor.symlink_metadata()?;
         let dir = parent.metadata()?;
-        // Only its owner can replace an entry of a sticky directory. A file there may be a
-        // stranger's hard link.
+
+        // Only its owner can replace an entry of a sticky directory. A file there may be another
+        // user's hard link.
         let is_pinned = dir.mode() & STICKY != 0 && entry.is_dir() && is_me_or_root(entry.uid());
         let is_protected = dir.mode() & WRITABLE_BY_OTHERS == 0 || is_pinned;
-        if !is_protected || !(is_me_or_root(entry.uid()) || entry.uid() == listener) {
+        if !is_protected {
             return Ok(false);
         }
-        if entry.is_symlink()
-            && (remaining_links == 0
-                || !is_reserved(
-                    &parent.join(ancestor.read_link()?),
-                    listener,
-                    remaining_links - 1,
-                )?)
-        {
+
+        let has_trusted_owner = is_me_or_root(entry.uid()) || entry.uid() == listener;
+        if !has_trusted_owner {
             return Ok(false);
+        }
+
+        if entry.is_symlink() {
+            if remaining_links == 0 {
+                return Ok(false);
+            }
+
+            let target = parent.join(ancestor.read_link()?);
+            if !is_reserved(&target, listener, remaining_links - 1)? {
+                return Ok(false);
+            }
         }
     }
+
     Ok(true)
 }

@@ -14,7 +14,7 @@ use crate::{
     report::{Failure, Report},
 };
 
-/// The agent asks all nodes, and reuses their answers for half a second.
+/// The agent queries all nodes, and reuses their answers for half a second.
 const POLL: Duration = Duration::from_millis(100);
 
 pub(super) async fn wait(
@@ -31,6 +31,7 @@ pub(super) async fn wait(
     let request = Request::Backends {
         backend: single_backend,
     };
+
     let mut list: BackendList = agent.ask_for(&request).await?;
     let polling = async {
         while !obstacles_in(&list, &keys).is_empty() {
@@ -39,14 +40,15 @@ pub(super) async fn wait(
         }
         Ok::<_, Failure>(())
     };
-    // After a timeout, the report lists the last obstacles.
+
+    // After a timeout, the report lists the last blockers.
     if let Ok(polled) = timeout(wait_timeout, polling).await {
         polled?;
     }
 
     let blockers = obstacles_in(&list, &keys);
     let backends = words(answer.all().map(|result| &result.backend));
-    let mut lines = vec![if !blockers.is_empty() {
+    let headline = if !blockers.is_empty() {
         format!(
             "{backends}: undrained, but not in use at every balancer within {} s",
             wait_timeout.as_secs_f64()
@@ -55,20 +57,21 @@ pub(super) async fn wait(
         format!("{backends}: in use at every balancer")
     } else {
         format!("{backends}: undrained; no balancer has it")
-    }];
+    };
+
+    let mut lines = vec![headline];
     lines.extend(answer.all().flat_map(ended));
     lines.extend(blockers.iter().map(|blocker| format!("  {blocker}")));
+
     let report = report_of(lines)
         .fields(answer)
         .field("in_use", blockers.is_empty());
     if blockers.is_empty() {
         return Ok(report);
     }
-    Ok(report
-        .next(format!(
-            "phalanx undrain {backends} --wait 600   (keeps waiting)"
-        ))
-        .no())
+
+    let next = format!("phalanx undrain {backends} --wait 600   (keeps waiting)");
+    Ok(report.next(next).no())
 }
 
 fn obstacles_in(list: &BackendList, keys: &[&str]) -> Vec<String> {
@@ -80,6 +83,7 @@ fn obstacles_in(list: &BackendList, keys: &[&str]) -> Vec<String> {
     if !list.current {
         blockers.push("this node is not in sync with its cluster".into());
     }
+
     let usage = list.usage(keys);
     blockers.extend(usage.obstacles().chain(&usage.set_aside).cloned());
     blockers

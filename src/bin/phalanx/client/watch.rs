@@ -31,12 +31,14 @@ pub(super) async fn watch(
 ) -> Result<(), Failure> {
     let mut agent = Agent::connect(socket).await?;
     agent.send(&request).await?;
+
     loop {
         let AnswerLine::Item(item) = agent.next().await? else {
             return Err(Failure::unheard(
                 "the agent has ended; watch again once it is back",
             ));
         };
+
         let line = if json {
             item.to_string()
         } else {
@@ -62,11 +64,13 @@ pub(super) async fn refresh(
     let mut ticks = tokio::time::interval(interval);
     let mut previous_stats = None;
     let mut lines: Vec<String> = Vec::new();
+
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
             () = &mut stop => return Ok(()),
         }
+
         let is_first = previous_stats.is_none();
         let response = async {
             // Reconnect each time: the agent closes connections that are idle for a minute.
@@ -78,6 +82,7 @@ pub(super) async fn refresh(
             agent.ask(&request).await
         };
         let mut response = pin!(response);
+
         let mut silence = Duration::ZERO;
         let (items, end) = loop {
             tokio::select! {
@@ -94,9 +99,11 @@ pub(super) async fn refresh(
                 }
             }
         };
+
         let stats = StatsAnswer::deserialize(&end).unwrap_or_default().stats;
         let report = report(command, items, end, previous_stats.as_ref(), json)?;
         previous_stats = Some(stats);
+
         let written = match &mut screen {
             Some(screen) => {
                 lines = report.text().to_vec();

@@ -1,4 +1,4 @@
-//! Keeps the running commands of a roll, and passes its signals on to them.
+//! Tracks the running commands of a roll, and passes its signals on to them.
 
 use std::{collections::BTreeMap, future::poll_fn, io, pin::pin, process::Stdio, task::Poll};
 
@@ -32,7 +32,7 @@ pub(super) fn variables(endpoint: &RollEndpoint) -> [(&'static str, &str); 3] {
 pub(super) struct Commands {
     /// The command of each turn that has one. Removing it kills it.
     pub(super) running: BTreeMap<usize, ShellCommand>,
-    /// A signal has come.
+    /// The roll has received a signal.
     pub(super) is_interrupted: bool,
     signals: Vec<(Signal, unix::Signal)>,
 }
@@ -46,6 +46,7 @@ impl Commands {
         if !shell::ignores_hangups().await {
             signals.push((Signal::HUP, signal(SignalKind::hangup())?));
         }
+
         Ok(Self {
             running: BTreeMap::new(),
             is_interrupted: false,
@@ -53,7 +54,7 @@ impl Commands {
         })
     }
 
-    /// Awaits `work`, and passes the signals that come meanwhile to the commands.
+    /// Awaits `work`, and passes the signals that arrive meanwhile to the commands.
     pub(super) async fn passing_signals<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         poll_fn(|context| {
@@ -70,7 +71,8 @@ impl Commands {
         .await
     }
 
-    /// The turns whose command has ended, each with the reason if it has failed.
+    /// Removes the commands that have ended. Returns their turns, each with the reason if the
+    /// command has failed.
     pub(super) fn take_ended(&mut self) -> Vec<(usize, Result<(), String>)> {
         let mut ended = Vec::new();
         for (index, command) in &mut self.running {
@@ -81,6 +83,7 @@ impl Commands {
                 Err(error) => ended.push((*index, Err(format!("cannot be awaited ({error})")))),
             }
         }
+
         for (index, _) in &ended {
             self.running.remove(index);
         }

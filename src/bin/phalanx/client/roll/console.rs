@@ -24,11 +24,11 @@ use crate::client::{
 };
 
 const CLEAR_LINE: &str = "\r\x1b[K";
-/// Without a terminal, a roll says this often what a long step waits for.
+/// The interval at which a roll without a terminal reports what a long step waits for.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// A write that fails is ignored: the loss of its reader must not end a roll with a backend half
-/// deployed.
+/// The output of a roll. A write that fails is ignored: the loss of its reader must not end a roll
+/// with a backend half deployed.
 pub(super) struct Console {
     json: bool,
     terminal: Option<Terminal>,
@@ -51,13 +51,15 @@ struct Terminal {
 impl Console {
     pub(super) fn open(json: bool) -> Self {
         let is_terminal = !json && Screen::is_usable() && stderr().is_terminal();
+        let terminal = if is_terminal {
+            Terminal::open().ok()
+        } else {
+            None
+        };
+
         Self {
             json,
-            terminal: if is_terminal {
-                Terminal::open().ok()
-            } else {
-                None
-            },
+            terminal,
             told_at: Duration::ZERO,
         }
     }
@@ -88,13 +90,14 @@ impl Console {
         let _ = writeln!(stderr(), "warning: {}", clean(text));
     }
 
-    /// Takes the roll's finished steps, and shows them with its current ones.
+    /// Removes the roll's finished steps, and shows them with its current steps.
     pub(super) fn show(&mut self, roll: &mut Roll, now: Duration) {
         let finished = std::mem::take(&mut roll.finished);
         if let Some(terminal) = &mut self.terminal {
             terminal.show(roll, finished, now);
             return;
         }
+
         for step in finished {
             let line = if self.json {
                 object(roll, &step)
@@ -103,6 +106,7 @@ impl Console {
             };
             let _ = writeln!(stdout(), "{line}");
         }
+
         let is_long = |turn: &Turn| turn.is_active() && turn.time_in_step(now) >= SILENCE_MAX;
         if now >= self.told_at + SILENCE_MAX && roll.turns.iter().any(is_long) {
             self.log_wait(&status(roll, now), now);
@@ -123,6 +127,7 @@ impl Terminal {
         let output = files::create_new(&path, 0o600)?;
         let output_reader = files::open(&path);
         files::remove(&path)?;
+
         Ok(Self {
             output,
             unread: output_reader?,
@@ -134,9 +139,11 @@ impl Terminal {
 
     fn show(&mut self, roll: &Roll, finished: Vec<FinishedStep>, now: Duration) {
         self.show_output();
+
         for step in finished {
             self.parts.entry(step.turn).or_default().push(step);
         }
+
         for (index, steps) in std::mem::take(&mut self.parts) {
             if roll.turns[index].is_active() {
                 self.parts.insert(index, steps);
@@ -145,6 +152,7 @@ impl Terminal {
                 let _ = writeln!(stdout(), "{}", lines(roll, index, &steps));
             }
         }
+
         self.set_status(&status(roll, now));
     }
 
@@ -154,18 +162,21 @@ impl Terminal {
         if output.is_empty() {
             return;
         }
+
         if !output.ends_with(b"\n") {
             output.push(b'\n'); // the status would erase an unfinished line
             if self.muted.is_none() {
                 self.muted = MutedTerminal::mute();
             }
         }
+
         self.set_status("");
         let _ = stderr().write_all(&output);
     }
 
     fn set_status(&mut self, status: &str) {
-        let status = fitted(&clean(status), Screen::size().0.saturating_sub(1));
+        let (columns, _) = Screen::size();
+        let status = fitted(&clean(status), columns.saturating_sub(1));
         if status != self.status {
             let _ = write!(stderr(), "{CLEAR_LINE}{status}");
             self.status = status;
@@ -181,14 +192,12 @@ impl Drop for Terminal {
 
 /// The current steps of all turns.
 fn status(roll: &Roll, now: Duration) -> String {
-    let current = roll
-        .turns
-        .iter()
-        .enumerate()
-        .filter(|(_, turn)| turn.is_active());
-    let parts: Vec<_> = current
-        .map(|(index, turn)| format!("{}: {}", head(roll, index), doing(turn, now)))
-        .collect();
+    let mut parts = Vec::new();
+    for (index, turn) in roll.turns.iter().enumerate() {
+        if turn.is_active() {
+            parts.push(format!("{}: {}", head(roll, index), doing(turn, now)));
+        }
+    }
     parts.join(" | ")
 }
 
@@ -204,17 +213,12 @@ fn head(roll: &Roll, index: usize) -> String {
 /// The line with some steps of a turn, and their notes below it.
 fn lines(roll: &Roll, index: usize, steps: &[FinishedStep]) -> String {
     let texts: Vec<_> = steps.iter().map(|step| step.text.as_str()).collect();
-    let mut lines = vec![clean(&format!(
-        "{}: {}",
-        head(roll, index),
-        texts.join(", ")
-    ))];
-    lines.extend(
-        steps
-            .iter()
-            .flat_map(|step| &step.notes)
-            .map(|remark| format!("  {}", clean(remark))),
-    );
+    let line = format!("{}: {}", head(roll, index), texts.join(", "));
+
+    let mut lines = vec![clean(&line)];
+    for remark in steps.iter().flat_map(|step| &step.notes) {
+        lines.push(format!("  {}", clean(remark)));
+    }
     lines.join("\n")
 }
 
@@ -243,6 +247,7 @@ fn doing(turn: &Turn, now: Duration) -> String {
         Stage::TakeOut => "draining it again",
         _ => "returning",
     };
+
     let blocker = if turn.obstacle.is_empty() {
         String::new()
     } else {

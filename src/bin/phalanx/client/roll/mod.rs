@@ -1,7 +1,7 @@
 //! `phalanx roll`: drains each backend, runs a command on it, and puts it back once it is ready.
 //!
-//! `precheck` orders the turns. `steps` decides, and this file carries that out with the agent and
-//! the `commands`. `console` shows the steps, and `outcome` the end.
+//! `precheck` orders the turns. `steps` decides on each action, and this file carries it out with
+//! the agent and the `commands`. `console` shows the steps, and `outcome` reports the result.
 
 mod commands;
 mod console;
@@ -36,7 +36,7 @@ use crate::{
 };
 
 const DEFAULT_STEADY: Duration = Duration::from_secs(10);
-/// The interval at which commands are looked after.
+/// The interval at which commands are polled.
 const TICK: Duration = Duration::from_millis(25);
 /// The longest wait before the first turn. The claim of a roll whose agent is lost has expired by
 /// then.
@@ -53,10 +53,12 @@ pub(super) async fn roll(
 ) -> Result<Report, Failure> {
     let request = request(options)?;
     for (option, line) in [("--run", &options.run), ("--ready", &options.ready)] {
-        let checked = shell::check(line).await;
-        checked
-            .map_err(|fault| Failure::usage(format!("{option}: {fault}; nothing was changed")))?;
+        if let Err(error) = shell::check(line).await {
+            let message = format!("{option}: {error}; nothing was changed");
+            return Err(Failure::usage(message));
+        }
     }
+
     let mut global_options = Vec::new();
     if let Some(socket) = &socket {
         global_options.extend(["--socket".into(), socket.display().to_string()]);
@@ -64,38 +66,45 @@ pub(super) async fn roll(
     if json {
         global_options.push("--json".into());
     }
+
+    let agent = Agent::connect(socket).await?;
+    let commands = Commands::new()
+        .await
+        .map_err(|error| Failure::new(format!("{error}; raise this user's limits")))?;
     let mut runner = Runner {
-        agent: Agent::connect(socket).await?,
+        agent,
         lost: None,
-        commands: Commands::new()
-            .await
-            .map_err(|error| Failure::new(format!("{error}; raise this user's limits")))?,
+        commands,
         console: Console::open(json),
         began: clock::now(),
     };
+
     let mut plan = runner.begin(&request).await?;
     if options.dry_run {
         return Ok(outcome::plan(&plan, options));
     }
+
     for warning in &plan.warnings {
         runner.console.warn(warning);
     }
     if !plan.can_review {
         runner.console.warn(OLDER_AGENT);
     }
+
     runner
         .order_by_readiness(&mut plan.turns, &options.ready)
         .await?;
+
+    let default_timeout = DEFAULT_WAIT + options.then_close.unwrap_or_default();
     let pace = Pace {
         at_once: options.at_once.map_or(1, usize::from),
         steady: options.steady.unwrap_or(DEFAULT_STEADY),
-        limit: options
-            .wait
-            .unwrap_or(DEFAULT_WAIT + options.then_close.unwrap_or_default()),
+        limit: options.wait.unwrap_or(default_timeout),
         can_review: plan.can_review,
     };
     let mut roll = Roll::new(plan.turns.into_iter().map(|turn| turn.backend), pace);
     runner.drive(&mut roll, options).await;
+
     outcome::of(&roll, options, &global_options)
 }
 
@@ -109,6 +118,7 @@ pub(super) fn request(options: &RollOptions) -> Result<Request, Failure> {
             ));
         }
     }
+
     let mut params = RollTerms::default();
     params.pool.clone_from(&options.pool);
     params.backends.clone_from(&options.backends);
@@ -124,6 +134,7 @@ pub(super) fn request(options: &RollOptions) -> Result<Request, Failure> {
         .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
     params.why = options.why.clone().unwrap_or_default();
     params.who = orders::who();
+
     Ok(if options.dry_run {
         Request::PlanRoll(params)
     } else {
@@ -173,6 +184,7 @@ impl Runner {
             if self.commands.is_interrupted {
                 roll.interrupt();
             }
+
             for (index, result) in self.commands.take_ended() {
                 let has_run_failed = result.is_err() && roll.turns[index].stage == Stage::Run;
                 roll.on_exit(index, result, now);
@@ -180,11 +192,12 @@ impl Runner {
                     self.console.warn(NO_TERMINAL);
                 }
             }
+
             let action = roll.next(now);
-            self.commands
-                .running
-                .retain(|index, _| roll.turns[*index].is_busy);
+            let running = &mut self.commands.running;
+            running.retain(|index, _| roll.turns[*index].is_busy);
             self.console.show(roll, now);
+
             match action {
                 Action::Ask(index, step) => {
                     let answer = self.take_step(step, &roll.turns[index].backend).await;
@@ -196,7 +209,7 @@ impl Runner {
                 }
                 Action::Run(index, endpoint) => self.start(roll, index, &options.run, &endpoint),
                 Action::Check(index, endpoint) => {
-                    self.start(roll, index, &options.ready, &endpoint)
+                    self.start(roll, index, &options.ready, &endpoint);
                 }
                 Action::Pause => self.commands.passing_signals(sleep(TICK)).await,
                 Action::End => return,
@@ -205,21 +218,17 @@ impl Runner {
     }
 
     async fn take_step(&mut self, step: RollStep, backend: &str) -> Result<RollAnswer, Failure> {
-        self.ask(&Request::RollStep {
-            step,
-            backend: backend.into(),
-        })
-        .await
+        let backend = backend.into();
+        self.ask(&Request::RollStep { step, backend }).await
     }
 
     async fn ask(&mut self, request: &Request) -> Result<RollAnswer, Failure> {
         if let Some(failure) = &self.lost {
             return Err(failure.clone());
         }
-        let answer = self
-            .commands
-            .passing_signals(self.agent.ask_for(request))
-            .await;
+
+        let response = self.agent.ask_for(request);
+        let answer = self.commands.passing_signals(response).await;
         if let Err(failure) = &answer
             && failure.is_unheard()
         {
@@ -233,11 +242,10 @@ impl Runner {
             Ok(command) => {
                 self.commands.running.insert(index, command);
             }
-            Err(error) => roll.on_exit(
-                index,
-                Err(format!("cannot be started ({error})")),
-                self.began.elapsed(),
-            ),
+            Err(error) => {
+                let reason = format!("cannot be started ({error})");
+                roll.on_exit(index, Err(reason), self.began.elapsed());
+            }
         }
     }
 

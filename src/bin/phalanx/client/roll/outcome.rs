@@ -14,15 +14,8 @@ use crate::{
 };
 
 /// The report of `--dry-run`.
-pub(super) fn plan(
-    RollAnswer {
-        turns,
-        notes,
-        warnings,
-        ..
-    }: &RollAnswer,
-    options: &RollOptions,
-) -> Report {
+pub(super) fn plan(answer: &RollAnswer, options: &RollOptions) -> Report {
+    let turns = &answer.turns;
     let mut lines = vec!["a roll would go in this order; nothing was changed".to_owned()];
     for (number, turn) in (1..).zip(turns) {
         let remark = match &turn.standing {
@@ -31,11 +24,9 @@ pub(super) fn plan(
             TurnStanding::Down => ": it is down, and needs no room".into(),
             _ => String::new(),
         };
-        lines.push(format!(
-            "{} ({number} of {}){remark}",
-            turn.backend,
-            turns.len()
-        ));
+        let total = turns.len();
+        lines.push(format!("{} ({number} of {total}){remark}", turn.backend));
+
         if !matches!(turn.standing, TurnStanding::Skipped { .. }) {
             if let Some(first) = turn.endpoints.first() {
                 lines.push(format!("  run   {}", invocation(&options.run, first)));
@@ -45,17 +36,16 @@ pub(super) fn plan(
             }
         }
     }
-    lines.extend(warnings.iter().cloned());
-    lines.extend(
-        notes
-            .iter()
-            .map(|rival| format!("it cannot begin while {rival}")),
-    );
-    let report = report_of(lines)
+
+    lines.extend(answer.warnings.iter().cloned());
+    for other_roll in &answer.notes {
+        lines.push(format!("it cannot begin while {other_roll}"));
+    }
+
+    report_of(lines)
         .field("dry_run", true)
-        .field("turns", serde_json::json!(turns));
-    let report = report.field("warnings", warnings.clone());
-    report
+        .field("turns", serde_json::json!(turns))
+        .field("warnings", answer.warnings.clone())
         .field("run", options.run.as_str())
         .field("ready", options.ready.as_str())
 }
@@ -66,19 +56,21 @@ fn invocation(line: &str, endpoint: &RollEndpoint) -> String {
     format!("{} sh -c {}", variables.join(" "), quoted(line))
 }
 
-/// `common` has the options that any command takes, as the user gave them.
+/// The report of a roll that has ended, or its failure. `global_options` has the options that any
+/// command takes, as the user gave them.
 pub(super) fn of(
     roll: &Roll,
     options: &RollOptions,
     global_options: &[String],
 ) -> Result<Report, Failure> {
-    let backends_at = |stage| {
-        let turns = roll.turns.iter().filter(|turn| turn.stage == stage);
-        turns.map(|turn| turn.backend.as_str()).collect::<Vec<_>>()
-    };
-    let [done, skipped, out_of_use, untouched] =
-        [Stage::Done, Stage::Skipped, Stage::Out, Stage::Untouched].map(backends_at);
-    let fields = serde_json::json!({ "done": done, "skipped": skipped, "left_out": out_of_use, "untouched": untouched });
+    let done = backends_at(roll, Stage::Done);
+    let skipped = backends_at(roll, Stage::Skipped);
+    let out_of_use = backends_at(roll, Stage::Out);
+    let untouched = backends_at(roll, Stage::Untouched);
+    let fields = serde_json::json!({
+        "done": done, "skipped": skipped, "left_out": out_of_use, "untouched": untouched,
+    });
+
     let mut remaining = [out_of_use.as_slice(), untouched.as_slice()].concat();
     // A signal in the last step has come too late to stop anything.
     if remaining.is_empty() {
@@ -87,13 +79,10 @@ pub(super) fn of(
         } else {
             format!("; skipped {}", and_list(&skipped))
         };
-        return Ok(report_of([format!(
-            "rolled {} of {}{skipped}",
-            done.len(),
-            roll.turns.len()
-        )])
-        .fields(&fields));
+        let summary = format!("rolled {} of {}{skipped}", done.len(), roll.turns.len());
+        return Ok(report_of([summary]).fields(&fields));
     }
+
     let mut parts: Vec<_> = roll
         .failures
         .iter()
@@ -108,20 +97,26 @@ pub(super) fn of(
         1 => parts.push(format!("{} is untouched", untouched[0])),
         _ => parts.push(format!("{} are untouched", and_list(&untouched))),
     }
+
     let message = clean(&parts.join("; "));
     let failure = match roll.failures.first() {
         Some(first) if out_of_use.is_empty() => first.reworded(message),
         _ => Failure::left_out(message),
     };
-    Err(failure
-        .next(command(&remaining, options, global_options))
-        .fields(fields))
+    let next = command(&remaining, options, global_options);
+    Err(failure.next(next).fields(fields))
+}
+
+fn backends_at(roll: &Roll, stage: Stage) -> Vec<&str> {
+    let turns = roll.turns.iter().filter(|turn| turn.stage == stage);
+    turns.map(|turn| turn.backend.as_str()).collect()
 }
 
 /// The command that rolls these backends as the options say.
 fn command(backends: &[&str], options: &RollOptions, global_options: &[String]) -> String {
     let mut words = vec!["phalanx".to_owned(), "roll".to_owned()];
     words.extend(backends.iter().map(|backend| quoted(backend)));
+
     let floors = options
         .min_ready
         .iter()
@@ -138,6 +133,7 @@ fn command(backends: &[&str], options: &RollOptions, global_options: &[String]) 
         ("--then-close", options.then_close.map(span)),
         ("--why", options.why.clone()),
     ];
+
     for (option, value) in leading.into_iter().chain(floors).chain(trailing) {
         let Some(value) = value else { continue };
         let separator = if value.starts_with('-') { '=' } else { ' ' };

@@ -1,4 +1,4 @@
-//! Asks `--ready` about each backend before a roll, so that the broken ones go first.
+//! Runs `--ready` for each backend before a roll, so that the broken ones go first.
 //!
 //! A balancer without checks counts every backend as working. The result sets only the order,
 //! because `--ready` may test for the new version.
@@ -22,7 +22,7 @@ use crate::{
     report::Failure,
 };
 
-/// The most checks that run at once.
+/// The maximum number of checks that run concurrently.
 const AT_ONCE: usize = 8;
 /// A check that takes longer counts as failed.
 const LIMIT: Duration = Duration::from_secs(10);
@@ -41,6 +41,7 @@ impl Runner {
         if working.len() < 2 {
             return Ok(());
         }
+
         let failing = self.failing(&working, ready).await?;
         turns.cold_sort_by_key(|turn| match turn.standing {
             TurnStanding::Working if failing.contains(&turn.backend) => 1,
@@ -56,16 +57,17 @@ impl Runner {
         ready: &str,
     ) -> Result<BTreeSet<String>, Failure> {
         let checks = turns.iter().flat_map(|turn| {
-            turn.endpoints
-                .iter()
-                .map(|endpoint| (&turn.backend, endpoint))
+            let endpoints = turn.endpoints.iter();
+            endpoints.map(|endpoint| (&turn.backend, endpoint))
         });
         let mut waiting = checks.enumerate().peekable();
         let mut running = BTreeMap::new();
         let mut failing = BTreeSet::new();
         let mut renewed_at = clock::now();
+
         while waiting.peek().is_some() || !running.is_empty() {
-            for (number, (backend, endpoint)) in waiting.by_ref().take(AT_ONCE - running.len()) {
+            let free_slots = AT_ONCE - running.len();
+            for (number, (backend, endpoint)) in waiting.by_ref().take(free_slots) {
                 let command = commands::start(ready, endpoint, Stdio::null(), Stdio::null());
                 let command = command.map_err(|error| {
                     Failure::new(format!(
@@ -75,47 +77,48 @@ impl Runner {
                 self.commands.running.insert(number, command);
                 running.insert(number, (backend, clock::now()));
             }
+
             self.commands.passing_signals(sleep(TICK)).await;
             if self.commands.is_interrupted {
                 return Err(Failure::no("interrupted; nothing was changed"));
             }
-            let mut results: Vec<_> = self
-                .commands
-                .take_ended()
-                .into_iter()
-                .map(|(at, it)| (at, it.is_ok()))
-                .collect();
-            let late = running
-                .iter()
-                .filter(|(_, (_, began))| began.elapsed() >= LIMIT);
-            results.extend(late.map(|(number, _)| (*number, false)));
+
+            let mut results = Vec::new();
+            for (number, result) in self.commands.take_ended() {
+                results.push((number, result.is_ok()));
+            }
+            for (number, (_, started_at)) in &running {
+                if started_at.elapsed() >= LIMIT {
+                    results.push((*number, false));
+                }
+            }
+
             for (number, has_passed) in results {
                 self.commands.running.remove(&number);
-                if let Some((backend, _)) = running.remove(&number)
-                    && !has_passed
-                {
+                let check = running.remove(&number);
+                if !has_passed && let Some((backend, _)) = check {
                     failing.insert(backend.clone());
                 }
             }
+
             if renewed_at.elapsed() >= RENEWAL {
                 self.keep_claim().await?;
                 renewed_at = clock::now();
             }
         }
+
         Ok(failing)
     }
 
     async fn keep_claim(&mut self) -> Result<(), Failure> {
         self.console
             .show_wait("--ready is asked about each backend", self.began.elapsed());
+
         let answer = self.take_step(RollStep::Renew, "").await?;
-        if answer.verdict == RollVerdict::Passed {
-            Ok(())
-        } else {
-            Err(Failure::no(format!(
-                "{}; nothing was changed",
-                clean(&answer.why)
-            )))
+        if answer.verdict != RollVerdict::Passed {
+            let message = format!("{}; nothing was changed", clean(&answer.why));
+            return Err(Failure::no(message));
         }
+        Ok(())
     }
 }

@@ -1,9 +1,11 @@
 //! The steps of a roll, as a state machine without I/O. Times count from the start of the roll.
 //!
-//! A command runs only on a backend that is drained, and only a backend that is ready returns. A
-//! backend is done once it has stayed ready in use, which `checks` decides. After a failure no
-//! further backend is deployed, but those that are past that point finish. A halt also ends those
-//! before their next step, and a bad release returns none of them.
+//! A command runs only on a backend that is drained, and only a backend that is ready returns to
+//! use. A backend is done once it has stayed ready in use, which `checks` decides.
+//!
+//! After a failure no further backend is deployed, but the turns that are past that point finish. A
+//! halt also ends those turns before their next step. After a bad release, none of their backends
+//! returns to use.
 
 mod checks;
 
@@ -18,9 +20,9 @@ use crate::{
     report::Failure,
 };
 
-/// The interval of renewals, by which the roll learns that its claim or its agent is gone.
+/// The interval of renewals, by which the roll learns that it has lost its claim or its agent.
 pub(super) const RENEWAL: Duration = Duration::from_secs(1);
-/// The pause before a question is repeated.
+/// The delay before a request is repeated.
 const POLL: Duration = Duration::from_millis(200);
 const UNCONFIRMED: &str = "is undrained, but not known to work under traffic";
 
@@ -28,13 +30,13 @@ const UNCONFIRMED: &str = "is undrained, but not known to work under traffic";
 pub(super) struct Pace {
     pub(super) at_once: usize,
     pub(super) steady: Duration,
-    /// The limit of each step.
+    /// The timeout of each step.
     pub(super) limit: Duration,
-    /// The agent knows the steps `addresses` and `review`, which that of 0.1.2 does not.
+    /// The agent knows the steps `addresses` and `review`, which an agent of 0.1.2 does not.
     pub(super) can_review: bool,
 }
 
-/// The next thing to do. Numbers are indices of turns.
+/// The next action of a roll. Numbers are indices of turns.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Ask(usize, RollStep),
@@ -45,7 +47,7 @@ pub(super) enum Action {
     End,
 }
 
-/// A step that has ended well.
+/// A step that has succeeded.
 pub(super) struct FinishedStep {
     pub(super) turn: usize,
     pub(super) name: &'static str,
@@ -86,7 +88,8 @@ impl Roll {
         }
     }
 
-    /// The caller must report the answer to a question before it calls this again.
+    /// Returns the next action. The caller must report the answer to a request before it calls this
+    /// again.
     pub(super) fn next(&mut self, now: Duration) -> Action {
         for index in 0..self.turns.len() {
             self.enforce_limit(index, now);
@@ -95,12 +98,14 @@ impl Roll {
             self.obey_stop(index, now);
         }
         self.begin_turn(now);
+
         if self.active().next().is_none() {
             return Action::End;
         }
         if now >= self.renewal_due {
             return Action::Renew;
         }
+
         let actions = self
             .turns
             .iter()
@@ -123,10 +128,12 @@ impl Roll {
             self.on_taken_out(index, answer, now);
             return;
         }
+
         let answer = match answer {
             Ok(answer) => answer,
             Err(failure) => return self.fail_step(index, step, failure, now),
         };
+
         match answer.verdict {
             RollVerdict::Passed | RollVerdict::Waiting if step == RollStep::Addresses => {
                 self.on_addresses(index, answer, now);
@@ -156,29 +163,28 @@ impl Roll {
         }
     }
 
-    /// Takes the end of a command, or the reason why it has failed.
+    /// Handles the end of a command. An error is the reason why it has failed.
     pub(super) fn on_exit(&mut self, index: usize, result: Result<(), String>, now: Duration) {
-        if !std::mem::take(&mut self.turns[index].is_busy) {
-            return; // the turn has gone on without this command
+        let was_busy = std::mem::take(&mut self.turns[index].is_busy);
+        if !was_busy {
+            return; // the turn has continued without this command
         }
+
         match (self.turns[index].stage, result) {
             (Stage::Run, Ok(())) => {
                 self.finish_timed(index, "run", "run", Vec::new(), now);
                 self.turns[index].enter(Stage::Ready, now);
             }
             (Stage::Run, Err(reason)) => {
-                self.leave(
-                    index,
-                    &format!("has failed: --run {reason}, and it stays drained"),
-                    now,
-                );
+                let status = format!("has failed: --run {reason}, and it stays drained");
+                self.leave(index, &status, now);
             }
             (_, Ok(())) => self.pass_check(index, now),
             (_, Err(reason)) => self.fail_check(index, &format!("--ready {reason}"), now),
         }
     }
 
-    /// Ends the roll before its next step, after a signal that its commands have got too.
+    /// Ends the roll before its next step, after a signal that its commands have received too.
     pub(super) fn interrupt(&mut self) {
         self.halt(Failure::no("the roll was interrupted"));
         for index in 0..self.turns.len() {
@@ -196,9 +202,8 @@ impl Roll {
     /// The end of `ssh` does not end the command at its other side.
     fn warn_of_remote_command(&mut self, index: usize) {
         let backend = &self.turns[index].backend;
-        self.fail(Failure::no(format!(
-            "a remote command of --run may still be running for {backend}"
-        )));
+        let warning = format!("a remote command of --run may still be running for {backend}");
+        self.fail(Failure::no(warning));
     }
 
     fn act(&mut self, index: usize, action: TurnAction, now: Duration) -> Action {
@@ -249,6 +254,7 @@ impl Roll {
             RollStep::Review => return self.end_trial(index, &answer, now),
             _ => Stage::Untouched, // the drain is withdrawn
         };
+
         self.turns[index].enter(next, now);
     }
 
@@ -271,14 +277,15 @@ impl Roll {
         }
     }
 
-    /// Reports a backend that has proved steady, or that another order keeps out. The answer names
-    /// the turns to check again.
+    /// Reports a backend that has proved steady, or that another order keeps out of use. The answer
+    /// names the turns to check again.
     fn end_trial(&mut self, index: usize, answer: &RollAnswer, now: Duration) {
         let (name, text) = match (answer.verdict, answer.balancers) {
             (RollVerdict::Skipped, _) => ("keep", format!("kept out: {}", answer.why)),
             (_, 0) => ("use", "returned, but no balancer sends it requests".into()),
             (_, count) => ("use", format!("in use at {}", plural(count, "balancer"))),
         };
+
         self.has_proved |= answer.verdict != RollVerdict::Skipped;
         let elapsed = now.saturating_sub(self.turns[index].returned_at);
         self.finished.push(FinishedStep {
@@ -306,13 +313,14 @@ impl Roll {
     }
 
     fn enforce_limit(&mut self, index: usize, now: Duration) {
-        // The other turns have limits of their own, and will make room.
+        // The other turns have timeouts of their own, and will free capacity.
         if self.turns[index].stage == Stage::Asking(RollStep::Room) && self.active().count() > 1 {
             self.turns[index].since = now;
         }
+
         let turn = &self.turns[index];
-        // A backend that passes `--ready` gets the time to prove steady. The limit then only ends a
-        // check that hangs.
+        // A backend that passes `--ready` gets the time to prove steady. The timeout then only ends
+        // a check that hangs.
         let since = match (turn.stage, turn.steady_since) {
             (Stage::Ready, Some(steady_since)) => steady_since + self.pace.steady,
             (Stage::Steady, _) => turn.since + self.pace.steady,
@@ -321,31 +329,27 @@ impl Roll {
         if !turn.is_active() || now < since + self.pace.limit {
             return;
         }
+
         let blocker = if turn.obstacle.is_empty() {
             String::new()
         } else {
             format!(" ({})", turn.obstacle)
         };
         let timeout = span(self.pace.limit);
-        let late = |label: &str| {
-            Failure::no(format!(
-                "{} {label} within {timeout}{blocker}",
-                turn.backend
-            ))
-        };
+
         match turn.stage {
             Stage::Asking(step @ RollStep::Room) => {
-                self.fail_step(index, step, late("has no room"), now);
+                let failure = timeout_failure(&turn.backend, "has no room", &timeout, &blocker);
+                self.fail_step(index, step, failure, now);
             }
             Stage::Asking(step @ RollStep::Drained) => {
-                self.fail_step(index, step, late("is not drained"), now);
+                let failure = timeout_failure(&turn.backend, "is not drained", &timeout, &blocker);
+                self.fail_step(index, step, failure, now);
             }
             Stage::Run => {
-                self.leave(
-                    index,
-                    &format!("has failed: --run was killed after {timeout}, and it stays drained"),
-                    now,
-                );
+                let status =
+                    format!("has failed: --run was killed after {timeout}, and it stays drained");
+                self.leave(index, &status, now);
                 self.warn_of_remote_command(index);
             }
             Stage::Ready => {
@@ -355,43 +359,35 @@ impl Roll {
                 } else {
                     String::new()
                 };
-                self.leave(
-                    index,
-                    &format!("is not ready within {timeout}{cause}, and stays drained"),
-                    now,
-                );
+                let status = format!("is not ready within {timeout}{cause}, and stays drained");
+                self.leave(index, &status, now);
             }
             Stage::Asking(RollStep::InUse | RollStep::Review) => {
-                self.leave(
-                    index,
-                    &format!("is undrained, but not in use within {timeout}{blocker}"),
-                    now,
-                );
+                let status = format!("is undrained, but not in use within {timeout}{blocker}");
+                self.leave(index, &status, now);
             }
             Stage::Steady | Stage::Recheck => {
-                self.fail_check(
-                    index,
-                    &format!("--ready has not passed within {timeout}"),
-                    now,
-                );
+                let reason = format!("--ready has not passed within {timeout}");
+                self.fail_check(index, &reason, now);
             }
             _ => {}
         }
     }
 
+    /// After a failure, ends a turn as early as its stage allows.
     fn obey_stop(&mut self, index: usize, now: Duration) {
         let turn = &mut self.turns[index];
         if self.failures.is_empty() || turn.is_busy {
             return;
         }
+
+        let forbids_return = self.is_halted || self.is_release_bad;
         match turn.stage {
             Stage::Asking(RollStep::Room | RollStep::Drain) => turn.enter(Stage::Untouched, now),
             Stage::Asking(RollStep::Drained) | Stage::Run => {
                 turn.enter(Stage::Asking(RollStep::Withdraw), now);
             }
-            Stage::Ready | Stage::Asking(RollStep::Undrain)
-                if self.is_halted || self.is_release_bad =>
-            {
+            Stage::Ready | Stage::Asking(RollStep::Undrain) if forbids_return => {
                 self.leave(index, "stays drained", now);
             }
             Stage::Recheck => turn.enter(Stage::Done, now),
@@ -401,21 +397,20 @@ impl Roll {
     }
 
     fn begin_turn(&mut self, now: Duration) {
-        // The first backend goes alone, so that a bad release takes only one.
+        // The first backend goes alone, so that a bad release affects only one.
         let concurrency = if self.has_proved {
             self.pace.at_once
         } else {
             1
         };
+
         let is_beginning = self.is_any_at(RollStep::Room) || self.is_any_at(RollStep::Drain);
         if !self.failures.is_empty() || is_beginning || self.active().count() >= concurrency {
             return;
         }
-        if let Some(turn) = self
-            .turns
-            .iter_mut()
-            .find(|turn| turn.stage == Stage::Untouched)
-        {
+
+        let mut turns = self.turns.iter_mut();
+        if let Some(turn) = turns.find(|turn| turn.stage == Stage::Untouched) {
             turn.enter(Stage::Asking(RollStep::Room), now);
         }
     }
@@ -449,12 +444,11 @@ impl Roll {
         });
     }
 
+    /// Ends a turn with its backend out of use, and records the backend's status as a failure.
     fn leave(&mut self, index: usize, status: &str, now: Duration) {
         self.turns[index].enter(Stage::Out, now);
-        self.fail(Failure::no(format!(
-            "{} {status}",
-            self.turns[index].backend
-        )));
+        let message = format!("{} {status}", self.turns[index].backend);
+        self.fail(Failure::no(message));
     }
 
     fn fail(&mut self, cause: Failure) {
@@ -462,6 +456,10 @@ impl Roll {
             self.failures.push(cause);
         }
     }
+}
+
+fn timeout_failure(backend: &str, problem: &str, timeout: &str, blocker: &str) -> Failure {
+    Failure::no(format!("{backend} {problem} within {timeout}{blocker}"))
 }
 
 #[cfg(test)]

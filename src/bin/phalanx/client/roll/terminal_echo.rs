@@ -1,4 +1,4 @@
-//! Keeps what a user types at a prompt from the screen and from the user's shell.
+//! Hides what a user types at a prompt from the screen and from the user's shell.
 //!
 //! A command has no terminal here, but `ssh -tt` gives a remote one its own, and shows its prompt.
 //! No answer reaches it.
@@ -21,9 +21,11 @@ impl MutedTerminal {
     pub(super) fn mute() -> Option<Self> {
         let terminal = File::open("/dev/tty").ok().filter(is_in_foreground)?;
         let saved_settings = tcgetattr(&terminal).ok()?;
+
         let mut muted = saved_settings.clone();
         muted.local_modes.remove(LocalModes::ECHO);
         tcsetattr(&terminal, OptionalActions::Now, &muted).ok()?;
+
         Some(Self {
             terminal,
             before: saved_settings,
@@ -34,7 +36,7 @@ impl MutedTerminal {
 impl Drop for MutedTerminal {
     fn drop(&mut self) {
         if is_in_foreground(&self.terminal) {
-            // The terminal may be gone.
+            // The terminal may have been closed.
             let _ = tcsetattr(&self.terminal, OptionalActions::Flush, &self.before);
         }
     }

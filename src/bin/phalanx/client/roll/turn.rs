@@ -16,7 +16,7 @@ pub(super) enum Stage {
     Ready,
     /// The backend is in use, and must keep passing `--ready`.
     Steady,
-    /// The backend has proved steady, and `--ready` is asked about those of earlier turns.
+    /// The backend has proved steady, and `--ready` runs for the backends of earlier turns.
     Recheck,
     /// The backend has failed after its return, and is to be drained again.
     TakeOut,
@@ -36,7 +36,7 @@ impl Stage {
     }
 }
 
-/// The next thing that a turn does.
+/// The next action of a turn.
 pub(super) enum TurnAction {
     Ask(RollStep),
     Run(RollEndpoint),
@@ -62,7 +62,7 @@ pub(super) struct Turn {
     pub(super) question_due: Duration,
     round_due: Duration,
     round_began: Duration,
-    /// The checks that are left of this round, each with the index of the turn that owns the
+    /// The remaining checks of this round, each with the index of the turn that owns the
     /// address.
     checks: VecDeque<(usize, RollEndpoint)>,
 }
@@ -105,6 +105,7 @@ impl Turn {
         } else {
             now
         };
+
         self.obstacle.clear();
         self.is_busy = false;
         self.steady_since = (stage == Stage::Steady).then_some(now);
@@ -119,6 +120,7 @@ impl Turn {
         if let Some((_, endpoint)) = self.checks.front() {
             return Some((self.round_began, TurnAction::Check(endpoint.clone())));
         }
+
         let round = (self.round_due, TurnAction::BeginRound);
         match self.stage {
             Stage::Ready | Stage::Steady => Some(round),
@@ -126,10 +128,10 @@ impl Turn {
             stage if stage.is_on_trial() && self.round_due < self.question_due => Some(round),
             Stage::Asking(step) => Some((self.question_due, TurnAction::Ask(step))),
             Stage::TakeOut => Some((self.question_due, TurnAction::Ask(RollStep::Drain))),
-            Stage::Run => Some((
-                self.since,
-                TurnAction::Run(self.endpoints.first().cloned().unwrap_or_default()),
-            )),
+            Stage::Run => {
+                let endpoint = self.endpoints.first().cloned().unwrap_or_default();
+                Some((self.since, TurnAction::Run(endpoint)))
+            }
             _ => None,
         }
     }
@@ -141,15 +143,15 @@ impl Turn {
         self.round_due = now + ROUND;
     }
 
-    /// Takes a check that has passed. If that ends the round, returns the time at which the round
+    /// Handles a check that has passed. If that ends the round, returns the time at which the round
     /// began.
     pub(super) fn pass_check(&mut self) -> Option<Duration> {
         self.checks.pop_front();
         self.checks.is_empty().then_some(self.round_began)
     }
 
-    /// Takes a check that has failed, which ends the round. Returns the index of the turn that owns
-    /// the address.
+    /// Handles a check that has failed, which ends the round. Returns the index of the turn that
+    /// owns the address.
     pub(super) fn fail_check(&mut self) -> Option<usize> {
         let (owner, _) = std::mem::take(&mut self.checks).pop_front()?;
         Some(owner)

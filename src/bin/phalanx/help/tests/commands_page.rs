@@ -16,6 +16,7 @@ fn the_page_of_commands_is_current() {
         .split_once(BEGIN)
         .expect("the page marks where its generated part begins");
     let expected = format!("{head}{BEGIN}\n{}\n", paragraphs().join("\n\n"));
+
     if env::var_os("COMMANDS_PAGE").is_some_and(|mode| mode == "write") {
         fs::write(&path, expected).unwrap();
     } else {
@@ -38,9 +39,11 @@ fn markup_is_escaped_outside_code() {
 fn paragraphs() -> Vec<String> {
     let mut program = help::command().disable_help_subcommand(true);
     program.build(); // gives each subcommand its full name
+
     let mut page = exit_codes_and_output(&text(program.get_after_help()));
     page.push("## Global options".into());
     page.extend(table(program.get_arguments()));
+
     for (heading, names) in GROUPS {
         page.push(format!("## {heading}"));
         for name in names {
@@ -52,11 +55,13 @@ fn paragraphs() -> Vec<String> {
 
 fn exit_codes_and_output(help: &str) -> Vec<String> {
     let (codes, output) = help.split_once("\n\n").unwrap();
+
     let mut rows = vec!["| code | meaning |\n|---|---|".to_owned()];
     for line in codes.replace("\n     ", " ").lines().skip(1) {
         let (code, meaning) = line.trim().split_once("  ").unwrap();
         rows.push(format!("| {code} | {} |", markdown(meaning)));
     }
+
     vec![
         "## Exit codes".into(),
         rows.join("\n"),
@@ -69,22 +74,21 @@ fn exit_codes_and_output(help: &str) -> Vec<String> {
 fn describe(command: &mut Command, page: &mut Vec<String>) {
     let usage = command.render_usage().to_string().replace("Usage: ", "");
     page.push(format!("### {}", command.get_bin_name().unwrap()));
-    page.push(markdown(&text(
-        command.get_long_about().or(command.get_about()),
-    )));
-    page.push(format!(
-        "```text\n{}\n```",
-        usage.replace("\n       ", "\n")
-    ));
-    page.extend(table(
-        command
-            .get_arguments()
-            .filter(|arg| !is_described_once(arg)),
-    ));
+    let about = command.get_long_about().or(command.get_about());
+    page.push(markdown(&text(about)));
+    let usage = usage.replace("\n       ", "\n");
+    page.push(format!("```text\n{usage}\n```"));
+
+    let own_arguments = command
+        .get_arguments()
+        .filter(|arg| !is_described_once(arg));
+    page.extend(table(own_arguments));
+
     if let Some((heading, examples)) = text(command.get_after_help()).split_once("\n  ") {
         page.push(heading.into());
         page.push(format!("```sh\n{}\n```", examples.replace("\n  ", "\n")));
     }
+
     for subcommand in command.get_subcommands_mut() {
         describe(subcommand, page);
     }
@@ -98,7 +102,12 @@ fn is_described_once(arg: &Arg) -> bool {
 /// A table of arguments; `None` if there are none.
 fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> Option<String> {
     let rows: Vec<_> = arguments.map(row).collect();
-    (!rows.is_empty()).then(|| format!("| argument | meaning |\n|---|---|\n{}", rows.join("\n")))
+    if rows.is_empty() {
+        return None;
+    }
+
+    let rows = rows.join("\n");
+    Some(format!("| argument | meaning |\n|---|---|\n{rows}"))
 }
 
 fn row(arg: &Arg) -> String {
@@ -109,6 +118,7 @@ fn row(arg: &Arg) -> String {
     {
         sentences.push(format!("Default: `{}`", default.display()));
     }
+
     let choices: Vec<_> = arg
         .get_possible_values()
         .iter()
@@ -117,11 +127,10 @@ fn row(arg: &Arg) -> String {
     if !choices.is_empty() {
         sentences.push(format!("One of {}", choices.join(", ")));
     }
+
     let cells = [format!("`{arg}`"), sentences.join(". ")];
-    format!(
-        "| {} |",
-        cells.map(|cell| cell.replace('|', r"\|")).join(" | ")
-    )
+    let escaped = cells.map(|cell| cell.replace('|', r"\|"));
+    format!("| {} |", escaped.join(" | "))
 }
 
 fn text(help: Option<&StyledStr>) -> String {

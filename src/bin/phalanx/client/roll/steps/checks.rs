@@ -1,4 +1,4 @@
-//! Judges the results of `--ready`: before a backend's return, under traffic, and after later
+//! Evaluates the results of `--ready`: before a backend's return, under traffic, and after later
 //! turns.
 
 use std::{collections::VecDeque, time::Duration};
@@ -36,6 +36,7 @@ impl Roll {
             // requests.
             _ => {}
         }
+
         self.begin_round(index, now);
     }
 
@@ -49,8 +50,8 @@ impl Roll {
         turn.begin_round(checks, now);
     }
 
-    /// Ends a turn with a round over these earlier ones. Balancers without checks would not tell
-    /// that one has died.
+    /// Ends a turn with a round over these earlier turns. Balancers without checks would not notice
+    /// that one of their backends has died.
     pub(super) fn recheck(&mut self, index: usize, earlier: &[RollTurn], now: Duration) {
         let mut checks = VecDeque::new();
         for RollTurn {
@@ -62,15 +63,14 @@ impl Roll {
             };
             checks.extend(endpoints.iter().map(|endpoint| (owner, endpoint.clone())));
         }
+
         let turn = &mut self.turns[index];
-        turn.enter(
-            if checks.is_empty() {
-                Stage::Done
-            } else {
-                Stage::Recheck
-            },
-            now,
-        );
+        let stage = if checks.is_empty() {
+            Stage::Done
+        } else {
+            Stage::Recheck
+        };
+        turn.enter(stage, now);
         turn.begin_round(checks, now);
     }
 
@@ -78,26 +78,31 @@ impl Roll {
         let steady = self.pace.steady;
         let turn = &mut self.turns[index];
         if turn.stage == Stage::Recheck {
-            // The limit is for one check, since the last turn makes one for each backend.
+            // The timeout is for one check, since the last turn makes one for each backend.
             turn.since = now;
         }
+
         let Some(round_started_at) = turn.pass_check() else {
             return;
         };
+
         match turn.stage {
             Stage::Ready => {
                 turn.obstacle = format!("--ready has not passed for {}", span(steady));
-                if now >= *turn.steady_since.get_or_insert(now) + steady {
+                let steady_since = *turn.steady_since.get_or_insert(now);
+                if now >= steady_since + steady {
                     self.finish_timed(index, "ready", "ready", Vec::new(), now);
                     self.turns[index].enter(Stage::Asking(RollStep::Undrain), now);
                 }
             }
-            // A check that began earlier could have missed a death at the end of that time.
-            Stage::Steady
-                if turn
-                    .steady_since
-                    .is_some_and(|since| round_started_at >= since + steady) =>
-            {
+            Stage::Steady => {
+                // A check that began earlier could have missed a death at the end of the steady
+                // period.
+                let steady_until = turn.steady_since.map(|since| since + steady);
+                if steady_until.is_none_or(|until| round_started_at < until) {
+                    return;
+                }
+
                 let first_use = self.first_use.remove(&index).unwrap_or_default();
                 if self.pace.can_review {
                     turn.enter(Stage::Asking(RollStep::Review), now);
@@ -125,6 +130,7 @@ impl Roll {
                 if stage == Stage::Recheck {
                     turn.enter(Stage::Done, now);
                 }
+
                 let turn = &self.turns[owner];
                 let seconds = now.saturating_sub(turn.returned_at).as_secs();
                 let message = format!(
@@ -137,7 +143,7 @@ impl Roll {
         }
     }
 
-    /// Takes an answer that names returned backends which are down.
+    /// Handles an answer that names returned backends which are down.
     pub(super) fn on_down(&mut self, answer: &RollAnswer, now: Duration) {
         self.fail(Failure::no(&answer.why));
         for turn in &answer.turns {
@@ -156,16 +162,14 @@ impl Roll {
         if answer.is_ok_and(|answer| answer.verdict == RollVerdict::Passed) {
             self.leave(index, "is drained again", now);
         } else {
-            self.leave(
-                index,
-                "could not be drained again, and may still get requests",
-                now,
-            );
+            let status = "could not be drained again, and may still get requests";
+            self.leave(index, status, now);
         }
     }
 
-    /// Only a backend on trial is drained again. The room of an earlier turn has gone to later
-    /// ones, and a fault that all share would empty the pool.
+    /// Handles a backend that has failed after its return. Only a backend on trial is drained
+    /// again: the capacity that an earlier turn used has gone to later turns, and a fault that all
+    /// backends share would empty the pool.
     fn give_up_on(&mut self, index: usize, now: Duration) {
         self.is_release_bad = true;
         match self.turns[index].stage {

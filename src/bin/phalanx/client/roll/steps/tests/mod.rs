@@ -33,15 +33,14 @@ fn check_success(model: &Model, roll: &Roll, case: &str) {
     if !has_succeeded(roll) {
         return;
     }
-    for (name, backend) in model
-        .backends
-        .iter()
-        .filter(|(_, it)| it.runs > 0 && !it.has_foreign_drain)
-    {
-        assert!(
-            backend.passed_at.is_some() && backend.is_seen_in_use,
-            "{case}: {name}"
-        );
+
+    for (name, backend) in &model.backends {
+        if backend.runs == 0 || backend.has_foreign_drain {
+            continue;
+        }
+
+        assert!(backend.passed_at.is_some(), "{case}: {name}");
+        assert!(backend.is_seen_in_use, "{case}: {name}");
         assert!(!backend.was_undrained_by_other, "{case}: {name}");
     }
 }
@@ -61,6 +60,7 @@ fn messages(roll: &Roll) -> Vec<&str> {
 fn each_backend_is_drained_run_ready_and_in_use_in_this_order() {
     let mut model = Model::new();
     let roll = model.roll(&all(), 1, None);
+
     let steps: Vec<_> = roll
         .finished
         .iter()
@@ -78,6 +78,7 @@ fn backends_go_at_once_as_far_as_the_floor_has_room() {
     for concurrency in [2, 4] {
         let mut model = Model::new();
         let roll = model.roll(&all(), concurrency, None);
+
         assert_eq!(at_stage(&roll, &[Stage::Done]), NAMES);
         assert_eq!(model.most_out, 2);
     }
@@ -88,6 +89,7 @@ fn interrupt_and_go_on(concurrency: usize, number: usize, interruption: Interrup
     let mut model = Model::new();
     let roll = model.roll(&all(), concurrency, Some((number, interruption)));
     check_success(&model, &roll, &case);
+
     let mut remaining = all();
     if interruption != Interruption::ClientKilled {
         let reported_out = at_stage(&roll, &[Stage::Out]);
@@ -108,6 +110,7 @@ fn interrupt_and_go_on(concurrency: usize, number: usize, interruption: Interrup
         }
         remaining = at_stage(&roll, &[Stage::Out, Stage::Untouched]);
     }
+
     let second_roll = model.roll(&remaining, concurrency, None);
     assert_eq!(messages(&second_roll), [""; 0], "{case}");
     assert_eq!(model.out(), [""; 0], "{case}");
@@ -123,6 +126,7 @@ fn a_backend_that_never_becomes_ready_stays_drained_and_stops_the_roll() {
     let mut model = Model::new();
     model.never_ready = ["web-2"].into();
     let roll = model.roll(&all(), 1, None);
+
     assert_eq!(
         messages(&roll),
         ["web-2 is not ready within 20s, and stays drained"]
@@ -138,6 +142,7 @@ fn a_drain_that_an_earlier_roll_has_left_is_never_withdrawn() {
     model.never_ready = NAMES.into();
     model.roll(&all(), 2, None);
     assert_eq!(model.runs(), [1, 0, 0, 0]);
+
     for number in 0..8 {
         model.roll(&all(), 1, Some((number, Interruption::Signal)));
         assert_eq!(model.out(), ["web-1"]);
@@ -149,6 +154,7 @@ fn a_drain_that_does_not_end_is_withdrawn() {
     let mut model = Model::new();
     model.never_drained = true;
     let roll = model.roll(&all(), 1, None);
+
     assert_eq!(
         messages(&roll),
         ["web-1 is not drained within 20s (not yet)"]
@@ -159,31 +165,34 @@ fn a_drain_that_does_not_end_is_withdrawn() {
 
 #[test]
 fn every_address_of_a_turn_must_pass_without_a_failure_for_the_steady_time() {
+    // The timeout would expire during the steady period.
     let pace = Pace {
         at_once: 1,
         steady: STEADY,
         limit: SECOND * 3,
         can_review: false,
-    }; // it ends during the steady time
+    };
     let mut roll = Roll::new(std::iter::once("host".into()), pace);
     roll.turns[0].endpoints = ["web", "api"].map(|name| endpoint(name, "")).into();
     roll.turns[0].enter(Stage::Ready, Duration::ZERO);
+
     let mut now = Duration::ZERO;
     loop {
         match roll.next(now) {
             Action::Check(index, endpoint) => {
                 let fails = endpoint.name == "api" && now == SECOND;
-                roll.on_exit(
-                    index,
-                    if fails { Err("failed".into()) } else { Ok(()) },
-                    now,
-                );
+                let result = if fails { Err("failed".into()) } else { Ok(()) };
+                roll.on_exit(index, result, now);
             }
             Action::Renew => roll.on_renewal(Ok(RollAnswer::passed()), now),
             Action::Pause => now += TICK,
-            action => break assert_eq!(action, Action::Ask(0, RollStep::Undrain)),
+            action => {
+                assert_eq!(action, Action::Ask(0, RollStep::Undrain));
+                break;
+            }
         }
     }
+
     assert_eq!(now, SECOND * 2 + STEADY);
 }
 
@@ -196,6 +205,7 @@ fn a_release_that_dies_within_the_steady_time_takes_out_only_the_first_backend()
             model.lifetime = Some(lifetime);
             model.has_checks = has_checks;
             let roll = model.roll(&all(), concurrency, None);
+
             assert_eq!(model.runs(), [1, 0, 0, 0], "{case}");
             assert!(model.backends["web-1"].drained_since.is_some(), "{case}");
             let failures = messages(&roll);
@@ -213,6 +223,7 @@ fn a_release_that_dies_later_stops_the_roll_within_a_turn_and_is_never_a_success
     let mut baseline = Model::new();
     baseline.roll(&all(), 1, None);
     let turn_duration = baseline.now / 4;
+
     for (concurrency, has_checks) in [(1, false), (1, true), (2, false), (2, true)] {
         for lifetime in times_to(baseline.now) {
             let case = format!("after {lifetime:?}, {concurrency} at once, checks: {has_checks}");
@@ -220,6 +231,7 @@ fn a_release_that_dies_later_stops_the_roll_within_a_turn_and_is_never_a_success
             model.lifetime = Some(lifetime);
             model.has_checks = has_checks;
             let roll = model.roll(&all(), concurrency, None);
+
             check_success(&model, &roll, &case);
             let first_death = model.backends["web-1"].dies_at.unwrap();
             assert_eq!(has_succeeded(&roll), first_death > model.now, "{case}");
@@ -239,6 +251,7 @@ fn a_backend_is_checked_at_the_address_that_it_has_after_its_deploy() {
         let mut model = Model::new();
         model.moves_after = Some(moves_after);
         let roll = model.roll(&all(), 1, None);
+
         assert_eq!(messages(&roll), [""; 0], "{moves_after:?}");
         check_success(&model, &roll, &format!("{moves_after:?}"));
     }
@@ -249,6 +262,7 @@ fn a_roll_whose_drain_somebody_ends_at_any_point_is_no_success_and_one_beside_a_
     for concurrency in [1, 2] {
         let mut baseline = Model::new();
         baseline.roll(&all(), concurrency, None);
+
         for number in 0..baseline.actions {
             let case = format!("at action {number}, {concurrency} at once");
             let mut model = Model::new();
@@ -276,10 +290,9 @@ fn a_roll_whose_drain_somebody_ends_at_any_point_is_no_success_and_one_beside_a_
 fn with_an_older_agent_a_roll_succeeds_and_still_stops_a_bad_release() {
     let mut model = Model::new();
     model.is_agent_older = true;
-    assert_eq!(
-        at_stage(&model.roll(&all(), 1, None), &[Stage::Done]),
-        NAMES
-    );
+    let roll = model.roll(&all(), 1, None);
+    assert_eq!(at_stage(&roll, &[Stage::Done]), NAMES);
+
     model.lifetime = Some(STEADY);
     let roll = model.roll(&all(), 1, None);
     assert_eq!(model.runs(), [2, 1, 1, 1]);
@@ -293,21 +306,19 @@ fn with_an_older_agent_a_roll_succeeds_and_still_stops_a_bad_release() {
 fn a_signal_during_a_deploy_warns_of_its_remote_command() {
     let mut baseline = Model::new();
     baseline.roll(&all(), 1, None);
+
     for number in 0..baseline.actions {
         let mut model = Model::new();
         let roll = model.roll(&all(), 1, Some((number, Interruption::Signal)));
-        let mentions = |words| {
-            messages(&roll)
-                .iter()
-                .any(|message| message.contains(words))
-        };
+
+        let failures = messages(&roll);
+        let mentions = |words| failures.iter().any(|message| message.contains(words));
         assert_eq!(
             mentions("may still be running"),
             mentions("--run was interrupted"),
-            "{:?}",
-            messages(&roll)
+            "{failures:?}"
         );
-        assert!(!mentions("the release seems bad"), "{:?}", messages(&roll));
+        assert!(!mentions("the release seems bad"), "{failures:?}");
     }
 }
 
@@ -321,6 +332,7 @@ mod slow {
         for concurrency in [1, 2] {
             let mut baseline = Model::new();
             baseline.roll(&all(), concurrency, None);
+
             for interruption in [Signal, LostClaim, AgentKilled, AnswerLost, ClientKilled] {
                 for number in 0..baseline.actions {
                     interrupt_and_go_on(concurrency, number, interruption);

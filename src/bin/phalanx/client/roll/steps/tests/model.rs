@@ -50,7 +50,7 @@ pub(super) struct ModelBackend {
     pub(super) moves_at: Option<Duration>,
     pub(super) runs: usize,
     was_inherited: bool,
-    /// The roll has seen it in use since its deploy, and has not been told of a failure.
+    /// The roll has seen it in use since its deploy, and has not learned of a failure.
     is_returned: bool,
     pub(super) has_foreign_drain: bool,
     pub(super) was_undrained_by_other: bool,
@@ -69,6 +69,10 @@ impl ModelBackend {
         }
     }
 
+    fn is_out_of_use(&self, now: Duration) -> bool {
+        self.drained_since.is_some() || now < self.used_from
+    }
+
     fn is_dead(&self, now: Duration) -> bool {
         self.dies_at.is_some_and(|time| time <= now)
     }
@@ -85,9 +89,9 @@ pub(super) struct Model {
     pub(super) never_ready: BTreeSet<&'static str>,
     pub(super) never_drained: bool,
     pub(super) failing_run: bool,
-    /// The new release dies this long after its first request.
+    /// The time from the new release's first request to its death.
     pub(super) lifetime: Option<Duration>,
-    /// Each backend gets another address this long after its `--run` has begun.
+    /// The time from the start of a backend's `--run` until it gets another address.
     pub(super) moves_after: Option<Duration>,
     /// The balancers notice a dead backend.
     pub(super) has_checks: bool,
@@ -98,10 +102,9 @@ pub(super) struct Model {
 
 impl Model {
     pub(super) fn new() -> Self {
+        let backends = NAMES.map(|name| (name.into(), ModelBackend::default()));
         Self {
-            backends: NAMES
-                .map(|name| (name.into(), ModelBackend::default()))
-                .into(),
+            backends: backends.into(),
             ..Self::default()
         }
     }
@@ -123,17 +126,28 @@ impl Model {
             can_review: !self.is_agent_older,
         };
         let mut roll = Roll::new(names.into_iter(), pace);
+
         self.interruption = None;
         self.actions = 0;
         for backend in self.backends.values_mut() {
             backend.is_returned = false;
         }
+
         loop {
-            if let Some((_, interruption)) = planned.filter(|(number, _)| *number == self.actions) {
+            if let Some((number, interruption)) = planned
+                && number == self.actions
+            {
                 self.interrupt(&mut roll, interruption);
             }
             self.actions += 1;
-            if self.interruption == Some(Interruption::ClientKilled) || !self.act(&mut roll) {
+
+            let is_killed = self.interruption == Some(Interruption::ClientKilled);
+            let continues = if is_killed {
+                false
+            } else {
+                self.act(&mut roll)
+            };
+            if !continues {
                 self.commands.clear();
                 return roll;
             }
@@ -143,12 +157,9 @@ impl Model {
 
     /// The backends that the roll keeps from taking requests.
     pub(super) fn out(&self) -> Vec<String> {
-        let is_out = |backend: &ModelBackend| {
-            backend.drained_since.is_some() || self.now < backend.used_from
-        };
         self.backends
             .iter()
-            .filter(|(_, backend)| is_out(backend))
+            .filter(|(_, backend)| backend.is_out_of_use(self.now))
             .map(|(name, _)| name.clone())
             .collect()
     }
@@ -163,11 +174,10 @@ impl Model {
             Interruption::Signal => {
                 roll.interrupt();
                 for (index, command) in &mut self.commands {
-                    if command.0 > self.now {
-                        self.backends
-                            .get_mut(&roll.turns[*index].backend)
-                            .unwrap()
-                            .works_from = Duration::MAX;
+                    let (ends_at, _) = *command;
+                    if ends_at > self.now {
+                        let backend = self.backends.get_mut(&roll.turns[*index].backend).unwrap();
+                        backend.works_from = Duration::MAX;
                     }
                     *command = (self.now, Err("was interrupted".into()));
                 }
@@ -184,20 +194,28 @@ impl Model {
         }
     }
 
-    /// Carries out one action. Returns whether the roll goes on.
+    /// Carries out one action. Returns whether the roll continues.
     fn act(&mut self, roll: &mut Roll) -> bool {
         let now = self.now;
-        for (index, (_, result)) in self.commands.iter().filter(|(_, (end, _))| *end <= now) {
-            roll.on_exit(*index, result.clone(), now);
+        for (index, (ends_at, result)) in &self.commands {
+            if *ends_at <= now {
+                roll.on_exit(*index, result.clone(), now);
+            }
         }
         self.commands.retain(|_, (end, _)| *end > now);
+
         let action = roll.next(now);
         self.commands.retain(|index, _| roll.turns[*index].is_busy);
+
         match action {
             Action::Ask(index, step) => {
-                roll.on_answer(index, step, self.ask(step, &roll.turns[index].backend), now);
+                let answer = self.ask(step, &roll.turns[index].backend);
+                roll.on_answer(index, step, answer, now);
             }
-            Action::Renew => roll.on_renewal(self.ask(RollStep::Renew, NAMES[0]), now),
+            Action::Renew => {
+                let answer = self.ask(RollStep::Renew, NAMES[0]);
+                roll.on_renewal(answer, now);
+            }
             Action::Run(index, endpoint) => self.run(index, &endpoint.name),
             Action::Check(index, endpoint) => self.check(index, &endpoint),
             Action::Pause => self.now += TICK,
@@ -215,6 +233,7 @@ impl Model {
             Some(Interruption::Signal),
             "a command starts after a signal"
         );
+
         let has_returned_backend = self
             .backends
             .values()
@@ -223,6 +242,7 @@ impl Model {
             has_returned_backend || self.commands.is_empty(),
             "the first backend goes alone"
         );
+
         let backend = self.backends.get_mut(name).unwrap();
         let is_drained = backend
             .drained_since
@@ -231,6 +251,7 @@ impl Model {
             is_drained || backend.was_undrained_by_other,
             "{name} is not drained"
         );
+
         backend.runs += 1;
         backend.works_from = if self.never_ready.contains(name) {
             Duration::MAX
@@ -240,6 +261,7 @@ impl Model {
         backend.moves_at = self.moves_after.map(|delay| self.now + delay);
         backend.passed_at = None;
         backend.is_seen_in_use = false;
+
         let result = if self.failing_run {
             Err("failed".into())
         } else {
@@ -251,14 +273,12 @@ impl Model {
     fn check(&mut self, index: usize, endpoint: &RollEndpoint) {
         let now = self.now;
         let backend = self.backends.get_mut(&endpoint.name).unwrap();
-        let works = backend.works_from <= now
-            && !backend.is_dead(now)
-            && endpoint.address == backend.address(now);
+        let is_running = backend.works_from <= now && !backend.is_dead(now);
+        let works = is_running && endpoint.address == backend.address(now);
         backend.passed_at = works.then_some(now);
-        self.commands.insert(
-            index,
-            (now, if works { Ok(()) } else { Err("failed".into()) }),
-        );
+
+        let result = if works { Ok(()) } else { Err("failed".into()) };
+        self.commands.insert(index, (now, result));
     }
 
     fn ask(&mut self, step: RollStep, name: &str) -> Result<RollAnswer, Failure> {
@@ -267,10 +287,12 @@ impl Model {
             !(needs_newer_agent && self.is_agent_older),
             "an older agent is asked for {step:?}"
         );
+
         let needs_claim = !matches!(
             step,
             RollStep::Withdraw | RollStep::InUse | RollStep::Review
         );
+        let is_redrain = step == RollStep::Drain && self.backends[name].is_returned;
         match self.interruption {
             Some(Interruption::LostClaim) if needs_claim => {
                 Ok(RollAnswer::new(RollVerdict::Stopped, "lost"))
@@ -281,12 +303,7 @@ impl Model {
                 self.interruption = Some(Interruption::AgentKilled);
                 Err(Failure::unheard("it hung up"))
             }
-            _ if self.is_agent_older
-                && step == RollStep::Drain
-                && self.backends[name].is_returned =>
-            {
-                Err(Failure::new("it has no turn"))
-            }
+            _ if self.is_agent_older && is_redrain => Err(Failure::new("it has no turn")),
             _ => Ok(self.answer(step, name)),
         }
     }
@@ -295,9 +312,11 @@ impl Model {
         if let Some(answer) = self.stop(step, name) {
             return answer;
         }
+
         let now = self.now;
         let has_capacity =
             self.out().iter().filter(|other| *other != name).count() < NAMES.len() / 2;
+
         let mut answer = RollAnswer::passed();
         answer.turns = match step {
             RollStep::Room | RollStep::Addresses => self.turns(|other, _| other == name),
@@ -306,6 +325,7 @@ impl Model {
             }),
             _ => Vec::new(),
         };
+
         let backend = self.backends.get_mut(name).unwrap();
         let passes = match step {
             RollStep::Room | RollStep::InUse | RollStep::Review if backend.has_foreign_drain => {
@@ -343,20 +363,22 @@ impl Model {
                     since.saturating_add(STEADY) <= now,
                     "{name} is not ready at its address"
                 );
+
                 backend.drained_since = None;
                 backend.used_from = now + TAKES;
-                // The first balancer is at once.
+                // The first balancer sends requests immediately.
                 backend.dies_at = self.lifetime.map(|lifetime| now + lifetime);
                 true
             }
             RollStep::InUse | RollStep::Review => {
-                backend.is_seen_in_use =
-                    now >= backend.used_from && !(self.has_checks && backend.is_dead(now));
+                let is_known_dead = self.has_checks && backend.is_dead(now);
+                backend.is_seen_in_use = now >= backend.used_from && !is_known_dead;
                 backend.is_returned |= backend.is_seen_in_use;
                 backend.is_seen_in_use
             }
             _ => true,
         };
+
         if passes {
             answer
         } else {
@@ -376,12 +398,12 @@ impl Model {
             answer.is_undrained = self.backends[name].was_undrained_by_other;
             return answer.is_undrained.then_some(answer);
         }
-        if !matches!(step, RollStep::Room | RollStep::Review)
-            || !self.has_checks
-            || self.is_agent_older
-        {
+
+        let reports_down_backends = self.has_checks && !self.is_agent_older;
+        if !reports_down_backends || !matches!(step, RollStep::Room | RollStep::Review) {
             return None;
         }
+
         answer.turns = self.turns(|_, backend| {
             backend.is_returned && backend.is_dead(now) && !backend.has_foreign_drain
         });
@@ -395,15 +417,15 @@ impl Model {
 
     fn turns(&self, is_selected: impl Fn(&str, &ModelBackend) -> bool) -> Vec<RollTurn> {
         let mut turns = Vec::new();
-        for (name, backend) in self
-            .backends
-            .iter()
-            .filter(|(name, backend)| is_selected(name, backend))
-        {
+        for (name, backend) in &self.backends {
+            if !is_selected(name, backend) {
+                continue;
+            }
+
             let mut turn = RollTurn::default();
             turn.backend.clone_from(name);
-            turn.endpoints
-                .push(endpoint(name, backend.address(self.now)));
+            let address = backend.address(self.now);
+            turn.endpoints.push(endpoint(name, address));
             turns.push(turn);
         }
         turns

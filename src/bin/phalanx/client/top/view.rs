@@ -1,0 +1,704 @@
+//! Renders the frames of `phalanx top`, and handles its keys.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+    time::Duration,
+};
+
+use phalanx::for_command::BuiltIn;
+use phalanx::for_command::cold::ColdSort as _;
+use serde_json::Value;
+
+use super::{ROWS_MAX, TopSnapshot, TypeRecords};
+use crate::client::{
+    backends, balancers,
+    connection::GREETING_WITHIN,
+    event_line::happening,
+    protocol::{
+        BackendRow, BalancerRow, LatencyRow, MemberPart, NodeDescription, Summary, TypeRow,
+    },
+    show::{
+        MEMBER, ago, clean, counted, latency, member, no_answer_for, painted, plural, shortened,
+        table, worst_first, wrapped,
+    },
+};
+
+/// The number of sections below the nodes.
+const PARTS: usize = 4;
+/// The rows reserved for the first section.
+const PART_ROWS: usize = 8;
+/// Rows needed to start another section.
+const ROWS_MIN: usize = 4;
+/// Types of records that the table of backends shows.
+const OF_BACKENDS: [BuiltIn; 4] = [
+    BuiltIn::Backend,
+    BuiltIn::Health,
+    BuiltIn::CircuitBreaker,
+    BuiltIn::Drain,
+];
+const KEYS: &str = "Tab: next section   /: filter   q: quit";
+
+/// The data that `top` shows, and the state of its controls.
+#[derive(Default)]
+pub(super) struct Picture {
+    info: NodeDescription,
+    summary: Summary,
+    members: Vec<MemberPart>,
+    backends: Vec<BackendRow>,
+    /// A newer agent has listed its backends in words that this command does not know.
+    has_unreadable_backends: bool,
+    balancers: Vec<BalancerRow>,
+    filter: String,
+    /// Keys go to the filter.
+    is_typing: bool,
+    state: Vec<TypeRecords>,
+    latencies: Vec<LatencyRow>,
+    events: Vec<String>,
+    /// The first section below the nodes.
+    first: usize,
+    /// Time since the agent's last answer.
+    silent: Duration,
+}
+
+impl Picture {
+    pub(super) fn new(info: NodeDescription, filter: String) -> Self {
+        Self {
+            info,
+            filter,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn update(&mut self, snapshot: TopSnapshot) {
+        self.silent = Duration::ZERO;
+
+        if !snapshot.events.is_empty() {
+            self.events = snapshot.events.iter().rev().map(happening).collect();
+        }
+
+        self.summary = snapshot.summary.unwrap_or_default();
+        self.members = snapshot.members;
+        self.balancers = snapshot.balancers;
+        self.backends = snapshot.backends;
+        self.has_unreadable_backends = snapshot.has_unreadable_backends;
+        self.latencies = snapshot.latencies;
+        if let Some(state) = snapshot.state {
+            self.state = state;
+        }
+    }
+
+    /// Puts the backends first, or the events if there are no backends.
+    pub(super) fn select_initial_section(&mut self) {
+        self.first = usize::from(self.backends.is_empty());
+    }
+
+    pub(super) fn push_event(&mut self, event: &Value) {
+        self.events.truncate(ROWS_MAX - 1);
+        self.events.insert(0, happening(event));
+    }
+
+    /// Adds to the time since the agent's last answer.
+    pub(super) fn add_silence(&mut self, elapsed: Duration) {
+        self.silent += elapsed;
+    }
+
+    /// Handles a key press. Returns `Break` if the user quits.
+    pub(super) fn on_key(&mut self, key: u8) -> ControlFlow<()> {
+        match key {
+            _ if self.is_typing => self.type_key(key),
+            b'q' | b'Q' => return ControlFlow::Break(()),
+            b'/' => {
+                self.is_typing = true;
+                self.first = 0;
+            }
+            b'\t' => self.first = (self.first + 1) % PARTS,
+            _ => {}
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Edits the filter. Enter keeps the filter, and Escape clears it.
+    fn type_key(&mut self, key: u8) {
+        match key {
+            b'\n' | b'\r' => self.is_typing = false,
+            0x1b => {
+                self.is_typing = false;
+                self.filter.clear();
+            }
+            0x08 | 0x7f => {
+                self.filter.pop();
+            }
+            b' '..=b'~' => self.filter.push(key.into()),
+            _ => {}
+        }
+    }
+
+    /// Renders a frame of `size` columns and rows, or everything if there is no terminal.
+    pub(super) fn lines(&self, size: Option<(usize, usize)>, colours: bool) -> Vec<String> {
+        let (columns, rows) = size.unwrap_or((usize::MAX, usize::MAX));
+        let body_rows = rows.saturating_sub(1); // the last row lists the keys
+
+        let mut lines = self.summary_lines(columns, size.is_some(), colours);
+        let zone_lines = wrapped(&zones(&self.members), columns);
+        lines.extend(zone_lines.into_iter().take(rows / PART_ROWS));
+
+        let balancer_rows = body_rows.saturating_sub(lines.len()) / 4;
+        lines.extend(self.balancers(balancer_rows, colours));
+
+        // Backends come before healthy nodes.
+        let mut node_rows = body_rows.saturating_sub(lines.len() + PART_ROWS);
+        if self.backends.len() > PART_ROWS {
+            node_rows = node_rows.min(body_rows / 4);
+        }
+        lines.extend(nodes(&self.members, node_rows, colours));
+
+        self.push_sections(&mut lines, columns, body_rows, colours);
+
+        if size.is_some() {
+            lines.resize(body_rows, String::new());
+            lines.push(self.footer());
+        }
+        lines
+    }
+
+    /// The cluster's summary, this node's name, and a notice if the view is out of date.
+    fn summary_lines(&self, columns: usize, is_terminal: bool, colours: bool) -> Vec<String> {
+        let summary = clean(&self.summary.text);
+        let headline = clean(&self.summary.headline);
+        let mut lines = wrapped(&summary, columns);
+        // Without a terminal the first line is the whole summary, which scripts read.
+        if is_terminal && !summary.starts_with(&headline) {
+            lines.insert(0, headline);
+        }
+
+        let level = self.summary.level.as_str();
+        let mut lines: Vec<_> = lines
+            .iter()
+            .map(|line| painted(level, line, colours))
+            .collect();
+
+        let node = clean(&self.info.node_id);
+        let cluster = clean(self.info.cluster.as_deref().unwrap_or("?"));
+        let counts = counted(&self.members.iter());
+        lines.push(format!("{node} of cluster {cluster}: {counts}"));
+
+        if self.silent >= GREETING_WITHIN {
+            lines.push(no_answer_for(self.silent));
+        }
+        lines
+    }
+
+    /// Appends as many sections as fit, beginning with the selected one.
+    fn push_sections(
+        &self,
+        lines: &mut Vec<String>,
+        columns: usize,
+        body_rows: usize,
+        colours: bool,
+    ) {
+        for position in 0..PARTS {
+            let free_rows = body_rows.saturating_sub(lines.len());
+            if free_rows < ROWS_MIN {
+                break;
+            }
+
+            // Leave half of the rows to later sections, if that fits one.
+            let half = (free_rows / 2).max(PART_ROWS);
+            let is_last = position + 1 == PARTS || free_rows.saturating_sub(half) < PART_ROWS;
+            let share = if is_last { free_rows } else { half };
+
+            // An empty line precedes each section.
+            lines.push(String::new());
+            let max_rows = share - 1;
+
+            let section = match (self.first + position) % PARTS {
+                0 => self.backends(columns, max_rows, colours),
+                1 => self.events(),
+                2 => self.state(max_rows),
+                _ => self.latencies(),
+            };
+            lines.extend(section.into_iter().take(max_rows));
+        }
+    }
+
+    fn footer(&self) -> String {
+        let filter = clean(&self.filter);
+        if self.is_typing {
+            format!("Filter: {filter}_   Enter: keep   Esc: clear")
+        } else if filter.is_empty() {
+            KEYS.into()
+        } else {
+            format!("{KEYS}   showing: {filter}")
+        }
+    }
+
+    fn events(&self) -> Vec<String> {
+        let heading = if self.events.is_empty() {
+            "No events yet."
+        } else {
+            "Events, newest first:"
+        };
+
+        let mut lines = vec![heading.to_owned()];
+        lines.extend_from_slice(&self.events);
+        lines
+    }
+
+    fn backends(&self, columns: usize, max_rows: usize, colours: bool) -> Vec<String> {
+        if self.has_unreadable_backends {
+            return vec![
+                "The agent's list of backends cannot be read; upgrade this command.".into(),
+            ];
+        }
+        if self.backends.is_empty() {
+            return vec!["No backends yet.".into()];
+        }
+
+        let mut pools = self.matching_pools();
+        let backends: Vec<_> = pools
+            .iter()
+            .flat_map(|pool| pool.backends.iter().copied())
+            .collect();
+        let table = backends::rows(&backends, BackendRow::condition, columns, colours);
+        let mut rows = indented(table);
+
+        let heading = if backends.is_empty() {
+            "No backend matches the filter."
+        } else {
+            "Backends:"
+        };
+        let mut lines = vec![heading.to_owned()];
+        lines.extend(rows.next());
+
+        // Each pool that is shown gets its heading, a row and the count of the rest.
+        let free_rows = max_rows.saturating_sub(lines.len());
+        let pool_count = pools.len();
+        pools.truncate((free_rows / 3).max(1));
+        let omitted_pools = pool_count - pools.len();
+
+        let mut groups = Vec::new();
+        for pool in pools {
+            let count = pool.backends.len();
+            groups.push(Group {
+                heading: pool.heading,
+                rows: rows.by_ref().take(count).collect(),
+                count,
+            });
+        }
+
+        if omitted_pools == 0 {
+            lines.extend(shared_out(groups, free_rows));
+        } else {
+            lines.extend(shared_out(groups, free_rows.saturating_sub(1)));
+            lines.push(format!("and {}", plural(omitted_pools, "more pool")));
+        }
+        lines
+    }
+
+    /// The pools with a backend that matches the filter, in the order in which they are shown.
+    fn matching_pools(&self) -> Vec<PoolRows<'_>> {
+        let mut by_name = BTreeMap::<&str, Vec<&BackendRow>>::new();
+        for backend in &self.backends {
+            for name in pools_of(backend) {
+                by_name.entry(name).or_default().push(backend);
+            }
+        }
+
+        let mut pools = Vec::new();
+        for (name, mut backends) in by_name {
+            let ready = backends.iter().filter(|backend| backend.is_ready()).count();
+            let size = backends.len();
+
+            backends.retain(|backend| backends::matches(backend, &self.filter));
+            if backends.is_empty() {
+                continue;
+            }
+            backends::sort(&mut backends);
+            backends.cold_sort_by_key(|backend| backend.is_ready());
+
+            let label = if name.is_empty() {
+                "without a pool".into()
+            } else {
+                format!("pool {}", clean(name))
+            };
+            pools.push(PoolRows {
+                heading: format!("{label}: {ready} of {size} ready"),
+                is_fully_ready: ready == size,
+                is_unnamed: name.is_empty(),
+                backends,
+            });
+        }
+
+        // Pools with a backend that is not ready come first, and named pools before the rest.
+        pools.cold_sort_by_key(|pool| (pool.is_fully_ready, pool.is_unnamed));
+        pools
+    }
+
+    fn balancers(&self, max_rows: usize, colours: bool) -> Vec<String> {
+        let matching: Vec<_> = self
+            .balancers
+            .iter()
+            .filter(|row| balancers::matches(row, &self.filter))
+            .collect();
+        let table = balancers::rows(&matching, BalancerRow::shown_condition, colours);
+        let mut rows = indented(table);
+        let Some(heading) = rows.next() else {
+            return Vec::new();
+        };
+
+        let group = Group {
+            heading,
+            rows: rows.collect(),
+            count: matching.len(),
+        };
+        shared_out(vec![group], max_rows)
+    }
+
+    fn state(&self, max_rows: usize) -> Vec<String> {
+        let visible: Vec<_> = self
+            .state
+            .iter()
+            .filter(|records| self.shows_type(&records.row))
+            .collect();
+        if visible.is_empty() {
+            return vec!["No other state is shared yet.".into()];
+        }
+
+        let records = visible.iter().flat_map(|records| &records.items);
+        let cells = records.map(|record| {
+            [
+                record.key.clone(),
+                record.source_node.clone(),
+                ago(record.age.as_ref()),
+                shortened(&record.value),
+            ]
+        });
+        let mut rows = indented(table(&["KEY", "WRITER", "AGE", "VALUE"], cells));
+        let mut lines = vec!["State, by type:".into()];
+        lines.extend(rows.next());
+
+        let mut groups = Vec::new();
+        for TypeRecords { row, items } in visible {
+            let count = row.records.max(items.len());
+            let heading = format!("{}: {}", clean(&row.state_type), plural(count, "record"));
+            groups.push(Group {
+                heading,
+                rows: rows.by_ref().take(items.len()).collect(),
+                count,
+            });
+        }
+
+        lines.extend(shared_out(groups, max_rows.saturating_sub(lines.len())));
+        lines
+    }
+
+    /// Whether the section of the state lists a type. It skips internal types and those that the
+    /// backend table covers, unless that table is empty.
+    fn shows_type(&self, row: &TypeRow) -> bool {
+        if self.backends.is_empty() {
+            return true;
+        }
+
+        let Some(built_in) = BuiltIn::named(row.state_type.as_str()) else {
+            return true;
+        };
+        !built_in.is_internal() && !OF_BACKENDS.contains(&built_in)
+    }
+
+    fn latencies(&self) -> Vec<String> {
+        if self.latencies.is_empty() {
+            return vec!["Replication latency: no other node has written anything yet.".into()];
+        }
+
+        let cells = self.latencies.iter().map(|row| {
+            [
+                row.node_id.clone(),
+                row.changes.to_string(),
+                latency(row.median.as_ref()),
+                latency(row.p99.as_ref()),
+            ]
+        });
+
+        let rows = indented(table(&["WRITTEN BY", "CHANGES", "MEDIAN", "99 %"], cells));
+        let mut lines = vec!["Replication latency:".to_owned()];
+        lines.extend(rows);
+        lines
+    }
+}
+
+/// The pools under which a backend is shown. The empty name represents no pool.
+fn pools_of(backend: &BackendRow) -> BTreeSet<&str> {
+    // An older agent names a pool only in the entry.
+    let names = backend.pools.iter().chain(&backend.entry.pool);
+    let mut pools: BTreeSet<_> = names.map(String::as_str).collect();
+
+    if pools.is_empty() {
+        pools.insert("");
+    }
+    pools
+}
+
+/// Each zone's members by status: `zone ams: 9 alive, 1 dead; zone fra: 10 alive`.
+fn zones(members: &[MemberPart]) -> String {
+    let mut zones: BTreeMap<String, Vec<&MemberPart>> = BTreeMap::new();
+    for member in members {
+        let zone = match &member.zone {
+            Some(zone) => format!("zone {}", clean(zone)),
+            None => "no zone".into(),
+        };
+        zones.entry(zone).or_default().push(member);
+    }
+
+    let zones = zones
+        .iter()
+        .map(|(zone, members)| format!("{zone}: {}", counted(&members.iter().copied())));
+    zones.collect::<Vec<_>>().join("; ")
+}
+
+/// The member table, worst status first, so that healthy nodes are the first to be cut.
+fn nodes(members: &[MemberPart], max_rows: usize, colours: bool) -> Vec<String> {
+    let mut members: Vec<_> = members.iter().collect();
+    members.cold_sort_by_cached_key(|node| worst_first(&node.status, &node.node_id));
+
+    let headers = [&MEMBER[..2], &["FOR"], &MEMBER[2..]].concat();
+    let cells = members.iter().map(|node| {
+        let [node_id, status, rest @ ..] = member(node);
+        let since = if node.since_ago.is_none() {
+            "-".into()
+        } else {
+            ago(node.since_ago.as_ref())
+        };
+        [node_id, status, since].into_iter().chain(rest)
+    });
+
+    let mut lines = indented(table(&headers, cells));
+    let heading = lines.next().unwrap_or_default();
+    let rows = members
+        .iter()
+        .zip(lines)
+        .map(|(node, row)| painted(&node.status, &row, colours));
+
+    let group = Group {
+        heading,
+        rows: rows.collect(),
+        count: members.len(),
+    };
+    shared_out(vec![group], max_rows)
+}
+
+fn indented(lines: Vec<String>) -> impl Iterator<Item = String> {
+    lines.into_iter().map(|line| format!("  {line}"))
+}
+
+/// The backends of a pool that match the filter.
+struct PoolRows<'a> {
+    heading: String,
+    is_fully_ready: bool,
+    is_unnamed: bool,
+    backends: Vec<&'a BackendRow>,
+}
+
+/// A heading and the rows below it.
+struct Group {
+    heading: String,
+    rows: Vec<String>,
+    /// Total rows, including those not fetched.
+    count: usize,
+}
+
+/// Divides `max_rows` rows among the groups, and counts the rows that do not fit.
+fn shared_out(groups: Vec<Group>, max_rows: usize) -> Vec<String> {
+    let share = max_rows / groups.len().max(1);
+    let mut lines = Vec::new();
+    for Group {
+        heading,
+        rows,
+        count,
+    } in groups
+    {
+        lines.push(heading);
+
+        let allowed = if count < share {
+            count
+        } else {
+            share.saturating_sub(2).max(1)
+        };
+        let visible = allowed.min(rows.len());
+        lines.extend(rows.into_iter().take(visible));
+        if count > visible {
+            lines.push(format!("  and {} more", count - visible));
+        }
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
+        serde_json::from_value(value).unwrap()
+    }
+
+    /// Five nodes in two zones, and records of three types.
+    fn picture() -> Picture {
+        let backend = json!({
+            "name": "web-1", "state": "down", "why": "refused", "entry": { "pool": "web" },
+        });
+        let latency = json!({ "node_id": "lb-2", "changes": 40, "median": 0, "p99": 12 });
+
+        Picture {
+            info: read(json!({ "node_id": "lb-1", "cluster": "edge" })),
+            members: (1..=5).map(alive_member).collect(),
+            state: vec![
+                type_records("notes", &["web-1"]),
+                type_records("routes", &["web-1", "web-2"]),
+                type_records("weights", &["pool"]),
+            ],
+            backends: vec![read(backend)],
+            latencies: vec![read(latency)],
+            events: (0..9).map(|number| format!("event {number}")).collect(),
+            ..Picture::default()
+        }
+    }
+
+    fn alive_member(number: u64) -> MemberPart {
+        let zone = if number < 3 { "ams" } else { "fra" };
+        read(json!({ "node_id": format!("lb-{number}"), "status": "alive", "zone": zone }))
+    }
+
+    fn type_records(name: &str, keys: &[&str]) -> TypeRecords {
+        let record =
+            |key| json!({ "key": key, "source_node": "lb-2", "value": "up", "age": 1_000 });
+        TypeRecords {
+            row: read(json!({ "state_type": name, "records": keys.len() })),
+            items: keys.iter().map(record).map(read).collect(),
+        }
+    }
+
+    /// A member of a cluster in which lb-30 is dead, and lb-9 to lb-18 are suspect.
+    fn member_during_outage(number: usize) -> MemberPart {
+        let status = match number {
+            30 => "dead",
+            9..19 => "suspect",
+            _ => "alive",
+        };
+        let id = format!("lb-{number}");
+        read(json!({ "node_id": id, "status": status, "zone": "lon", "since_ago": 12_000 }))
+    }
+
+    fn group(name: &str, count: usize) -> Group {
+        Group {
+            heading: name.into(),
+            rows: (0..count.min(9)).map(|row| row.to_string()).collect(),
+            count,
+        }
+    }
+
+    const EVENTS: &str = "Events, newest first:";
+    const BACKENDS: &str = "Backends:";
+    const STATE: &str = "State, by type:";
+    const LATENCIES: &str = "Replication latency:";
+
+    /// The headings of the sections that fit, in order.
+    fn parts(view: &Picture, rows: Option<usize>) -> Vec<String> {
+        let lines = view.lines(rows.map(|rows| (80, rows)), false);
+        if let Some(rows) = rows {
+            assert_eq!(lines.len(), rows, "{lines:#?}");
+            assert_eq!(lines[rows - 1], KEYS, "{lines:#?}");
+        }
+
+        lines
+            .into_iter()
+            .filter(|line| [BACKENDS, EVENTS, STATE, LATENCIES].contains(&line.as_str()))
+            .collect()
+    }
+
+    #[test]
+    fn a_small_terminal_shows_some_sections_and_a_large_one_all() {
+        let mut view = picture();
+        assert_eq!(parts(&view, Some(24)), [BACKENDS, EVENTS]);
+        assert_eq!(parts(&view, Some(80)), [BACKENDS, EVENTS, STATE, LATENCIES]);
+        assert_eq!(parts(&view, None), [BACKENDS, EVENTS, STATE, LATENCIES]);
+
+        for (first, heading) in [(1, EVENTS), (2, STATE), (3, LATENCIES)] {
+            view.first = first;
+            assert_eq!(parts(&view, Some(24))[0], heading);
+        }
+
+        for rows in 1..60 {
+            parts(&view, Some(rows)); // there is no terminal too small
+        }
+    }
+
+    #[test]
+    fn records_are_listed_by_type_with_writer_and_latency() {
+        let output = picture().lines(None, false).join("\n");
+        for expected in [
+            "routes: 2 records\n  web-1  lb-2    1.0 s  up\n  web-2  lb-2    1.0 s  up\nweights: 1 record\n",
+            "  WRITTEN BY  CHANGES  MEDIAN  99 %\n  lb-2        40       < 1 ms  12 ms",
+        ] {
+            assert!(output.contains(expected), "{output}");
+        }
+    }
+
+    #[test]
+    fn a_small_terminal_shows_the_whole_summary_and_the_worst_nodes_with_their_age() {
+        let text = "Zone lon does not answer (10 nodes); 1 node dead: lb-30; 2 backends down: web-1, web-2";
+        let view = Picture {
+            summary: read(json!({ "level": "bad", "text": text })),
+            members: (1..=30).map(member_during_outage).collect(),
+            ..picture()
+        };
+
+        let lines = view.lines(Some((80, 24)), false);
+
+        assert!(
+            lines.contains(&"  web-1    down   refused".into()),
+            "{lines:#?}"
+        );
+        assert_eq!(lines[1], "2 backends down: web-1, web-2");
+        assert!(lines[5].starts_with("  lb-30  dead     12 s"), "{lines:#?}");
+        assert!(lines[6].contains("lb-9 "), "{lines:#?}");
+    }
+
+    #[test]
+    fn a_terminal_leads_with_the_headline_and_a_pipe_with_the_whole_summary() {
+        let text = "1 node dead: lb-3; no backend takes requests";
+        let summary =
+            read(json!({ "level": "bad", "text": text, "headline": "No backend is ready" }));
+        let view = Picture {
+            summary,
+            ..picture()
+        };
+
+        assert_eq!(
+            view.lines(Some((80, 24)), false)[..2],
+            ["No backend is ready", text]
+        );
+        assert_eq!(view.lines(None, false)[0], text);
+    }
+
+    #[test]
+    fn an_unreadable_list_of_backends_is_not_shown_as_empty() {
+        let view = Picture {
+            backends: Vec::new(),
+            has_unreadable_backends: true,
+            ..picture()
+        };
+
+        let output = view.lines(None, false).join("\n");
+        assert!(output.contains("upgrade this command"), "{output}");
+        assert!(!output.contains("No backends"), "{output}");
+    }
+
+    #[test]
+    fn rows_that_do_not_fit_are_counted() {
+        let output = shared_out(vec![group("a", 2), group("b", 100)], 8);
+        assert_eq!(output, ["a", "0", "1", "b", "0", "1", "  and 98 more"]);
+        assert_eq!(shared_out(vec![group("a", 0)], 0), ["a"]);
+    }
+}
