@@ -100,16 +100,16 @@ pub(super) async fn inspect(
     let used = used.ok_or(Error::NoKeeper {
         reason: "its answer is malformed; see that node's log",
     })?;
-    let terms = BucketTerms::of(charge.rate.0);
-    let remaining = whole(terms.size - used);
-    let debt = whole((used - terms.size).round());
-    let lacking = whole(terms.size)
+    let params = BucketTerms::of(charge.rate.0);
+    let remaining = whole(params.size - used);
+    let debt = whole((used - params.size).round());
+    let missing = whole(params.size)
         .saturating_sub(remaining)
         .saturating_add(debt);
     Ok(LimitUsage {
-        used: lacking,
+        used: missing,
         remaining,
-        full_in: terms.time_to_gain(used),
+        full_in: params.time_to_gain(used),
         keeper,
     })
 }

@@ -59,12 +59,12 @@ impl LimitClock {
 
     fn with_counter(counter: quanta::Clock) -> Self {
         static ZERO: OnceLock<Instant> = OnceLock::new();
-        let begun = monotonic();
-        let zero = *ZERO.get_or_init(|| begun);
+        let started_at = monotonic();
+        let zero = *ZERO.get_or_init(|| started_at);
         // A test's runtime may have set the zero in the future.
-        let offset = (begun - zero).as_secs_f64() - (zero - begun).as_secs_f64();
+        let offset = (started_at - zero).as_secs_f64() - (zero - started_at).as_secs_f64();
         Self {
-            begun,
+            begun: started_at,
             source: TimeSource::Counter(counter, offset),
         }
     }
@@ -91,8 +91,8 @@ impl LimitClock {
         self.read_and_anchor()
     }
 
-    pub(super) fn instant(&self, moment: Moment) -> Instant {
-        self.begun + moment
+    pub(super) fn instant(&self, time: Moment) -> Instant {
+        self.begun + time
     }
 
     #[cold]

@@ -168,8 +168,8 @@ impl LimitLayer {
                 self.meter().count_unmatched();
             }
         }
-        let rulings = enforced.iter().map(|charge| charge.rate).zip(decisions);
-        rulings.min_by_key(|(_, decision)| match decision {
+        let outcomes = enforced.iter().map(|charge| charge.rate).zip(decisions);
+        outcomes.min_by_key(|(_, decision)| match decision {
             Decision::Denied { retry_after } => (Reverse(Some(*retry_after)), 0),
             Decision::Allowed { remaining } => (Reverse(None), *remaining),
         })
@@ -295,8 +295,8 @@ fn denial<B: Default>(request: &HeaderMap, rate: Rate, retry_after: Duration) ->
     {
         // gRPC clients read 429 as UNAVAILABLE, so this is a "Trailers-Only" answer with
         // status 200.
-        Some(kind) => {
-            headers.insert(CONTENT_TYPE, kind.clone());
+        Some(content_type) => {
+            headers.insert(CONTENT_TYPE, content_type.clone());
             headers.insert("grpc-status", HeaderValue::from_static("8"));
             headers.insert(
                 "grpc-message",

@@ -59,7 +59,7 @@ pub(super) fn publish(driver: &Driver, mut keys: Vec<(u64, Arc<str>, Allowance)>
 }
 
 pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
-    let mut all = BTreeMap::<_, (u64, Vec<_>)>::new();
+    let mut keys = BTreeMap::<_, (u64, Vec<_>)>::new();
     cluster.for_each(&BuiltIn::Limited.state_type(), |record| {
         if record.key != KEY {
             return;
@@ -68,14 +68,14 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
             return;
         };
         for (key, limit, denied) in report.keys.into_iter().take(PER_NODE_MAX) {
-            let (sum, nodes) = all.entry((key, limit)).or_default();
+            let (sum, nodes) = keys.entry((key, limit)).or_default();
             *sum = sum.saturating_add(denied);
             nodes.push(record.source_node.clone());
             nodes.cold_sort();
             nodes.dedup(); // a node's keeper and its escrow may both list a key
         }
     });
-    let mut all: Vec<_> = all
+    let mut keys: Vec<_> = keys
         .into_iter()
         .map(|((key, limit), (denied, nodes))| Limited {
             key,
@@ -84,7 +84,7 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
             nodes,
         })
         .collect();
-    all.cold_sort_by_key(|limited| Reverse(limited.denied));
-    all.truncate(LISTED_MAX);
-    all
+    keys.cold_sort_by_key(|limited| Reverse(limited.denied));
+    keys.truncate(LISTED_MAX);
+    keys
 }

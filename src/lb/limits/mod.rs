@@ -199,9 +199,9 @@ impl Limits {
     ) -> Decision {
         let key = key.as_ref();
         let name = BucketName::new(key, rate.0, false);
-        let end = self.state().now().saturating_add(wait);
+        let deadline = self.state().now().saturating_add(wait);
         let pending = self.begin(key, &name, cost, wait);
-        self.finish(pending, key, &name, cost, end).await
+        self.finish(pending, key, &name, cost, deadline).await
     }
 
     /// Decides a request that must pass several limits, and waits up to `wait` for their keepers,
@@ -357,9 +357,9 @@ impl Limits {
     ///
     /// # Panics
     /// Outside a tokio runtime with timers.
-    pub async fn wait_ready(&self, limit: Duration) -> bool {
+    pub async fn wait_ready(&self, wait: Duration) -> bool {
         timeout(
-            limit,
+            wait,
             self.state()
                 .is_ready
                 .subscribe()
@@ -373,11 +373,11 @@ impl Limits {
     #[must_use]
     pub fn stats(&self) -> LimitStats {
         let state = self.state();
-        let mut counts = state.escrow.stats();
-        counts.messages = state.messages.load(Relaxed);
-        counts.unanswered = state.unanswered.load(Relaxed);
-        state.store.add_to(&mut counts);
-        counts
+        let mut stats = state.escrow.stats();
+        stats.messages = state.messages.load(Relaxed);
+        stats.unanswered = state.unanswered.load(Relaxed);
+        state.store.add_to(&mut stats);
+        stats
     }
 
     /// The keys that the fleet has denied in the last five seconds, the most denied first: up to
@@ -443,10 +443,10 @@ impl Limits {
         key: &str,
         name: &BucketName,
         cost: u64,
-        end: Duration,
+        deadline: Duration,
     ) -> Decision {
         let state = self.state();
-        let left = || end.saturating_sub(state.now());
+        let left = || deadline.saturating_sub(state.now());
         let mut answer = match pending {
             Some(Pending::Decided(decision)) => return decision,
             Some(Pending::Asked(answer)) => answer,
@@ -514,11 +514,11 @@ impl Limits {
     ) -> Decision {
         let state = self.state();
         let mut progress = state.progress.notified();
-        let begun = state.now();
+        let started_at = state.now();
         if let Some(decision) =
             state
                 .escrow
-                .request(&shortened(key), limit, cost, !wait.is_zero(), begun)
+                .request(&shortened(key), limit, cost, !wait.is_zero(), started_at)
         {
             return decision;
         }
@@ -527,14 +527,15 @@ impl Limits {
             fingerprint: self.fingerprint(key, limit),
             cost,
         };
-        let end = begun.saturating_add(wait);
+        let deadline = started_at.saturating_add(wait);
         loop {
-            _ = timeout(end.saturating_sub(state.now()), progress).await;
+            _ = timeout(deadline.saturating_sub(state.now()), progress).await;
             progress = state.progress.notified();
             let now = state.now();
-            if let Some(decision) = state
-                .escrow
-                .resume(waiter.fingerprint, cost, now < end, now)
+            if let Some(decision) =
+                state
+                    .escrow
+                    .resume(waiter.fingerprint, cost, now < deadline, now)
             {
                 std::mem::forget(waiter); // `resume` has withdrawn the request
                 return decision;

@@ -167,11 +167,11 @@ impl Rate {
     /// 366 days at most.
     #[must_use]
     pub fn time_to_fill(&self, remaining: u64) -> Duration {
-        let lacking = u128::from(self.0.burst.saturating_sub(remaining));
-        if lacking > 0 && self.0.count == 0 {
+        let missing = u128::from(self.0.burst.saturating_sub(remaining));
+        if missing > 0 && self.0.count == 0 {
             return PERIOD_MAX; // it never fills
         }
-        let millis = (lacking * u128::from(self.0.period_ms)).div_ceil(self.0.count.max(1).into());
+        let millis = (missing * u128::from(self.0.period_ms)).div_ceil(self.0.count.max(1).into());
         Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).min(PERIOD_MAX)
     }
 
@@ -195,11 +195,11 @@ impl FromStr for Rate {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        parse_rate(text).map_err(|fault| Error::InvalidReport {
+        parse_rate(text).map_err(|reason| Error::InvalidReport {
             what: "a rate".into(),
             value: shown::quoted(text),
             fault: format!(
-                "{fault}; write it like 100/s, 5/min, 20/10s or \"1000/h burst 50 strict\""
+                "{reason}; write it like 100/s, 5/min, 20/10s or \"1000/h burst 50 strict\""
             ),
         })
     }
@@ -335,7 +335,7 @@ mod tests {
 
     #[test]
     fn a_rate_is_parsed_from_the_text_that_it_displays() {
-        for (rate, text, also) in [
+        for (rate, text, alternative) in [
             (Rate::per_second(100), "100/s", " 100/1000ms  fair"),
             (
                 Rate::per_minute(5).strict(),
@@ -352,7 +352,7 @@ mod tests {
         ] {
             assert_eq!(rate.to_string(), text);
             assert_eq!(
-                [text, also].map(|text| text.parse::<Rate>().unwrap()),
+                [text, alternative].map(|text| text.parse::<Rate>().unwrap()),
                 [rate; 2]
             );
         }

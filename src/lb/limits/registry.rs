@@ -103,8 +103,8 @@ impl SeatRegistry {
     /// Reads the roster. A stopped node keeps its last one, and a node with clustering disabled is
     /// a fleet of one.
     pub(super) fn read(&mut self, driver: &Driver) -> &Roster {
-        if let Some(seats) = driver.member_values(&seat_type(), KEY, has_tables) {
-            self.read_from(seats, &driver.node_id());
+        if let Some(member_values) = driver.member_values(&seat_type(), KEY, has_tables) {
+            self.read_from(member_values, &driver.node_id());
         } else {
             self.own = None;
             self.due = None;
@@ -117,7 +117,7 @@ impl SeatRegistry {
     pub(super) fn publish(
         &mut self,
         driver: &Driver,
-        seat: Seat,
+        claim: Seat,
         candidacy: Candidacy,
         now: Moment,
     ) {
@@ -126,10 +126,10 @@ impl SeatRegistry {
         };
         let record = Record {
             epoch,
-            seat,
+            seat: claim,
             candidacy: Some(candidacy),
         };
-        if stored == Some(record) && self.due.is_some_and(|due| now < due) {
+        if stored == Some(record) && self.due.is_some_and(|write_at| now < write_at) {
             return;
         }
         let ttl = driver.dead_node_reclaim().saturating_add(2 * REFRESH);
@@ -151,14 +151,14 @@ impl SeatRegistry {
         );
     }
 
-    fn read_from(&mut self, seats: MemberValues, me: &NodeId) {
+    fn read_from(&mut self, member_values: MemberValues, local_node: &NodeId) {
         let MemberValues {
             values,
             members,
             matching: balancers,
             indirect,
             is_synced,
-        } = seats;
+        } = member_values;
         self.roster = Roster {
             is_synced,
             ..Roster::default()
@@ -176,11 +176,11 @@ impl SeatRegistry {
             let is_live = member.status == NodeStatus::Alive
                 || (member.status == NodeStatus::Suspect && !member.is_doubtful);
             let candidate = record.and_then(|record| record.candidate(&node, member.zone));
-            if is_live || node == *me {
+            if is_live || node == *local_node {
                 self.candidates.live.extend(candidate.clone());
             }
             match record {
-                _ if node == *me => self.own = Some((member.epoch, record)),
+                _ if node == *local_node => self.own = Some((member.epoch, record)),
                 _ if member.status == NodeStatus::Left => {}
                 Some(Record {
                     seat, candidacy, ..
@@ -203,10 +203,10 @@ impl SeatRegistry {
     /// Reserves the place of each silent node, until the fleet is again as large as that node last
     /// saw it.
     fn note_silent(&mut self, silent: Vec<(Record, Option<Candidate>)>) {
-        let before = std::mem::take(&mut self.replaced);
+        let already_replaced = std::mem::take(&mut self.replaced);
         let nodes = self.roster.live.len() + 1;
         for (record, candidate) in silent {
-            let is_replaced = before.contains(&record.run())
+            let is_replaced = already_replaced.contains(&record.run())
                 || record.candidacy.is_some_and(|of| of.nodes <= nodes);
             if is_replaced && !self.has_old_seats {
                 self.replaced.insert(record.run());

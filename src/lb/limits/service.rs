@@ -219,7 +219,7 @@ impl Worker {
     async fn run(mut self) {
         let state = Arc::clone(&self.state);
         while let Some(driver) = state.driver.upgrade() {
-            let next = self.work(&driver);
+            let next_timeout = self.work(&driver);
             drop(driver); // a service that waits must not keep the cluster alive
             tokio::select! {
                 message = state.receive(0) => match message {
@@ -244,7 +244,7 @@ impl Worker {
                 }
                 Some((duty, reply)) = self.duties.recv() => self.begin_duty(duty, reply),
                 () = state.wake.notified() => {}
-                () = sleep_until(state.clock.instant(next)) => {}
+                () = sleep_until(state.clock.instant(next_timeout)) => {}
             }
         }
     }
@@ -252,7 +252,7 @@ impl Worker {
     /// Does the work that is due, and returns the time of the next.
     fn work(&mut self, driver: &Arc<Driver>) -> Moment {
         let now = self.state.now();
-        if self.reading_due().is_some_and(|due| due <= now) {
+        if self.reading_due().is_some_and(|deadline| deadline <= now) {
             self.read_seats(driver);
         }
         if self.next_report <= now {
@@ -286,12 +286,12 @@ impl Worker {
             .fold(self.next_report, Moment::min)
     }
 
-    fn begin_duty(&mut self, duty: ParticipantDuty, reply: DutyReply) {
+    fn begin_duty(&mut self, request: ParticipantDuty, reply: DutyReply) {
         let now = self.state.now();
         // The last reading may be from before the node's start, or before the leave of a peer.
         self.has_news = true;
         self.next_reading = now;
-        match duty {
+        match request {
             ParticipantDuty::BecomeReady => self.sync = Some(reply),
             ParticipantDuty::Flush => {
                 self.keeper.flush(now);
@@ -339,12 +339,12 @@ impl Worker {
     }
 
     fn read_seats(&mut self, driver: &Driver) {
-        let roster = self.registry.read(driver);
+        let claims = self.registry.read(driver);
         let now = self.state.now();
         self.has_news = false;
-        self.next_reading = now + READING_PAUSE * u32::try_from(roster.members).unwrap_or(u32::MAX);
-        let division = self.seating.update(roster, now);
-        self.broker.set_division(&division, now);
+        self.next_reading = now + READING_PAUSE * u32::try_from(claims.members).unwrap_or(u32::MAX);
+        let allocation = self.seating.update(claims, now);
+        self.broker.set_division(&allocation, now);
         self.state
             .has_old_peers
             .store(self.registry.has_old_seats(), Relaxed);
@@ -353,7 +353,7 @@ impl Worker {
             self.seeded_run = self.run_id();
             self.update_candidates(driver, now);
         }
-        if let Some(_attached) = &*lock(&self.state.inbox) {
+        if let Some(_inbox) = &*lock(&self.state.inbox) {
             self.registry.publish(
                 driver,
                 self.seating.seat(),
@@ -373,7 +373,7 @@ impl Worker {
         let mut candidates = self.registry.candidates().clone();
         let node = driver.node_id();
         let config = driver.config();
-        let me = if config.enabled {
+        let local_run = if config.enabled {
             self.run_id()
         } else {
             Some(0)
@@ -381,13 +381,13 @@ impl Worker {
         let candidacy = self.registry.candidacy(self.is_seeded());
         candidates.is_complete = self.seating.knows_all_seats();
         candidates.live.retain(|candidate| candidate.node != node);
-        candidates.live.extend(me.map(|run| Candidate {
+        candidates.live.extend(local_run.map(|run| Candidate {
             node,
             run,
             zone: config.zone.clone(),
             candidacy,
         }));
-        self.keeper.set_candidates(me, candidates, now);
+        self.keeper.set_candidates(local_run, candidates, now);
     }
 
     fn call_keeper(

@@ -143,19 +143,19 @@ async fn a_dead_nodes_strict_share_stays_reserved_through_restarts_until_it_is_f
 #[tokio::test(start_paused = true)]
 async fn a_dropped_lease_and_a_cancelled_wait_leave_nothing_behind() {
     let (_fleet, limits) = start(3, 3).await;
-    let one = Concurrency::new(1).strict();
+    let limit = Concurrency::new(1).strict();
     assert!(
         limits[2]
-            .acquire_within("a", one, WAIT)
+            .acquire_within("a", limit, WAIT)
             .now_or_never()
             .is_none()
     );
     sleep(WAIT).await; // a request that collides with the cancelled one's round may be denied
-    let lease = limits[0].acquire_within("a", one, WAIT).await.unwrap();
-    assert!(limits[1].acquire_within("a", one, WAIT).await.is_none());
+    let lease = limits[0].acquire_within("a", limit, WAIT).await.unwrap();
+    assert!(limits[1].acquire_within("a", limit, WAIT).await.is_none());
     drop(lease);
     sleep(WAIT).await;
-    assert!(limits[1].acquire_within("a", one, WAIT).await.is_some());
+    assert!(limits[1].acquire_within("a", limit, WAIT).await.is_some());
     sleep(Duration::from_secs(10)).await;
     assert!(limits.iter().all(|limits| limits.stats().hot_keys == 0));
 }

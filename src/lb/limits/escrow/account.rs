@@ -39,9 +39,9 @@ pub(super) struct Account {
 }
 
 impl Account {
-    pub(super) fn new(terms: BucketTerms, home: f64, used: f64, now: Moment) -> Self {
+    pub(super) fn new(params: BucketTerms, home: f64, used: f64, now: Moment) -> Self {
         Self {
-            terms,
+            terms: params,
             home,
             held: Portion::even(home),
             used,
@@ -142,20 +142,20 @@ impl Account {
 
     /// Changes the home share. A gain comes as full as the bucket is, as it does for a cold key.
     pub(super) fn set_home(&mut self, home: f64) {
-        let capacity = self.capacity();
+        let old_capacity = self.capacity();
         let is_first = self.home <= 0.0 && !self.has_loans();
-        let fill = if is_first { 1.0 } else { self.fill() };
+        let fill_ratio = if is_first { 1.0 } else { self.fill() };
         self.home = home;
         self.rebalance();
-        self.fill_gain(capacity, (self.capacity() - capacity) * fill);
+        self.fill_gain(old_capacity, (self.capacity() - old_capacity) * fill_ratio);
     }
 
     /// Cuts a borrowed loan down to `wanted`, as far as open leases allow. Returns the tokens that
     /// go back with it, of which `reserve` stay if they fit.
-    pub(super) fn give_back(&mut self, lender: NodeNumber, wanted: Portion, reserve: f64) -> f64 {
+    pub(super) fn give_back(&mut self, lender: NodeNumber, desired: Portion, reserve: f64) -> f64 {
         let excess = self
             .borrowed_from(lender)
-            .above(wanted)
+            .above(desired)
             .min(self.unoccupied());
         let tokens = excess.size * self.terms.size * self.fill();
         let Some(loan) = self.borrowed.get_mut(&lender) else {
@@ -172,11 +172,11 @@ impl Account {
     pub(super) fn take_back(
         &mut self,
         borrower: NodeNumber,
-        kept: Portion,
+        retained: Portion,
         debt: f64,
         tokens: f64,
     ) {
-        let capacity = self.capacity();
+        let old_capacity = self.capacity();
         let Some(loan) = self.lent.get_mut(&borrower) else {
             return;
         };
@@ -186,11 +186,11 @@ impl Account {
             debt / self.terms.size
         };
         loan.portion = loan.portion.min(Portion {
-            size: kept.size + cover,
-            ..kept
+            size: retained.size + cover,
+            ..retained
         });
         self.rebalance();
-        self.fill_gain(capacity, tokens);
+        self.fill_gain(old_capacity, tokens);
     }
 
     /// Renews a loan and raises it towards `wanted`, out of the home share that exceeds `keep`.
@@ -198,31 +198,31 @@ impl Account {
     pub(super) fn lend(
         &mut self,
         borrower: NodeNumber,
-        wanted: Portion,
-        keep: Portion,
+        desired: Portion,
+        reserved: Portion,
     ) -> (Portion, f64) {
         let home = Portion::even(self.home);
         let lent = total(&self.lent);
-        let old = self
+        let old_share = self
             .lent
             .get(&borrower)
             .map_or(Portion::NONE, |loan| loan.portion);
         let spare = home
             .above(lent)
-            .min(self.held.above(keep))
+            .min(self.held.above(reserved))
             .min(self.unoccupied());
-        let portion = old + wanted.above(old).min(spare);
+        let share = old_share + desired.above(old_share).min(spare);
         self.lent.insert(
             borrower,
             Loan {
-                portion,
+                portion: share,
                 until: self.now + self.terms.term(),
             },
         );
         let displaced = self.rebalance();
         // After the home share has shrunk, less is renewed. The whole loan stays booked until the
         // borrower confirms that.
-        (portion.above(lent.above(home)), displaced)
+        (share.above(lent.above(home)), displaced)
     }
 
     pub(super) fn stub(&self) -> RequestStub {
@@ -233,17 +233,17 @@ impl Account {
     }
 
     /// Books a lender's answer.
-    pub(super) fn borrow(&mut self, lender: NodeNumber, grant: &LoanGrant, stub: RequestStub) {
+    pub(super) fn borrow(&mut self, lender: NodeNumber, grant: &LoanGrant, snapshot: RequestStub) {
         if self
             .lent
             .get(&lender)
-            .is_some_and(|loan| loan.until <= stub.sent)
+            .is_some_and(|loan| loan.until <= snapshot.sent)
         {
             self.take_back(lender, Portion::NONE, grant.position.debt(), 0.0);
         }
         // The lender's term began later than this one, and its clock may run 1 % faster.
-        let until = stub.sent + self.terms.term() * 99 / 100;
-        let capacity = self.capacity();
+        let until = snapshot.sent + self.terms.term() * 99 / 100;
+        let old_capacity = self.capacity();
         if until > self.now {
             self.borrowed.insert(
                 lender,
@@ -254,11 +254,11 @@ impl Account {
             );
             self.rebalance();
         }
-        let surplus = self.fill_gain(capacity, grant.tokens);
+        let surplus = self.fill_gain(old_capacity, grant.tokens);
         if self.terms.is_rate() {
             // The lender's bucket refilled while these tokens travelled, so they need room that was
             // free all that time.
-            self.credit(surplus.min(stub.inflow_max - self.inflow).max(0.0));
+            self.credit(surplus.min(snapshot.inflow_max - self.inflow).max(0.0));
         }
     }
 
@@ -269,9 +269,9 @@ impl Account {
 
     /// Puts tokens into the room that was gained since the bucket had `capacity`. Returns those
     /// that do not fit.
-    fn fill_gain(&mut self, capacity: f64, tokens: f64) -> f64 {
+    fn fill_gain(&mut self, old_capacity: f64, tokens: f64) -> f64 {
         let gain = if self.terms.is_rate() {
-            (self.capacity() - capacity).min(self.used)
+            (self.capacity() - old_capacity).min(self.used)
         } else {
             0.0
         };
@@ -300,7 +300,7 @@ impl Account {
     /// Recomputes the held portion. Room that is gained is empty; tokens that lose their room are
     /// returned.
     fn rebalance(&mut self) -> f64 {
-        let capacity = self.capacity();
+        let old_capacity = self.capacity();
         self.lent.retain(|_, loan| !loan.portion.is_none());
         self.borrowed.retain(|_, loan| !loan.portion.is_none());
         self.next_expiry = first_expiry(&self.borrowed);
@@ -311,7 +311,7 @@ impl Account {
         // Only a rate's loans end by themselves at the lender.
         self.next_expiry = self.next_expiry.min(first_expiry(&self.lent));
         self.held = self.held.above(Portion::NONE);
-        let used = self.used + (self.capacity() - capacity);
+        let used = self.used + (self.capacity() - old_capacity);
         self.inflow += (self.used - used.max(0.0)).max(0.0);
         self.used = used.max(0.0);
         (-used).max(0.0)

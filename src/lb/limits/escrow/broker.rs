@@ -40,16 +40,16 @@ impl Broker {
         }
     }
 
-    pub(crate) fn set_division(&mut self, division: &Division, now: Moment) {
-        if *division == *self.division {
+    pub(crate) fn set_division(&mut self, allocation: &Division, now: Moment) {
+        if *allocation == *self.division {
             return;
         }
-        self.division = Arc::new(division.clone());
+        self.division = Arc::new(allocation.clone());
         self.buckets.set_division(&self.division, now);
         for (node, peer) in self
             .peers
             .iter_mut()
-            .filter(|(node, _)| !division.live.contains(node))
+            .filter(|(node, _)| !allocation.live.contains(node))
         {
             let sent = peer.sent.take().into_iter().flat_map(|(_, keys)| keys);
             for key in sent.chain(peer.queued.drain(..)) {
@@ -57,11 +57,11 @@ impl Broker {
             }
         }
         self.peers
-            .retain(|node, _| division.live.contains(node) || division.silent.contains(node));
+            .retain(|node, _| allocation.live.contains(node) || allocation.silent.contains(node));
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Moment> {
-        self.buckets.next_timer().map(|(due, _)| due)
+        self.buckets.next_timer().map(|(deadline, _)| deadline)
     }
 
     /// Runs a batch of due timers, and returns the messages to send. Each needs a call of
@@ -134,7 +134,7 @@ impl Broker {
         let Some(peer) = self.peers.get_mut(&lender) else {
             return;
         };
-        let Some((_, mut keys)) = peer.sent.take_if(|(sent, _)| *sent == sequence) else {
+        let Some((_, mut keys)) = peer.sent.take_if(|(in_flight, _)| *in_flight == sequence) else {
             return;
         };
         if grants.0.is_empty() {

@@ -124,20 +124,23 @@ impl Buckets {
         now: Moment,
     ) -> Option<Decision> {
         let fingerprint = self.fingerprint(key, limit);
-        let terms = BucketTerms::of(limit);
+        let params = BucketTerms::of(limit);
         let shard = &mut *self.shard(fingerprint, now);
-        let has_room = self.has_room(&shard.division);
+        let has_capacity = self.has_room(&shard.division);
         if !shard.hot.contains_key(&fingerprint) {
-            if let Some(decision) = shard.decide_cold(fingerprint, &terms, cost as f64, has_room) {
+            if let Some(decision) =
+                shard.decide_cold(fingerprint, &params, cost as f64, has_capacity)
+            {
                 return Some(shard.count(decision, cost));
             }
-            let account = shard.open_account(fingerprint, terms);
+            let account = shard.open_account(fingerprint, params);
             let own_use = account.used();
             shard.insert(fingerprint, key, account, own_use);
         }
-        let decide = |slot: &mut Slot| {
-            slot.key
-                .request(cost, may_wait && (has_room || slot.due.is_some()))
+        let decide = |entry: &mut Slot| {
+            entry
+                .key
+                .request(cost, may_wait && (has_capacity || entry.due.is_some()))
         };
         let decision = self.change(shard, fingerprint, decide).flatten()?;
         Some(shard.count(decision, cost))
@@ -153,14 +156,14 @@ impl Buckets {
     ) -> Option<Decision> {
         let shard = &mut *self.shard(fingerprint, now);
         let decision = self
-            .change(shard, fingerprint, |slot| slot.key.resume(cost, may_wait))
+            .change(shard, fingerprint, |entry| entry.key.resume(cost, may_wait))
             .flatten()?;
         Some(shard.count(decision, cost))
     }
 
     pub(crate) fn abandon(&self, fingerprint: u64, cost: u64, now: Moment) {
-        self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| {
-            slot.key.abandon(cost);
+        self.change(&mut self.shard(fingerprint, now), fingerprint, |entry| {
+            entry.key.abandon(cost);
         });
     }
 
@@ -169,16 +172,16 @@ impl Buckets {
         let shard = &mut *self.shard(fingerprint, now);
         let home = shard.division.home(limit.mode);
         let is_cold = self
-            .change(shard, fingerprint, |slot| slot.key.refund(cost))
+            .change(shard, fingerprint, |entry| entry.key.refund(cost))
             .is_none();
         if is_cold && home > 0.0 {
-            let terms = BucketTerms::of(limit);
+            let params = BucketTerms::of(limit);
             let now = shard.now.as_secs_f64();
             let cold = &mut shard.cold[limit.mode as usize];
             cold.store(
                 fingerprint,
-                &terms,
-                cold.used(fingerprint, &terms, now) - cost as f64 / home,
+                &params,
+                cold.used(fingerprint, &params, now) - cost as f64 / home,
                 now,
             );
         }
@@ -195,7 +198,7 @@ impl Buckets {
             let keys = shard
                 .hot
                 .values()
-                .map(|slot| &slot.key)
+                .map(|entry| &entry.key)
                 .filter(|key| key.denials(now) > 0);
             limited.extend(keys.map(|key| {
                 (
@@ -228,8 +231,8 @@ impl Buckets {
         shard
     }
 
-    fn has_room(&self, division: &Division) -> bool {
-        self.timer_count.load(Relaxed) * (division.live.len() + 1).max(8) < HOT_MAX * 8
+    fn has_room(&self, allocation: &Division) -> bool {
+        self.timer_count.load(Relaxed) * (allocation.live.len() + 1).max(8) < HOT_MAX * 8
     }
 
     /// Changes a hot key and sets its timer. Returns `None` if the key is not hot.
@@ -237,39 +240,42 @@ impl Buckets {
         &self,
         shard: &mut Shard,
         fingerprint: u64,
-        change: impl FnOnce(&mut Slot) -> R,
+        update: impl FnOnce(&mut Slot) -> R,
     ) -> Option<R> {
-        let slot = shard.hot.get_mut(&fingerprint)?;
+        let entry = shard.hot.get_mut(&fingerprint)?;
         let now = shard.now;
-        slot.key.advance(now);
-        let result = change(slot);
-        let round = slot.key.round_due();
-        let is_rate = slot.key.account().terms().is_rate();
+        entry.key.advance(now);
+        let result = update(entry);
+        let round = entry.key.round_due();
+        let is_rate = entry.key.account().terms().is_rate();
         let is_wanted =
-            || (round.is_some() || slot.key.denials(now) > 0) && self.has_room(&shard.division);
-        if slot.due.is_some() || is_rate || is_wanted() {
+            || (round.is_some() || entry.key.denials(now) > 0) && self.has_room(&shard.division);
+        if entry.due.is_some() || is_rate || is_wanted() {
             let due = round
                 .map(|due| due.max(now))
-                .or(slot.due)
+                .or(entry.due)
                 .unwrap_or(now + TERM_MIN);
-            self.set_timer(slot, fingerprint, due);
-        } else if slot.key.account().used() <= 0.0 {
+            self.set_timer(entry, fingerprint, due);
+        } else if entry.key.account().used() <= 0.0 {
             shard.hot.remove(&fingerprint);
         }
         Some(result)
     }
 
     /// Sets a key's timer, unless it has an earlier one.
-    fn set_timer(&self, slot: &mut Slot, fingerprint: u64, due: Moment) {
-        if slot.due.is_some_and(|old| old <= due) {
+    fn set_timer(&self, entry: &mut Slot, fingerprint: u64, deadline: Moment) {
+        if entry
+            .due
+            .is_some_and(|old_deadline| old_deadline <= deadline)
+        {
             return;
         }
         let mut timers = lock(&self.timers);
-        let is_first = timers.first().is_none_or(|(first, _)| due < *first);
-        if let Some(old) = slot.due.replace(due) {
-            timers.remove(&(old, fingerprint));
+        let is_first = timers.first().is_none_or(|(first, _)| deadline < *first);
+        if let Some(old_deadline) = entry.due.replace(deadline) {
+            timers.remove(&(old_deadline, fingerprint));
         }
-        timers.insert((due, fingerprint));
+        timers.insert((deadline, fingerprint));
         self.timer_count.store(timers.len(), Relaxed);
         drop(timers);
         if is_first {
@@ -277,10 +283,10 @@ impl Buckets {
         }
     }
 
-    fn clear_timer(&self, slot: &mut Slot, fingerprint: u64) {
-        if let Some(due) = slot.due.take() {
+    fn clear_timer(&self, entry: &mut Slot, fingerprint: u64) {
+        if let Some(deadline) = entry.due.take() {
             let mut timers = lock(&self.timers);
-            timers.remove(&(due, fingerprint));
+            timers.remove(&(deadline, fingerprint));
             self.timer_count.store(timers.len(), Relaxed);
         }
     }
@@ -288,13 +294,13 @@ impl Buckets {
 
 /// The methods that the broker calls.
 impl Buckets {
-    pub(super) fn set_division(&self, division: &Arc<Division>, now: Moment) {
+    pub(super) fn set_division(&self, allocation: &Arc<Division>, now: Moment) {
         for mut shard in self.shards.iter().map(lock) {
-            shard.division = Arc::clone(division);
+            shard.division = Arc::clone(allocation);
             shard.now = shard.now.max(now);
             for fingerprint in shard.hot.keys().copied().collect::<Vec<_>>() {
-                self.change(&mut shard, fingerprint, |slot| {
-                    slot.key.set_division(division);
+                self.change(&mut shard, fingerprint, |entry| {
+                    entry.key.set_division(allocation);
                 });
             }
         }
@@ -307,31 +313,31 @@ impl Buckets {
     /// Runs a key's timer, and returns the peers for which it has a loan request.
     pub(super) fn tick(&self, fingerprint: u64, now: Moment) -> Vec<NodeNumber> {
         let shard = &mut *self.shard(fingerprint, now);
-        let Some(slot) = shard.hot.get_mut(&fingerprint) else {
+        let Some(entry) = shard.hot.get_mut(&fingerprint) else {
             return Vec::new();
         };
-        self.clear_timer(slot, fingerprint);
-        slot.key.advance(shard.now);
-        let (lenders, next) = slot.key.tick(&shard.division);
-        let account = slot.key.account();
-        let terms = account.terms();
+        self.clear_timer(entry, fingerprint);
+        entry.key.advance(shard.now);
+        let (lenders, next) = entry.key.tick(&shard.division);
+        let account = entry.key.account();
+        let params = account.terms();
         let used = account.used();
-        let cold = &mut shard.cold[terms.limit.mode as usize];
+        let cold = &mut shard.cold[params.limit.mode as usize];
         if let Some(next) = next {
-            self.set_timer(slot, fingerprint, next);
-        } else if !terms.is_rate() && used > 0.0 {
+            self.set_timer(entry, fingerprint, next);
+        } else if !params.is_rate() && used > 0.0 {
             // The last lease removes the key.
         } else if account.home() <= 0.0
             || cold.store(
                 fingerprint,
-                terms,
+                params,
                 used / account.home(),
                 shard.now.as_secs_f64(),
             )
         {
             shard.hot.remove(&fingerprint);
         } else {
-            self.set_timer(slot, fingerprint, shard.now + TERM_MIN);
+            self.set_timer(entry, fingerprint, shard.now + TERM_MIN);
         }
         lenders
     }
@@ -342,8 +348,8 @@ impl Buckets {
         lender: NodeNumber,
         now: Moment,
     ) -> Option<LoanRequest> {
-        self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| {
-            slot.key.loan_request(lender)
+        self.change(&mut self.shard(fingerprint, now), fingerprint, |entry| {
+            entry.key.loan_request(lender)
         })?
     }
 
@@ -363,10 +369,10 @@ impl Buckets {
             let account = shard.open_account(fingerprint, BucketTerms::of(request.limit));
             shard.insert(fingerprint, &request.key, account, 0.0);
         }
-        let me = shard.division.me;
-        self.change(shard, fingerprint, |slot| {
-            self.set_timer(slot, fingerprint, now);
-            slot.key.grant(borrower, request, me)
+        let local_node = shard.division.me;
+        self.change(shard, fingerprint, |entry| {
+            self.set_timer(entry, fingerprint, now);
+            entry.key.grant(borrower, request, local_node)
         })
     }
 
@@ -377,10 +383,10 @@ impl Buckets {
         grant: Option<LoanGrant>,
         now: Moment,
     ) {
-        self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| {
-            let is_round_over = slot.key.settle(lender, grant);
+        self.change(&mut self.shard(fingerprint, now), fingerprint, |entry| {
+            let is_round_over = entry.key.settle(lender, grant);
             if is_round_over {
-                self.set_timer(slot, fingerprint, now);
+                self.set_timer(entry, fingerprint, now);
             }
         });
     }
@@ -408,21 +414,21 @@ impl Shard {
     fn decide_cold(
         &mut self,
         fingerprint: u64,
-        terms: &BucketTerms,
+        params: &BucketTerms,
         cost: f64,
-        has_room: bool,
+        has_capacity: bool,
     ) -> Option<Decision> {
-        if !terms.is_rate() {
+        if !params.is_rate() {
             return None;
         }
-        let home = self.division.home(terms.limit.mode);
+        let home = self.division.home(params.limit.mode);
         let now = self.now.as_secs_f64();
-        let cold = &mut self.cold[terms.limit.mode as usize];
-        let used = cold.used(fingerprint, terms, now);
-        let level = (terms.size - used) * home;
-        let remaining = terms.size
+        let cold = &mut self.cold[params.limit.mode as usize];
+        let used = cold.used(fingerprint, params, now);
+        let level = (params.size - used) * home;
+        let remaining = params.size
             - cost
-            - if terms.is_pooled(home, cost.max(1.0)) {
+            - if params.is_pooled(home, cost.max(1.0)) {
                 used
             } else {
                 used * home
@@ -431,24 +437,24 @@ impl Shard {
             return Some(allowed(remaining));
         }
         let has_lenders = !self.division.live.is_empty();
-        if !covers(level, cost) || (has_lenders && is_low(level - cost, terms.size * home, cost)) {
-            if has_room {
+        if !covers(level, cost) || (has_lenders && is_low(level - cost, params.size * home, cost)) {
+            if has_capacity {
                 return None;
             }
             self.overflows += 1;
         }
-        let needed = if terms.may_overdraw(home, cost) {
+        let needed = if params.may_overdraw(home, cost) {
             cost * home
         } else {
             cost
         };
-        Some(if cost > terms.size {
+        Some(if cost > params.size {
             Decision::Denied {
                 retry_after: PERIOD_MAX,
             }
         } else if !covers(level, needed) {
-            denied(needed - level, terms.rate * home)
-        } else if cold.store(fingerprint, terms, used + cost / home, now) {
+            denied(needed - level, params.rate * home)
+        } else if cold.store(fingerprint, params, used + cost / home, now) {
             allowed(remaining)
         } else {
             Decision::Denied {
@@ -458,12 +464,12 @@ impl Shard {
     }
 
     /// Takes a bucket out of its cold table.
-    fn open_account(&mut self, fingerprint: u64, terms: BucketTerms) -> Account {
-        let home = self.division.home(terms.limit.mode);
-        let cold = &mut self.cold[terms.limit.mode as usize];
-        let used = cold.used(fingerprint, &terms, self.now.as_secs_f64()) * home;
+    fn open_account(&mut self, fingerprint: u64, params: BucketTerms) -> Account {
+        let home = self.division.home(params.limit.mode);
+        let cold = &mut self.cold[params.limit.mode as usize];
+        let used = cold.used(fingerprint, &params, self.now.as_secs_f64()) * home;
         cold.remove(fingerprint);
-        Account::new(terms, home, used, self.now)
+        Account::new(params, home, used, self.now)
     }
 
     fn insert(&mut self, fingerprint: u64, key: &str, account: Account, own_use: f64) {

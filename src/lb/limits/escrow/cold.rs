@@ -52,10 +52,10 @@ impl ColdKeys {
     }
 
     /// The tokens that the whole bucket would lack if all of it were as empty as this node's share.
-    pub(super) fn used(&self, fingerprint: u64, terms: &BucketTerms, now: f64) -> f64 {
-        let entry = self.find(fingerprint).map(|place| &self.places[place]);
+    pub(super) fn used(&self, fingerprint: u64, params: &BucketTerms, now: f64) -> f64 {
+        let entry = self.find(fingerprint).map(|index| &self.places[index]);
         entry.map_or(0.0, |entry| {
-            (entry.full_at - now + f64::from(entry.residue)).max(0.0) * terms.rate
+            (entry.full_at - now + f64::from(entry.residue)).max(0.0) * params.rate
         })
     }
 
@@ -67,7 +67,7 @@ impl ColdKeys {
     pub(super) fn store(
         &mut self,
         fingerprint: u64,
-        terms: &BucketTerms,
+        params: &BucketTerms,
         used: f64,
         now: f64,
     ) -> bool {
@@ -75,20 +75,20 @@ impl ColdKeys {
             self.remove(fingerprint);
             return true;
         }
-        let wait = used / terms.rate;
+        let wait = used / params.rate;
         let full_at = now + wait;
         let residue = (wait - (full_at - now)) as f32;
-        let pressure = (used / terms.size) as f32;
-        let new = Entry {
+        let pressure = (used / params.size) as f32;
+        let entry = Entry {
             fingerprint,
             full_at,
             residue,
             pressure,
         };
-        if let Some(place) = self.find(fingerprint) {
-            self.places[place] = new;
-        } else if self.has_room() || self.make_room(terms.limit.mode, now) {
-            self.insert(new);
+        if let Some(index) = self.find(fingerprint) {
+            self.places[index] = entry;
+        } else if self.has_room() || self.make_room(params.limit.mode, now) {
+            self.insert(entry);
         } else {
             self.overflows += 1;
             return false;
@@ -97,8 +97,8 @@ impl ColdKeys {
     }
 
     pub(super) fn remove(&mut self, fingerprint: u64) {
-        if let Some(place) = self.find(fingerprint) {
-            self.places[place] = Entry {
+        if let Some(index) = self.find(fingerprint) {
+            self.places[index] = Entry {
                 fingerprint,
                 ..Entry::default()
             };
@@ -107,12 +107,12 @@ impl ColdKeys {
 
     /// Drops full buckets, and frees their memory.
     pub(super) fn sweep(&mut self, now: f64) {
-        let kept = self.in_use(now);
-        if kept.is_empty() {
+        let retained = self.in_use(now);
+        if retained.is_empty() {
             self.places = Box::default();
             self.len = 0;
-        } else if kept.len() < self.len {
-            self.rebuild(kept);
+        } else if retained.len() < self.len {
+            self.rebuild(retained);
         }
     }
 
@@ -124,19 +124,19 @@ impl ColdKeys {
         if now < self.next_sweep {
             return false;
         }
-        let mut kept = self.in_use(now);
-        if kept.len() > KEPT_MAX && mode == LimitMode::Fair {
-            kept.select_nth_unstable_by(KEPT_MAX, |a, b| {
+        let mut retained = self.in_use(now);
+        if retained.len() > KEPT_MAX && mode == LimitMode::Fair {
+            retained.select_nth_unstable_by(KEPT_MAX, |a, b| {
                 b.pressure
                     .total_cmp(&a.pressure)
                     .then(b.full_at.total_cmp(&a.full_at))
             });
-            self.overflows += (kept.len() - KEPT_MAX) as u64;
-            kept.truncate(KEPT_MAX);
-        } else if kept.len() > KEPT_MAX {
+            self.overflows += (retained.len() - KEPT_MAX) as u64;
+            retained.truncate(KEPT_MAX);
+        } else if retained.len() > KEPT_MAX {
             self.next_sweep = now + SWEEP_PAUSE;
         }
-        self.rebuild(kept);
+        self.rebuild(retained);
         self.has_room()
     }
 
@@ -153,10 +153,10 @@ impl ColdKeys {
     }
 
     fn rebuild(&mut self, entries: Vec<Entry>) {
-        let places = (2 * entries.len())
+        let len = (2 * entries.len())
             .next_power_of_two()
             .clamp(16, ENTRIES_MAX * 4 / 3);
-        self.places = vec![Entry::default(); places].into();
+        self.places = vec![Entry::default(); len].into();
         self.len = 0;
         for entry in entries {
             self.insert(entry);
@@ -164,22 +164,22 @@ impl ColdKeys {
     }
 
     fn insert(&mut self, entry: Entry) {
-        if let Some(place) = self.probe(entry.fingerprint) {
-            self.places[place] = entry;
+        if let Some(index) = self.probe(entry.fingerprint) {
+            self.places[index] = entry;
             self.len += 1;
         }
     }
 
     fn find(&self, fingerprint: u64) -> Option<usize> {
         self.probe(fingerprint)
-            .filter(|place| self.places[*place].fingerprint != 0)
+            .filter(|index| self.places[*index].fingerprint != 0)
     }
 
     /// The place that has the fingerprint, or else the empty one where it belongs.
     fn probe(&self, fingerprint: u64) -> Option<usize> {
         let first = (fingerprint & 0xffff) as usize;
         let count = self.places.len();
-        let mut places = (first..first + count).map(|place| place & (count - 1));
-        places.find(|place| [fingerprint, 0].contains(&self.places[*place].fingerprint))
+        let mut indices = (first..first + count).map(|index| index & (count - 1));
+        indices.find(|index| [fingerprint, 0].contains(&self.places[*index].fingerprint))
     }
 }

@@ -35,12 +35,12 @@ pub(super) struct Demand {
 
 impl Demand {
     /// Starts with the tokens that the key used while it was cold.
-    pub(super) fn new(terms: &BucketTerms, used: f64, now: Moment) -> Self {
-        let linger = terms.fill_time().clamp(LINGER_MIN, LINGER_MAX);
+    pub(super) fn new(params: &BucketTerms, used: f64, now: Moment) -> Self {
+        let idle_timeout = params.fill_time().clamp(LINGER_MIN, LINGER_MAX);
         Self {
             count: used,
             counted_at: now,
-            linger,
+            linger: idle_timeout,
             ..Self::default()
         }
     }
@@ -59,7 +59,7 @@ impl Demand {
     }
 
     /// Counts a request. Returns whether the demand changed by more than chance.
-    pub(super) fn note(&mut self, terms: &BucketTerms, cost: f64, now: Moment) -> bool {
+    pub(super) fn note(&mut self, params: &BucketTerms, cost: f64, now: Moment) -> bool {
         let has_changed = self.update(now);
         let is_higher = cost > self.cost;
         self.count += cost;
@@ -67,7 +67,7 @@ impl Demand {
         if is_higher {
             self.cost = cost;
             self.window =
-                ((terms.size / 4.0).max(WINDOW_REQUESTS * cost) / terms.rate).max(WINDOW_MIN);
+                ((params.size / 4.0).max(WINDOW_REQUESTS * cost) / params.rate).max(WINDOW_MIN);
             self.state(self.count, now);
         }
         if cost >= self.cost {
@@ -81,8 +81,8 @@ impl Demand {
         if self.window <= 0.0 {
             return false;
         }
-        let x = now.saturating_sub(self.counted_at).as_secs_f64() / self.window;
-        self.count /= 1.0 + x * (1.0 + x * (0.5 + x / 6.0)); // `exp` differs between machines
+        let windows = now.saturating_sub(self.counted_at).as_secs_f64() / self.window;
+        self.count /= 1.0 + windows * (1.0 + windows * (0.5 + windows / 6.0)); // `exp` differs between machines
         self.counted_at = now;
         if now >= self.cost_at + self.linger {
             let was_expected = self.cost > 0.0;

@@ -183,8 +183,8 @@ pub(super) struct LoanGrant {
 
 impl LoanGrant {
     pub(super) fn is_valid(&self) -> bool {
-        let is_own = self.loan.above(Portion::even(self.position.home)).is_none();
-        self.position.is_valid() && self.loan.is_valid() && is_own && is_amount(self.tokens)
+        let is_within_home = self.loan.above(Portion::even(self.position.home)).is_none();
+        self.position.is_valid() && self.loan.is_valid() && is_within_home && is_amount(self.tokens)
     }
 }
 

@@ -67,19 +67,26 @@ impl KeyPeers {
     }
 
     /// Follows the membership, and forgets positions that are older than a term.
-    pub(super) fn refresh(&mut self, terms: &BucketTerms, division: &Division, now: Moment) {
-        let home = 1.0 / (division.live.len() + 1) as f64;
-        let term = terms.term();
+    pub(super) fn refresh(&mut self, params: &BucketTerms, allocation: &Division, now: Moment) {
+        let home = 1.0 / (allocation.live.len() + 1) as f64;
+        let loan_ttl = params.term();
         let position = Position {
             home,
-            level: home * terms.size,
+            level: home * params.size,
             ..Position::default()
         };
-        let lasts = |position: &Position| if position.home > 0.0 { term } else { TERM_MIN };
-        self.known.retain(|peer| division.live.contains(&peer.node));
+        let lasts = |position: &Position| {
+            if position.home > 0.0 {
+                loan_ttl
+            } else {
+                TERM_MIN
+            }
+        };
         self.known
-            .reserve_exact(division.live.len() - self.known.len());
-        for (index, &node) in division.live.iter().enumerate() {
+            .retain(|peer| allocation.live.contains(&peer.node));
+        self.known
+            .reserve_exact(allocation.live.len() - self.known.len());
+        for (index, &node) in allocation.live.iter().enumerate() {
             let assumed = Known {
                 node,
                 position,
@@ -120,18 +127,18 @@ impl KeyPeers {
         requests: Vec<OpenRequest>,
         now: Moment,
     ) -> Vec<NodeNumber> {
-        let mut asked = Vec::new();
+        let mut lenders = Vec::new();
         for (peer, request) in self.known.iter_mut().zip(requests) {
             let is_free = !self.requests.contains_key(&peer.node);
             peer.is_awaited = is_free && peer.position.home > 0.0;
             if is_free {
                 self.requests.insert(peer.node, request);
-                asked.push(peer.node);
+                lenders.push(peer.node);
             }
         }
         self.round_began = Some(now);
         self.add_up();
-        asked
+        lenders
     }
 
     pub(super) fn request_to(&mut self, node: NodeNumber) -> Option<&mut OpenRequest> {
@@ -139,13 +146,13 @@ impl KeyPeers {
     }
 
     pub(super) fn close_request(&mut self, node: NodeNumber, now: Moment) -> Option<OpenRequest> {
-        let mut was_awaited = false;
+        let mut was_pending = false;
         if let Some(peer) = self.find(node) {
-            was_awaited = peer.is_awaited;
+            was_pending = peer.is_awaited;
             peer.is_awaited = false;
         }
         self.add_up();
-        if was_awaited && !self.sums.is_awaited {
+        if was_pending && !self.sums.is_awaited {
             self.round_ended = now;
         }
         let request = self.requests.remove(&node);
@@ -157,8 +164,8 @@ impl KeyPeers {
 
     /// The tokens that the present round may still bring.
     pub(super) fn expected(&self) -> f64 {
-        let awaited = self.known.iter().filter(|peer| peer.is_awaited);
-        awaited
+        let pending = self.known.iter().filter(|peer| peer.is_awaited);
+        pending
             .filter_map(|peer| self.requests.get(&peer.node))
             .map(|request| request.tokens)
             .sum()
@@ -172,7 +179,7 @@ impl KeyPeers {
         self.sums.is_awaited
             && self
                 .round_began
-                .is_some_and(|began| now < began + ROUND_MAX)
+                .is_some_and(|started_at| now < started_at + ROUND_MAX)
     }
 
     /// The time since the last complete round.
@@ -181,12 +188,12 @@ impl KeyPeers {
     }
 
     /// The time at which the next round may begin, `pause` after the last.
-    pub(super) fn next_round(&self, pause: Duration) -> Moment {
+    pub(super) fn next_round(&self, delay: Duration) -> Moment {
         match self.round_began {
             None => Moment::ZERO,
-            Some(began) if self.sums.is_awaited => began + pause.max(ROUND_MAX),
-            Some(began) if began > self.round_ended => began + pause.max(PAUSE_MIN),
-            Some(began) => (began + pause).max(self.round_ended + pause.min(PAUSE_MIN)),
+            Some(started_at) if self.sums.is_awaited => started_at + delay.max(ROUND_MAX),
+            Some(started_at) if started_at > self.round_ended => started_at + delay.max(PAUSE_MIN),
+            Some(started_at) => (started_at + delay).max(self.round_ended + delay.min(PAUSE_MIN)),
         }
     }
 
@@ -199,17 +206,17 @@ impl KeyPeers {
     }
 
     fn add_up(&mut self) {
-        let mut sums = Elsewhere::default();
+        let mut totals = Elsewhere::default();
         for peer in &self.known {
-            sums.home += peer.position.home;
-            sums.level += peer.position.level;
-            sums.free += peer.position.free();
-            sums.debt += peer.position.debt();
-            sums.open += peer.position.floor;
-            sums.is_active |= peer.position.is_active();
-            sums.is_short |= peer.position.urgency != Urgency::Served;
-            sums.is_awaited |= peer.is_awaited;
+            totals.home += peer.position.home;
+            totals.level += peer.position.level;
+            totals.free += peer.position.free();
+            totals.debt += peer.position.debt();
+            totals.open += peer.position.floor;
+            totals.is_active |= peer.position.is_active();
+            totals.is_short |= peer.position.urgency != Urgency::Served;
+            totals.is_awaited |= peer.is_awaited;
         }
-        self.sums = sums;
+        self.sums = totals;
     }
 }

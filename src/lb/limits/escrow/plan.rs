@@ -32,7 +32,7 @@ pub(super) struct LoanPlan(Vec<Part>);
 
 impl LoanPlan {
     pub(super) fn new(
-        terms: &BucketTerms,
+        params: &BucketTerms,
         positions: impl Iterator<Item = (NodeNumber, Position)>,
     ) -> Self {
         let part = |(node, position)| Part {
@@ -41,16 +41,16 @@ impl LoanPlan {
             need: Portion::NONE,
         };
         let mut parts: Vec<_> = positions.map(part).collect();
-        let whole: f64 = parts.iter().map(|part| part.position.home).sum();
+        let total_share: f64 = parts.iter().map(|part| part.position.home).sum();
         let mut active: Vec<_> = parts
             .iter_mut()
             .filter(|part| part.position.is_active())
             .collect();
-        if whole > 0.0 && terms.size > 0.0 {
-            if terms.is_rate() {
-                divide_rate(&mut active, whole, terms.size);
+        if total_share > 0.0 && params.size > 0.0 {
+            if params.is_rate() {
+                divide_rate(&mut active, total_share, params.size);
             } else {
-                divide_leases(&mut active, whole, terms.size);
+                divide_leases(&mut active, total_share, params.size);
             }
         }
         Self(parts)
@@ -90,7 +90,7 @@ impl LoanPlan {
 
 /// Gives room for a request to as many nodes as fit, and divides the rate and the other room among
 /// them by demand.
-fn divide_rate(active: &mut [&mut Part], whole: f64, size: f64) {
+fn divide_rate(active: &mut [&mut Part], total_share: f64, size: f64) {
     let count = active.len() as f64;
     let demand: f64 = active.iter().map(|part| part.position.demand).sum();
     let is_busy = |position: &Position| position.demand * count > 1.5 * demand;
@@ -103,46 +103,51 @@ fn divide_rate(active: &mut [&mut Part], whole: f64, size: f64) {
             *node,
         )
     });
-    let mut room = whole;
+    let mut unassigned = total_share;
     let mut rate = 0.0;
     for Part { position, need, .. } in active.iter_mut() {
-        if covers(room * size, position.floor) {
-            let least = position.floor / size;
+        if covers(unassigned * size, position.floor) {
+            let size_min = position.floor / size;
             let size = if is_busy(position) {
-                (ROOM + 1.0) * least * position.demand.min(1.0)
+                (ROOM + 1.0) * size_min * position.demand.min(1.0)
             } else {
-                (ROOM * least).min(whole / count / 2.0).min(position.home)
+                (ROOM * size_min)
+                    .min(total_share / count / 2.0)
+                    .min(position.home)
             };
-            need.size = size.max(least).min(room);
+            need.size = size.max(size_min).min(unassigned);
             // Lenders that give up their room have no use for the rate that fills it.
-            need.rate =
-                (HEADROOM * position.demand).max(if least > position.home { least } else { 0.0 });
-            room -= need.size;
+            need.rate = (HEADROOM * position.demand).max(if size_min > position.home {
+                size_min
+            } else {
+                0.0
+            });
+            unassigned -= need.size;
             rate += need.rate;
         }
     }
     for Part { need, .. } in active {
-        let fraction = need.rate / whole.max(rate);
+        let fraction = need.rate / total_share.max(rate);
         *need = Portion {
-            rate: fraction * whole,
-            size: need.size.max(fraction * (room + need.size)),
+            rate: fraction * total_share,
+            size: need.size.max(fraction * (unassigned + need.size)),
         };
     }
 }
 
 /// Covers the open leases, and deals out the free ones whole, to the most urgent nodes first.
-fn divide_leases(active: &mut [&mut Part], whole: f64, size: f64) {
+fn divide_leases(active: &mut [&mut Part], total_share: f64, size: f64) {
     active.cold_sort_by_key(|part| (Reverse(part.position.urgency), part.node));
     let open: f64 = active.iter().map(|part| part.position.floor).sum();
-    let mut free = (whole * size - open + SLACK).floor().max(0.0);
-    let mut takers = active
+    let mut free = (total_share * size - open + SLACK).floor().max(0.0);
+    let mut claimants = active
         .iter()
         .filter(|part| part.position.demand > 0.0)
         .count();
     for Part { position, need, .. } in active {
-        let more = position.demand.min((free / takers.max(1) as f64).ceil());
+        let more = position.demand.min((free / claimants.max(1) as f64).ceil());
         need.size = (position.floor + more) / size;
         free -= more;
-        takers -= usize::from(position.demand > 0.0);
+        claimants -= usize::from(position.demand > 0.0);
     }
 }

@@ -119,38 +119,38 @@ impl Seating {
             .min()
     }
 
-    pub(crate) fn update(&mut self, roster: &Roster, now: Moment) -> Division {
-        self.synced_at = roster.is_synced.then(|| self.synced_at.unwrap_or(now));
+    pub(crate) fn update(&mut self, claims: &Roster, now: Moment) -> Division {
+        self.synced_at = claims.is_synced.then(|| self.synced_at.unwrap_or(now));
         self.discovery_ends = match self.synced_at {
-            Some(at) if roster.unseated > 0 && now < at + DISCOVERY => Some(at + DISCOVERY),
+            Some(at) if claims.unseated > 0 && now < at + DISCOVERY => Some(at + DISCOVERY),
             _ => None,
         };
-        self.has_had_company |= roster.members > 1;
-        let assumed = if self.discovery_ends.is_some() || !roster.is_synced {
-            roster.unseated
+        self.has_had_company |= claims.members > 1;
+        let assumed = if self.discovery_ends.is_some() || !claims.is_synced {
+            claims.unseated
         } else {
             0
         };
-        let live = (1 + roster.live.len() + assumed) as u64;
+        let live = (1 + claims.live.len() + assumed) as u64;
 
-        let unreserved = WHOLE.saturating_sub(shares(&roster.silent));
-        let equal = WHOLE / (live + roster.silent.len() as u64);
-        self.seat.share = if roster.is_synced {
+        let unreserved = WHOLE.saturating_sub(shares(&claims.silent));
+        let equal = WHOLE / (live + claims.silent.len() as u64);
+        self.seat.share = if claims.is_synced {
             equal.min(unreserved / live)
         } else {
             0
         };
-        let fits = shares(&roster.live).saturating_add(self.seat.share) <= unreserved;
-        self.seat.seen = fits.then(|| digest(roster.live.iter().chain([&self.seat])));
+        let fits = shares(&claims.live).saturating_add(self.seat.share) <= unreserved;
+        self.seat.seen = fits.then(|| digest(claims.live.iter().chain([&self.seat])));
         let is_agreed =
-            fits && assumed == 0 && roster.live.iter().all(|seat| seat.seen == self.seat.seen);
+            fits && assumed == 0 && claims.live.iter().all(|claim| claim.seen == self.seat.seen);
         self.follow_share(is_agreed, now);
 
-        let numbers = |seats: &[Seat]| seats.iter().map(|seat| seat.node).collect();
+        let numbers = |claims: &[Seat]| claims.iter().map(|claim| claim.node).collect();
         Division {
             me: self.seat.node,
-            live: numbers(&roster.live),
-            silent: numbers(&roster.silent),
+            live: numbers(&claims.live),
+            silent: numbers(&claims.silent),
             fair: 1.0 / live as f64,
             strict: self.held as f64 / WHOLE as f64,
         }
@@ -158,8 +158,8 @@ impl Seating {
 
     fn follow_share(&mut self, is_agreed: bool, now: Moment) {
         let share = self.seat.share;
-        if let Some((agreed, at)) = self.raise
-            && at <= now
+        if let Some((agreed, raise_at)) = self.raise
+            && raise_at <= now
         {
             self.held = agreed;
             self.raise = None;
@@ -170,26 +170,28 @@ impl Seating {
             share
         };
         self.raise = match self.raise {
-            Some((agreed, at)) if agreed.min(share) > self.held => Some((agreed.min(share), at)),
+            Some((agreed, raise_at)) if agreed.min(share) > self.held => {
+                Some((agreed.min(share), raise_at))
+            }
             _ if is_agreed && share > self.held => Some((share, now + RAISE_DELAY)),
             _ => None,
         };
     }
 }
 
-fn shares(seats: &[Seat]) -> u64 {
-    seats
+fn shares(claims: &[Seat]) -> u64 {
+    claims
         .iter()
-        .fold(0, |sum, seat| sum.saturating_add(seat.share))
+        .fold(0, |sum, claim| sum.saturating_add(claim.share))
 }
 
 /// A hash of shares that does not depend on their order.
-fn digest<'a>(seats: impl Iterator<Item = &'a Seat>) -> u64 {
+fn digest<'a>(claims: impl Iterator<Item = &'a Seat>) -> u64 {
     let mut sum = 0_u64;
-    for seat in seats {
+    for claim in claims {
         let mut hasher = SipHasher13::new();
-        hasher.write(&seat.node.to_le_bytes());
-        hasher.write(&seat.share.to_le_bytes());
+        hasher.write(&claim.node.to_le_bytes());
+        hasher.write(&claim.share.to_le_bytes());
         sum = sum.wrapping_add(hasher.finish());
     }
     sum

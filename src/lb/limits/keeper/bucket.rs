@@ -90,10 +90,10 @@ impl LocalBucket {
     #[inline]
     pub(super) fn refill(&mut self, now: f64) -> f64 {
         // Threads read the clock before they get the lock, so `now` may be a little behind.
-        let lacking = self.used - (now - self.at).max(0.0) * self.terms.rate;
-        self.used = lacking.max(0.0);
+        let missing = self.used - (now - self.at).max(0.0) * self.terms.rate;
+        self.used = missing.max(0.0);
         self.at = self.at.max(now);
-        self.used - lacking
+        self.used - missing
     }
 
     /// Takes tokens, or puts them back, and notes that as unsent.
@@ -110,12 +110,12 @@ impl LocalBucket {
     /// Merges another node's figure into the bucket, or lets it replace the bucket. Returns whether
     /// its use rose.
     pub(super) fn merge(&mut self, used: f64, replaces: bool) -> bool {
-        let before = self.used;
+        let old_used = self.used;
         let used = (used + f64::from(self.unsent)).clamp(0.0, AMOUNT_MAX);
-        self.used = if replaces { used } else { before.max(used) };
+        self.used = if replaces { used } else { old_used.max(used) };
         let is_empty = !covers(self.level(), 1.0);
         self.flags.add_if(BucketFlags::TELLS_REFUNDS, is_empty);
-        self.used > before
+        self.used > old_used
     }
 
     /// The tokens used, without those that a report will bring.
@@ -150,7 +150,7 @@ impl BucketBudget {
     }
 
     pub(super) fn forget_unused_limits(&self) {
-        write(&self.limits).retain(|_, terms| Arc::strong_count(terms) > 1);
+        write(&self.limits).retain(|_, params| Arc::strong_count(params) > 1);
     }
 
     fn terms(&self, limit: Allowance) -> Arc<BucketTerms> {
@@ -164,8 +164,8 @@ impl BucketBudget {
         })
     }
 
-    fn is_full_for(&self, terms: &Arc<BucketTerms>) -> bool {
-        Arc::strong_count(terms) + self.len() >= self.buckets_max
+    fn is_full_for(&self, params: &Arc<BucketTerms>) -> bool {
+        Arc::strong_count(params) + self.len() >= self.buckets_max
     }
 
     #[expect(
@@ -198,9 +198,9 @@ impl BucketTable {
         name: &BucketName,
         budget: &BucketBudget,
     ) -> Option<&mut LocalBucket> {
-        let is_named =
+        let matches_name =
             |bucket: &LocalBucket| bucket.key == name.key && bucket.terms.limit == name.limit;
-        self.table.find_mut(budget.place(name.key), is_named)
+        self.table.find_mut(budget.place(name.key), matches_name)
     }
 
     /// Finds or makes a bucket. Returns `None` if there is no room.
@@ -219,22 +219,22 @@ impl BucketTable {
     }
 
     fn add(&mut self, name: &BucketName, budget: &BucketBudget, now: f64) {
-        let place = budget.place(name.key);
-        let terms = budget.terms(name.limit);
-        let is_former = |bucket: &LocalBucket| name.keeps_use && bucket.key == name.key;
-        if let Some(bucket) = self.table.find_mut(place, is_former) {
+        let hash = budget.place(name.key);
+        let params = budget.terms(name.limit);
+        let is_under_former_limit = |bucket: &LocalBucket| name.keeps_use && bucket.key == name.key;
+        if let Some(bucket) = self.table.find_mut(hash, is_under_former_limit) {
             bucket.refill(now);
             // A lowered limit is used up, and not in debt: its requests were within the limit of
             // their time.
-            bucket.used = bucket.used.min(terms.size);
-            bucket.terms = terms;
+            bucket.used = bucket.used.min(params.size);
+            bucket.terms = params;
             bucket.queued = Queued::No;
             bucket.denials = 0;
             return;
         }
-        if budget.is_full_for(&terms) {
-            let has_room = self.evict(&terms, budget, now);
-            if !has_room {
+        if budget.is_full_for(&params) {
+            let has_capacity = self.evict(&params, budget, now);
+            if !has_capacity {
                 self.overflows += 1;
                 return;
             }
@@ -242,7 +242,7 @@ impl BucketTable {
         budget.buckets.fetch_add(1, Relaxed);
         let bucket = LocalBucket {
             key: name.key,
-            terms,
+            terms: params,
             used: 0.0,
             at: 0.0,
             unsent: 0.0,
@@ -252,7 +252,7 @@ impl BucketTable {
             denials: 0,
         };
         self.table
-            .insert_unique(place, bucket, |bucket| budget.place(bucket.key));
+            .insert_unique(hash, bucket, |bucket| budget.place(bucket.key));
     }
 
     /// Drops the full buckets that have nothing to send, and frees their memory.
@@ -268,13 +268,13 @@ impl BucketTable {
     /// Drops the quarter of a fair limit's keys that is farthest from the limit, so that a flood of
     /// new keys does not free a limited one. A strict limit loses no key. Returns whether any was
     /// dropped.
-    fn evict(&mut self, terms: &Arc<BucketTerms>, budget: &BucketBudget, now: f64) -> bool {
-        if terms.limit.mode == LimitMode::Strict {
+    fn evict(&mut self, params: &Arc<BucketTerms>, budget: &BucketBudget, now: f64) -> bool {
+        if params.limit.mode == LimitMode::Strict {
             return false;
         }
-        let is_own = |bucket: &LocalBucket| Arc::ptr_eq(&bucket.terms, terms);
+        let has_this_limit = |bucket: &LocalBucket| Arc::ptr_eq(&bucket.terms, params);
         let mut used = Vec::new();
-        for bucket in self.iter().filter(|bucket| is_own(bucket)) {
+        for bucket in self.iter().filter(|bucket| has_this_limit(bucket)) {
             bucket.refill(now);
             used.push(bucket.used);
         }
@@ -285,7 +285,7 @@ impl BucketTable {
         let most = *used.select_nth_unstable_by(left - 1, f64::total_cmp).1;
         self.overflows += left as u64;
         self.retain(budget, |bucket| {
-            let goes = left > 0 && is_own(bucket) && bucket.used <= most;
+            let goes = left > 0 && has_this_limit(bucket) && bucket.used <= most;
             left -= usize::from(goes);
             !goes
         });
@@ -295,11 +295,13 @@ impl BucketTable {
     pub(super) fn retain(
         &mut self,
         budget: &BucketBudget,
-        stays: impl FnMut(&mut LocalBucket) -> bool,
+        should_retain: impl FnMut(&mut LocalBucket) -> bool,
     ) {
-        let before = self.table.len();
-        self.table.retain(stays);
-        budget.buckets.fetch_sub(before - self.table.len(), Relaxed);
+        let old_len = self.table.len();
+        self.table.retain(should_retain);
+        budget
+            .buckets
+            .fetch_sub(old_len - self.table.len(), Relaxed);
     }
 }
 

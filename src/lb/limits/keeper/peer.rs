@@ -126,9 +126,9 @@ impl KeeperPeer {
 
     /// Notes an answer. A round trip that is the first, or much longer than usual, is measured
     /// again at once.
-    pub(super) fn note_answer(&mut self, trip: Duration) {
-        self.needs_ping |= self.trips[0].is_none() || trip > 2 * self.round_trip() + PAUSE;
-        self.trips = [Some(trip), self.trips[0]];
+    pub(super) fn note_answer(&mut self, round_trip: Duration) {
+        self.needs_ping |= self.trips[0].is_none() || round_trip > 2 * self.round_trip() + PAUSE;
+        self.trips = [Some(round_trip), self.trips[0]];
         self.is_down = false;
     }
 

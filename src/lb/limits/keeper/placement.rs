@@ -60,7 +60,7 @@ pub(crate) struct Candidates {
 
 impl Candidates {
     pub(super) fn is_vacant(&self, run: RunId) -> bool {
-        self.vacant.iter().any(|of| of.run == run)
+        self.vacant.iter().any(|candidate| candidate.run == run)
     }
 
     /// Whether no node is known to be silent, and none can be without this member knowing of it.
@@ -92,7 +92,7 @@ impl SlotReplicas {
         &self,
         next: &Self,
         share: StrictShare,
-        me: RunId,
+        local_run: RunId,
         candidates: &Candidates,
     ) -> StrictShare {
         let has_lost_partner = [self.keeper, self.deputy]
@@ -100,7 +100,9 @@ impl SlotReplicas {
             .flatten()
             .any(|run| candidates.is_vacant(*run));
         match share {
-            _ if !next.has(me) && (self.has(me) || candidates.is_whole()) => StrictShare::Nothing,
+            _ if !next.has(local_run) && (self.has(local_run) || candidates.is_whole()) => {
+                StrictShare::Nothing
+            }
             _ if candidates.is_whole() => StrictShare::Whole,
             StrictShare::Whole if has_lost_partner => StrictShare::Half,
             share => share,
@@ -121,9 +123,12 @@ impl<'a> Ranking<'a> {
     pub(crate) fn new(nodes: &'a [Candidate]) -> Self {
         // A fleet that starts as a whole has nothing to hand over, so all its nodes hold buckets at
         // once.
-        let is_new = nodes.iter().all(|of| !of.candidacy.is_seeded);
-        let hashed = nodes.iter().map(|of| (hash(of.node.as_str()), of));
-        let (holders, learners) = hashed.partition(|(_, of)| of.candidacy.is_seeded || is_new);
+        let is_new = nodes.iter().all(|candidate| !candidate.candidacy.is_seeded);
+        let hashed = nodes
+            .iter()
+            .map(|candidate| (hash(candidate.node.as_str()), candidate));
+        let (holders, learners) =
+            hashed.partition(|(_, candidate)| candidate.candidacy.is_seeded || is_new);
         Self { holders, learners }
     }
 
@@ -132,9 +137,16 @@ impl<'a> Ranking<'a> {
     }
 
     /// The holder with the highest rank among those that fit.
-    pub(super) fn first(&self, slot: usize, fits: impl Fn(RunId) -> bool) -> Option<&'a Candidate> {
+    pub(super) fn first(
+        &self,
+        slot: usize,
+        is_eligible: impl Fn(RunId) -> bool,
+    ) -> Option<&'a Candidate> {
         first(
-            self.holders.iter().copied().filter(|(_, of)| fits(of.run)),
+            self.holders
+                .iter()
+                .copied()
+                .filter(|(_, candidate)| is_eligible(candidate.run)),
             slot,
         )
     }
@@ -152,7 +164,7 @@ impl<'a> Ranking<'a> {
                 .learners
                 .iter()
                 .filter(is_due)
-                .map(|(_, of)| of.run)
+                .map(|(_, candidate)| candidate.run)
                 .collect(),
         }
     }
@@ -160,8 +172,10 @@ impl<'a> Ranking<'a> {
 
 fn first<'a>(nodes: impl Iterator<Item = Hashed<'a>>, slot: usize) -> Option<&'a Candidate> {
     nodes
-        .max_by_key(|(node, of)| (!of.candidacy.is_remote, rank(*node, slot)))
-        .map(|(_, of)| of)
+        .max_by_key(|(node_hash, candidate)| {
+            (!candidate.candidacy.is_remote, rank(*node_hash, slot))
+        })
+        .map(|(_, candidate)| candidate)
 }
 
 /// The keeper, and its deputy. The deputy is in another zone if there is one, so that the loss of a
@@ -171,12 +185,12 @@ fn pair<'a>(nodes: impl Iterator<Item = Hashed<'a>> + Clone, slot: usize) -> [Op
         return [None; 2];
     };
     let deputy = nodes
-        .map(|(node, of)| {
+        .map(|(node, candidate)| {
             (
-                of.candidacy.is_remote,
-                of.zone == keeper.zone,
+                candidate.candidacy.is_remote,
+                candidate.zone == keeper.zone,
                 Reverse(rank(node, slot)),
-                of.run,
+                candidate.run,
             )
         })
         // A keeper of format 1 that reaches all nodes has no remote deputy.
@@ -198,9 +212,9 @@ pub(crate) fn owner(nodes: impl IntoIterator<Item = NodeId>, key: &str) -> Optio
 
 /// A node's rendezvous rank for a slot. The constants are those of `SplitMix64` (Steele, Lea and
 /// Flood, 2014).
-const fn rank(node: u64, slot: usize) -> u64 {
+const fn rank(node_hash: u64, slot: usize) -> u64 {
     debug_assert!(slot < SLOTS);
-    let mixed = node.wrapping_add((slot as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let mixed = node_hash.wrapping_add((slot as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)
@@ -231,16 +245,16 @@ mod tests {
 
     #[test]
     fn every_node_keeps_about_its_part_and_its_deputies_are_in_other_zones() {
-        let (fleet, mut kept) = (fleet(), [0; 6]);
+        let (fleet, mut slot_counts) = (fleet(), [0; 6]);
         for replicas in (0..SLOTS).map(|slot| Ranking::new(&fleet).replicas(slot)) {
             let [keeper, deputy] = [replicas.keeper, replicas.deputy]
                 .map(|run| usize::try_from(run.unwrap()).unwrap());
             assert_ne!(keeper % 3, deputy % 3);
-            kept[keeper] += 1;
+            slot_counts[keeper] += 1;
         }
         assert!(
-            kept.iter().all(|slots| (130..210).contains(slots)),
-            "{kept:?}"
+            slot_counts.iter().all(|slots| (130..210).contains(slots)),
+            "{slot_counts:?}"
         );
     }
 

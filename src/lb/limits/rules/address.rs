@@ -110,13 +110,13 @@ impl AddressBlock {
 
     /// A text with `*` that matches the same clients, if there is one.
     pub(super) fn as_wildcard(self) -> Option<String> {
-        let stem = self.stem();
+        let prefix = self.stem();
         // A group of zeros may be written as `::`.
         let is_whole = self
             .bits
             .is_multiple_of(if self.is_ipv4() { 8 } else { 16 })
-            && !stem.split(':').any(|it| it == "0");
-        (is_whole && self.bits > 0 && !self.is_one_client()).then(|| stem + "*")
+            && !prefix.split(':').any(|it| it == "0");
+        (is_whole && self.bits > 0 && !self.is_one_client()).then(|| prefix + "*")
     }
 }
 

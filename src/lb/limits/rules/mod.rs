@@ -218,12 +218,12 @@ pub(crate) fn check_pattern(pattern: &str) -> Result<(), Error> {
     check_text("a pattern", pattern)
 }
 
-fn check_text(what: &str, text: &str) -> Result<(), Error> {
+fn check_text(label: &str, text: &str) -> Result<(), Error> {
     if (1..=TEXT_LEN_MAX).contains(&text.len()) && !text.chars().any(char::is_control) {
         return Ok(());
     }
-    let fault = format!("use 1 to {TEXT_LEN_MAX} bytes without control characters");
-    Err(validate::refused(what, shown::quoted(text), &fault))
+    let reason = format!("use 1 to {TEXT_LEN_MAX} bytes without control characters");
+    Err(validate::refused(label, shown::quoted(text), &reason))
 }
 
 type NamedRule = (Arc<str>, Arc<LimitRule>);
@@ -445,8 +445,8 @@ impl LimitRules {
 }
 
 /// Refuses a local write that the table could not read.
-fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected = r#"{"keys":"ip/*","rate":"100/s burst 50"}, as phalanx::lb::LimitRule has it"#;
-    let read = check_name(key).and_then(|()| record_check::reads::<LimitRule>(value));
-    read.map_err(|cause| record_check::refusal(of, key, &cause, expected))
+    let result = check_name(key).and_then(|()| record_check::reads::<LimitRule>(value));
+    result.map_err(|cause| record_check::refusal(state_type, key, &cause, expected))
 }

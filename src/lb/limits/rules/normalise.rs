@@ -9,19 +9,19 @@ use crate::util::shown;
 const FORM: &str = "write DOMAIN/NAME=VALUE, as in edge/remote_address=192.0.2.0/24";
 
 /// Normalises a pattern, and refuses one that can never match.
-pub(crate) fn pattern(typed: &str) -> Result<String, String> {
-    let typed = typed.trim();
+pub(crate) fn pattern(input: &str) -> Result<String, String> {
+    let input = input.trim();
     let refusal = |fault| {
         format!(
             "the pattern {} can never match: {fault}",
-            shown::quoted(typed)
+            shown::quoted(input)
         )
     };
-    let is_network = AddressBlock::parse(typed).is_some_and(|block| !block.is_one_client());
-    if is_network || typed.starts_with(&format!("{CLIENT}=")) {
+    let is_network = AddressBlock::parse(input).is_some_and(|block| !block.is_one_client());
+    if is_network || input.starts_with(&format!("{CLIENT}=")) {
         return Err(refusal(format!("it has no domain; {FORM}")));
     }
-    normalised(typed, client_pattern).map_err(refusal)
+    normalised(input, client_pattern).map_err(refusal)
 }
 
 /// Warns of a pattern that matches no key of an agent. Programs choose their own keys, so it is not
@@ -42,9 +42,9 @@ pub(crate) fn warning(pattern: &str) -> Option<String> {
 }
 
 /// Normalises a key.
-pub(crate) fn key(typed: &str) -> Result<String, String> {
-    normalised(typed, one_client)
-        .map_err(|fault| format!("the key {}: {fault}", shown::quoted(typed)))
+pub(crate) fn key(input: &str) -> Result<String, String> {
+    normalised(input, one_client)
+        .map_err(|reason| format!("the key {}: {reason}", shown::quoted(input)))
 }
 
 /// The key with its names in lower case, as checks over HTTP have them.
@@ -57,11 +57,11 @@ pub(crate) fn with_lower_names(key: &str) -> String {
 }
 
 fn normalised(
-    typed: &str,
-    client: impl Fn(&str) -> Result<String, String>,
+    input: &str,
+    normalise_client: impl Fn(&str) -> Result<String, String>,
 ) -> Result<String, String> {
     let mut pairs: Vec<(&str, String)> = Vec::new();
-    for (name, value) in segments(typed.trim()) {
+    for (name, value) in segments(input.trim()) {
         match pairs.as_mut_slice() {
             // In `path=/find?q=1`, `find?q` is no name.
             [_, .., (_, last)] if name.contains(['?', '&', ';']) => {
@@ -71,14 +71,14 @@ fn normalised(
         }
     }
     if pairs.len() == 1 {
-        return Ok(typed.into());
+        return Ok(input.into());
     }
     for (name, value) in &mut pairs[1..] {
         if name.is_empty() || name.trim() != *name {
             return Err(format!("a name is empty or has spaces around it; {FORM}"));
         }
         *value = if name.eq_ignore_ascii_case(CLIENT) {
-            client(value)?
+            normalise_client(value)?
         } else {
             escaped(value)
         };
@@ -156,10 +156,10 @@ fn escaped(value: &str) -> String {
             .any(|escape| value[at..].starts_with(escape))
     };
     let mut text = String::new();
-    for (at, c) in value.char_indices() {
+    for (offset, c) in value.char_indices() {
         match c {
             '=' => text.push_str("%3D"),
-            '%' if !is_escape(at) => text.push_str("%25"),
+            '%' if !is_escape(offset) => text.push_str("%25"),
             c => text.push(c),
         }
     }

@@ -88,33 +88,37 @@ impl KeyPattern {
     /// take exponential time.
     fn matches_from(
         &self,
-        at: usize,
+        index: usize,
         key: &SplitKey<'_>,
-        key_at: usize,
+        key_index: usize,
         failed: &mut Vec<[usize; 2]>,
     ) -> bool {
-        let (Some(own), Some(other)) = (self.segments.get(at), key.segments.get(key_at)) else {
-            return at == self.segments.len() && key_at == key.segments.len();
+        let (Some(segment), Some(key_segment)) =
+            (self.segments.get(index), key.segments.get(key_index))
+        else {
+            return index == self.segments.len() && key_index == key.segments.len();
         };
-        if !wildcard_matches(&own.name, &other.name) {
+        if !wildcard_matches(&segment.name, &key_segment.name) {
             return false;
         }
-        if own.matches_value(other) && self.matches_from(at + 1, key, key_at + 1, failed) {
+        if segment.matches_value(key_segment)
+            && self.matches_from(index + 1, key, key_index + 1, failed)
+        {
             return true;
         }
         // A `/*` after the domain or a value also stands for further pairs.
-        let Some(value) = own.value.strip_suffix("/*") else {
+        let Some(value) = segment.value.strip_suffix("/*") else {
             return false;
         };
-        if !wildcard_matches(value, other.value) {
+        if !wildcard_matches(value, key_segment.value) {
             return false;
         }
-        for next in key_at + 2..=key.segments.len() {
-            if failed.contains(&[at, next]) {
+        for next in key_index + 2..=key.segments.len() {
+            if failed.contains(&[index, next]) {
                 continue;
             }
-            failed.push([at, next]);
-            if self.matches_from(at + 1, key, next, failed) {
+            failed.push([index, next]);
+            if self.matches_from(index + 1, key, next, failed) {
                 return true;
             }
         }
@@ -223,23 +227,23 @@ pub(super) fn is_same_pattern(a: &str, b: &str) -> bool {
 
 /// Splits a key or a pattern into names and values. The first is the domain, which has no name.
 pub(super) fn segments(text: &str) -> Vec<(&str, &str)> {
-    let mut found = Vec::new();
+    let mut pairs = Vec::new();
     let mut name = "";
-    let mut value_at = 0;
-    let mut piece_at = 0;
+    let mut value_offset = 0;
+    let mut piece_offset = 0;
     for (equals, _) in text.match_indices('=') {
-        if let Some(slash) = text[piece_at..equals]
+        if let Some(slash) = text[piece_offset..equals]
             .rfind('/')
-            .map(|slash| piece_at + slash)
+            .map(|slash| piece_offset + slash)
         {
-            found.push((name, &text[value_at..slash]));
+            pairs.push((name, &text[value_offset..slash]));
             name = &text[slash + 1..equals];
-            value_at = equals + 1;
+            value_offset = equals + 1;
         }
-        piece_at = equals + 1;
+        piece_offset = equals + 1;
     }
-    found.push((name, &text[value_at..]));
-    found
+    pairs.push((name, &text[value_offset..]));
+    pairs
 }
 
 /// Reverses [`segments`].
@@ -247,8 +251,8 @@ pub(super) fn joined(
     segments: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>,
 ) -> String {
     let mut text = String::new();
-    for (at, (name, value)) in segments.into_iter().enumerate() {
-        if at > 0 {
+    for (index, (name, value)) in segments.into_iter().enumerate() {
+        if index > 0 {
             text.extend(["/", name.as_ref(), "="]);
         }
         text.push_str(value.as_ref());

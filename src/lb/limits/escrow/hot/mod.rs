@@ -47,9 +47,9 @@ pub(super) struct HotKey {
 }
 
 impl HotKey {
-    pub(super) fn new(key: &str, account: Account, own_use: f64, division: &Division) -> Self {
+    pub(super) fn new(key: &str, account: Account, own_use: f64, allocation: &Division) -> Self {
         let mut peers = KeyPeers::default();
-        peers.refresh(account.terms(), division, account.now());
+        peers.refresh(account.terms(), allocation, account.now());
         Self {
             key: key.into(),
             demand: Demand::new(account.terms(), own_use, account.now()),
@@ -82,7 +82,10 @@ impl HotKey {
 
     /// The denials since the key began to be limited; 0 if it is not limited at `now`.
     pub(super) fn denials(&self, now: Moment) -> u64 {
-        if self.denied_at.is_some_and(|at| now < at + LIMITED_FOR) {
+        if self
+            .denied_at
+            .is_some_and(|denied_at| now < denied_at + LIMITED_FOR)
+        {
             self.denials
         } else {
             0
@@ -131,19 +134,24 @@ impl HotKey {
         self.note_leases();
     }
 
-    fn decide(&mut self, whole_cost: u64, may_wait: bool, is_searching: bool) -> Option<Decision> {
-        let cost = whole_cost as f64;
+    fn decide(
+        &mut self,
+        integer_cost: u64,
+        may_wait: bool,
+        is_searching: bool,
+    ) -> Option<Decision> {
+        let cost = integer_cost as f64;
         // A lease that may wait is borrowed, or every node would open a first one.
         let must_borrow =
             may_wait && !self.account.terms().is_rate() && !covers(self.account.level(), cost);
         if !must_borrow && self.can_afford(cost) {
             return Some(self.allow(cost));
         }
-        let was_even = self.is_even();
+        let showed_fleet_level = self.is_even();
         let is_obtainable = is_searching || self.is_obtainable(cost - self.account.level());
         self.wants_tokens |= is_obtainable && !self.peers.is_in_round(self.account.now());
         if is_obtainable && may_wait {
-            self.waiting += u128::from(whole_cost);
+            self.waiting += u128::from(integer_cost);
             return None;
         }
         self.count_denial();
@@ -154,7 +162,7 @@ impl HotKey {
                 cost - self.fleet_level(),
                 rate * (home + self.peers.sums().home),
             )
-        } else if was_even {
+        } else if showed_fleet_level {
             denied(cost * home - self.account.level(), rate * home)
         } else {
             Decision::Denied {
@@ -179,15 +187,15 @@ impl HotKey {
     }
 
     fn can_afford(&self, cost: f64) -> bool {
-        let terms = self.account.terms();
+        let params = self.account.terms();
         let level = self.account.level();
         let peers = self.peers.sums();
-        let may_overdraw = terms.may_overdraw(self.account.home(), cost);
-        if !terms.is_rate() {
+        let may_overdraw = params.may_overdraw(self.account.home(), cost);
+        if !params.is_rate() {
             // A peer has a debt if its share shrank under its open leases.
             let is_first = may_overdraw && self.account.used() <= 0.0;
             return covers(level - peers.debt, cost)
-                || (is_first && covers(terms.size - peers.open, cost));
+                || (is_first && covers(params.size - peers.open, cost));
         }
 
         // The fleet has the tokens if all buckets are as full as this one.
@@ -216,13 +224,13 @@ impl HotKey {
 
     /// The peers' tokens, if they have spent none since the last round.
     fn level_elsewhere(&self) -> f64 {
-        let terms = self.account.terms();
-        let held = self.account.held();
+        let params = self.account.terms();
+        let share = self.account.held();
         let peers = self.peers.sums();
-        let whole = self.account.home() + peers.home;
+        let total_share = self.account.home() + peers.home;
         let age = self.peers.age(self.account.now());
-        let refill = age.as_secs_f64() * terms.rate * (whole - held.rate).max(0.0);
-        (peers.level + refill).min(terms.size * (whole - held.size).max(0.0))
+        let refill = age.as_secs_f64() * params.rate * (total_share - share.rate).max(0.0);
+        (peers.level + refill).min(params.size * (total_share - share.size).max(0.0))
     }
 
     fn is_pooled(&self) -> bool {

@@ -31,31 +31,31 @@ impl HotKey {
             return None;
         }
         let is_urgent = self.wants_tokens && (self.waiting > 0 || self.is_pooled());
-        let pause = if is_urgent { PAUSE_URGENT } else { self.pause };
-        Some(self.peers.next_round(pause))
+        let delay = if is_urgent { PAUSE_URGENT } else { self.pause };
+        Some(self.peers.next_round(delay))
     }
 
-    pub(crate) fn set_division(&mut self, division: &Division) {
+    pub(crate) fn set_division(&mut self, allocation: &Division) {
         self.account
-            .set_home(division.home(self.account.terms().limit.mode));
+            .set_home(allocation.home(self.account.terms().limit.mode));
         self.peers
-            .refresh(self.account.terms(), division, self.account.now());
+            .refresh(self.account.terms(), allocation, self.account.now());
         self.revise();
         self.has_news |= self.has_uncovered_leases();
     }
 
     /// Starts a round if one is due. Returns the peers that get a loan request, and when to call
     /// again. That time is `None` if the key no longer concerns any peer.
-    pub(crate) fn tick(&mut self, division: &Division) -> (Vec<NodeNumber>, Option<Moment>) {
-        let terms = *self.account.terms();
+    pub(crate) fn tick(&mut self, allocation: &Division) -> (Vec<NodeNumber>, Option<Moment>) {
+        let params = *self.account.terms();
         let now = self.account.now();
-        self.peers.refresh(&terms, division, now);
-        let is_gone = |node: &NodeNumber| !division.counts(*node, terms.limit.mode);
+        self.peers.refresh(&params, allocation, now);
+        let is_gone = |node: &NodeNumber| !allocation.counts(*node, params.limit.mode);
         for borrower in self.account.overdue().filter(is_gone).collect::<Vec<_>>() {
             self.account.take_back(borrower, Portion::NONE, 0.0, 0.0);
         }
-        let plan = self.plan(division.me);
-        let loans: Vec<_> = plan.loans_to(division.me).collect();
+        let plan = self.plan(allocation.me);
+        let loans: Vec<_> = plan.loans_to(allocation.me).collect();
         let is_off_plan = loans
             .iter()
             .any(|(from, loan)| !(*loan - self.account.borrowed_from(*from)).is_none());
@@ -64,7 +64,7 @@ impl HotKey {
             || self
                 .account
                 .overdue()
-                .any(|node| division.live.contains(&node));
+                .any(|node| allocation.live.contains(&node));
         let replan = is_off_plan.then(|| self.peers.next_round(self.pause));
         let renewal = must_renew.then(|| self.peers.next_round(self.pause_max()));
         match [self.round_due(), replan, renewal]
@@ -73,7 +73,7 @@ impl HotKey {
             .min()
         {
             Some(due) if due <= now => {
-                let lenders = self.begin_round(plan.need_of(division.me), &loans);
+                let lenders = self.begin_round(plan.need_of(allocation.me), &loans);
                 (lenders, Some(self.peers.next_round(self.pause)))
             }
             Some(due) => (Vec::new(), Some(due)),
@@ -84,17 +84,17 @@ impl HotKey {
     /// Writes the queued loan request to a lender, and stops using the part of its loan that goes
     /// back.
     pub(crate) fn loan_request(&mut self, lender: NodeNumber) -> Option<LoanRequest> {
-        let open = self.peers.request_to(lender)?;
+        let request = self.peers.request_to(lender)?;
         let returned = self
             .account
-            .give_back(lender, open.wanted, self.demand.cost());
-        open.stub = Some(self.account.stub());
+            .give_back(lender, request.wanted, self.demand.cost());
+        request.stub = Some(self.account.stub());
         let OpenRequest {
             wanted,
             tokens,
             draw,
             ..
-        } = *open;
+        } = *request;
         Some(LoanRequest {
             key: Arc::clone(&self.key),
             limit: self.account.terms().limit,
@@ -112,7 +112,7 @@ impl HotKey {
         &mut self,
         borrower: NodeNumber,
         request: &LoanRequest,
-        me: NodeNumber,
+        local_node: NodeNumber,
     ) -> LoanGrant {
         self.hear(borrower, request.position);
         self.account.take_back(
@@ -121,14 +121,16 @@ impl HotKey {
             request.position.debt(),
             request.returned,
         );
-        let mut keep = self.plan(me).need_of(me);
+        let mut reserved = self.plan(local_node).need_of(local_node);
         let capacity = self.account.capacity();
         if self.peers.is_in_round(self.account.now()) && self.peers.expected() > 0.0 {
-            keep.size = self.account.held().size; // tokens that find no room would be lost
+            reserved.size = self.account.held().size; // tokens that find no room would be lost
         }
-        let (loan, displaced) = self.account.lend(borrower, request.wanted, keep);
-        let room = request.tokens + (capacity - self.account.capacity()) - displaced;
-        let offered = self.tokens_for(request, borrower < me).min(room);
+        let (loan, displaced) = self.account.lend(borrower, request.wanted, reserved);
+        let free_capacity = request.tokens + (capacity - self.account.capacity()) - displaced;
+        let offered = self
+            .tokens_for(request, borrower < local_node)
+            .min(free_capacity);
         let withdrawn = self.account.withdraw(offered);
         LoanGrant {
             position: self.position(),
@@ -161,7 +163,7 @@ impl HotKey {
     }
 
     fn begin_round(&mut self, need: Portion, loans: &[(NodeNumber, Portion)]) -> Vec<NodeNumber> {
-        let terms = self.account.terms();
+        let params = self.account.terms();
         let missing = self.waiting as f64 - self.account.level();
         let going: f64 = loans
             .iter()
@@ -170,9 +172,9 @@ impl HotKey {
         // A node that asks for tokens keeps its room, so one that the plan leaves out would block
         // the nodes before it.
         let is_left_out = self.waiting > 0 && !self.is_pooled() && need.size <= 0.0;
-        let takes_tokens = terms.is_rate() && !is_left_out;
-        let room = if takes_tokens {
-            (self.account.used() - going * terms.size).max(0.0)
+        let takes_tokens = params.is_rate() && !is_left_out;
+        let free_capacity = if takes_tokens {
+            (self.account.used() - going * params.size).max(0.0)
         } else {
             0.0
         };
@@ -184,18 +186,21 @@ impl HotKey {
             .sum();
         let all_free = self.peers.sums().free.max(SLACK);
         let mut requests = Vec::with_capacity(loans.len());
-        for ((_, position), &(_, wanted)) in self.peers.positions().zip(loans) {
+        for ((_, position), &(_, desired)) in self.peers.positions().zip(loans) {
             let (draw, tokens) = if self.is_pooled() {
-                (Draw::Even, room)
+                (Draw::Even, free_capacity)
             } else if self.waiting > 0 && all_spare < 2.0 * missing {
-                (Draw::Any, missing.min(room) * position.free() / all_free)
+                (
+                    Draw::Any,
+                    missing.min(free_capacity) * position.free() / all_free,
+                )
             } else if self.wants_tokens {
-                (Draw::Spare, room * spare(&position) / all_spare)
+                (Draw::Spare, free_capacity * spare(&position) / all_spare)
             } else {
                 (Draw::Spare, 0.0)
             };
             requests.push(OpenRequest {
-                wanted,
+                wanted: desired,
                 tokens,
                 draw,
                 stub: None,
@@ -211,44 +216,51 @@ impl HotKey {
 
     /// The tokens that this node is willing to give. Of two nodes with waiting requests, one has
     /// `precedence`.
-    fn tokens_for(&self, request: &LoanRequest, precedence: bool) -> f64 {
-        let own = self.position();
-        let theirs = &request.position;
-        let own_rate = self.demand.rate().min(own.home * self.account.terms().rate);
-        let reserve = (own_rate * RESERVE)
+    fn tokens_for(&self, request: &LoanRequest, has_precedence: bool) -> f64 {
+        let local = self.position();
+        let remote = &request.position;
+        let local_rate = self
+            .demand
+            .rate()
+            .min(local.home * self.account.terms().rate);
+        let reserve = (local_rate * RESERVE)
             .min(self.account.capacity() / 2.0)
-            .max(own.floor);
+            .max(local.floor);
         match request.draw {
-            Draw::Even => (own.level - theirs.level) * own.home,
-            _ if own.urgency == Urgency::Waiting && !precedence => own.level - self.waiting as f64,
-            Draw::Any => own.free(),
-            Draw::Spare if !covers(self.account.capacity(), theirs.floor) && !own.is_active() => {
-                own.level
+            Draw::Even => (local.level - remote.level) * local.home,
+            _ if local.urgency == Urgency::Waiting && !has_precedence => {
+                local.level - self.waiting as f64
             }
-            Draw::Spare if theirs.urgency == Urgency::Served => {
-                own.level - theirs.level.max(theirs.floor).max(reserve)
+            Draw::Any => local.free(),
+            Draw::Spare if !covers(self.account.capacity(), remote.floor) && !local.is_active() => {
+                local.level
             }
-            Draw::Spare if own.is_active() => own.level - reserve.max(own.level / 2.0),
-            Draw::Spare => own.level,
+            Draw::Spare if remote.urgency == Urgency::Served => {
+                local.level - remote.level.max(remote.floor).max(reserve)
+            }
+            Draw::Spare if local.is_active() => local.level - reserve.max(local.level / 2.0),
+            Draw::Spare => local.level,
         }
     }
 
-    fn plan(&mut self, me: NodeNumber) -> LoanPlan {
+    fn plan(&mut self, local_node: NodeNumber) -> LoanPlan {
         let has_changed = self.demand.update(self.account.now());
         if has_changed {
             self.revise();
         }
         LoanPlan::new(
             self.account.terms(),
-            self.peers.positions().chain([(me, self.position())]),
+            self.peers
+                .positions()
+                .chain([(local_node, self.position())]),
         )
     }
 
     fn position(&self) -> Position {
-        let terms = self.account.terms();
+        let params = self.account.terms();
         let home = self.account.home();
         let cost = self.demand.cost();
-        let (floor, demand) = if !terms.is_rate() {
+        let (floor, demand) = if !params.is_rate() {
             let open = self.account.used();
             (
                 open,
@@ -256,15 +268,15 @@ impl HotKey {
             )
         } else if cost <= 0.0 || self.is_pooled() {
             (0.0, 0.0)
-        } else if terms.may_overdraw(home, cost) {
-            (home * terms.size / 4.0, self.demand.rate() / terms.rate)
+        } else if params.may_overdraw(home, cost) {
+            (home * params.size / 4.0, self.demand.rate() / params.rate)
         } else {
-            (cost, self.demand.rate() / terms.rate)
+            (cost, self.demand.rate() / params.rate)
         };
         let level = self.account.level();
         let urgency = self.urgency();
-        let is_fast = terms.rate * SAVING_FOR.as_secs_f64() >= floor;
-        let is_saving = urgency == Urgency::Denying && is_fast && !covers(level, floor);
+        let refills_soon = params.rate * SAVING_FOR.as_secs_f64() >= floor;
+        let is_saving = urgency == Urgency::Denying && refills_soon && !covers(level, floor);
         Position {
             home,
             level,
@@ -278,14 +290,14 @@ impl HotKey {
 
     fn urgency(&self) -> Urgency {
         // A free lease has to stay here until the client tries again.
-        let lasts = if self.account.terms().is_rate() {
+        let ttl = if self.account.terms().is_rate() {
             SAVING_FOR
         } else {
             2 * TERM_MIN
         };
         match self.denied_at {
             _ if self.waiting > 0 => Urgency::Waiting,
-            Some(at) if self.account.now() < at + lasts => Urgency::Denying,
+            Some(denied_at) if self.account.now() < denied_at + ttl => Urgency::Denying,
             _ => Urgency::Served,
         }
     }

@@ -120,8 +120,8 @@ fn rate_under_random_faults(seed: u64) {
         }
         load.favourite = Some(world.rng.usize(..13)).filter(|node| *node < 10);
         load.demand = [0, 500, 2_000, 8_000][world.rng.usize(..4)];
-        let span = world.rng.u64(..1_000);
-        load.run(span);
+        let duration_ms = world.rng.u64(..1_000);
+        load.run(duration_ms);
     }
     load.world.cut = 0;
     load.world.loss = 0.0;
@@ -147,7 +147,7 @@ fn rate_under_random_faults(seed: u64) {
 fn leases_under_random_faults(seed: u64) {
     let max = [40, 1, 5][(seed % 3) as usize];
     let (mut world, limit) = (EscrowWorld::new(8, seed), Concurrency::new(max).strict().0);
-    let (mut open, mut most) = (Vec::new(), 0);
+    let (mut open, mut peak) = (Vec::new(), 0);
     for _ in 0..10 {
         let (favourite, lasts) = (world.rng.usize(..8), world.rng.u64(100..4_000));
         for _ in 0..world.rng.u64(300..900) {
@@ -160,15 +160,15 @@ fn leases_under_random_faults(seed: u64) {
             if world.check(node, limit, 1) {
                 open.push((node, world.now + world.rng.u64(..lasts)));
             }
-            most = most.max(open.len() as u64);
+            peak = peak.max(open.len() as u64);
             let ended = open.extract_if(.., |(node, end)| *end <= world.now && world.runs(*node));
             ended.for_each(|(node, _)| world.release(node, limit));
         }
         disturb_network(&mut world);
     }
     assert!(
-        (max * 9 / 10..=max).contains(&most) && most > 0,
-        "seed {seed}: {most} of {max} were open"
+        (max * 9 / 10..=max).contains(&peak) && peak > 0,
+        "seed {seed}: {peak} of {max} were open"
     );
 }
 

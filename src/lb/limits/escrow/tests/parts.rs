@@ -17,15 +17,15 @@ use crate::lb::limits::{
 const NOW: Duration = Duration::from_secs(10);
 
 /// One of two nodes.
-fn node(me: NodeNumber, peer: NodeNumber) -> (Arc<Buckets>, Broker) {
+fn node(local_node: NodeNumber, peer: NodeNumber) -> (Arc<Buckets>, Broker) {
     let buckets = Arc::new(Buckets::new(16, [1, 2], Box::new(|| ())));
     let mut broker = Broker::new(Arc::clone(&buckets));
-    let roster = Roster {
+    let claims = Roster {
         live: vec![Seating::new(peer).seat()],
         is_synced: true,
         ..Roster::default()
     };
-    broker.set_division(&Seating::new(me).update(&roster, NOW), NOW);
+    broker.set_division(&Seating::new(local_node).update(&claims, NOW), NOW);
     (buckets, broker)
 }
 
@@ -35,20 +35,20 @@ fn endless_new_keys_take_bounded_memory_and_do_not_free_a_limited_key() {
         (Rate::per_hour(100), 5_000),
         (Rate::per_hour(100).strict(), ENTRIES_MAX - 1),
     ] {
-        let (mut cold, terms, mut rng) = (
+        let (mut cold, params, mut rng) = (
             ColdKeys::default(),
             BucketTerms::of(rate.0),
             fastrand::Rng::with_seed(1),
         );
-        cold.store(7, &terms, 100.0, 0.0);
+        cold.store(7, &params, 100.0, 0.0);
         let mut stored = 0;
         for _ in 0..5_000 {
-            stored += usize::from(cold.store(rng.u64(..), &terms, 1.0, 0.0));
+            stored += usize::from(cold.store(rng.u64(..), &params, 1.0, 0.0));
             assert!(cold.len() <= ENTRIES_MAX && cold.bytes() <= 64 * cold.len().max(14));
         }
         assert_eq!(stored, admitted);
-        assert!(cold.used(7, &terms, 0.0) > 99.9 && cold.overflows() > 3_000);
-        assert!(cold.store(8, &terms, 1.0, 60.0), "full buckets make room");
+        assert!(cold.used(7, &params, 0.0) > 99.9 && cold.overflows() > 3_000);
+        assert!(cold.store(8, &params, 1.0, 60.0), "full buckets make room");
         cold.sweep(3_601.0);
         assert_eq!(cold.bytes(), 0);
     }
@@ -78,7 +78,7 @@ fn a_repeated_misdirected_or_invalid_loan_request_gets_nothing() {
     };
     let (_, mut lender) = node(2, 1);
     assert!(is_granted(&mut lender, &requests) && !is_granted(&mut lender, &requests));
-    let faults: [fn(&mut LoanRequests); 6] = [
+    let corruptions: [fn(&mut LoanRequests); 6] = [
         |requests| requests.to = 3,
         |requests| requests.from = 3,
         |requests| requests.items[0].returned = f64::NAN,
@@ -86,9 +86,9 @@ fn a_repeated_misdirected_or_invalid_loan_request_gets_nothing() {
         |requests| requests.items[0].limit.burst = 0,
         |requests| requests.items[0].key = "k".repeat(513).into(),
     ];
-    for spoil in faults {
+    for corrupt in corruptions {
         let mut requests = requests.clone();
-        spoil(&mut requests);
+        corrupt(&mut requests);
         assert!(!is_granted(&mut node(2, 1).1, &requests), "{requests:?}");
     }
 }

@@ -14,10 +14,10 @@ pub(crate) struct BoundChecker {
 
 impl BoundChecker {
     pub(crate) fn new(rate: Rate) -> Self {
-        let terms = BucketTerms::of(rate.0);
+        let params = BucketTerms::of(rate.0);
         Self {
-            rate: terms.rate,
-            burst: terms.size,
+            rate: params.rate,
+            burst: params.size,
             used: 0.0,
             at: 0,
         }
@@ -63,9 +63,9 @@ impl SkewedLoad {
     }
 
     /// Runs for `span` milliseconds, and returns the tokens that were allowed.
-    pub(super) fn run(&mut self, span: u64) -> u64 {
+    pub(super) fn run(&mut self, duration_ms: u64) -> u64 {
         let mut allowed = 0;
-        for _ in 0..span {
+        for _ in 0..duration_ms {
             self.world.step();
             for _ in 0..(self.demand + self.world.rng.u32(..1_000)) / 1_000 {
                 let rng = &mut self.world.rng;

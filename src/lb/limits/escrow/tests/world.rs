@@ -102,10 +102,10 @@ impl EscrowWorld {
             .for_each(|process| _ = process.view.remove(&node));
     }
 
-    pub(super) fn pause(&mut self, node: usize, span: u64) {
+    pub(super) fn pause(&mut self, node: usize, duration_ms: u64) {
         self.nodes
             .entry(node)
-            .and_modify(|process| process.paused_until = self.now + span);
+            .and_modify(|process| process.paused_until = self.now + duration_ms);
     }
 
     pub(super) fn runs(&self, node: usize) -> bool {
@@ -177,8 +177,8 @@ impl EscrowWorld {
     }
 
     /// Lets time pass, in long steps while nothing is due.
-    pub(super) fn idle(&mut self, span: u64) {
-        let end = self.now + span;
+    pub(super) fn idle(&mut self, duration_ms: u64) {
+        let end = self.now + duration_ms;
         while self.now < end {
             let timers = self
                 .nodes
@@ -311,8 +311,8 @@ impl EscrowWorld {
     }
 
     fn neighbours(&self, node: usize) -> impl Iterator<Item = (usize, &Process)> {
-        let all = self.nodes.iter().map(|(id, process)| (*id, process));
-        all.filter(move |(id, peer)| {
+        let processes = self.nodes.iter().map(|(id, process)| (*id, process));
+        processes.filter(move |(id, peer)| {
             *id != node && peer.paused_until <= self.now && self.connects(node, *id)
         })
     }
@@ -334,11 +334,11 @@ impl EscrowWorld {
     }
 }
 
-const fn answer(to: &LoanRequests, grants: LoanGrants) -> Packet {
+const fn answer(requests: &LoanRequests, grants: LoanGrants) -> Packet {
     Packet::LoanGrants {
-        borrower: to.from,
-        lender: to.to,
-        sequence: to.sequence,
+        borrower: requests.from,
+        lender: requests.to,
+        sequence: requests.sequence,
         grants,
     }
 }

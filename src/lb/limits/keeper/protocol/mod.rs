@@ -235,7 +235,11 @@ impl KeeperProtocol {
         replies: Option<Vec<TokenReply>>,
         now: Moment,
     ) {
-        let PendingCall { to, sent, contents } = pending;
+        let PendingCall {
+            to,
+            sent: sent_at,
+            contents,
+        } = pending;
         let count = if let CallContents::Requests(requests) = &contents {
             requests.len()
         } else {
@@ -246,7 +250,7 @@ impl KeeperProtocol {
         let peer = self.peers.get_mut(&to).unwrap_or(&mut gone);
         let before = (peer.is_down, peer.round_trip().as_millis());
         match replies {
-            Some(_) => peer.note_answer(now.saturating_sub(sent)),
+            Some(_) => peer.note_answer(now.saturating_sub(sent_at)),
             None => peer.note_failure(now),
         }
         let has_changed = before != (peer.is_down, peer.round_trip().as_millis());
@@ -272,7 +276,13 @@ impl KeeperProtocol {
                 peer.requests_open = peer.requests_open.saturating_sub(1);
                 // A reply knows nothing of the token requests that were sent after its own.
                 let is_latest = peer.requests_open == 0 && peer.requests.is_empty();
-                self.apply_replies(requests, &replies, is_latest, now.saturating_sub(sent), now);
+                self.apply_replies(
+                    requests,
+                    &replies,
+                    is_latest,
+                    now.saturating_sub(sent_at),
+                    now,
+                );
             }
             (CallContents::Requests(mut requests), None) => {
                 peer.requests_open = peer.requests_open.saturating_sub(1);

@@ -89,16 +89,16 @@ impl KeeperProtocol {
             return self.store.apply_request(&doubled, Grant::Granted, now);
         }
         self.halved_at = Some(now);
-        let of_half = TokenRequest {
+        let half_request = TokenRequest {
             name: request.name.half(half),
             spent: 2.0 * request.spent,
             ..doubled
         };
         self.store
-            .raise(&of_half.name, self.store.used(&request.name, now), now);
+            .raise(&half_request.name, self.store.used(&request.name, now), now);
         let grant = self
             .store
-            .apply_request(&of_half, Grant::Granted, now)
+            .apply_request(&half_request, Grant::Granted, now)
             .grant;
         self.store.apply_request(request, grant, now)
     }
@@ -108,7 +108,7 @@ impl KeeperProtocol {
         requests: Vec<OpenTokenRequest>,
         replies: &[TokenReply],
         is_latest: bool,
-        trip: Duration,
+        round_trip: Duration,
         now: Moment,
     ) {
         for ((request, _), reply) in requests
@@ -116,7 +116,7 @@ impl KeeperProtocol {
             .zip(replies)
             .filter(|(_, of)| of.grant != Grant::Later)
         {
-            let refill = BucketTerms::of(request.name.limit).rate * trip.as_secs_f64() / 2.0;
+            let refill = BucketTerms::of(request.name.limit).rate * round_trip.as_secs_f64() / 2.0;
             // Its copies may be newer.
             let is_follower = self.slots[request.name.slot()].replicas.deputy == self.me;
             self.store.merge(
@@ -147,8 +147,8 @@ impl KeeperProtocol {
         } else if !decision.is_allowed() {
             let _ = waiting.answer.send(decision); // it may have given up
         } else if reply.grant == Grant::Granted {
-            let has_given_up = waiting.answer.send(decision).is_err();
-            if has_given_up {
+            let is_abandoned = waiting.answer.send(decision).is_err();
+            if is_abandoned {
                 self.store.keep_spare(&waiting.name, waiting.cost, now);
             }
         }

@@ -11,15 +11,15 @@ impl KeeperProtocol {
     /// Follows the membership, and seeds the nodes that get new roles.
     pub(crate) fn set_candidates(
         &mut self,
-        me: Option<RunId>,
+        local_run: Option<RunId>,
         candidates: Candidates,
         now: Moment,
     ) {
-        if (me, &candidates) == (self.me, &self.candidates) {
+        if (local_run, &candidates) == (self.me, &self.candidates) {
             return;
         }
-        let is_new_run = self.me != me;
-        self.me = me;
+        let is_new_run = self.me != local_run;
+        self.me = local_run;
         if is_new_run {
             self.slots.fill(SlotState::default());
         }
@@ -28,19 +28,19 @@ impl KeeperProtocol {
         }
         self.candidates = candidates;
         let newcomers = self.update_peers(is_new_run, now);
-        let me = me.unwrap_or_default();
+        let local_run = local_run.unwrap_or_default();
         let ranking = Ranking::new(&self.candidates.live);
         let all = [&self.candidates.live[..], &self.candidates.vacant].concat();
         let usual = Ranking::new(&all);
         for (number, slot) in self.slots.iter_mut().enumerate() {
             let old = std::mem::replace(&mut slot.replicas, ranking.replicas(number));
             let new = &slot.replicas;
-            slot.share = old.share_after(new, slot.share, me, &self.candidates);
+            slot.share = old.share_after(new, slot.share, local_run, &self.candidates);
             let is_keeper_silent = usual
                 .keeper(number)
                 .is_some_and(|of| self.candidates.is_vacant(of.run));
             slot.half = if is_keeper_silent { 2 } else { 1 };
-            if new.keeper == Some(me) {
+            if new.keeper == Some(local_run) {
                 for to in new.followers() {
                     let has_copies = old.keeper == new.keeper && old.followers().any(|of| of == to);
                     if !has_copies {
@@ -67,7 +67,7 @@ impl KeeperProtocol {
             .candidates
             .live
             .iter()
-            .filter(|of| self.me.is_some_and(|me| me != of.run))
+            .filter(|of| self.me.is_some_and(|local_run| local_run != of.run))
         {
             let kept = if is_new_run {
                 None

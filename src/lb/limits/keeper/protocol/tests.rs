@@ -97,24 +97,29 @@ fn a_node_of_format_1_is_sent_no_half() {
 fn requests_to_a_far_keeper_leave_within_10_ms_and_in_fewer_messages_than_a_connection_carries() {
     let mut protocol = beside(FORMAT);
     let names = (0..).map(|key| BucketName::new(&key.to_string(), QUOTA.0, false));
-    let mut far = names.filter(|name| protocol.slots[name.slot()].decider == Some(2));
-    let name = far.next().unwrap();
+    let mut remote_names = names.filter(|name| protocol.slots[name.slot()].decider == Some(2));
+    let name = remote_names.next().unwrap();
     let mut answers = Vec::new();
-    let mut sent = Vec::new();
+    let mut send_times = Vec::new();
     // 10,000 requests a second, for one round trip of 240 ms.
     for now in (0..2_400).map(|step| Duration::from_micros(100 * step)) {
         answers.extend(ask(&protocol, &name, now));
         let calls = protocol.poll(now).into_iter();
-        sent.extend(
+        send_times.extend(
             calls
                 .filter(|call| matches!(call.message, KeeperMessage::Requests(_)))
                 .map(|_| now),
         );
     }
     assert!(
-        sent.windows(2)
+        send_times
+            .windows(2)
             .all(|pair| pair[1] <= pair[0] + Duration::from_millis(10)),
-        "{sent:?}"
+        "{send_times:?}"
     );
-    assert!((17..=64).contains(&sent.len()), "{}", sent.len());
+    assert!(
+        (17..=64).contains(&send_times.len()),
+        "{}",
+        send_times.len()
+    );
 }

@@ -78,9 +78,9 @@ impl DeniedKeys {
             let Some(bucket) = buckets.find(&denials.name, budget) else {
                 continue;
             };
-            let gathered = std::mem::take(&mut bucket.denials);
-            if gathered > 1 {
-                denials.count += u64::from(gathered - 1);
+            let accumulated = std::mem::take(&mut bucket.denials);
+            if accumulated > 1 {
+                denials.count += u64::from(accumulated - 1);
                 denials.last = now;
             }
         }
@@ -88,7 +88,7 @@ impl DeniedKeys {
         let report = self
             .0
             .iter()
-            .map(|of| (of.count, Arc::clone(&of.key), of.name.limit))
+            .map(|denials| (denials.count, Arc::clone(&denials.key), denials.name.limit))
             .collect();
         if self.len() == LIMITED_MAX {
             let mut listed: Vec<_> = self.0.drain().collect();
@@ -103,7 +103,7 @@ impl DeniedKeys {
 
     fn insert(&mut self, denials: Denials) {
         self.0
-            .insert_unique(hash(&denials.name), denials, |of| hash(&of.name));
+            .insert_unique(hash(&denials.name), denials, |denials| hash(&denials.name));
     }
 }
 

@@ -107,7 +107,7 @@ impl BucketStore {
         let shard = &mut *guard;
         let bucket = match shard.buckets.find(name, &self.budget) {
             None => shard.buckets.open(name, &self.budget, seconds),
-            found => found,
+            existing => existing,
         };
         let Some(bucket) = bucket else {
             return shard.count(key, name, cost, without_room(name.limit, cost), seconds);
@@ -117,12 +117,12 @@ impl BucketStore {
             let decision = self.take(bucket, cost, (shard.route, shard.nodes), seconds);
             return shard.count(key, name, cost, decision, seconds);
         }
-        let terms = *bucket.terms;
+        let params = *bucket.terms;
         let used = bucket.used;
         shard.denied += 1;
         shard.limited.count_in(bucket, key, name, seconds);
         drop(guard); // the time of a retry takes a division, for which no other thread should wait
-        decision_of(&terms, used, cost)
+        decision_of(&params, used, cost)
     }
 
     /// Decides a request that may `wait`, and counts it; or else asks the keeper.
@@ -163,7 +163,7 @@ impl BucketStore {
             }
         };
         if needs_keeper {
-            let (answer, answered) = oneshot::channel();
+            let (answer, receiver) = oneshot::channel();
             if shard.route != SlotRoute::Closed {
                 self.queue(KeeperTask::Ask(WaitingRequest {
                     name: *name,
@@ -171,7 +171,7 @@ impl BucketStore {
                     answer,
                 }));
             }
-            return Pending::Asked(answered);
+            return Pending::Asked(receiver);
         }
         let decision = self.take(bucket, cost, (shard.route, shard.nodes), seconds);
         // The keeper's answer is back before the next request needs it, and keeps the view of a
@@ -205,12 +205,12 @@ impl BucketStore {
 
     /// Takes tokens that were allowed elsewhere, or puts tokens back.
     pub(crate) fn draw(&self, name: &BucketName, tokens: f64, now: Moment) {
-        self.with(name, now, |bucket, place| {
+        self.with(name, now, |bucket, routing| {
             bucket.draw(tokens);
             bucket
                 .flags
                 .add_if(BucketFlags::TELLS_EMPTYING, tokens > 0.0);
-            self.note(bucket, place, now.as_secs_f64());
+            self.note(bucket, routing, now.as_secs_f64());
         });
     }
 
@@ -267,12 +267,12 @@ impl BucketStore {
         &self,
         name: &BucketName,
         now: Moment,
-        change: impl FnOnce(&mut LocalBucket, (SlotRoute, f64)) -> R,
+        update: impl FnOnce(&mut LocalBucket, (SlotRoute, f64)) -> R,
     ) -> Option<R> {
         let shard = &mut *self.shard(name);
         let bucket = shard.buckets.open(name, &self.budget, now.as_secs_f64())?;
         bucket.refill(now.as_secs_f64());
-        Some(change(bucket, (shard.route, shard.nodes)))
+        Some(update(bucket, (shard.route, shard.nodes)))
     }
 
     /// Decides a request by a refilled bucket, and charges it.
@@ -281,13 +281,13 @@ impl BucketStore {
         &self,
         bucket: &mut LocalBucket,
         cost: u64,
-        place: (SlotRoute, f64),
+        routing: (SlotRoute, f64),
         seconds: f64,
     ) -> Decision {
         let decision = preview(bucket, cost);
         if decision.is_allowed() && cost > 0 {
             bucket.draw(cost as f64);
-            self.note(bucket, place, seconds);
+            self.note(bucket, routing, seconds);
         }
         decision
     }
@@ -306,13 +306,13 @@ impl BucketStore {
         }
     }
 
-    fn send(&self, bucket: &mut LocalBucket, urgency: Queued, after: Duration, now: Moment) {
+    fn send(&self, bucket: &mut LocalBucket, urgency: Queued, delay: Duration, now: Moment) {
         if bucket.queued < urgency {
             bucket.queued = urgency;
             self.queue(KeeperTask::Send {
                 name: bucket.name(),
                 since: now,
-                due: now + after,
+                due: now + delay,
             });
         }
     }
@@ -365,17 +365,17 @@ fn preview(bucket: &LocalBucket, cost: u64) -> Decision {
 
 /// The decision of a bucket that lacks `used` tokens.
 #[inline]
-pub(super) fn decision_of(terms: &BucketTerms, used: f64, cost: u64) -> Decision {
-    let level = terms.size - used;
+pub(super) fn decision_of(params: &BucketTerms, used: f64, cost: u64) -> Decision {
+    let level = params.size - used;
     let tokens = cost as f64;
     if cost == 0 || covers(level, tokens) {
         allowed(level - tokens)
-    } else if tokens > terms.size {
+    } else if tokens > params.size {
         Decision::Denied {
             retry_after: PERIOD_MAX,
         }
     } else {
-        denied(tokens - level, terms.rate)
+        denied(tokens - level, params.rate)
     }
 }
 

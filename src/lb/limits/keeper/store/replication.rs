@@ -46,12 +46,12 @@ impl BucketStore {
         let is_empty = !covers(bucket.level() + bucket.terms.rate * 0.02, 1.0);
         let is_watched =
             bucket.flags.has(BucketFlags::TELLS_EMPTYING) || name.limit.mode == LimitMode::Strict;
-        let is_news = if tokens < 0.0 {
+        let needs_broadcast = if tokens < 0.0 {
             bucket.flags.has(BucketFlags::TELLS_REFUNDS)
         } else {
             tokens > 0.0 && is_empty && is_watched
         };
-        if is_news {
+        if needs_broadcast {
             bucket.flags.remove(BucketFlags::TELLS_REFUNDS);
         }
         bucket.flags.add_if(BucketFlags::TELLS_REFUNDS, is_empty);
@@ -59,7 +59,10 @@ impl BucketStore {
             let unconfirmed = shard.unconfirmed.entry(name.key).or_default();
             *unconfirmed = unconfirmed.saturating_add(whole(tokens));
         }
-        Some(Unsent { tokens, is_news })
+        Some(Unsent {
+            tokens,
+            is_news: needs_broadcast,
+        })
     }
 
     /// Notes that a report was answered, or has failed.
@@ -68,11 +71,11 @@ impl BucketStore {
         let Entry::Occupied(mut unconfirmed) = shard.unconfirmed.entry(request.name.key) else {
             return;
         };
-        let rest = unconfirmed.get().saturating_sub(whole(request.spent));
-        if rest == 0 {
+        let remaining = unconfirmed.get().saturating_sub(whole(request.spent));
+        if remaining == 0 {
             unconfirmed.remove();
         } else {
-            unconfirmed.insert(rest);
+            unconfirmed.insert(remaining);
         }
     }
 
@@ -168,14 +171,14 @@ impl BucketStore {
     /// Takes back tokens that were granted to a request that no longer waits. A strict retry may
     /// use them for a while.
     pub(crate) fn keep_spare(&self, name: &BucketName, cost: u64, now: Moment) {
-        let after = if name.limit.mode == LimitMode::Strict {
+        let delay = if name.limit.mode == LimitMode::Strict {
             SPARE_FOR
         } else {
             Duration::ZERO
         };
         self.with(name, now, |bucket, _| {
             bucket.draw(-(cost as f64));
-            self.send(bucket, Queued::Urgent, after, now);
+            self.send(bucket, Queued::Urgent, delay, now);
         });
     }
 
