@@ -1,4 +1,4 @@
-//! A request's charge to one bucket, and an operator's look at that bucket.
+//! A request's charge to one bucket, and an operator's inspection of that bucket.
 
 use std::{borrow::Cow, time::Duration};
 
@@ -60,7 +60,7 @@ impl Charge {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LimitUsage {
-    /// The tokens that the bucket lacks, rounded up. More than the burst means a debt.
+    /// The tokens that are missing from the bucket, rounded up. More than the burst means a debt.
     pub used: u64,
     /// The whole tokens in the bucket.
     pub remaining: u64,
@@ -78,6 +78,7 @@ pub(super) async fn inspect(
 ) -> Result<LimitUsage, Error> {
     let driver = cluster.driver();
     let name = charge.name();
+
     let mut registry = SeatRegistry::default();
     registry.read(driver);
     if registry.has_old_seats() {
@@ -85,27 +86,31 @@ pub(super) async fn inspect(
             reason: "a node of an earlier version shares the limits; upgrade it",
         });
     }
+
     let keeper = Ranking::new(&registry.candidates().live)
         .keeper(name.slot())
-        .map(|of| of.node.clone());
+        .map(|candidate| candidate.node.clone());
     let keeper = keeper.ok_or(Error::NoKeeper {
         reason: "no running node serves rate limits; start one",
     })?;
+
     let message = KeeperMessage::Inspect { name, resets }.encode().into();
     let answer = driver
         .request(&keeper, CHANNEL, message, INSPECT_WITHIN)
         .await?;
-    let used =
-        TokenReply::decode_all(&answer).and_then(|replies| replies.first().map(TokenReply::used));
+    let replies = TokenReply::decode_all(&answer).unwrap_or_default();
+    let used = replies.first().map(TokenReply::used);
     let used = used.ok_or(Error::NoKeeper {
         reason: "its answer is malformed; see that node's log",
     })?;
+
     let params = BucketTerms::of(charge.rate.0);
     let remaining = whole(params.size - used);
     let debt = whole((used - params.size).round());
     let missing = whole(params.size)
         .saturating_sub(remaining)
         .saturating_add(debt);
+
     Ok(LimitUsage {
         used: missing,
         remaining,
@@ -120,9 +125,7 @@ pub(super) fn shortened(key: &str) -> Cow<'_, str> {
     if key.len() <= KEY_LEN_MAX {
         return key.into();
     }
-    format!(
-        "{key:.100}…{:032x}",
-        SipHasher13::new().hash(key.as_bytes()).as_u128()
-    )
-    .into()
+
+    let hash = SipHasher13::new().hash(key.as_bytes()).as_u128();
+    format!("{key:.100}…{hash:032x}").into()
 }

@@ -15,8 +15,8 @@ use tokio::{
 use crate::lb::live_nodes::Moment;
 use crate::util::clock::monotonic;
 
-/// The time for which a reading of the system's clock serves. A counter that is 500 ppm off errs by
-/// 5 µs within it.
+/// The time for which a reading of the system's clock is used. A counter that is 500 ppm off errs
+/// by 5 µs within it.
 const ANCHOR_NANOS: u32 = 10_000_000;
 
 thread_local! {
@@ -36,7 +36,7 @@ enum TimeSource {
     Counter(quanta::Clock, f64),
 }
 
-/// The system's clock and the counter at one moment. All clocks of a process count `seconds` from
+/// The system's clock and the counter at one instant. All clocks of a process count `seconds` from
 /// the same zero.
 #[derive(Clone, Copy)]
 struct Anchor {
@@ -45,8 +45,8 @@ struct Anchor {
 }
 
 impl LimitClock {
-    /// Starts a clock at zero. The first on real time calibrates the counter: for 0.6 ms, or up to
-    /// 200 ms on a busy host.
+    /// Starts a clock at zero. The first clock on real time calibrates the counter: for 0.6 ms, or
+    /// up to 200 ms on a busy host.
     pub(super) fn new(paused: Option<Handle>) -> Self {
         match paused {
             Some(runtime) => Self {
@@ -59,8 +59,10 @@ impl LimitClock {
 
     fn with_counter(counter: quanta::Clock) -> Self {
         static ZERO: OnceLock<Instant> = OnceLock::new();
+
         let started_at = monotonic();
         let zero = *ZERO.get_or_init(|| started_at);
+
         // A test's runtime may have set the zero in the future.
         let offset = (started_at - zero).as_secs_f64() - (zero - started_at).as_secs_f64();
         Self {
@@ -83,11 +85,14 @@ impl LimitClock {
     pub(super) fn seconds(&self) -> f64 {
         if let TimeSource::Counter(counter, offset) = &self.source
             && let Some(anchor) = ANCHOR.get()
-            // A counter that has gone back gives 0.
-            && let Ok(nanos @ 1..ANCHOR_NANOS) = u32::try_from(counter.delta_as_nanos(anchor.ticks, counter.raw()))
         {
-            return anchor.seconds - offset + f64::from(nanos) * 1e-9;
+            // A counter that has gone back gives 0.
+            let elapsed = counter.delta_as_nanos(anchor.ticks, counter.raw());
+            if let Ok(nanos @ 1..ANCHOR_NANOS) = u32::try_from(elapsed) {
+                return anchor.seconds - offset + f64::from(nanos) * 1e-9;
+            }
         }
+
         self.read_and_anchor()
     }
 
@@ -98,16 +103,23 @@ impl LimitClock {
     #[cold]
     fn read_and_anchor(&self) -> f64 {
         let seconds = self.now().as_secs_f64();
-        if let TimeSource::Counter(counter, offset) = &self.source {
-            // A test may pause or advance the time of a current-thread runtime at any moment, and
-            // the counter would not follow.
-            let may_pause = Handle::try_current()
-                .is_ok_and(|of| of.runtime_flavor() == RuntimeFlavor::CurrentThread);
-            ANCHOR.set((!may_pause).then(|| Anchor {
+        let TimeSource::Counter(counter, offset) = &self.source else {
+            return seconds;
+        };
+
+        // A test may pause or advance the time of a current-thread runtime at any point, and
+        // the counter would not follow.
+        let may_pause = Handle::try_current()
+            .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::CurrentThread);
+        if may_pause {
+            ANCHOR.set(None);
+        } else {
+            ANCHOR.set(Some(Anchor {
                 ticks: counter.raw(),
                 seconds: seconds + offset,
             }));
         }
+
         seconds
     }
 }
@@ -120,28 +132,32 @@ mod tests {
 
     /// Whether `seconds` lies between two readings of the system's clock.
     fn is_right(clock: &LimitClock) -> bool {
-        let (before, seconds, after) = (clock.now(), clock.seconds(), clock.now());
+        let before = clock.now();
+        let seconds = clock.seconds();
+        let after = clock.now();
         (before.as_secs_f64() - 1e-9..=after.as_secs_f64() + 1e-9).contains(&seconds)
     }
 
     #[test]
     fn the_counter_measures_short_times_and_the_system_corrects_its_jumps() {
         let (counter, ticks) = quanta::Clock::mock();
-        let (clock, day) = (
-            LimitClock::with_counter(counter),
-            Duration::from_secs(86_400),
-        );
-        let anchored = clock.seconds();
+        let clock = LimitClock::with_counter(counter);
+        let day = Duration::from_secs(86_400);
+
+        let anchored_at = clock.seconds();
         ticks.increment(Duration::from_millis(9));
-        assert!((clock.seconds() - anchored - 0.009).abs() < 1e-9);
-        for jump in [
+        assert!((clock.seconds() - anchored_at - 0.009).abs() < 1e-9);
+
+        let jumps = [
             Duration::from_millis(1),
             Duration::from_nanos((1 << 32) + 9_000_000),
             day,
-        ] {
+        ];
+        for jump in jumps {
             ticks.increment(jump);
             assert!(is_right(&clock), "{jump:?}");
         }
+
         ticks.decrement(day);
         assert!(is_right(&clock));
     }
@@ -150,8 +166,10 @@ mod tests {
     async fn time_that_a_test_pauses_and_advances_is_followed_at_once() {
         let clock = LimitClock::new(None);
         let before = clock.seconds();
+
         tokio::time::pause();
         tokio::time::advance(Duration::from_secs(3_600)).await;
+
         assert!(clock.seconds() >= before + 3_600.0);
     }
 }

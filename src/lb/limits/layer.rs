@@ -12,7 +12,7 @@ use http::{
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::{Charge, Decision, LimitRules, Limits, Rate};
+use super::{Charge, Decision, LimitRules, Limits, Rate, rules::NamedRule};
 #[cfg(feature = "metrics")]
 use crate::lb::limit_meter::{CheckOutcome, LimitMeter};
 
@@ -49,7 +49,7 @@ pub struct LimitLayer {
     rates: Rates,
     key: Arc<KeyFn>,
     wait: Option<Duration>,
-    /// Made at the first request, when the program has installed its recorder.
+    /// Created at the first request, when the application has installed its recorder.
     #[cfg(feature = "metrics")]
     meter: Arc<std::sync::OnceLock<LimitMeter>>,
 }
@@ -60,8 +60,8 @@ enum Rates {
     ByRules(LimitRules),
 }
 
-/// The extension of a response whose headers a layer has written: the requests that are left by
-/// them.
+/// The extension of a response whose headers a layer has written: the remaining requests that those
+/// headers state.
 #[derive(Clone)]
 struct Reported(u64);
 
@@ -76,8 +76,8 @@ impl LimitLayer {
     }
 
     /// Limits each key by the fleet's [rules](LimitRules::applying), as an agent does, so that
-    /// `phalanx limits set` takes effect at once. A request without a key or a rule is not limited,
-    /// and a dry run denies nothing.
+    /// `phalanx limits set` takes effect immediately. A request without a key or a rule is not
+    /// limited, and a dry run denies nothing.
     ///
     /// # Examples
     /// ```
@@ -131,49 +131,59 @@ impl LimitLayer {
             }
             Rates::ByRules(rules) => rules.applying(&key),
         };
-        let limiting = |is_dry_run| {
-            rules
-                .iter()
-                .filter(move |(_, rule)| rule.dry_run == is_dry_run && !rule.is_unlimited())
-        };
-        let [enforced, dry_runs] = [false, true].map(|is_dry_run| {
-            limiting(is_dry_run)
-                .map(|(name, rule)| rule.charge(name, &key))
-                .collect::<Vec<Charge>>()
-        });
+
+        let enforced = charges(&rules, RuleKind::Enforced, &key);
+        let dry_runs = charges(&rules, RuleKind::DryRun, &key);
         let decisions = self.limits.check_all(&enforced, wait).await;
-        let is_allowed = decisions.iter().all(Decision::is_allowed);
+
         // A dry run only counts, so the request does not wait for its keeper.
+        let is_allowed = decisions.iter().all(Decision::is_allowed);
+        let dry_runs: &[Charge] = if is_allowed { &dry_runs } else { &[] };
         #[cfg_attr(
             not(feature = "metrics"),
             expect(unused_variables, reason = "only metrics show a dry run")
         )]
-        let tried = self
-            .limits
-            .check_all(if is_allowed { &dry_runs } else { &[] }, Duration::ZERO)
-            .await;
+        let dry_run_decisions = self.limits.check_all(dry_runs, Duration::ZERO).await;
+
         #[cfg(feature = "metrics")]
         {
-            self.count(
-                limiting(false).map(|(name, _)| &**name),
-                &decisions,
-                CheckOutcome::Denied,
-            );
-            self.count(
-                limiting(true).map(|(name, _)| &**name),
-                &tried,
-                CheckOutcome::WouldDeny,
-            );
+            let names = limiting_rules(&rules, RuleKind::Enforced).map(|(name, _)| &**name);
+            self.count(names, &decisions, CheckOutcome::Denied);
+
+            let names = limiting_rules(&rules, RuleKind::DryRun).map(|(name, _)| &**name);
+            self.count(names, &dry_run_decisions, CheckOutcome::WouldDeny);
+
             if rules.is_empty() {
                 self.meter().count_unmatched();
             }
         }
+
         let outcomes = enforced.iter().map(|charge| charge.rate).zip(decisions);
         outcomes.min_by_key(|(_, decision)| match decision {
             Decision::Denied { retry_after } => (Reverse(Some(*retry_after)), 0),
             Decision::Allowed { remaining } => (Reverse(None), *remaining),
         })
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RuleKind {
+    Enforced,
+    DryRun,
+}
+
+fn charges(rules: &[NamedRule], kind: RuleKind, key: &str) -> Vec<Charge> {
+    limiting_rules(rules, kind)
+        .map(|(name, rule)| rule.charge(name, key))
+        .collect()
+}
+
+/// The rules of one kind, without those that are unlimited.
+fn limiting_rules(rules: &[NamedRule], kind: RuleKind) -> impl Iterator<Item = &NamedRule> {
+    let is_dry_run = kind == RuleKind::DryRun;
+    rules
+        .iter()
+        .filter(move |(_, rule)| rule.dry_run == is_dry_run && !rule.is_unlimited())
 }
 
 #[cfg(feature = "metrics")]
@@ -191,12 +201,11 @@ impl LimitLayer {
         } else {
             denial
         };
-        for (rule, _) in rules
-            .into_iter()
-            .zip(decisions)
-            .filter(|(_, it)| it.is_allowed() == is_allowed)
-        {
-            self.meter().count(rule, outcome);
+
+        for (rule, decision) in rules.into_iter().zip(decisions) {
+            if decision.is_allowed() == is_allowed {
+                self.meter().count(rule, outcome);
+            }
         }
     }
 
@@ -253,9 +262,11 @@ where
         // A clone is not ready, so the request takes the service that was polled.
         let clone = self.clone();
         let Self { mut inner, layer } = mem::replace(self, clone);
+
         let (head, body) = request.into_parts();
         let key = (layer.key)(&head);
         let request = Request::from_parts(head, body);
+
         Box::pin(async move {
             let Some(key) = key else {
                 return inner.call(request).await;
@@ -263,15 +274,12 @@ where
             let Some((rate, decision)) = layer.decide(key).await else {
                 return inner.call(request).await;
             };
+
             match decision {
                 Decision::Allowed { remaining } => {
                     let mut response = inner.call(request).await?;
-                    report(
-                        &mut response,
-                        rate,
-                        remaining,
-                        seconds(rate.time_to_fill(remaining)),
-                    );
+                    let reset = seconds(rate.time_to_fill(remaining));
+                    report(&mut response, rate, remaining, reset);
                     Ok(response)
                 }
                 Decision::Denied { retry_after } => {
@@ -286,25 +294,26 @@ fn denial<B: Default>(request: &HeaderMap, rate: Rate, retry_after: Duration) ->
     let mut response = Response::default();
     let retry_after = seconds(retry_after).max(1);
     report(&mut response, rate, 0, retry_after);
+
     let headers = response.headers_mut();
     headers.insert(RETRY_AFTER, retry_after.into());
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    match request
+
+    let grpc_content_type = request
         .get(CONTENT_TYPE)
-        .filter(|kind| kind.as_bytes().starts_with(b"application/grpc"))
-    {
+        .filter(|content_type| content_type.as_bytes().starts_with(b"application/grpc"));
+    match grpc_content_type {
         // gRPC clients read 429 as UNAVAILABLE, so this is a "Trailers-Only" answer with
         // status 200.
         Some(content_type) => {
             headers.insert(CONTENT_TYPE, content_type.clone());
             headers.insert("grpc-status", HeaderValue::from_static("8"));
-            headers.insert(
-                "grpc-message",
-                HeaderValue::from_static("rate limit exceeded"),
-            );
+            let message = HeaderValue::from_static("rate limit exceeded");
+            headers.insert("grpc-message", message);
         }
         None => *response.status_mut() = StatusCode::TOO_MANY_REQUESTS,
     }
+
     response
 }
 
@@ -320,6 +329,7 @@ fn report<B>(response: &mut Response<B>, rate: Rate, remaining: u64, reset: u64)
     if !may_write {
         return;
     }
+
     response.extensions_mut().insert(Reported(remaining));
     let headers = response.headers_mut();
     headers.insert(LIMIT, rate.count().into());

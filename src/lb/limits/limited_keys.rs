@@ -20,7 +20,7 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Limited {
-    /// The key. It may be a client's text, so escape it for display.
+    /// The key. It may be chosen by a client, so escape it for display.
     pub key: String,
     /// The limit, such as `100/s` or `20 at once`.
     pub limit: String,
@@ -41,18 +41,19 @@ pub(super) fn publish(driver: &Driver, mut keys: Vec<(u64, Arc<str>, Allowance)>
     if keys.is_empty() {
         return;
     }
+
     keys.cold_sort_by(|a, b| b.cmp(a));
     let keys = keys
         .iter()
         .take(PER_NODE_MAX)
-        .map(|(denied, key, limit)| (key.to_string(), limit.to_string(), *denied));
+        .map(|(denied, key, limit)| (key.to_string(), limit.to_string(), *denied))
+        .collect();
+
     let options = Options {
         ttl: Some(2 * INTERVAL),
         urgent: false,
     };
-    if let Ok(value) = Value::encode(&Report {
-        keys: keys.collect(),
-    }) {
+    if let Ok(value) = Value::encode(&Report { keys }) {
         // If the core refuses the record, the next one makes up for it.
         driver.write_record(&BuiltIn::Limited.state_type(), KEY, value, options);
     }
@@ -67,6 +68,7 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
         let Ok(report) = decode::<Report>(&record.value) else {
             return;
         };
+
         for (key, limit, denied) in report.keys.into_iter().take(PER_NODE_MAX) {
             let (sum, nodes) = keys.entry((key, limit)).or_default();
             *sum = sum.saturating_add(denied);
@@ -75,6 +77,7 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
             nodes.dedup(); // a node's keeper and its escrow may both list a key
         }
     });
+
     let mut keys: Vec<_> = keys
         .into_iter()
         .map(|((key, limit), (denied, nodes))| Limited {

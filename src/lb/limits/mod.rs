@@ -3,13 +3,13 @@
 //! | to | use |
 //! |---|---|
 //! | limit the requests of a key, such as a client | [`Limits`] with a [`Rate`] |
-//! | limit how many of them are open at once | [`Limits`] with a [`Concurrency`] |
+//! | limit how many of them are open concurrently | [`Limits`] with a [`Concurrency`] |
 //! | let operators set the rate of each key | [`LimitRules`] |
 //! | apply those rules in a tower service | `LimitLayer`, with the feature `tower` |
 
 // `keeper` and `escrow` have the protocols, and `service` runs them.
 //
-// Tests in `tests/api/tables/limits` hold the bounds that `Limits` states:
+// Tests in `tests/api/tables/limits` check the bounds that `Limits` states:
 //
 // - A small limit: `requests_that_wait_get_exactly_the_burst_wherever_they_arrive`.
 // - A large limit, of whose remainder each of n nodes allows 1/4n without waiting:
@@ -55,9 +55,10 @@ pub use self::{
     rate::{Concurrency, Decision, LimitMode, Rate},
     rules::{LimitRule, LimitRules, client_key},
 };
+use super::live_nodes::Moment;
 use crate::{Cluster, Error, NodeId};
 
-/// The longest wait for a keeper. Two nodes that do not answer are given up within it.
+/// The longest wait for a keeper. It is long enough to give up on two nodes that do not answer.
 const KEEPER_WITHIN: Duration = Duration::from_secs(2);
 
 /// Rate and concurrency limits that hold over all nodes together.
@@ -103,7 +104,7 @@ const KEEPER_WITHIN: Duration = Duration::from_secs(2);
 /// | Requests that do not wait | each node may allow what it last heard was left; the bucket then repays the debt | each of n nodes has 1/n of the limit, and borrows more; a share of less than one request denies a first request |
 /// | A partition | each side allows the limit | the keeper and the deputy each have half of what was left |
 /// | The keeper or the deputy is dead | no change | half of what was left and of the refill, until the node returns, is [forgotten](Cluster::forget) or is replaced |
-/// | The keeper and the deputy are lost at once | the bucket continues from what other nodes last heard | denied until they return, are forgotten or are replaced; afterwards like fair |
+/// | The keeper and the deputy are lost together | the bucket continues from what other nodes last heard | denied until they return, are forgotten or are replaced; afterwards like fair |
 /// | Over 1.5 million keys of one limit at a node | the least used keys are forgotten | new keys are denied |
 ///
 /// Requests of the last two round trips before a keeper is lost or changes may be allowed a second
@@ -165,6 +166,7 @@ impl Limits {
                 }
             });
         }
+
         Ok(limits)
     }
 
@@ -200,6 +202,7 @@ impl Limits {
         let key = key.as_ref();
         let name = BucketName::new(key, rate.0, false);
         let deadline = self.state().now().saturating_add(wait);
+
         let pending = self.begin(key, &name, cost, wait);
         self.finish(pending, key, &name, cost, deadline).await
     }
@@ -213,45 +216,34 @@ impl Limits {
     /// # Panics
     /// Outside a tokio runtime with timers.
     pub async fn check_all(&self, charges: &[Charge], wait: Duration) -> Vec<Decision> {
-        let state = self.state();
-        let now = state.now();
-        let preview = |charge: &Charge| state.store.preview(&charge.name(), charge.cost, now);
-        let mut decisions: Vec<_> = charges.iter().map(preview).collect();
+        let now = self.state().now();
+
+        // A denial that this node can predict needs no round trip and no refund.
+        let mut decisions = self.preview_all(charges, now);
         if !decisions.iter().all(Decision::is_allowed) {
-            for (charge, denial) in charges
-                .iter()
-                .zip(&decisions)
-                .filter(|(_, of)| !of.is_allowed())
-            {
-                _ = state
-                    .store
-                    .count(&charge.key, &charge.name(), charge.cost, *denial, now);
-            }
+            self.count_denials(charges, &decisions, now);
             return decisions;
         }
-        // All keepers are asked before the first answer is awaited.
-        let mut pending = Vec::with_capacity(charges.len());
+
+        // Query every keeper before awaiting the first, so that the round trips overlap.
+        let mut requests = Vec::with_capacity(charges.len());
         for charge in charges {
-            pending.push(self.begin(&charge.key, &charge.name(), charge.cost, wait));
+            requests.push(self.begin(&charge.key, &charge.name(), charge.cost, wait));
         }
-        for ((of, pending), decision) in charges.iter().zip(pending).zip(&mut decisions) {
-            *decision = self
-                .finish(
-                    pending,
-                    &of.key,
-                    &of.name(),
-                    of.cost,
-                    now.saturating_add(wait),
-                )
+
+        let deadline = now.saturating_add(wait);
+        for (index, request) in requests.into_iter().enumerate() {
+            let charge = &charges[index];
+            decisions[index] = self
+                .finish(request, &charge.key, &charge.name(), charge.cost, deadline)
                 .await;
         }
+
+        // A denied request must cost nothing, but the keepers that allowed it have charged it.
         if !decisions.iter().all(Decision::is_allowed) {
-            for (charge, decision) in charges.iter().zip(&decisions) {
-                if decision.is_allowed() {
-                    self.refund(&charge.key, charge.rate, charge.cost);
-                }
-            }
+            self.refund_allowed(charges, &decisions);
         }
+
         decisions
     }
 
@@ -275,9 +267,9 @@ impl Limits {
         reason = "counts above 2^53 need not be exact"
     )]
     pub fn spend(&self, charge: &Charge) {
-        self.state()
-            .store
-            .draw(&charge.name(), charge.cost as f64, self.state().now());
+        let state = self.state();
+        let tokens = charge.cost as f64;
+        state.store.draw(&charge.name(), tokens, state.now());
     }
 
     /// Puts back the tokens of a request that was allowed but not served.
@@ -288,15 +280,13 @@ impl Limits {
     pub fn refund(&self, key: impl AsRef<str>, rate: Rate, cost: u64) {
         let state = self.state();
         let key = key.as_ref();
-        state.store.draw(
-            &BucketName::new(key, rate.0, false),
-            -(cost as f64),
-            state.now(),
-        );
+
+        let name = BucketName::new(key, rate.0, false);
+        state.store.draw(&name, -(cost as f64), state.now());
+
         if self.needs_escrow(rate.0, Duration::ZERO) {
-            state
-                .escrow
-                .refund(self.fingerprint(key, rate.0), rate.0, cost, state.now());
+            let fingerprint = self.fingerprint(key, rate.0);
+            state.escrow.refund(fingerprint, rate.0, cost, state.now());
         }
     }
 
@@ -325,7 +315,11 @@ impl Limits {
     pub fn acquire(&self, key: impl AsRef<str>, limit: Concurrency) -> Option<LimitLease> {
         let key = key.as_ref();
         let decision = self.decide(key, limit.0, 1);
-        decision.is_allowed().then(|| self.lease(key, limit))
+        if !decision.is_allowed() {
+            return None;
+        }
+
+        Some(self.lease(key, limit))
     }
 
     /// Opens a lease, and waits up to `wait` to borrow a share from the peers. It does not wait for
@@ -342,7 +336,11 @@ impl Limits {
     ) -> Option<LimitLease> {
         let key = key.as_ref();
         let decision = self.decide_within(key, limit.0, 1, wait).await;
-        decision.is_allowed().then(|| self.lease(key, limit))
+        if !decision.is_allowed() {
+            return None;
+        }
+
+        Some(self.lease(key, limit))
     }
 
     /// Whether this node keeps its part of the keys, and has its share of strict limits. Until
@@ -353,31 +351,25 @@ impl Limits {
         *self.state().is_ready.borrow()
     }
 
-    /// Waits up to `limit` until the node [is ready](Self::is_ready), and returns whether it is.
+    /// Waits up to `wait` until the node [is ready](Self::is_ready), and returns whether it is.
     ///
     /// # Panics
     /// Outside a tokio runtime with timers.
     pub async fn wait_ready(&self, wait: Duration) -> bool {
-        timeout(
-            wait,
-            self.state()
-                .is_ready
-                .subscribe()
-                .wait_for(|is_ready| *is_ready),
-        )
-        .await
-        .is_ok()
+        let mut readiness = self.state().is_ready.subscribe();
+        let until_ready = readiness.wait_for(|is_ready| *is_ready);
+        timeout(wait, until_ready).await.is_ok()
     }
 
     /// Returns this node's statistics.
     #[must_use]
     pub fn stats(&self) -> LimitStats {
         let state = self.state();
-        let mut stats = state.escrow.stats();
-        stats.messages = state.messages.load(Relaxed);
-        stats.unanswered = state.unanswered.load(Relaxed);
-        state.store.add_to(&mut stats);
-        stats
+        let mut counts = state.escrow.stats();
+        counts.messages = state.messages.load(Relaxed);
+        counts.unanswered = state.unanswered.load(Relaxed);
+        state.store.add_to(&mut counts);
+        counts
     }
 
     /// The keys that the fleet has denied in the last five seconds, the most denied first: up to
@@ -392,16 +384,42 @@ impl Limits {
         &self.0.state
     }
 
+    fn preview_all(&self, charges: &[Charge], now: Moment) -> Vec<Decision> {
+        let store = &self.state().store;
+        charges
+            .iter()
+            .map(|charge| store.preview(&charge.name(), charge.cost, now))
+            .collect()
+    }
+
+    fn count_denials(&self, charges: &[Charge], decisions: &[Decision], now: Moment) {
+        let store = &self.state().store;
+        for (charge, decision) in charges.iter().zip(decisions) {
+            if !decision.is_allowed() {
+                _ = store.count(&charge.key, &charge.name(), charge.cost, *decision, now);
+            }
+        }
+    }
+
+    fn refund_allowed(&self, charges: &[Charge], decisions: &[Decision]) {
+        for (charge, decision) in charges.iter().zip(decisions) {
+            if decision.is_allowed() {
+                self.refund(&charge.key, charge.rate, charge.cost);
+            }
+        }
+    }
+
     #[inline]
     fn needs_escrow(&self, limit: Allowance, wait: Duration) -> bool {
-        (limit.mode == LimitMode::Strict && wait.is_zero())
-            || self.state().has_old_peers.load(Relaxed)
+        let is_strict_without_wait = limit.mode == LimitMode::Strict && wait.is_zero();
+        is_strict_without_wait || self.state().has_old_peers.load(Relaxed)
     }
 
     fn check_now(&self, key: &str, limit: Allowance, keeps_use: bool, cost: u64) -> Decision {
         if self.needs_escrow(limit, Duration::ZERO) {
             return self.check_by_escrow(key, limit, keeps_use, cost);
         }
+
         let state = self.state();
         let name = BucketName::new(key, limit, keeps_use);
         state.store.decide(key, &name, cost, state.clock.seconds())
@@ -413,6 +431,7 @@ impl Limits {
         if let Some(denial) = self.denial_by_view(key, &name, cost) {
             return denial;
         }
+
         let decision = self.decide(key, limit, cost);
         self.report(&name, cost, decision)
     }
@@ -420,21 +439,16 @@ impl Limits {
     /// Starts a request that may wait. Returns `None` if the escrow is to decide it.
     fn begin(&self, key: &str, name: &BucketName, cost: u64, wait: Duration) -> Option<Pending> {
         if wait.is_zero() {
-            return Some(Pending::Decided(self.check_now(
-                key,
-                name.limit,
-                name.keeps_use,
-                cost,
-            )));
+            let decision = self.check_now(key, name.limit, name.keeps_use, cost);
+            return Some(Pending::Decided(decision));
         }
+
         if self.needs_escrow(name.limit, wait) {
             return self.denial_by_view(key, name, cost).map(Pending::Decided);
         }
-        Some(
-            self.state()
-                .store
-                .request(key, name, cost, wait, self.state().now()),
-        )
+
+        let state = self.state();
+        Some(state.store.request(key, name, cost, wait, state.now()))
     }
 
     async fn finish(
@@ -446,21 +460,25 @@ impl Limits {
         deadline: Duration,
     ) -> Decision {
         let state = self.state();
-        let left = || deadline.saturating_sub(state.now());
         let mut answer = match pending {
             Some(Pending::Decided(decision)) => return decision,
             Some(Pending::Asked(answer)) => answer,
             None => {
-                let decision = self.decide_within(key, name.limit, cost, left()).await;
+                let wait = deadline.saturating_sub(state.now());
+                let decision = self.decide_within(key, name.limit, cost, wait).await;
                 return self.report(name, cost, decision);
             }
         };
-        let in_time = timeout(left().min(KEEPER_WITHIN), &mut answer)
-            .await
-            .ok()
-            .and_then(Result::ok);
+
+        let wait = deadline.saturating_sub(state.now()).min(KEEPER_WITHIN);
+        let result = timeout(wait, &mut answer).await;
         answer.close(); // an answer after this is refunded
-        let decision = match in_time.or_else(|| answer.try_recv().ok()) {
+        let received = match result {
+            Ok(Ok(decision)) => Some(decision),
+            _ => answer.try_recv().ok(),
+        };
+
+        let decision = match received {
             Some(decision) => decision,
             None if name.limit.mode == LimitMode::Strict && cost > 0 => {
                 state.unanswered.fetch_add(1, Relaxed);
@@ -478,6 +496,7 @@ impl Limits {
         if decision.is_allowed() {
             return None;
         }
+
         Some(store.count(key, name, cost, decision, now))
     }
 
@@ -491,6 +510,7 @@ impl Limits {
         if !decision.is_allowed() {
             return decision;
         }
+
         let store = &self.state().store;
         let now = self.state().now();
         store.draw(name, cost as f64, now);
@@ -499,9 +519,8 @@ impl Limits {
 
     fn decide(&self, key: &str, limit: Allowance, cost: u64) -> Decision {
         let state = self.state();
-        let decision = state
-            .escrow
-            .request(&shortened(key), limit, cost, false, state.now());
+        let key = shortened(key);
+        let decision = state.escrow.request(&key, limit, cost, false, state.now());
         decision.expect("a request that may not wait is decided")
     }
 
@@ -515,13 +534,15 @@ impl Limits {
         let state = self.state();
         let mut progress = state.progress.notified();
         let started_at = state.now();
-        if let Some(decision) =
-            state
-                .escrow
-                .request(&shortened(key), limit, cost, !wait.is_zero(), started_at)
-        {
+
+        let may_wait = !wait.is_zero();
+        let decision = state
+            .escrow
+            .request(&shortened(key), limit, cost, may_wait, started_at);
+        if let Some(decision) = decision {
             return decision;
         }
+
         let waiter = Waiter {
             state,
             fingerprint: self.fingerprint(key, limit),
@@ -531,12 +552,11 @@ impl Limits {
         loop {
             _ = timeout(deadline.saturating_sub(state.now()), progress).await;
             progress = state.progress.notified();
+
             let now = state.now();
-            if let Some(decision) =
-                state
-                    .escrow
-                    .resume(waiter.fingerprint, cost, now < deadline, now)
-            {
+            let may_wait = now < deadline;
+            let decision = state.escrow.resume(waiter.fingerprint, cost, may_wait, now);
+            if let Some(decision) = decision {
                 std::mem::forget(waiter); // `resume` has withdrawn the request
                 return decision;
             }
@@ -588,13 +608,12 @@ struct Waiter<'a> {
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        self.state
-            .escrow
-            .abandon(self.fingerprint, self.cost, self.state.now());
+        let now = self.state.now();
+        self.state.escrow.abandon(self.fingerprint, self.cost, now);
     }
 }
 
-/// One place in a [`Concurrency`] limit, held until it is dropped.
+/// One permit of a [`Concurrency`] limit, held until it is dropped.
 #[must_use = "the lease ends when it is dropped"]
 pub struct LimitLease {
     limits: Limits,
@@ -613,8 +632,7 @@ impl fmt::Debug for LimitLease {
 impl Drop for LimitLease {
     fn drop(&mut self) {
         let state = self.limits.state();
-        state
-            .escrow
-            .refund(self.fingerprint, self.limit.0, 1, state.now());
+        let now = state.now();
+        state.escrow.refund(self.fingerprint, self.limit.0, 1, now);
     }
 }

@@ -119,7 +119,8 @@ impl Rate {
         Self::per(count, DAY)
     }
 
-    /// Sets the size of the bucket: the most that passes at once, over all nodes.
+    /// Sets the size of the bucket: the largest number of tokens that can be taken together, over
+    /// all nodes.
     pub const fn burst(self, burst: u64) -> Self {
         Self(Allowance { burst, ..self.0 })
     }
@@ -171,7 +172,9 @@ impl Rate {
         if missing > 0 && self.0.count == 0 {
             return PERIOD_MAX; // it never fills
         }
-        let millis = (missing * u128::from(self.0.period_ms)).div_ceil(self.0.count.max(1).into());
+
+        let count = u128::from(self.0.count.max(1));
+        let millis = (missing * u128::from(self.0.period_ms)).div_ceil(count);
         Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).min(PERIOD_MAX)
     }
 
@@ -215,6 +218,7 @@ fn parse_rate(text: &str) -> Result<Rate, &'static str> {
         .parse()
         .map_err(|_| "the count is not a whole number")?;
     let period = parse_period(period)?;
+
     let mut burst = None;
     let mut mode = None;
     while let Some(word) = words.next() {
@@ -228,21 +232,24 @@ fn parse_rate(text: &str) -> Result<Rate, &'static str> {
             _ => return Err("only one burst, and strict or fair, may follow the period"),
         }
     }
-    Ok(Rate::new(count, period)
-        .burst(burst.unwrap_or(count))
-        .with_mode(mode.unwrap_or_default()))
+
+    let burst = burst.unwrap_or(count);
+    let mode = mode.unwrap_or_default();
+    Ok(Rate::new(count, period).burst(burst).with_mode(mode))
 }
 
 fn parse_period(text: &str) -> Result<Duration, &'static str> {
     let mut period = duration(text);
     if period.is_none() && !text.contains('.') {
-        period = duration(&format!("1{text}")); // a bare unit, as in `100/s`
+        period = duration(&format!("1{text}")); // a unit without a number, as in `100/s`
     }
+
     let period = period.filter(|period| period.subsec_nanos().is_multiple_of(1_000_000));
     let period = period.ok_or("the period is not a whole number of ms, s, min, h or d")?;
     if period.is_zero() || period > PERIOD_MAX {
         return Err("a period has 1 ms to 366 days");
     }
+
     Ok(period)
 }
 
@@ -260,7 +267,8 @@ impl<'de> Deserialize<'de> for Rate {
     }
 }
 
-/// A limit on the leases that are open at once, for [`Limits::acquire`](super::Limits::acquire).
+/// A limit on the leases that are open concurrently, for
+/// [`Limits::acquire`](super::Limits::acquire).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[must_use]
 pub struct Concurrency(pub(super) Allowance);
@@ -311,14 +319,16 @@ impl fmt::Display for Allowance {
             burst,
             mode,
         } = *self;
-        match UNITS
+
+        let period_unit = UNITS
             .iter()
-            .find(|(unit, _)| self.is_rate() && period_ms.is_multiple_of(*unit))
-        {
+            .find(|(unit, _)| self.is_rate() && period_ms.is_multiple_of(*unit));
+        match period_unit {
             Some((unit, names)) if period_ms == *unit => write!(f, "{count}/{}", names[0])?,
             Some((unit, names)) => write!(f, "{count}/{}{}", period_ms / unit, names[0])?,
             None => write!(f, "{count} at once")?,
         }
+
         if burst != count {
             write!(f, " burst {burst}")?;
         }
@@ -335,7 +345,7 @@ mod tests {
 
     #[test]
     fn a_rate_is_parsed_from_the_text_that_it_displays() {
-        for (rate, text, alternative) in [
+        let cases = [
             (Rate::per_second(100), "100/s", " 100/1000ms  fair"),
             (
                 Rate::per_minute(5).strict(),
@@ -349,12 +359,12 @@ mod tests {
             ),
             (Rate::new(1, Duration::ZERO), "1/ms", "1/1ms"),
             (Rate::new(1, Duration::MAX), "1/366d", "1/8784h"),
-        ] {
+        ];
+
+        for (rate, text, alternative) in cases {
             assert_eq!(rate.to_string(), text);
-            assert_eq!(
-                [text, alternative].map(|text| text.parse::<Rate>().unwrap()),
-                [rate; 2]
-            );
+            assert_eq!(text.parse::<Rate>().unwrap(), rate);
+            assert_eq!(alternative.parse::<Rate>().unwrap(), rate);
         }
     }
 
@@ -370,7 +380,7 @@ mod tests {
 
     #[test]
     fn an_invalid_rate_is_refused_with_the_reason_and_an_example() {
-        for (text, reason) in [
+        let cases = [
             ("100", "no period"),
             ("-1/s", "the count"),
             ("1/é", "ms, s, min"),
@@ -378,7 +388,9 @@ mod tests {
             ("1/9999999d", "366 days"),
             ("1/s burst", "the burst"),
             ("1/s strict fair", "only one"),
-        ] {
+        ];
+
+        for (text, reason) in cases {
             let error = text.parse::<Rate>().unwrap_err().to_string();
             assert!(
                 error.contains(reason) && error.contains("100/s"),

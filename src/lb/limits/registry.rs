@@ -1,4 +1,5 @@
-//! Keeps this node's seat in the store, and reads the other nodes' seats against the membership.
+//! Keeps this node's share claim in the store, and reads the other nodes' claims against the
+//! membership.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,9 +19,11 @@ use crate::{
 };
 
 const KEY: &str = "seat";
-/// The time after which an unchanged seat is written again. It expires only after its node would
+/// The time after which an unchanged claim is written again. It expires only after its node would
 /// have been forgotten.
 const REFRESH: Duration = Duration::from_secs(3_600);
+/// The time after which a write that failed is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) const fn seat_type() -> StateType {
     BuiltIn::LimitSeat.state_type()
@@ -28,7 +31,7 @@ pub(super) const fn seat_type() -> StateType {
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
-    /// The node's epoch, so that the seat ends with its process even if the next one has no
+    /// The node's epoch, so that the claim ends with its process even if the next one has no
     /// `Limits`.
     epoch: u64,
     seat: Seat,
@@ -59,7 +62,7 @@ pub(super) struct SeatRegistry {
     /// This node's epoch, and its record as the store has it; `None` while the node does not run.
     own: Option<(u64, Option<Record>)>,
     candidates: Candidates,
-    /// The silent nodes whose place another has taken. They stay replaced if the fleet shrinks
+    /// The silent nodes that another node has replaced. They stay replaced if the fleet shrinks
     /// later.
     replaced: BTreeSet<RunId>,
     has_old_seats: bool,
@@ -100,8 +103,8 @@ impl SeatRegistry {
         self.due
     }
 
-    /// Reads the roster. A stopped node keeps its last one, and a node with clustering disabled is
-    /// a fleet of one.
+    /// Reads the members' claims. A stopped node keeps its last reading, and a node with clustering
+    /// disabled is a fleet of one.
     pub(super) fn read(&mut self, driver: &Driver) -> &Roster {
         if let Some(member_values) = driver.member_values(&seat_type(), KEY, has_tables) {
             self.read_from(member_values, &driver.node_id());
@@ -110,10 +113,11 @@ impl SeatRegistry {
             self.due = None;
             self.roster.is_synced = !driver.config().enabled;
         }
+
         &self.roster
     }
 
-    /// Writes the seat, unless the store has it.
+    /// Writes the claim, unless the store has it.
     pub(super) fn publish(
         &mut self,
         driver: &Driver,
@@ -124,6 +128,7 @@ impl SeatRegistry {
         let Some((epoch, stored)) = self.own else {
             return;
         };
+
         let record = Record {
             epoch,
             seat: claim,
@@ -132,6 +137,7 @@ impl SeatRegistry {
         if stored == Some(record) && self.due.is_some_and(|write_at| now < write_at) {
             return;
         }
+
         let ttl = driver.dead_node_reclaim().saturating_add(2 * REFRESH);
         let written = Value::encode(&record).and_then(|value| {
             let options = Options {
@@ -142,13 +148,13 @@ impl SeatRegistry {
                 .write_record(&seat_type(), KEY, value, options)
                 .transpose()
         });
-        self.due = Some(
-            now + if written.is_ok() {
-                REFRESH
-            } else {
-                Duration::from_millis(100)
-            },
-        );
+
+        let delay = if written.is_ok() {
+            REFRESH
+        } else {
+            RETRY_DELAY
+        };
+        self.due = Some(now + delay);
     }
 
     fn read_from(&mut self, member_values: MemberValues, local_node: &NodeId) {
@@ -159,6 +165,7 @@ impl SeatRegistry {
             indirect,
             is_synced,
         } = member_values;
+
         self.roster = Roster {
             is_synced,
             ..Roster::default()
@@ -167,28 +174,32 @@ impl SeatRegistry {
         self.candidates = Candidates::default();
         self.has_old_seats = false;
         self.is_remote = false;
+
         let mut silent = Vec::new();
         for (node, member) in members {
             let record = values
                 .get(&node)
                 .and_then(|value| decode::<Record>(value).ok());
             let record = record.filter(|record| record.epoch >= member.epoch);
-            let is_live = member.status == NodeStatus::Alive
-                || (member.status == NodeStatus::Suspect && !member.is_doubtful);
+
+            let is_live = match member.status {
+                NodeStatus::Alive => true,
+                NodeStatus::Suspect => !member.is_doubtful,
+                _ => false,
+            };
             let candidate = record.and_then(|record| record.candidate(&node, member.zone));
             if is_live || node == *local_node {
                 self.candidates.live.extend(candidate.clone());
             }
+
             match record {
                 _ if node == *local_node => self.own = Some((member.epoch, record)),
                 _ if member.status == NodeStatus::Left => {}
-                Some(Record {
-                    seat, candidacy, ..
-                }) if is_live => {
-                    self.has_old_seats |= candidacy.is_none();
+                Some(record) if is_live => {
+                    self.has_old_seats |= record.candidacy.is_none();
                     self.is_remote |= indirect.contains(&node);
-                    self.roster.live.push(seat);
-                    self.nodes.insert(seat.node, node);
+                    self.roster.live.push(record.seat);
+                    self.nodes.insert(record.seat.node, node);
                 }
                 Some(record) => silent.push((record, candidate)),
                 None => {
@@ -197,17 +208,21 @@ impl SeatRegistry {
             }
             self.roster.members += 1;
         }
+
         self.note_silent(silent);
     }
 
-    /// Reserves the place of each silent node, until the fleet is again as large as that node last
+    /// Reserves the share of each silent node, until the fleet is again as large as that node last
     /// saw it.
     fn note_silent(&mut self, silent: Vec<(Record, Option<Candidate>)>) {
         let already_replaced = std::mem::take(&mut self.replaced);
         let nodes = self.roster.live.len() + 1;
+
         for (record, candidate) in silent {
-            let is_replaced = already_replaced.contains(&record.run())
-                || record.candidacy.is_some_and(|of| of.nodes <= nodes);
+            let has_fleet_regrown = record
+                .candidacy
+                .is_some_and(|candidacy| candidacy.nodes <= nodes);
+            let is_replaced = already_replaced.contains(&record.run()) || has_fleet_regrown;
             if is_replaced && !self.has_old_seats {
                 self.replaced.insert(record.run());
             } else {
@@ -218,7 +233,7 @@ impl SeatRegistry {
     }
 }
 
-/// Gives up this node's seat.
+/// Withdraws this node's share claim.
 pub(super) fn withdraw(driver: &Driver) {
     driver.edit_records(|editor| editor.remove(&seat_type(), KEY));
 }

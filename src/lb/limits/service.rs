@@ -1,4 +1,4 @@
-//! Connects keepers and escrow to a cluster: seats travel as records, and the rest as direct
+//! Connects keepers and escrow to a cluster: share claims travel as records, and the rest as direct
 //! messages on two channels.
 //!
 //! The service has a thread, so that a busy runtime does not delay its timers. On paused time it is
@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, Weak};
-use std::{future::poll_fn, pin::Pin, task::Poll, time::Duration};
+use std::{future::poll_fn, pin::Pin, task::Context, task::Poll, time::Duration};
 
 use futures_core::Stream as _;
 use tokio::{
@@ -31,19 +31,22 @@ use crate::driver::{
 use crate::lb::live_nodes::Moment;
 use crate::util::{clock, sync::lock};
 use crate::{
-    DirectMessage, DirectMessages, Error, StateStream, types::error::OneLine, util::task::boxed,
-    wire::decoder,
+    DirectMessage, DirectMessages, Error, NodeId, StateStream, types::error::OneLine,
+    util::task::boxed, wire::decoder,
 };
 
-/// The channel of loan requests. Their fields go by position, so another format takes another
-/// number.
+/// The channel of loan requests. Their fields are encoded by position, so a new format needs a new
+/// channel number.
 pub(super) const CHANNEL: &str = "phalanx.limits.1";
+/// The indices of the two channels in a node's inbox.
+const LOAN_INBOX: usize = 0;
+const KEEPER_INBOX: usize = 1;
 /// With so many shards, rebuilding one cold table holds up few requests, and briefly.
 const SHARDS: usize = 1_024;
-/// The pause between readings of the seats, for each node: a change makes every node write its
-/// seat.
+/// The delay between readings of the share claims, for each node: a change makes every node write
+/// its claim.
 const READING_PAUSE: Duration = Duration::from_millis(1);
-/// The pause between readings while the node waits for its peers and their seeds.
+/// The extra delay between readings while the node waits for its peers and their seeds.
 const SEEDING_PAUSE: Duration = Duration::from_millis(100);
 /// The longest that a leave waits for the peers to get this node's buckets.
 const FLUSH_MAX: Duration = Duration::from_secs(10);
@@ -65,8 +68,8 @@ pub(super) struct LimitState {
     pub(super) clock: LimitClock,
     driver: Weak<Driver>,
     wake: Arc<Notify>,
-    /// The channels of loan requests and of keepers; `None` once detached. Locked while the seat is
-    /// written, so that no write follows its withdrawal.
+    /// The channels of loan requests and of keepers; `None` once detached. Locked while the share
+    /// claim is written, so that no write follows its withdrawal.
     inbox: Mutex<Option<[DirectMessages; 2]>>,
 }
 
@@ -77,11 +80,14 @@ impl LimitState {
 
     /// Waits for a message on one of the two channels. Returns `None` once detached.
     async fn receive(&self, channel: usize) -> Option<DirectMessage> {
-        let poll = |cx: &mut std::task::Context<'_>| match lock(&self.inbox).as_mut() {
+        poll_fn(|cx| self.poll_inbox(channel, cx)).await
+    }
+
+    fn poll_inbox(&self, channel: usize, cx: &mut Context<'_>) -> Poll<Option<DirectMessage>> {
+        match lock(&self.inbox).as_mut() {
             Some(inbox) => Pin::new(&mut inbox[channel]).poll_next(cx),
             None => Poll::Ready(None),
-        };
-        poll_fn(poll).await
+        }
     }
 }
 
@@ -89,7 +95,7 @@ impl LimitState {
 pub(super) struct LimitService {
     pub(super) state: Arc<LimitState>,
     #[cfg(feature = "metrics")]
-    pub(super) node_id: crate::NodeId,
+    pub(super) node_id: NodeId,
     /// The service's number while it waits for its thread.
     job: Option<u64>,
 }
@@ -98,24 +104,18 @@ impl LimitService {
     pub(super) fn attach(driver: &Arc<Driver>) -> Result<Self, Error> {
         let clock = LimitClock::new(core_clock::paused());
         driver.attach(&[seat_type()], ANY_RECORD)?;
-        let read = |channel| {
-            driver
-                .read_channel(channel)
-                .inspect_err(|_| driver.detach(&[seat_type()]))
-        };
-        let inbox = [read(CHANNEL)?, read(message::CHANNEL)?];
+        let inbox = [
+            read_channel_or_detach(driver, CHANNEL)?,
+            read_channel_or_detach(driver, message::CHANNEL)?,
+        ];
+
         let wake = Arc::new(Notify::new());
-        let waker = || {
-            let wake = Arc::clone(&wake);
-            Box::new(move || wake.notify_one())
-        };
+        let store = BucketStore::new(BUCKETS_MAX, clock::entropy(), waker(&wake));
+        let secret = [clock::entropy(), clock::entropy()];
+        let escrow = Buckets::new(SHARDS, secret, waker(&wake));
         let state = Arc::new(LimitState {
-            store: Arc::new(BucketStore::new(BUCKETS_MAX, clock::entropy(), waker())),
-            escrow: Arc::new(Buckets::new(
-                SHARDS,
-                [clock::entropy(), clock::entropy()],
-                waker(),
-            )),
+            store: Arc::new(store),
+            escrow: Arc::new(escrow),
             has_old_peers: AtomicBool::new(false),
             round_trip: AtomicU64::new(0),
             progress: Notify::new(),
@@ -127,30 +127,24 @@ impl LimitService {
             wake,
             inbox: Mutex::new(Some(inbox)),
         });
+
         let worker = Worker::new(Arc::clone(&state), driver);
+        // If this function returns early, dropping the service detaches it.
         let mut service = Self {
             #[cfg(feature = "metrics")]
             node_id: driver.node_id(),
             state,
             job: None,
-        }; // detaches on an early return
+        };
+
         if let Some(runtime) = core_clock::paused() {
             runtime.spawn(boxed(worker.run())); // it ends with the service
             return Ok(service);
         }
-        let work = move || match Builder::new_current_thread().enable_time().build() {
-            Ok(runtime) => runtime.block_on(worker.run()),
-            Err(error) => {
-                tracing::warn!(
-                    error = %OneLine(&error),
-                    advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
-                    "no runtime for the limits; they are not shared"
-                );
-            }
-        };
+
         service.job = driver
             .threads()
-            .run("phalanx-limits", work)
+            .run("phalanx-limits", move || worker.run_blocking())
             .map_err(|source| Error::NoThread { source })?;
         Ok(service)
     }
@@ -160,6 +154,7 @@ impl Drop for LimitService {
     fn drop(&mut self) {
         *lock(&self.state.inbox) = None;
         self.state.wake.notify_one();
+
         if let Some(driver) = self.state.driver.upgrade() {
             driver.threads().forget(self.job);
             registry::withdraw(&driver);
@@ -168,10 +163,21 @@ impl Drop for LimitService {
     }
 }
 
+fn read_channel_or_detach(driver: &Arc<Driver>, channel: &str) -> Result<DirectMessages, Error> {
+    driver
+        .read_channel(channel)
+        .inspect_err(|_| driver.detach(&[seat_type()]))
+}
+
+fn waker(wake: &Arc<Notify>) -> Box<dyn Fn() + Send + Sync> {
+    let wake = Arc::clone(wake);
+    Box::new(move || wake.notify_one())
+}
+
 struct Worker {
     state: Arc<LimitState>,
-    /// Changes of seats and members. They only prompt a reading, so it does not matter if some are
-    /// dropped.
+    /// Changes of share claims and members. They only prompt a reading, so it does not matter if
+    /// some are dropped.
     news: StateStream,
     has_news: bool,
     next_reading: Moment,
@@ -211,8 +217,23 @@ impl Worker {
             leave: None,
             state,
         };
+
         worker.read_seats(driver);
         worker
+    }
+
+    /// Runs the worker on a runtime of its own, on the calling thread.
+    fn run_blocking(self) {
+        match Builder::new_current_thread().enable_time().build() {
+            Ok(runtime) => runtime.block_on(self.run()),
+            Err(error) => {
+                tracing::warn!(
+                    error = %OneLine(&error),
+                    advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
+                    "no runtime for the limits; they are not shared"
+                );
+            }
+        }
     }
 
     /// Works until the service or the cluster is dropped.
@@ -221,20 +242,22 @@ impl Worker {
         while let Some(driver) = state.driver.upgrade() {
             let next_timeout = self.work(&driver);
             drop(driver); // a service that waits must not keep the cluster alive
+
             tokio::select! {
-                message = state.receive(0) => match message {
+                message = state.receive(LOAN_INBOX) => match message {
                     Some(message) => self.answer_loan_requests(message),
                     None => return,
                 },
-                message = state.receive(1) => match message {
+                message = state.receive(KEEPER_INBOX) => match message {
                     Some(message) => self.answer_keeper(message),
                     None => return,
                 },
                 Some(Ok((pending, replies))) = self.replies.join_next() => {
                     self.keeper.handle_reply(pending, replies, state.now());
-                    state.round_trip.store(self.keeper.round_trip().as_micros().try_into().unwrap_or(0), Relaxed);
+                    let round_trip = self.keeper.round_trip().as_micros();
+                    state.round_trip.store(round_trip.try_into().unwrap_or(0), Relaxed);
                 }
-                news = poll_fn(|cx| self.news.poll_news(cx)) => match news {
+                change = poll_fn(|cx| self.news.poll_news(cx)) => match change {
                     Some(_) => self.has_news = true,
                     None => return,
                 },
@@ -242,16 +265,17 @@ impl Worker {
                     self.broker.settle(lender, sequence, grants, state.now());
                     state.progress.notify_waiters();
                 }
-                Some((duty, reply)) = self.duties.recv() => self.begin_duty(duty, reply),
+                Some((request, reply)) = self.duties.recv() => self.begin_duty(request, reply),
                 () = state.wake.notified() => {}
                 () = sleep_until(state.clock.instant(next_timeout)) => {}
             }
         }
     }
 
-    /// Does the work that is due, and returns the time of the next.
+    /// Does the work that is due, and returns the time at which more is due.
     fn work(&mut self, driver: &Arc<Driver>) -> Moment {
         let now = self.state.now();
+
         if self.reading_due().is_some_and(|deadline| deadline <= now) {
             self.read_seats(driver);
         }
@@ -259,22 +283,23 @@ impl Worker {
             self.next_report = now + limited_keys::INTERVAL;
             self.report(driver, now);
         }
+
         for requests in self.broker.poll(now) {
             self.send_loan_requests(Arc::clone(driver), requests);
         }
         for call in self.keeper.poll(now) {
             self.call_keeper(Arc::clone(driver), call);
         }
+
         if self.is_seeded() {
             self.sync = None;
         }
-        if self
-            .leave
-            .as_ref()
-            .is_some_and(|(_, end)| *end <= now || self.keeper.is_flushed())
+        if let Some((_, deadline)) = &self.leave
+            && (*deadline <= now || self.keeper.is_flushed())
         {
             self.leave = None;
         }
+
         let timeouts = [
             self.reading_due(),
             self.broker.next_timeout(),
@@ -288,9 +313,11 @@ impl Worker {
 
     fn begin_duty(&mut self, request: ParticipantDuty, reply: DutyReply) {
         let now = self.state.now();
+
         // The last reading may be from before the node's start, or before the leave of a peer.
         self.has_news = true;
         self.next_reading = now;
+
         match request {
             ParticipantDuty::BecomeReady => self.sync = Some(reply),
             ParticipantDuty::Flush => {
@@ -311,8 +338,11 @@ impl Worker {
         escrow.sweep(now);
         store.sweep(now);
         self.keeper.sweep(now);
-        limited_keys::publish(driver, [store.limited(now), escrow.limited(now)].concat());
-        // No event tells that a path has become indirect, or direct again.
+
+        let limited = [store.limited(now), escrow.limited(now)].concat();
+        limited_keys::publish(driver, limited);
+
+        // No event reports that a path has become indirect, or direct again.
         self.has_news |= self.keeper.misses_a_peer() || self.registry.candidacy(true).is_remote;
     }
 
@@ -325,45 +355,49 @@ impl Worker {
     }
 
     fn reading_due(&self) -> Option<Moment> {
-        let news = self.has_news.then_some(self.next_reading);
-        let seeding = (!self.is_seeded()).then(|| self.next_reading + SEEDING_PAUSE);
-        [
-            news,
-            seeding,
+        let after_change = self.has_news.then_some(self.next_reading);
+        let while_seeding = if self.is_seeded() {
+            None
+        } else {
+            Some(self.next_reading + SEEDING_PAUSE)
+        };
+
+        let deadlines = [
+            after_change,
+            while_seeding,
             self.seating.next_timeout(),
             self.registry.next_timeout(),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     fn read_seats(&mut self, driver: &Driver) {
         let claims = self.registry.read(driver);
         let now = self.state.now();
         self.has_news = false;
-        self.next_reading = now + READING_PAUSE * u32::try_from(claims.members).unwrap_or(u32::MAX);
+        let members = u32::try_from(claims.members).unwrap_or(u32::MAX);
+        self.next_reading = now + READING_PAUSE * members;
+
         let allocation = self.seating.update(claims, now);
         self.broker.set_division(&allocation, now);
-        self.state
-            .has_old_peers
-            .store(self.registry.has_old_seats(), Relaxed);
+        let has_old_peers = self.registry.has_old_seats();
+        self.state.has_old_peers.store(has_old_peers, Relaxed);
+
         self.update_candidates(driver, now);
         if !self.is_seeded() && self.keeper.has_buckets(now) {
             self.seeded_run = self.run_id();
             self.update_candidates(driver, now);
         }
+
+        // The lock stays held during the write, so that no write follows the claim's withdrawal.
         if let Some(_inbox) = &*lock(&self.state.inbox) {
-            self.registry.publish(
-                driver,
-                self.seating.seat(),
-                self.registry.candidacy(self.is_seeded()),
-                now,
-            );
+            let claim = self.seating.seat();
+            let candidacy = self.registry.candidacy(self.is_seeded());
+            self.registry.publish(driver, claim, candidacy, now);
         }
-        self.state
-            .is_ready
-            .send_replace(self.seating.is_ready() && self.is_seeded());
+
+        let is_ready = self.seating.is_ready() && self.is_seeded();
+        self.state.is_ready.send_replace(is_ready);
         self.state.progress.notify_waiters();
     }
 
@@ -379,45 +413,39 @@ impl Worker {
             Some(0)
         };
         let candidacy = self.registry.candidacy(self.is_seeded());
+
         candidates.is_complete = self.seating.knows_all_seats();
         candidates.live.retain(|candidate| candidate.node != node);
-        candidates.live.extend(local_run.map(|run| Candidate {
-            node,
-            run,
-            zone: config.zone.clone(),
-            candidacy,
-        }));
+        if let Some(run) = local_run {
+            candidates.live.push(Candidate {
+                node,
+                run,
+                zone: config.zone.clone(),
+                candidacy,
+            });
+        }
+
         self.keeper.set_candidates(local_run, candidates, now);
     }
 
-    fn call_keeper(
-        &mut self,
-        driver: Arc<Driver>,
-        KeeperCall {
+    fn call_keeper(&mut self, driver: Arc<Driver>, call: KeeperCall) {
+        let KeeperCall {
             message,
             timeout,
             pending,
-        }: KeeperCall,
-    ) {
+        } = call;
         if !message.is_ping() {
             self.state.messages.fetch_add(1, Relaxed);
         }
-        let node = self
-            .registry
-            .candidates()
-            .live
+
+        let candidates = &self.registry.candidates().live;
+        let node = candidates
             .iter()
-            .find(|of| of.run == pending.to)
-            .map(|of| of.node.clone());
+            .find(|candidate| candidate.run == pending.to)
+            .map(|candidate| candidate.node.clone());
         self.replies.spawn(async move {
-            let exchange = async {
-                let answer = driver
-                    .request(&node?, message::CHANNEL, message.encode().into(), timeout)
-                    .await
-                    .ok()?;
-                TokenReply::decode_all(&answer)
-            };
-            (pending, exchange.await)
+            let replies = request_replies(&driver, node, &message, timeout).await;
+            (pending, replies)
         });
     }
 
@@ -425,21 +453,23 @@ impl Worker {
         if !message.wants_answer() {
             return; // its sender has given up, and sends it again or elsewhere
         }
+
         let Some(decoded) = KeeperMessage::decode(message.bytes()) else {
             message.refuse("the message is not one for a keeper of limits");
             return;
         };
-        let from = self
-            .registry
-            .candidates()
-            .live
+
+        let candidates = &self.registry.candidates().live;
+        let from = candidates
             .iter()
-            .find(|of| of.node == *message.from())
-            .map(|of| of.run);
+            .find(|candidate| candidate.node == *message.from())
+            .map(|candidate| candidate.run);
         if from.is_none() && matches!(decoded, KeeperMessage::Snapshots { .. }) {
-            message.refuse("the sender's seat has not arrived yet"); // its seeds would not count
+            // Seeds from an unknown sender would not count.
+            message.refuse("the sender's seat has not arrived yet");
             return;
         }
+
         let now = self.state.now();
         let replies = self.keeper.answer(from, decoded, now);
         message.answer(TokenReply::encode_all(&replies));
@@ -448,21 +478,11 @@ impl Worker {
 
     fn send_loan_requests(&mut self, driver: Arc<Driver>, requests: LoanRequests) {
         self.state.messages.fetch_add(1, Relaxed);
+
         let node = self.registry.node_of(requests.to).cloned();
         self.answers.spawn(async move {
-            let exchange = async {
-                let message = rmp_serde::to_vec(&requests).ok()?.into();
-                let answer = driver
-                    .request(&node?, CHANNEL, message, ANSWER_TIMEOUT)
-                    .await
-                    .ok()?;
-                decoder::from_slice(&answer).ok()
-            };
-            (
-                requests.to,
-                requests.sequence,
-                exchange.await.unwrap_or_default(),
-            )
+            let grants = request_grants(&driver, node, &requests).await;
+            (requests.to, requests.sequence, grants.unwrap_or_default())
         });
     }
 
@@ -470,12 +490,11 @@ impl Worker {
         if !message.wants_answer() {
             return; // tokens in an answer that nobody reads would be lost
         }
-        match self.grant_loans(&message) {
-            Some(answer) => message.answer(answer),
-            None => {
-                message
-                    .refuse("the message is not a loan request of a node that shares the limits");
-            }
+
+        if let Some(answer) = self.grant_loans(&message) {
+            message.answer(answer);
+        } else {
+            message.refuse("the message is not a loan request of a node that shares the limits");
         }
         self.state.progress.notify_waiters();
     }
@@ -487,7 +506,36 @@ impl Worker {
         if self.registry.node_of(requests.from) != Some(message.from()) {
             return None;
         }
+
         let grants = self.broker.answer(&requests, self.state.now());
         rmp_serde::to_vec(&grants).ok()
     }
+}
+
+/// Sends a message to a keeper. Returns `None` if the node is unknown, or sends no valid answer.
+async fn request_replies(
+    driver: &Driver,
+    node: Option<NodeId>,
+    message: &KeeperMessage,
+    timeout: Duration,
+) -> Option<Vec<TokenReply>> {
+    let node = node?;
+    let bytes = message.encode().into();
+    let request = driver.request(&node, message::CHANNEL, bytes, timeout);
+    let answer = request.await.ok()?;
+    TokenReply::decode_all(&answer)
+}
+
+/// Sends loan requests to a lender. Returns `None` if the node is unknown, or sends no valid
+/// answer.
+async fn request_grants(
+    driver: &Driver,
+    node: Option<NodeId>,
+    requests: &LoanRequests,
+) -> Option<LoanGrants> {
+    let bytes = rmp_serde::to_vec(requests).ok()?.into();
+    let node = node?;
+    let request = driver.request(&node, CHANNEL, bytes, ANSWER_TIMEOUT);
+    let answer = request.await.ok()?;
+    decoder::from_slice(&answer).ok()
 }

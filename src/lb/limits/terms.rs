@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use super::rate::{Allowance, Decision, LimitMode, PERIOD_MAX};
 
-/// The term of loans of a bucket that fills within two seconds, and of concurrency limits.
+/// The TTL of the loans of a bucket that fills within two seconds, and of concurrency limits.
 pub(super) const TERM_MIN: Duration = Duration::from_secs(1);
 const TERM_MAX: Duration = Duration::from_secs(10);
 /// Tokens that rounding may lose: three thirds of a token must buy a request.
 pub(super) const SLACK: f64 = 1e-6;
-/// The most requests a second for which a round after each request is affordable.
+/// The highest request rate, per second, at which a round after each request is affordable.
 const POOLED_RATE_MAX: f64 = 25.0;
 /// A home share of fewer requests than this would strand much of the bucket as fractions of tokens.
 const POOLED_SHARE_MAX: f64 = 4.0;
@@ -34,15 +34,13 @@ impl BucketTerms {
         } else {
             0.0
         };
-        Self {
-            limit,
-            rate,
-            size: if limit.count == 0 {
-                0.0
-            } else {
-                limit.burst as f64
-            },
-        }
+        let size = if limit.count == 0 {
+            0.0
+        } else {
+            limit.burst as f64
+        };
+
+        Self { limit, rate, size }
     }
 
     pub(super) const fn is_rate(&self) -> bool {
@@ -80,6 +78,7 @@ impl BucketTerms {
     }
 }
 
+/// Whether `level` tokens pay for `cost`, apart from rounding errors.
 pub(super) fn covers(level: f64, cost: f64) -> bool {
     level + SLACK >= cost
 }
@@ -109,13 +108,12 @@ pub(super) fn allowed(remaining: f64) -> Decision {
 /// A denial that lasts until `missing` tokens have come at `rate`.
 #[inline]
 pub(super) fn denied(missing: f64, rate: f64) -> Decision {
-    Decision::Denied {
-        retry_after: if rate > 0.0 {
-            seconds((missing / rate).max(1e-3))
-        } else {
-            TERM_MIN
-        },
-    }
+    let retry_after = if rate > 0.0 {
+        seconds((missing / rate).max(1e-3))
+    } else {
+        TERM_MIN
+    };
+    Decision::Denied { retry_after }
 }
 
 #[inline]
@@ -126,7 +124,7 @@ pub(super) fn denied(missing: f64, rate: f64) -> Decision {
 )]
 fn seconds(seconds: f64) -> Duration {
     // A signed conversion takes fewer instructions, and every denial makes one.
-    Duration::from_nanos(
-        ((seconds * 1e9 + 0.999) as i64).clamp(0, PERIOD_MAX.as_nanos() as i64) as u64,
-    )
+    let nanos = (seconds * 1e9 + 0.999) as i64;
+    let nanos = nanos.clamp(0, PERIOD_MAX.as_nanos() as i64);
+    Duration::from_nanos(nanos as u64)
 }

@@ -1,7 +1,7 @@
 //! A node's part of one bucket, with the loans that it has given and taken.
 //!
-//! Whatever the callers ask for, two sums over the fleet hold: the portions in use are at most the
-//! home shares, and the tokens in buckets and in messages are at most the size of those portions.
+//! Whatever the callers request, two sums over the fleet hold: the shares in use are at most the
+//! home shares, and the tokens in buckets and in messages are at most the size of those shares.
 
 use super::message::{LoanGrant, NodeNumber, Portion};
 use super::terms::BucketTerms;
@@ -18,7 +18,7 @@ struct Loan {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestStub {
     sent: Moment,
-    /// The value of `inflow` at which the room that was free then is used up.
+    /// The value of `inflow` at which the capacity that was free then is used up.
     inflow_max: f64,
 }
 
@@ -28,9 +28,9 @@ pub(super) struct Account {
     home: f64,
     /// The home share, less `lent`, plus `borrowed`.
     held: Portion,
-    /// The tokens that are missing from the held part of the bucket, or the open leases.
+    /// The tokens that are missing from this node's share of the bucket, or the open leases.
     used: f64,
-    /// The total of free room that was ever filled or given away.
+    /// The total of free capacity that was ever filled or given away.
     inflow: f64,
     now: Moment,
     next_expiry: Moment,
@@ -95,8 +95,8 @@ impl Account {
         self.is_borrowing() || !self.lent.is_empty()
     }
 
-    /// The borrowers whose term is over. A loan for leases outlasts its term, since the leases may
-    /// still be open.
+    /// The borrowers whose loan has expired. A loan for leases outlasts its TTL, since the leases
+    /// may still be open.
     pub(super) fn overdue(&self) -> impl Iterator<Item = NodeNumber> {
         self.lent
             .iter()
@@ -111,10 +111,11 @@ impl Account {
             let expiry = self.next_expiry;
             self.refill(expiry);
             self.borrowed.retain(|_, loan| loan.until > expiry);
-            self.lent
-                .retain(|_, loan| loan.until > expiry || !self.terms.is_rate());
+            let is_rate = self.terms.is_rate();
+            self.lent.retain(|_, loan| loan.until > expiry || !is_rate);
             self.rebalance();
         }
+
         self.refill(now);
     }
 
@@ -129,7 +130,7 @@ impl Account {
         self.inflow += tokens;
     }
 
-    /// Takes up to `tokens` out for a peer.
+    /// Removes up to `tokens` for a peer, and returns how many it removed.
     pub(super) fn withdraw(&mut self, tokens: f64) -> f64 {
         let tokens = if self.terms.is_rate() {
             tokens.min(self.level()).max(0.0)
@@ -140,17 +141,21 @@ impl Account {
         tokens
     }
 
-    /// Changes the home share. A gain comes as full as the bucket is, as it does for a cold key.
+    /// Changes the home share. Gained capacity is as full as the bucket is, as it is for a cold
+    /// key.
     pub(super) fn set_home(&mut self, home: f64) {
         let old_capacity = self.capacity();
         let is_first = self.home <= 0.0 && !self.has_loans();
         let fill_ratio = if is_first { 1.0 } else { self.fill() };
+
         self.home = home;
         self.rebalance();
-        self.fill_gain(old_capacity, (self.capacity() - old_capacity) * fill_ratio);
+
+        let gained_capacity = self.capacity() - old_capacity;
+        self.fill_gain(old_capacity, gained_capacity * fill_ratio);
     }
 
-    /// Cuts a borrowed loan down to `wanted`, as far as open leases allow. Returns the tokens that
+    /// Cuts a borrowed loan down to `desired`, as far as open leases allow. Returns the tokens that
     /// go back with it, of which `reserve` stay if they fit.
     pub(super) fn give_back(&mut self, lender: NodeNumber, desired: Portion, reserve: f64) -> f64 {
         let excess = self
@@ -158,17 +163,20 @@ impl Account {
             .above(desired)
             .min(self.unoccupied());
         let tokens = excess.size * self.terms.size * self.fill();
+
         let Some(loan) = self.borrowed.get_mut(&lender) else {
             return 0.0;
         };
         loan.portion = loan.portion.above(excess);
+
         let tokens = self.withdraw(tokens.min(self.level() - reserve));
-        self.inflow -= tokens; // their room was never free
+        self.inflow -= tokens; // their capacity was never free
+
         let displaced = self.rebalance();
         tokens + displaced
     }
 
-    /// Takes back all of a loan but `kept` and the cover for the borrower's `debt` in leases.
+    /// Reclaims all of a loan except `retained` and the cover for the borrower's `debt` in leases.
     pub(super) fn take_back(
         &mut self,
         borrower: NodeNumber,
@@ -180,21 +188,21 @@ impl Account {
         let Some(loan) = self.lent.get_mut(&borrower) else {
             return;
         };
+
         let cover = if self.terms.is_rate() {
             0.0
         } else {
             debt / self.terms.size
         };
-        loan.portion = loan.portion.min(Portion {
-            size: retained.size + cover,
-            ..retained
-        });
+        let size = retained.size + cover;
+        loan.portion = loan.portion.min(Portion { size, ..retained });
+
         self.rebalance();
         self.fill_gain(old_capacity, tokens);
     }
 
-    /// Renews a loan and raises it towards `wanted`, out of the home share that exceeds `keep`.
-    /// Returns the loan, and the tokens for which no room is left here.
+    /// Renews a loan and raises it towards `desired`, out of the home share that exceeds
+    /// `reserved`. Returns the loan, and the tokens for which no capacity is left here.
     pub(super) fn lend(
         &mut self,
         borrower: NodeNumber,
@@ -207,20 +215,21 @@ impl Account {
             .lent
             .get(&borrower)
             .map_or(Portion::NONE, |loan| loan.portion);
-        let spare = home
+        let available = home
             .above(lent)
             .min(self.held.above(reserved))
             .min(self.unoccupied());
-        let share = old_share + desired.above(old_share).min(spare);
-        self.lent.insert(
-            borrower,
-            Loan {
-                portion: share,
-                until: self.now + self.terms.term(),
-            },
-        );
+
+        let share = old_share + desired.above(old_share).min(available);
+        let expires_at = self.now + self.terms.term();
+        let loan = Loan {
+            portion: share,
+            until: expires_at,
+        };
+        self.lent.insert(borrower, loan);
         let displaced = self.rebalance();
-        // After the home share has shrunk, less is renewed. The whole loan stays booked until the
+
+        // After the home share has shrunk, less is renewed. The whole loan stays reserved until the
         // borrower confirms that.
         (share.above(lent.above(home)), displaced)
     }
@@ -232,49 +241,51 @@ impl Account {
         }
     }
 
-    /// Books a lender's answer.
+    /// Applies a lender's answer.
     pub(super) fn borrow(&mut self, lender: NodeNumber, grant: &LoanGrant, snapshot: RequestStub) {
-        if self
-            .lent
-            .get(&lender)
-            .is_some_and(|loan| loan.until <= snapshot.sent)
-        {
+        // The peer may also be a borrower from this node, whose loan expired before the request.
+        let own_loan = self.lent.get(&lender);
+        if own_loan.is_some_and(|loan| loan.until <= snapshot.sent) {
             self.take_back(lender, Portion::NONE, grant.position.debt(), 0.0);
         }
-        // The lender's term began later than this one, and its clock may run 1 % faster.
-        let until = snapshot.sent + self.terms.term() * 99 / 100;
+
+        // The lender's TTL began later than this one, and its clock may run 1 % faster.
+        let expires_at = snapshot.sent + self.terms.term() * 99 / 100;
+
         let old_capacity = self.capacity();
-        if until > self.now {
-            self.borrowed.insert(
-                lender,
-                Loan {
-                    portion: grant.loan,
-                    until,
-                },
-            );
+        if expires_at > self.now {
+            let loan = Loan {
+                portion: grant.loan,
+                until: expires_at,
+            };
+            self.borrowed.insert(lender, loan);
             self.rebalance();
         }
+
         let surplus = self.fill_gain(old_capacity, grant.tokens);
         if self.terms.is_rate() {
-            // The lender's bucket refilled while these tokens travelled, so they need room that was
-            // free all that time.
-            self.credit(surplus.min(snapshot.inflow_max - self.inflow).max(0.0));
+            // The lender's bucket refilled while these tokens were in flight, so they need capacity
+            // that was free all that time.
+            let free_capacity = snapshot.inflow_max - self.inflow;
+            self.credit(surplus.min(free_capacity).max(0.0));
         }
     }
 
     fn refill(&mut self, now: Moment) {
-        self.credit(now.saturating_sub(self.now).as_secs_f64() * self.terms.rate * self.held.rate);
+        let elapsed = now.saturating_sub(self.now).as_secs_f64();
+        self.credit(elapsed * self.terms.rate * self.held.rate);
         self.now = self.now.max(now);
     }
 
-    /// Puts tokens into the room that was gained since the bucket had `capacity`. Returns those
-    /// that do not fit.
+    /// Puts tokens into the capacity that was gained since the bucket had `old_capacity`. Returns
+    /// the tokens that do not fit.
     fn fill_gain(&mut self, old_capacity: f64, tokens: f64) -> f64 {
         let gain = if self.terms.is_rate() {
             (self.capacity() - old_capacity).min(self.used)
         } else {
             0.0
         };
+
         let fitting = tokens.min(gain).max(0.0);
         self.used -= fitting;
         tokens - fitting
@@ -288,29 +299,33 @@ impl Account {
         }
     }
 
-    /// The most that can be given away without leaving an open lease uncovered.
+    /// The largest share that can be given away without leaving an open lease uncovered.
     fn unoccupied(&self) -> Portion {
-        Portion::even(if self.terms.is_rate() {
+        let fraction = if self.terms.is_rate() {
             1.0
         } else {
             self.level().max(0.0) / self.terms.size
-        })
+        };
+        Portion::even(fraction)
     }
 
-    /// Recomputes the held portion. Room that is gained is empty; tokens that lose their room are
-    /// returned.
+    /// Recomputes this node's share. Gained capacity is empty. Returns the tokens that no longer
+    /// fit.
     fn rebalance(&mut self) -> f64 {
         let old_capacity = self.capacity();
         self.lent.retain(|_, loan| !loan.portion.is_none());
         self.borrowed.retain(|_, loan| !loan.portion.is_none());
         self.next_expiry = first_expiry(&self.borrowed);
         self.held = Portion::even(self.home) - total(&self.lent) + total(&self.borrowed);
+
         if !self.terms.is_rate() {
             return 0.0;
         }
+
         // Only a rate's loans end by themselves at the lender.
         self.next_expiry = self.next_expiry.min(first_expiry(&self.lent));
         self.held = self.held.above(Portion::NONE);
+
         let used = self.used + (self.capacity() - old_capacity);
         self.inflow += (self.used - used.max(0.0)).max(0.0);
         self.used = used.max(0.0);

@@ -1,4 +1,4 @@
-//! Carries the rounds of all hot keys. Each peer has one message on its way at most; loan requests
+//! Carries the rounds of all hot keys. Each peer has at most one message in flight; loan requests
 //! that come up meanwhile form the next, so batches grow with the load.
 
 use std::collections::VecDeque;
@@ -17,7 +17,7 @@ pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 #[derive(Default)]
 struct PeerQueue {
     queued: VecDeque<u64>,
-    /// The sequence number and the keys of the message that is on its way.
+    /// The sequence number and the keys of the message that is in flight.
     sent: Option<(u64, Vec<u64>)>,
     /// The sequence number of the peer's latest message.
     received: u64,
@@ -44,18 +44,22 @@ impl Broker {
         if *allocation == *self.division {
             return;
         }
+
         self.division = Arc::new(allocation.clone());
         self.buckets.set_division(&self.division, now);
-        for (node, peer) in self
-            .peers
-            .iter_mut()
-            .filter(|(node, _)| !allocation.live.contains(node))
-        {
-            let sent = peer.sent.take().into_iter().flat_map(|(_, keys)| keys);
-            for key in sent.chain(peer.queued.drain(..)) {
+
+        // A peer that is no longer live will not answer, so its requests end without a grant.
+        for (node, peer) in self.peers.iter_mut() {
+            if allocation.live.contains(node) {
+                continue;
+            }
+
+            let in_flight = peer.sent.take().into_iter().flat_map(|(_, keys)| keys);
+            for key in in_flight.chain(peer.queued.drain(..)) {
                 self.buckets.settle(key, *node, None, now);
             }
         }
+
         self.peers
             .retain(|node, _| allocation.live.contains(node) || allocation.silent.contains(node));
     }
@@ -67,27 +71,24 @@ impl Broker {
     /// Runs a batch of due timers, and returns the messages to send. Each needs a call of
     /// [`settle`](Self::settle).
     pub(crate) fn poll(&mut self, now: Moment) -> Vec<LoanRequests> {
-        for _ in 0..REQUESTS_MAX {
-            let Some((_, key)) = self.buckets.next_timer().filter(|(due, _)| *due <= now) else {
-                break;
-            };
-            for lender in self.buckets.tick(key, now) {
-                self.peers.entry(lender).or_default().queued.push_back(key);
-            }
-        }
+        self.run_timers(now);
+
         let mut messages = Vec::new();
         for (&to, peer) in self.peers.iter_mut() {
             if peer.sent.is_some() || peer.queued.is_empty() {
                 continue;
             }
+
             let mut keys = Vec::new();
             let mut items = Vec::new();
-            for key in peer.queued.drain(..peer.queued.len().min(REQUESTS_MAX)) {
+            let batch_len = peer.queued.len().min(REQUESTS_MAX);
+            for key in peer.queued.drain(..batch_len) {
                 if let Some(request) = self.buckets.loan_request(key, to, now) {
                     keys.push(key);
                     items.push(request);
                 }
             }
+
             self.sequence += 1;
             peer.sent = Some((self.sequence, keys));
             messages.push(LoanRequests {
@@ -97,20 +98,38 @@ impl Broker {
                 items,
             });
         }
+
         messages
     }
 
-    /// Answers a peer's message. One that is overtaken, or is from or for another node, gets
-    /// nothing.
+    fn run_timers(&mut self, now: Moment) {
+        for _ in 0..REQUESTS_MAX {
+            let Some((deadline, key)) = self.buckets.next_timer() else {
+                break;
+            };
+            if now < deadline {
+                break;
+            }
+
+            for lender in self.buckets.tick(key, now) {
+                self.peers.entry(lender).or_default().queued.push_back(key);
+            }
+        }
+    }
+
+    /// Answers a peer's message. A message that was overtaken, or is from or for another node, gets
+    /// no grants.
     pub(crate) fn answer(&mut self, message: &LoanRequests, now: Moment) -> LoanGrants {
         if message.to != self.division.me || !self.division.live.contains(&message.from) {
             return LoanGrants::default();
         }
+
         let peer = self.peers.entry(message.from).or_default();
         if message.sequence <= peer.received {
             return LoanGrants::default();
         }
         peer.received = message.sequence;
+
         let mut grants = Vec::new();
         for request in message.items.iter().take(REQUESTS_MAX) {
             let grant = if request.is_valid() {
@@ -123,7 +142,7 @@ impl Broker {
         LoanGrants(grants)
     }
 
-    /// Books the answer to a message.
+    /// Handles the answer to a message.
     pub(crate) fn settle(
         &mut self,
         lender: NodeNumber,
@@ -137,14 +156,16 @@ impl Broker {
         let Some((_, mut keys)) = peer.sent.take_if(|(in_flight, _)| *in_flight == sequence) else {
             return;
         };
+
         if grants.0.is_empty() {
-            keys.extend(peer.queued.drain(..)); // so that their plans do not count on a silent peer
+            // The queued requests end too, so that their plans do not count on a silent peer.
+            keys.extend(peer.queued.drain(..));
         }
+
         let mut grants = grants.0.into_iter();
         for key in keys {
-            let grant = grants.next().flatten();
-            self.buckets
-                .settle(key, lender, grant.filter(LoanGrant::is_valid), now);
+            let grant = grants.next().flatten().filter(LoanGrant::is_valid);
+            self.buckets.settle(key, lender, grant, now);
         }
     }
 }

@@ -17,8 +17,8 @@ use crate::lb::limits::rate::{Allowance, Decision, PERIOD_MAX};
 use crate::lb::live_nodes::Moment;
 use crate::util::sync::lock;
 
-/// The most hot keys on up to 8 nodes. A larger fleet has fewer, since each key stores every peer's
-/// position.
+/// The maximum number of hot keys on up to 8 nodes. A larger fleet has fewer, since each key stores
+/// every peer's position.
 pub(super) const HOT_MAX: usize = 16_384;
 
 /// The counts of one node's [`Limits`](crate::lb::Limits).
@@ -29,8 +29,8 @@ pub struct LimitStats {
     pub allowed: u64,
     /// Requests and leases that were denied.
     pub denied: u64,
-    /// Strict requests that were denied for lack of an answer: their keeper was late or lost, or a
-    /// failure had halved their limit. Their keys may have been within it.
+    /// Strict requests that were denied because an answer was missing: their keeper was late or
+    /// lost, or a failure had halved their limit. Their keys may have been within it.
     pub unanswered: u64,
     /// Keys that are not being denied, and for which this node has a bucket: as their keeper, as
     /// their deputy, or for its own requests.
@@ -103,7 +103,7 @@ impl Buckets {
         }
     }
 
-    /// The local name of the bucket of a key and a limit; never 0.
+    /// The local identifier of the bucket of a key and a limit; never 0.
     pub(crate) fn fingerprint(&self, key: &str, limit: Allowance) -> u64 {
         let mut hasher = self.hasher;
         hasher.write_u64(limit.count);
@@ -127,26 +127,29 @@ impl Buckets {
         let params = BucketTerms::of(limit);
         let shard = &mut *self.shard(fingerprint, now);
         let has_capacity = self.has_room(&shard.division);
+
         if !shard.hot.contains_key(&fingerprint) {
             if let Some(decision) =
                 shard.decide_cold(fingerprint, &params, cost as f64, has_capacity)
             {
                 return Some(shard.count(decision, cost));
             }
+
             let account = shard.open_account(fingerprint, params);
             let own_use = account.used();
             shard.insert(fingerprint, key, account, own_use);
         }
-        let decide = |entry: &mut Slot| {
-            entry
-                .key
-                .request(cost, may_wait && (has_capacity || entry.due.is_some()))
-        };
-        let decision = self.change(shard, fingerprint, decide).flatten()?;
+
+        let decision = self.change(shard, fingerprint, |entry| {
+            // Waiting needs a timer, and the number of timers is limited.
+            let may_wait = may_wait && (has_capacity || entry.due.is_some());
+            entry.key.request(cost, may_wait)
+        });
+        let decision = decision.flatten()?;
         Some(shard.count(decision, cost))
     }
 
-    /// Decides a request that has waited, or lets it wait on.
+    /// Decides a request that has waited, or lets it keep waiting.
     pub(crate) fn resume(
         &self,
         fingerprint: u64,
@@ -155,35 +158,29 @@ impl Buckets {
         now: Moment,
     ) -> Option<Decision> {
         let shard = &mut *self.shard(fingerprint, now);
-        let decision = self
-            .change(shard, fingerprint, |entry| entry.key.resume(cost, may_wait))
-            .flatten()?;
+        let decision = self.change(shard, fingerprint, |entry| entry.key.resume(cost, may_wait));
+        let decision = decision.flatten()?;
         Some(shard.count(decision, cost))
     }
 
     pub(crate) fn abandon(&self, fingerprint: u64, cost: u64, now: Moment) {
-        self.change(&mut self.shard(fingerprint, now), fingerprint, |entry| {
-            entry.key.abandon(cost);
-        });
+        let shard = &mut *self.shard(fingerprint, now);
+        self.change(shard, fingerprint, |entry| entry.key.abandon(cost));
     }
 
     /// Puts tokens back, or ends leases.
     pub(crate) fn refund(&self, fingerprint: u64, limit: Allowance, cost: u64, now: Moment) {
         let shard = &mut *self.shard(fingerprint, now);
         let home = shard.division.home(limit.mode);
-        let is_cold = self
-            .change(shard, fingerprint, |entry| entry.key.refund(cost))
-            .is_none();
+
+        let refunded = self.change(shard, fingerprint, |entry| entry.key.refund(cost));
+        let is_cold = refunded.is_none();
         if is_cold && home > 0.0 {
             let params = BucketTerms::of(limit);
             let now = shard.now.as_secs_f64();
             let cold = &mut shard.cold[limit.mode as usize];
-            cold.store(
-                fingerprint,
-                &params,
-                cold.used(fingerprint, &params, now) - cost as f64 / home,
-                now,
-            );
+            let used = cold.used(fingerprint, &params, now) - cost as f64 / home;
+            cold.store(fingerprint, &params, used, now);
         }
     }
 
@@ -194,18 +191,13 @@ impl Buckets {
             if self.timer_count.load(Relaxed) == 0 {
                 break;
             }
+
             let shard = lock(shard);
-            let keys = shard
-                .hot
-                .values()
-                .map(|entry| &entry.key)
-                .filter(|key| key.denials(now) > 0);
-            limited.extend(keys.map(|key| {
-                (
-                    key.denials(now),
-                    Arc::clone(key.key()),
-                    key.account().terms().limit,
-                )
+            let keys = shard.hot.values().map(|entry| &entry.key);
+            let denied_keys = keys.filter(|key| key.denials(now) > 0);
+            limited.extend(denied_keys.map(|key| {
+                let limit = key.account().terms().limit;
+                (key.denials(now), Arc::clone(key.key()), limit)
             }));
         }
         limited
@@ -217,8 +209,8 @@ impl Buckets {
             stats.allowed += shard.allowed;
             stats.denied += shard.denied;
             stats.hot_keys += shard.hot.len() as u64;
-            stats.overflows +=
-                shard.overflows + shard.cold.iter().map(ColdKeys::overflows).sum::<u64>();
+            let cold_overflows: u64 = shard.cold.iter().map(ColdKeys::overflows).sum();
+            stats.overflows += shard.overflows + cold_overflows;
             stats.nodes = shard.division.live.len() as u64 + 1;
         }
         stats
@@ -226,16 +218,18 @@ impl Buckets {
 
     fn shard(&self, fingerprint: u64, now: Moment) -> MutexGuard<'_, Shard> {
         // A shard's tables use the lowest and the highest bits.
-        let mut shard = lock(&self.shards[(fingerprint >> 32) as usize & (self.shards.len() - 1)]);
+        let index = (fingerprint >> 32) as usize & (self.shards.len() - 1);
+        let mut shard = lock(&self.shards[index]);
         shard.now = shard.now.max(now);
         shard
     }
 
     fn has_room(&self, allocation: &Division) -> bool {
-        self.timer_count.load(Relaxed) * (allocation.live.len() + 1).max(8) < HOT_MAX * 8
+        let nodes = (allocation.live.len() + 1).max(8);
+        self.timer_count.load(Relaxed) * nodes < HOT_MAX * 8
     }
 
-    /// Changes a hot key and sets its timer. Returns `None` if the key is not hot.
+    /// Updates a hot key and sets its timer. Returns `None` if the key is not hot.
     fn change<R>(
         &self,
         shard: &mut Shard,
@@ -246,20 +240,37 @@ impl Buckets {
         let now = shard.now;
         entry.key.advance(now);
         let result = update(entry);
-        let round = entry.key.round_due();
-        let is_rate = entry.key.account().terms().is_rate();
-        let is_wanted =
-            || (round.is_some() || entry.key.denials(now) > 0) && self.has_room(&shard.division);
-        if entry.due.is_some() || is_rate || is_wanted() {
-            let due = round
-                .map(|due| due.max(now))
-                .or(entry.due)
-                .unwrap_or(now + TERM_MIN);
-            self.set_timer(entry, fingerprint, due);
+
+        let next_round = entry.key.round_due();
+        if self.needs_timer(entry, next_round, &shard.division, now) {
+            let deadline = match next_round {
+                Some(next_round) => next_round.max(now),
+                None => entry.due.unwrap_or(now + TERM_MIN),
+            };
+            self.set_timer(entry, fingerprint, deadline);
         } else if entry.key.account().used() <= 0.0 {
             shard.hot.remove(&fingerprint);
         }
+
         Some(result)
+    }
+
+    /// Whether a hot key should have a timer. A concurrency limit gets its first only for a round
+    /// or a denial, and only if there is capacity for it.
+    #[inline]
+    fn needs_timer(
+        &self,
+        entry: &Slot,
+        next_round: Option<Moment>,
+        allocation: &Division,
+        now: Moment,
+    ) -> bool {
+        if entry.due.is_some() || entry.key.account().terms().is_rate() {
+            return true;
+        }
+
+        let has_work = next_round.is_some() || entry.key.denials(now) > 0;
+        has_work && self.has_room(allocation)
     }
 
     /// Sets a key's timer, unless it has an earlier one.
@@ -270,6 +281,7 @@ impl Buckets {
         {
             return;
         }
+
         let mut timers = lock(&self.timers);
         let is_first = timers.first().is_none_or(|(first, _)| deadline < *first);
         if let Some(old_deadline) = entry.due.replace(deadline) {
@@ -278,6 +290,7 @@ impl Buckets {
         timers.insert((deadline, fingerprint));
         self.timer_count.store(timers.len(), Relaxed);
         drop(timers);
+
         if is_first {
             (self.wake)();
         }
@@ -298,7 +311,9 @@ impl Buckets {
         for mut shard in self.shards.iter().map(lock) {
             shard.division = Arc::clone(allocation);
             shard.now = shard.now.max(now);
-            for fingerprint in shard.hot.keys().copied().collect::<Vec<_>>() {
+
+            let fingerprints: Vec<_> = shard.hot.keys().copied().collect();
+            for fingerprint in fingerprints {
                 self.change(&mut shard, fingerprint, |entry| {
                     entry.key.set_division(allocation);
                 });
@@ -316,29 +331,37 @@ impl Buckets {
         let Some(entry) = shard.hot.get_mut(&fingerprint) else {
             return Vec::new();
         };
+
         self.clear_timer(entry, fingerprint);
         entry.key.advance(shard.now);
-        let (lenders, next) = entry.key.tick(&shard.division);
+        let (lenders, next_tick) = entry.key.tick(&shard.division);
+        if let Some(next_tick) = next_tick {
+            self.set_timer(entry, fingerprint, next_tick);
+            return lenders;
+        }
+
+        // A key with open leases stays hot. The last lease removes it.
         let account = entry.key.account();
         let params = account.terms();
         let used = account.used();
+        if !params.is_rate() && used > 0.0 {
+            return lenders;
+        }
+
+        // The key becomes cold. If its table is full, it stays hot and tries again later.
+        let home = account.home();
         let cold = &mut shard.cold[params.limit.mode as usize];
-        if let Some(next) = next {
-            self.set_timer(entry, fingerprint, next);
-        } else if !params.is_rate() && used > 0.0 {
-            // The last lease removes the key.
-        } else if account.home() <= 0.0
-            || cold.store(
-                fingerprint,
-                params,
-                used / account.home(),
-                shard.now.as_secs_f64(),
-            )
-        {
+        let may_remove = if home <= 0.0 {
+            true
+        } else {
+            cold.store(fingerprint, params, used / home, shard.now.as_secs_f64())
+        };
+        if may_remove {
             shard.hot.remove(&fingerprint);
         } else {
             self.set_timer(entry, fingerprint, shard.now + TERM_MIN);
         }
+
         lenders
     }
 
@@ -348,9 +371,8 @@ impl Buckets {
         lender: NodeNumber,
         now: Moment,
     ) -> Option<LoanRequest> {
-        self.change(&mut self.shard(fingerprint, now), fingerprint, |entry| {
-            entry.key.loan_request(lender)
-        })?
+        let shard = &mut *self.shard(fingerprint, now);
+        self.change(shard, fingerprint, |entry| entry.key.loan_request(lender))?
     }
 
     pub(super) fn grant(
@@ -361,14 +383,17 @@ impl Buckets {
     ) -> Option<LoanGrant> {
         let fingerprint = self.fingerprint(&request.key, request.limit);
         let shard = &mut *self.shard(fingerprint, now);
+
         if !shard.hot.contains_key(&fingerprint) {
             if !self.has_room(&shard.division) {
                 shard.overflows += 1;
                 return None;
             }
+
             let account = shard.open_account(fingerprint, BucketTerms::of(request.limit));
             shard.insert(fingerprint, &request.key, account, 0.0);
         }
+
         let local_node = shard.division.me;
         self.change(shard, fingerprint, |entry| {
             self.set_timer(entry, fingerprint, now);
@@ -383,7 +408,8 @@ impl Buckets {
         grant: Option<LoanGrant>,
         now: Moment,
     ) {
-        self.change(&mut self.shard(fingerprint, now), fingerprint, |entry| {
+        let shard = &mut *self.shard(fingerprint, now);
+        self.change(shard, fingerprint, |entry| {
             let is_round_over = entry.key.settle(lender, grant);
             if is_round_over {
                 self.set_timer(entry, fingerprint, now);
@@ -393,13 +419,9 @@ impl Buckets {
 
     /// Frees the full buckets of some shards. Calls once a second reach every shard in 32 seconds.
     pub(crate) fn sweep(&self, now: Moment) {
-        for mut shard in self
-            .shards
-            .iter()
-            .skip((now.as_secs() % 32) as usize)
-            .step_by(32)
-            .map(lock)
-        {
+        let first_index = (now.as_secs() % 32) as usize;
+        for shard in self.shards.iter().skip(first_index).step_by(32) {
+            let mut shard = lock(shard);
             for cold in &mut shard.cold {
                 cold.sweep(now.as_secs_f64());
             }
@@ -421,49 +443,55 @@ impl Shard {
         if !params.is_rate() {
             return None;
         }
+
         let home = self.division.home(params.limit.mode);
         let now = self.now.as_secs_f64();
         let cold = &mut self.cold[params.limit.mode as usize];
         let used = cold.used(fingerprint, params, now);
         let level = (params.size - used) * home;
-        let remaining = params.size
-            - cost
-            - if params.is_pooled(home, cost.max(1.0)) {
-                used
-            } else {
-                used * home
-            };
+
+        let is_pooled = params.is_pooled(home, cost.max(1.0));
+        let fleet_used = if is_pooled { used } else { used * home };
+        let remaining = params.size - cost - fleet_used;
         if cost <= 0.0 {
             return Some(allowed(remaining));
         }
+
         let has_lenders = !self.division.live.is_empty();
-        if !covers(level, cost) || (has_lenders && is_low(level - cost, params.size * home, cost)) {
+        let is_short = !covers(level, cost);
+        if is_short || (has_lenders && is_low(level - cost, params.size * home, cost)) {
             if has_capacity {
                 return None;
             }
             self.overflows += 1;
         }
+
+        if cost > params.size {
+            return Some(Decision::Denied {
+                retry_after: PERIOD_MAX,
+            });
+        }
+
         let needed = if params.may_overdraw(home, cost) {
             cost * home
         } else {
             cost
         };
-        Some(if cost > params.size {
-            Decision::Denied {
-                retry_after: PERIOD_MAX,
-            }
-        } else if !covers(level, needed) {
-            denied(needed - level, params.rate * home)
-        } else if cold.store(fingerprint, params, used + cost / home, now) {
-            allowed(remaining)
-        } else {
-            Decision::Denied {
+        if !covers(level, needed) {
+            return Some(denied(needed - level, params.rate * home));
+        }
+
+        let is_stored = cold.store(fingerprint, params, used + cost / home, now);
+        if !is_stored {
+            return Some(Decision::Denied {
                 retry_after: TERM_MIN,
-            }
-        })
+            });
+        }
+
+        Some(allowed(remaining))
     }
 
-    /// Takes a bucket out of its cold table.
+    /// Moves a bucket from its cold table into an account.
     fn open_account(&mut self, fingerprint: u64, params: BucketTerms) -> Account {
         let home = self.division.home(params.limit.mode);
         let cold = &mut self.cold[params.limit.mode as usize];

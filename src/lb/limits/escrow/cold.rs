@@ -1,4 +1,4 @@
-//! The buckets of keys that get by on the home share: a fingerprint, and the time at which the
+//! The buckets of keys for which the home share is enough: a fingerprint, and the time at which the
 //! bucket is full again.
 //!
 //! A full bucket needs no entry. The time does not depend on the home share, so a change of
@@ -8,14 +8,14 @@
 use super::terms::BucketTerms;
 use crate::lb::limits::rate::LimitMode;
 
-/// The entries that fit in a table of 2,048 places, a quarter of which stay empty.
+/// The entries that fit in a table of 2,048 cells, a quarter of which stay empty.
 pub(super) const ENTRIES_MAX: usize = 1_536;
 /// The time between searches of a table that is full, in seconds.
 const SWEEP_PAUSE: f64 = 0.1;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Entry {
-    /// 0 for an empty place.
+    /// 0 for an empty cell.
     fingerprint: u64,
     /// In seconds.
     full_at: f64,
@@ -28,7 +28,7 @@ struct Entry {
 
 #[derive(Debug, Default)]
 pub(super) struct ColdKeys {
-    /// The length is zero or a power of two. Only a rebuild empties a place.
+    /// The length is zero or a power of two. Only a rebuild empties a cell.
     places: Box<[Entry]>,
     len: usize,
     next_sweep: f64,
@@ -41,7 +41,7 @@ impl ColdKeys {
         self.len
     }
 
-    /// The keys that were evicted or refused for lack of room.
+    /// The keys that were evicted or refused because the table was full.
     pub(super) const fn overflows(&self) -> u64 {
         self.overflows
     }
@@ -51,15 +51,19 @@ impl ColdKeys {
         size_of_val(&*self.places)
     }
 
-    /// The tokens that the whole bucket would lack if all of it were as empty as this node's share.
+    /// The tokens that would be missing from the whole bucket if all of it were as empty as this
+    /// node's share.
     pub(super) fn used(&self, fingerprint: u64, params: &BucketTerms, now: f64) -> f64 {
-        let entry = self.find(fingerprint).map(|index| &self.places[index]);
-        entry.map_or(0.0, |entry| {
-            (entry.full_at - now + f64::from(entry.residue)).max(0.0) * params.rate
-        })
+        let Some(index) = self.find(fingerprint) else {
+            return 0.0;
+        };
+
+        let entry = &self.places[index];
+        let time_to_full = entry.full_at - now + f64::from(entry.residue);
+        time_to_full.max(0.0) * params.rate
     }
 
-    /// Stores the figure that [`used`](Self::used) returns. Returns `false` if there is no room.
+    /// Stores the figure that [`used`](Self::used) returns. Returns `false` if the table is full.
     #[expect(
         clippy::cast_possible_truncation,
         reason = "neither needs more precision"
@@ -75,6 +79,7 @@ impl ColdKeys {
             self.remove(fingerprint);
             return true;
         }
+
         let wait = used / params.rate;
         let full_at = now + wait;
         let residue = (wait - (full_at - now)) as f32;
@@ -85,14 +90,21 @@ impl ColdKeys {
             residue,
             pressure,
         };
+
         if let Some(index) = self.find(fingerprint) {
             self.places[index] = entry;
-        } else if self.has_room() || self.make_room(params.limit.mode, now) {
-            self.insert(entry);
-        } else {
-            self.overflows += 1;
-            return false;
+            return true;
         }
+
+        if !self.has_room() {
+            let has_capacity = self.make_room(params.limit.mode, now);
+            if !has_capacity {
+                self.overflows += 1;
+                return false;
+            }
+        }
+
+        self.insert(entry);
         true
     }
 
@@ -121,21 +133,23 @@ impl ColdKeys {
     /// limited one. A strict table evicts nothing.
     fn make_room(&mut self, mode: LimitMode, now: f64) -> bool {
         const KEPT_MAX: usize = ENTRIES_MAX * 3 / 4;
+
         if now < self.next_sweep {
             return false;
         }
+
         let mut retained = self.in_use(now);
         if retained.len() > KEPT_MAX && mode == LimitMode::Fair {
             retained.select_nth_unstable_by(KEPT_MAX, |a, b| {
-                b.pressure
-                    .total_cmp(&a.pressure)
-                    .then(b.full_at.total_cmp(&a.full_at))
+                let by_pressure = b.pressure.total_cmp(&a.pressure);
+                by_pressure.then(b.full_at.total_cmp(&a.full_at))
             });
             self.overflows += (retained.len() - KEPT_MAX) as u64;
             retained.truncate(KEPT_MAX);
         } else if retained.len() > KEPT_MAX {
             self.next_sweep = now + SWEEP_PAUSE;
         }
+
         self.rebuild(retained);
         self.has_room()
     }
@@ -158,6 +172,7 @@ impl ColdKeys {
             .clamp(16, ENTRIES_MAX * 4 / 3);
         self.places = vec![Entry::default(); len].into();
         self.len = 0;
+
         for entry in entries {
             self.insert(entry);
         }
@@ -175,7 +190,7 @@ impl ColdKeys {
             .filter(|index| self.places[*index].fingerprint != 0)
     }
 
-    /// The place that has the fingerprint, or else the empty one where it belongs.
+    /// The index of the cell that has the fingerprint, or else of the empty cell where it belongs.
     fn probe(&self, fingerprint: u64) -> Option<usize> {
         let first = (fingerprint & 0xffff) as usize;
         let count = self.places.len();

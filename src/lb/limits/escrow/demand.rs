@@ -1,5 +1,5 @@
-//! Estimates a node's demand for a key. The figure for the peers follows a real change at once, and
-//! ignores chance.
+//! Estimates a node's demand for a key. The figure announced to the peers follows a real change
+//! immediately, and ignores random variation.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use crate::lb::live_nodes::Moment;
 
 /// The shortest time constant of the moving count, in seconds.
 const WINDOW_MIN: f64 = 0.02;
-/// The time constant is also long enough for this many requests at the limit's rate.
+/// The minimum number of requests, at the limit's rate, that the time constant must span.
 const WINDOW_REQUESTS: f64 = 16.0;
 /// Time constants over which a steady demand is averaged.
 const STEADY_WINDOWS: f64 = 16.0;
-/// The least and the most time after its last request for which a node expects another.
+/// The shortest and the longest time after its last request for which a node expects another.
 const LINGER_MIN: Duration = Duration::from_secs(2);
 const LINGER_MAX: Duration = Duration::from_secs(60);
 
@@ -24,7 +24,7 @@ pub(super) struct Demand {
     linger: Duration,
     /// The time constant, in seconds.
     window: f64,
-    /// Tokens asked for, decaying exponentially.
+    /// The requested tokens, decaying exponentially.
     count: f64,
     counted_at: Moment,
     /// The value of `count` that the peers plan with.
@@ -64,38 +64,45 @@ impl Demand {
         let is_higher = cost > self.cost;
         self.count += cost;
         self.since_stated += cost;
+
         if is_higher {
             self.cost = cost;
-            self.window =
-                ((params.size / 4.0).max(WINDOW_REQUESTS * cost) / params.rate).max(WINDOW_MIN);
+            let tokens = (params.size / 4.0).max(WINDOW_REQUESTS * cost);
+            self.window = (tokens / params.rate).max(WINDOW_MIN);
             self.state(self.count, now);
         }
         if cost >= self.cost {
             self.cost_at = now;
         }
+
         has_changed || is_higher
     }
 
-    /// Lets time pass. Returns whether the demand changed by more than chance.
+    /// Advances the estimate to `now`. Returns whether the demand changed by more than chance.
     pub(super) fn update(&mut self, now: Moment) -> bool {
         if self.window <= 0.0 {
             return false;
         }
+
         let windows = now.saturating_sub(self.counted_at).as_secs_f64() / self.window;
-        self.count /= 1.0 + windows * (1.0 + windows * (0.5 + windows / 6.0)); // `exp` differs between machines
+        self.count /= approximate_exp(windows);
         self.counted_at = now;
+
         if now >= self.cost_at + self.linger {
             let was_expected = self.cost > 0.0;
             self.cost = 0.0;
             return was_expected;
         }
+
         let change = (self.count - self.stated).abs();
         let greater = self.count.max(self.stated);
         // The variance of the count is half its mean, so this is about four standard deviations.
-        if change * change > 8.0 * self.cost * greater && change > greater / 3.0 {
+        let is_significant = change * change > 8.0 * self.cost * greater;
+        if is_significant && change > greater / 3.0 {
             self.state(self.count, now);
             return true;
         }
+
         let elapsed = now.saturating_sub(self.stated_at).as_secs_f64();
         if elapsed >= STEADY_WINDOWS * self.window {
             self.state(self.since_stated * self.window / elapsed, now);
@@ -108,4 +115,9 @@ impl Demand {
         self.stated_at = now;
         self.since_stated = 0.0;
     }
+}
+
+/// The first four terms of the series of e^x, since `exp` differs between machines.
+fn approximate_exp(x: f64) -> f64 {
+    1.0 + x * (1.0 + x * (0.5 + x / 6.0))
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::lb::limits::rate::Allowance;
 
-/// The most loan requests in one message.
+/// The maximum number of loan requests in one message.
 pub(super) const REQUESTS_MAX: usize = 512;
 /// The longest key, in bytes.
 pub(crate) const KEY_LEN_MAX: usize = 512;
@@ -17,7 +17,7 @@ pub(crate) const KEY_LEN_MAX: usize = 512;
 pub(crate) type NodeNumber = u64;
 
 /// Fractions of a bucket's rate and of its size. They differ, since a node with little demand needs
-/// room for a request.
+/// capacity for a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Portion {
     pub(super) rate: f64,
@@ -76,20 +76,20 @@ impl Sub for Portion {
     }
 }
 
-/// A node's demand for a key, with its share and its tokens. The default stands for a node that
+/// A node's demand for a key, with its share and its tokens. The default represents a node that
 /// does not answer.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Position {
     pub(super) home: f64,
-    /// The tokens in its bucket; negative for a debt.
+    /// The tokens in the node's bucket; negative for a debt.
     pub(super) level: f64,
-    /// The least size that is of use to it: the cost of a request, or its open leases.
+    /// The smallest capacity that is useful to the node: the cost of a request, or its open leases.
     pub(super) floor: f64,
-    /// Its demand as a fraction of the rate, or the further leases that it would like.
+    /// The node's demand as a fraction of the rate, or the further leases that it wants.
     pub(super) demand: f64,
     pub(super) urgency: Urgency,
-    /// Whether it keeps its fraction of a token, since it denies requests and will soon have a
-    /// whole one.
+    /// Whether the node keeps its fraction of a token, since it denies requests and will soon have
+    /// a whole one.
     pub(super) is_saving: bool,
     /// A number that changes whenever the demand changes by more than chance.
     pub(super) revision: u8,
@@ -114,10 +114,8 @@ impl Position {
     }
 
     fn is_valid(&self) -> bool {
-        self.home <= 1.0
-            && [self.home, self.level.abs(), self.floor, self.demand]
-                .into_iter()
-                .all(is_amount)
+        let amounts = [self.home, self.level.abs(), self.floor, self.demand];
+        self.home <= 1.0 && amounts.into_iter().all(is_amount)
     }
 }
 
@@ -153,8 +151,10 @@ pub(super) struct LoanRequest {
     pub(super) kept: Portion,
     /// The tokens that were in the rest.
     pub(super) returned: f64,
+    /// The whole loan that the borrower requests.
     pub(super) wanted: Portion,
-    /// The most tokens that the borrower takes, besides those that fit in a greater loan.
+    /// The maximum number of tokens that the borrower accepts, besides those that fit in a greater
+    /// loan.
     pub(super) tokens: f64,
     pub(super) draw: Draw,
 }
@@ -164,11 +164,8 @@ impl LoanRequest {
         let has_bucket =
             self.key.len() <= KEY_LEN_MAX && self.limit.count > 0 && self.limit.burst > 0;
         let has_amounts = is_amount(self.returned) && is_amount(self.tokens);
-        has_bucket
-            && has_amounts
-            && self.position.is_valid()
-            && self.kept.is_valid()
-            && self.wanted.is_valid()
+        let has_shares = self.kept.is_valid() && self.wanted.is_valid();
+        has_bucket && has_amounts && has_shares && self.position.is_valid()
     }
 }
 
@@ -176,7 +173,7 @@ impl LoanRequest {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct LoanGrant {
     pub(super) position: Position,
-    /// The whole loan, for one term from when the loan request was sent.
+    /// The whole loan, for one TTL from when the loan request was sent.
     pub(super) loan: Portion,
     pub(super) tokens: f64,
 }
@@ -199,7 +196,7 @@ pub(crate) struct LoanRequests {
 }
 
 /// The answers in the order of the loan requests; `None` where the lender takes no part. The
-/// default stands for no answer.
+/// default represents no answer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LoanGrants(pub(super) Vec<Option<LoanGrant>>);
 
@@ -249,15 +246,16 @@ mod tests {
             sequence: 3,
             items: vec![request],
         };
-        let grants = LoanGrants(vec![
-            None,
-            Some(LoanGrant {
-                position,
-                loan: Portion::even(0.25),
-                tokens: 6.0,
-            }),
-        ]);
+
+        let grant = LoanGrant {
+            position,
+            loan: Portion::even(0.25),
+            tokens: 6.0,
+        };
+        let grants = LoanGrants(vec![None, Some(grant)]);
+
         let sent = [rmp_serde::to_vec(&requests), rmp_serde::to_vec(&grants)];
+
         let released = [
             "940102039198a16b9405cd03e807a46661697297cb3fe0000000000000cb3ff0000000000000cb4000000000000000cb\
              4008000000000000a744656e79696e67c30492cb3fd0000000000000cb3fe0000000000000cb401000000000000092cb\

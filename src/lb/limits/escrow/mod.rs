@@ -7,13 +7,14 @@
 //! before another starts to use it (Balegas et al., *Extending Eventually Consistent Cloud
 //! Databases for Enforcing Numeric Invariants*, 2015).
 //!
-//! 1. [`seats`]: the nodes agree on each one's *home share*, 1/n of every limit.
-//! 2. [`cold`]: a key that gets by on the home share is 24 bytes here, and unknown elsewhere.
+//! 1. [`seats`]: the nodes agree on each node's *home share*, 1/n of every limit.
+//! 2. [`cold`]: a key for which the home share is enough takes 24 bytes here, and is unknown to the
+//!    peers.
 //! 3. [`hot`]: a key that runs low starts a *round*. The node sends each peer its [`demand`], and
 //!    the loan and tokens that the [`plan`] assigns to it. The answers carry the peers' demand, so
 //!    all come to the same plan.
 //! 4. [`account`]: a loan is a part of the lender's home share. Unless renewed it ends by itself,
-//!    at the borrower first. A lost message or a dead borrower wastes a share for one term, and
+//!    at the borrower first. A lost message or a dead borrower wastes a share for one loan TTL, and
 //!    never doubles it.
 //!
 //! [`buckets`] stores the keys for the threads that serve requests, and [`broker`] batches the

@@ -9,12 +9,12 @@ use super::{account::RequestStub, seats::Division};
 use crate::lb::live_nodes::Moment;
 use crate::util::small_map::SmallMap;
 
-/// The shortest pause between rounds, unless a request depends on the next.
+/// The shortest delay between rounds, unless a request depends on the next.
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(4);
 /// The longest time for which a round holds up the next.
 const ROUND_MAX: Duration = Duration::from_millis(20);
 
-/// A loan request that is queued or on its way.
+/// A loan request that is queued or in flight.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OpenRequest {
     pub(super) wanted: Portion,
@@ -29,10 +29,20 @@ struct Known {
     position: Position,
     /// `None` while the position is assumed: no demand, and a full home share.
     heard: Option<Moment>,
+    /// Whether the current round waits for this peer's answer.
     is_awaited: bool,
 }
 
-/// Sums over the peers, kept ready for the path of requests.
+impl Known {
+    /// Whether the peer has sent its position recently enough to plan with it.
+    fn is_fresh(&self, loan_ttl: Duration, now: Moment) -> bool {
+        let has_share = self.position.home > 0.0;
+        let ttl = if has_share { loan_ttl } else { TERM_MIN };
+        self.heard.is_some_and(|last_heard| now < last_heard + ttl)
+    }
+}
+
+/// Sums over the peers, precomputed for the hot path of requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Elsewhere {
     pub(super) home: f64,
@@ -66,7 +76,7 @@ impl KeyPeers {
         self.known.iter().map(|peer| (peer.node, peer.position))
     }
 
-    /// Follows the membership, and forgets positions that are older than a term.
+    /// Follows the membership, and forgets positions that are older than a loan's TTL.
     pub(super) fn refresh(&mut self, params: &BucketTerms, allocation: &Division, now: Moment) {
         let home = 1.0 / (allocation.live.len() + 1) as f64;
         let loan_ttl = params.term();
@@ -75,17 +85,12 @@ impl KeyPeers {
             level: home * params.size,
             ..Position::default()
         };
-        let lasts = |position: &Position| {
-            if position.home > 0.0 {
-                loan_ttl
-            } else {
-                TERM_MIN
-            }
-        };
+
         self.known
             .retain(|peer| allocation.live.contains(&peer.node));
-        self.known
-            .reserve_exact(allocation.live.len() - self.known.len());
+        let new_peers = allocation.live.len() - self.known.len();
+        self.known.reserve_exact(new_peers);
+
         for (index, &node) in allocation.live.iter().enumerate() {
             let assumed = Known {
                 node,
@@ -94,15 +99,13 @@ impl KeyPeers {
                 is_awaited: false,
             };
             match self.known.get_mut(index).filter(|peer| peer.node == node) {
-                Some(peer)
-                    if peer
-                        .heard
-                        .is_some_and(|at| now < at + lasts(&peer.position)) => {}
+                Some(peer) if peer.is_fresh(loan_ttl, now) => {}
                 Some(_) if self.requests.contains_key(&node) => {}
                 Some(peer) => *peer = assumed,
                 None => self.known.insert(index, assumed),
             }
         }
+
         self.add_up();
     }
 
@@ -111,9 +114,13 @@ impl KeyPeers {
         let Some(peer) = self.find(node) else {
             return false;
         };
-        let gist = |of: &Position| (of.revision, of.home > 0.0);
-        let has_changed =
-            gist(&peer.position) != gist(&position) || position.urgency == Urgency::Waiting;
+
+        let is_revised = peer.position.revision != position.revision;
+        let had_share_before = peer.position.home > 0.0;
+        let has_share = position.home > 0.0;
+        let is_waiting = position.urgency == Urgency::Waiting;
+        let has_changed = is_revised || had_share_before != has_share || is_waiting;
+
         peer.position = position;
         peer.heard = Some(now);
         self.add_up();
@@ -136,6 +143,7 @@ impl KeyPeers {
                 lenders.push(peer.node);
             }
         }
+
         self.round_began = Some(now);
         self.add_up();
         lenders
@@ -151,18 +159,20 @@ impl KeyPeers {
             was_pending = peer.is_awaited;
             peer.is_awaited = false;
         }
+
         self.add_up();
         if was_pending && !self.sums.is_awaited {
             self.round_ended = now;
         }
+
         let request = self.requests.remove(&node);
         if self.requests.is_empty() {
-            self.requests = SmallMap::new(); // an emptied map keeps room for a few entries
+            self.requests = SmallMap::new(); // an emptied map keeps capacity for a few entries
         }
         request
     }
 
-    /// The tokens that the present round may still bring.
+    /// The tokens that the current round may still bring.
     pub(super) fn expected(&self) -> f64 {
         let pending = self.known.iter().filter(|peer| peer.is_awaited);
         pending
@@ -176,10 +186,10 @@ impl KeyPeers {
     }
 
     pub(super) fn is_in_round(&self, now: Moment) -> bool {
-        self.sums.is_awaited
-            && self
-                .round_began
-                .is_some_and(|started_at| now < started_at + ROUND_MAX)
+        let Some(started_at) = self.round_began else {
+            return false;
+        };
+        self.sums.is_awaited && now < started_at + ROUND_MAX
     }
 
     /// The time since the last complete round.
@@ -187,13 +197,18 @@ impl KeyPeers {
         now.saturating_sub(self.round_ended)
     }
 
-    /// The time at which the next round may begin, `pause` after the last.
+    /// The time at which the next round may begin, `delay` after the last.
     pub(super) fn next_round(&self, delay: Duration) -> Moment {
-        match self.round_began {
-            None => Moment::ZERO,
-            Some(started_at) if self.sums.is_awaited => started_at + delay.max(ROUND_MAX),
-            Some(started_at) if started_at > self.round_ended => started_at + delay.max(PAUSE_MIN),
-            Some(started_at) => (started_at + delay).max(self.round_ended + delay.min(PAUSE_MIN)),
+        let Some(started_at) = self.round_began else {
+            return Moment::ZERO;
+        };
+
+        if self.sums.is_awaited {
+            started_at + delay.max(ROUND_MAX)
+        } else if started_at > self.round_ended {
+            started_at + delay.max(PAUSE_MIN)
+        } else {
+            (started_at + delay).max(self.round_ended + delay.min(PAUSE_MIN))
         }
     }
 

@@ -1,6 +1,6 @@
 //! Divides a bucket by demand. Nodes that know the same positions compute the same plan.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, ops::Mul as _};
 
 use super::message::{NodeNumber, Portion, Position, Urgency};
 use super::terms::{BucketTerms, SLACK, covers};
@@ -8,7 +8,7 @@ use crate::util::cold::ColdSort as _;
 
 /// The rate that a node gets for each unit of its demand, while there is enough for all.
 const HEADROOM: f64 = 1.5;
-/// The requests for which a node with little demand keeps room, since they do not come evenly.
+/// The requests for which a node with little demand keeps capacity, since they do not come evenly.
 const ROOM: f64 = 3.0;
 
 struct Part {
@@ -27,7 +27,7 @@ impl Part {
     }
 }
 
-/// The portion that each node needs. Whatever nobody needs stays at home.
+/// The share that each node needs. A share that no node needs stays with its owner.
 pub(super) struct LoanPlan(Vec<Part>);
 
 impl LoanPlan {
@@ -35,13 +35,15 @@ impl LoanPlan {
         params: &BucketTerms,
         positions: impl Iterator<Item = (NodeNumber, Position)>,
     ) -> Self {
-        let part = |(node, position)| Part {
-            node,
-            position,
-            need: Portion::NONE,
-        };
-        let mut parts: Vec<_> = positions.map(part).collect();
+        let mut parts: Vec<_> = positions
+            .map(|(node, position)| Part {
+                node,
+                position,
+                need: Portion::NONE,
+            })
+            .collect();
         let total_share: f64 = parts.iter().map(|part| part.position.home).sum();
+
         let mut active: Vec<_> = parts
             .iter_mut()
             .filter(|part| part.position.is_active())
@@ -53,6 +55,7 @@ impl LoanPlan {
                 divide_leases(&mut active, total_share, params.size);
             }
         }
+
         Self(parts)
     }
 
@@ -66,21 +69,24 @@ impl LoanPlan {
         &self,
         borrower: NodeNumber,
     ) -> impl Iterator<Item = (NodeNumber, Portion)> {
-        let sum = |of: fn(&Part) -> Portion| {
-            self.0
-                .iter()
-                .fold(Portion::NONE, |sum, part| sum + of(part))
-        };
-        let turnover = sum(Part::surplus).zip(sum(Part::deficit), f64::max);
+        let total_surplus = self.total(Part::surplus);
+        let total_deficit = self.total(Part::deficit);
+        let turnover = total_surplus.zip(total_deficit, f64::max);
+
         let deficit = self.part_of(borrower).map_or(Portion::NONE, Part::deficit);
-        let fraction = deficit.zip(turnover, |own, all| if own > 0.0 { own / all } else { 0.0 });
+        let fraction = deficit.zip(turnover, ratio);
+
         let lenders = self.0.iter().filter(move |part| part.node != borrower);
-        lenders.map(move |part| {
-            (
-                part.node,
-                part.surplus().zip(fraction, |all, fraction| all * fraction),
-            )
+        lenders.map(move |lender| {
+            let loan = lender.surplus().zip(fraction, f64::mul);
+            (lender.node, loan)
         })
+    }
+
+    fn total(&self, share: fn(&Part) -> Portion) -> Portion {
+        self.0
+            .iter()
+            .fold(Portion::NONE, |sum, part| sum + share(part))
     }
 
     fn part_of(&self, node: NodeNumber) -> Option<&Part> {
@@ -88,44 +94,49 @@ impl LoanPlan {
     }
 }
 
-/// Gives room for a request to as many nodes as fit, and divides the rate and the other room among
-/// them by demand.
+fn ratio(amount: f64, total: f64) -> f64 {
+    if amount > 0.0 { amount / total } else { 0.0 }
+}
+
+/// Gives capacity for a request to as many nodes as fit, and divides the rate and the remaining
+/// capacity among them by demand.
 fn divide_rate(active: &mut [&mut Part], total_share: f64, size: f64) {
     let count = active.len() as f64;
     let demand: f64 = active.iter().map(|part| part.position.demand).sum();
     let is_busy = |position: &Position| position.demand * count > 1.5 * demand;
-    // The order is otherwise fixed: room that followed the latest request would always be behind a
-    // client that rotates.
-    active.cold_sort_by_key(|Part { node, position, .. }| {
-        (
-            position.urgency != Urgency::Waiting,
-            !is_busy(position),
-            *node,
-        )
+
+    // The order is otherwise fixed: capacity that followed the latest request would always be
+    // behind a client that rotates.
+    active.cold_sort_by_key(|part| {
+        let is_waiting = part.position.urgency == Urgency::Waiting;
+        (!is_waiting, !is_busy(&part.position), part.node)
     });
+
     let mut unassigned = total_share;
     let mut rate = 0.0;
     for Part { position, need, .. } in active.iter_mut() {
-        if covers(unassigned * size, position.floor) {
-            let size_min = position.floor / size;
-            let size = if is_busy(position) {
-                (ROOM + 1.0) * size_min * position.demand.min(1.0)
-            } else {
-                (ROOM * size_min)
-                    .min(total_share / count / 2.0)
-                    .min(position.home)
-            };
-            need.size = size.max(size_min).min(unassigned);
-            // Lenders that give up their room have no use for the rate that fills it.
-            need.rate = (HEADROOM * position.demand).max(if size_min > position.home {
-                size_min
-            } else {
-                0.0
-            });
-            unassigned -= need.size;
-            rate += need.rate;
+        if !covers(unassigned * size, position.floor) {
+            continue;
         }
+
+        let size_min = position.floor / size;
+        let desired_size = if is_busy(position) {
+            (ROOM + 1.0) * size_min * position.demand.min(1.0)
+        } else {
+            let size_max = total_share / count / 2.0;
+            (ROOM * size_min).min(size_max).min(position.home)
+        };
+        need.size = desired_size.max(size_min).min(unassigned);
+
+        // Lenders that give up their capacity have no use for the rate that fills it.
+        let must_borrow = size_min > position.home;
+        let rate_min = if must_borrow { size_min } else { 0.0 };
+        need.rate = (HEADROOM * position.demand).max(rate_min);
+
+        unassigned -= need.size;
+        rate += need.rate;
     }
+
     for Part { need, .. } in active {
         let fraction = need.rate / total_share.max(rate);
         *need = Portion {
@@ -135,19 +146,22 @@ fn divide_rate(active: &mut [&mut Part], total_share: f64, size: f64) {
     }
 }
 
-/// Covers the open leases, and deals out the free ones whole, to the most urgent nodes first.
+/// Covers the open leases, and assigns the free ones undivided, to the most urgent nodes first.
 fn divide_leases(active: &mut [&mut Part], total_share: f64, size: f64) {
     active.cold_sort_by_key(|part| (Reverse(part.position.urgency), part.node));
+
     let open: f64 = active.iter().map(|part| part.position.floor).sum();
     let mut free = (total_share * size - open + SLACK).floor().max(0.0);
     let mut claimants = active
         .iter()
         .filter(|part| part.position.demand > 0.0)
         .count();
+
     for Part { position, need, .. } in active {
-        let more = position.demand.min((free / claimants.max(1) as f64).ceil());
-        need.size = (position.floor + more) / size;
-        free -= more;
+        let even_split = (free / claimants.max(1) as f64).ceil();
+        let further_leases = position.demand.min(even_split);
+        need.size = (position.floor + further_leases) / size;
+        free -= further_leases;
         claimants -= usize::from(position.demand > 0.0);
     }
 }

@@ -1,13 +1,13 @@
 //! Divides every limit into home shares.
 //!
-//! A node with `Limits` publishes a *seat*; members without one own nothing. The fair share is one
-//! over the live seats.
+//! A node with `Limits` publishes a *share claim*; members without one own nothing. The fair share
+//! is one divided by the number of live claims.
 //!
-//! Strict shares must add up while views of the membership differ, so a seat states the share that
-//! its node wants, and a digest of the live shares that the node has seen. A node lowers the share
-//! that it holds at once. It raises it only if all stated shares fit in the limit and all live
-//! seats show its own digest, and then only after a delay in which the last owner's loans end. The
-//! share of a dead node stays reserved, since it may be alive behind a partition.
+//! Strict shares must add up while views of the membership differ, so a claim states the share that
+//! its node wants, and a digest of the live shares that the node has seen. A node lowers its active
+//! share immediately. It raises it only if all claimed shares fit in the limit and all live claims
+//! show its own digest, and then only after a delay in which the last owner's loans end. The share
+//! of a dead node stays reserved, since it may be alive behind a partition.
 
 use std::{collections::BTreeSet, hash::Hasher as _, time::Duration};
 
@@ -19,12 +19,13 @@ use crate::lb::{limits::rate::LimitMode, live_nodes::Moment};
 
 /// The share that is a whole limit. Shares are integers so that their sum is exact.
 const WHOLE: u64 = 1 << 52;
-/// The delay of a raise: a term for old loans to end, and a second in which the share's bucket
+/// The delay of a raise: one TTL for old loans to end, and a second in which the share's bucket
 /// would have filled.
 const RAISE_DELAY: Duration = TERM_MIN.saturating_add(Duration::from_secs(1));
-/// The time for which a new node assumes that live members have seats that it has not seen yet.
+/// The time for which a new node assumes that live members have claims that it has not seen yet.
 const DISCOVERY: Duration = Duration::from_millis(250);
 
+/// The strict share that a node claims, as its record publishes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seat {
     #[serde(rename = "party")]
@@ -39,11 +40,11 @@ pub(crate) struct Seat {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Roster {
     pub(crate) live: Vec<Seat>,
-    /// The seats of members that are dead or unreachable.
+    /// The claims of members that are dead or unreachable.
     pub(crate) silent: Vec<Seat>,
     /// The number of all members, including this node.
     pub(crate) members: usize,
-    /// The number of live members that have no seat and are no onlookers.
+    /// The number of live members that have no claim and are not onlookers.
     pub(crate) unseated: usize,
     /// Whether the node runs and has its peers' records.
     pub(crate) is_synced: bool,
@@ -73,10 +74,11 @@ impl Division {
     }
 }
 
-/// This node's seat and strict share.
+/// This node's claim and strict share.
 #[derive(Debug, Default)]
 pub(crate) struct Seating {
     seat: Seat,
+    /// The strict share that the node uses. It is at most the claimed share.
     held: u64,
     /// An agreed share, and the time from which it may be used.
     raise: Option<(u64, Moment)>,
@@ -96,64 +98,76 @@ impl Seating {
         }
     }
 
-    /// The seat to publish, once the latest division is in force.
+    /// The claim to publish, once the latest allocation is active.
     pub(crate) const fn seat(&self) -> Seat {
         self.seat
     }
 
-    /// Whether the node has all of the share that its seat states.
+    /// Whether the node has all of the share that it claims.
     pub(crate) const fn is_ready(&self) -> bool {
         self.held > 0 && self.held == self.seat.share && self.discovery_ends.is_none()
     }
 
-    /// Whether the node is synced, and expects no further seats of live members.
+    /// Whether the node is synced, and expects no further claims of live members.
     pub(crate) const fn knows_all_seats(&self) -> bool {
         self.synced_at.is_some() && self.discovery_ends.is_none()
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Moment> {
-        self.raise
-            .map(|(_, at)| at)
-            .into_iter()
-            .chain(self.discovery_ends)
-            .min()
+        let raise_at = self.raise.map(|(_, raise_at)| raise_at);
+        [raise_at, self.discovery_ends].into_iter().flatten().min()
     }
 
     pub(crate) fn update(&mut self, claims: &Roster, now: Moment) -> Division {
-        self.synced_at = claims.is_synced.then(|| self.synced_at.unwrap_or(now));
-        self.discovery_ends = match self.synced_at {
-            Some(at) if claims.unseated > 0 && now < at + DISCOVERY => Some(at + DISCOVERY),
-            _ => None,
-        };
+        self.update_discovery(claims, now);
         self.has_had_company |= claims.members > 1;
-        let assumed = if self.discovery_ends.is_some() || !claims.is_synced {
-            claims.unseated
-        } else {
-            0
-        };
-        let live = (1 + claims.live.len() + assumed) as u64;
+
+        let is_discovering = self.discovery_ends.is_some() || !claims.is_synced;
+        let assumed_claims = if is_discovering { claims.unseated } else { 0 };
+        let live_nodes = (1 + claims.live.len() + assumed_claims) as u64;
 
         let unreserved = WHOLE.saturating_sub(shares(&claims.silent));
-        let equal = WHOLE / (live + claims.silent.len() as u64);
+        let equal_share = WHOLE / (live_nodes + claims.silent.len() as u64);
         self.seat.share = if claims.is_synced {
-            equal.min(unreserved / live)
+            equal_share.min(unreserved / live_nodes)
         } else {
             0
         };
-        let fits = shares(&claims.live).saturating_add(self.seat.share) <= unreserved;
-        self.seat.seen = fits.then(|| digest(claims.live.iter().chain([&self.seat])));
-        let is_agreed =
-            fits && assumed == 0 && claims.live.iter().all(|claim| claim.seen == self.seat.seen);
+
+        let shares_fit = shares(&claims.live).saturating_add(self.seat.share) <= unreserved;
+        self.seat.seen = if shares_fit {
+            Some(digest(claims.live.iter().chain([&self.seat])))
+        } else {
+            None
+        };
+
+        let is_agreed = shares_fit && assumed_claims == 0 && self.digest_matches(&claims.live);
         self.follow_share(is_agreed, now);
 
-        let numbers = |claims: &[Seat]| claims.iter().map(|claim| claim.node).collect();
         Division {
             me: self.seat.node,
-            live: numbers(&claims.live),
-            silent: numbers(&claims.silent),
-            fair: 1.0 / live as f64,
+            live: node_numbers(&claims.live),
+            silent: node_numbers(&claims.silent),
+            fair: 1.0 / live_nodes as f64,
             strict: self.held as f64 / WHOLE as f64,
         }
+    }
+
+    fn update_discovery(&mut self, claims: &Roster, now: Moment) {
+        if !claims.is_synced {
+            self.synced_at = None;
+            self.discovery_ends = None;
+            return;
+        }
+
+        let synced_at = *self.synced_at.get_or_insert(now);
+        let deadline = synced_at + DISCOVERY;
+        let expects_claims = claims.unseated > 0 && now < deadline;
+        self.discovery_ends = expects_claims.then_some(deadline);
+    }
+
+    fn digest_matches(&self, claims: &[Seat]) -> bool {
+        claims.iter().all(|claim| claim.seen == self.seat.seen)
     }
 
     fn follow_share(&mut self, is_agreed: bool, now: Moment) {
@@ -164,11 +178,13 @@ impl Seating {
             self.held = agreed;
             self.raise = None;
         }
+
         self.held = if self.has_had_company {
             self.held.min(share)
         } else {
             share
         };
+
         self.raise = match self.raise {
             Some((agreed, raise_at)) if agreed.min(share) > self.held => {
                 Some((agreed.min(share), raise_at))
@@ -177,6 +193,10 @@ impl Seating {
             _ => None,
         };
     }
+}
+
+fn node_numbers(claims: &[Seat]) -> BTreeSet<NodeNumber> {
+    claims.iter().map(|claim| claim.node).collect()
 }
 
 fn shares(claims: &[Seat]) -> u64 {

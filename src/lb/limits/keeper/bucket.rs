@@ -11,9 +11,9 @@ use crate::lb::limits::rate::{Allowance, LimitMode};
 use crate::lb::limits::terms::{BucketTerms, covers};
 use crate::util::sync::{read, write};
 
-/// The most buckets of a node. A limit stops growing at as many as are still free, so one alone
-/// gets half, and a limit with few keys always finds room (Choudhury and Hahne, *Dynamic Queue
-/// Length Thresholds*, 1998).
+/// The maximum number of buckets of a node. A limit stops growing when it has as many buckets as
+/// are still free, so a single limit gets half, and a limit with few keys always finds capacity
+/// (Choudhury and Hahne, *Dynamic Queue Length Thresholds*, 1998).
 pub(crate) const BUCKETS_MAX: usize = 3_000_000;
 
 /// Below [`AMOUNT_MAX`], so that every report is a valid message.
@@ -27,15 +27,15 @@ pub(super) enum Queued {
     Urgent,
 }
 
-/// The marks of a bucket. One byte, so that a bucket takes 40.
+/// The flags of a bucket. They take one byte, so that a bucket takes 40.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BucketFlags(u8);
 
 impl BucketFlags {
-    /// A node has allowed a request of this key without asking, and so should hear when the bucket
-    /// is empty.
+    /// A node has allowed a request of this key without asking, and so should be notified when the
+    /// bucket is empty.
     pub(super) const TELLS_EMPTYING: u8 = 1;
-    /// Other nodes may believe that the bucket is empty, and so should hear of a refund.
+    /// Other nodes may believe that the bucket is empty, and so should be notified of a refund.
     pub(super) const TELLS_REFUNDS: u8 = 2;
     const KEEPS_USE: u8 = 4;
 
@@ -57,7 +57,8 @@ pub(super) struct LocalBucket {
     key: u64,
     /// Shared by all keys of the limit, so its count of references is their number.
     pub(super) terms: Arc<BucketTerms>,
-    /// The tokens that the bucket lacked at `at`; more than its size for a debt.
+    /// The tokens that were missing from the bucket at its last refill; more than its size for a
+    /// debt.
     pub(super) used: f64,
     /// In seconds.
     at: f64,
@@ -67,7 +68,8 @@ pub(super) struct LocalBucket {
     pub(super) queued: Queued,
     pub(super) half: u8,
     pub(super) flags: BucketFlags,
-    /// 0, or 1 more than the denials that the key's entry in the list of limited keys lacks.
+    /// 0, or 1 more than the denials that are missing from the key's entry in the list of limited
+    /// keys.
     pub(super) denials: u8,
 }
 
@@ -96,7 +98,7 @@ impl LocalBucket {
         self.used - missing
     }
 
-    /// Takes tokens, or puts them back, and notes that as unsent.
+    /// Removes tokens, or puts them back, and counts them as unsent.
     #[expect(
         clippy::cast_possible_truncation,
         reason = "the error is a ten-millionth of one report"
@@ -113,6 +115,7 @@ impl LocalBucket {
         let old_used = self.used;
         let used = (used + f64::from(self.unsent)).clamp(0.0, AMOUNT_MAX);
         self.used = if replaces { used } else { old_used.max(used) };
+
         let is_empty = !covers(self.level(), 1.0);
         self.flags.add_if(BucketFlags::TELLS_REFUNDS, is_empty);
         self.used > old_used
@@ -130,8 +133,8 @@ pub(super) struct BucketBudget {
     limits: RwLock<BTreeMap<Allowance, Arc<BucketTerms>>>,
     buckets: AtomicUsize,
     buckets_max: usize,
-    /// An odd secret. Keys hash alike in every fleet, so a client could otherwise crowd one place
-    /// of a table.
+    /// An odd secret. Keys hash alike in every fleet, so a client could otherwise crowd one
+    /// position of a table.
     multiplier: u64,
 }
 
@@ -154,14 +157,15 @@ impl BucketBudget {
     }
 
     fn terms(&self, limit: Allowance) -> Arc<BucketTerms> {
-        let known = read(&self.limits).get(&limit).cloned();
-        known.unwrap_or_else(|| {
-            Arc::clone(
-                write(&self.limits)
-                    .entry(limit)
-                    .or_insert_with(|| BucketTerms::of(limit).into()),
-            )
-        })
+        if let Some(params) = read(&self.limits).get(&limit) {
+            return Arc::clone(params);
+        }
+
+        let mut limits = write(&self.limits);
+        let params = limits
+            .entry(limit)
+            .or_insert_with(|| BucketTerms::of(limit).into());
+        Arc::clone(params)
     }
 
     fn is_full_for(&self, params: &Arc<BucketTerms>) -> bool {
@@ -183,7 +187,7 @@ impl BucketBudget {
 #[derive(Debug, Default)]
 pub(super) struct BucketTable {
     table: HashTable<LocalBucket>,
-    /// The keys that were evicted or refused for lack of room.
+    /// The keys that were evicted or refused because the budget was used up.
     pub(super) overflows: u64,
 }
 
@@ -203,7 +207,7 @@ impl BucketTable {
         self.table.find_mut(budget.place(name.key), matches_name)
     }
 
-    /// Finds or makes a bucket. Returns `None` if there is no room.
+    /// Finds or creates a bucket. Returns `None` if there is no capacity.
     pub(super) fn open(
         &mut self,
         name: &BucketName,
@@ -213,6 +217,7 @@ impl BucketTable {
         if self.find(name, budget).is_none() {
             self.add(name, budget, now);
         }
+
         let bucket = self.find(name, budget)?;
         bucket.flags.add_if(BucketFlags::KEEPS_USE, name.keeps_use);
         Some(bucket)
@@ -221,6 +226,7 @@ impl BucketTable {
     fn add(&mut self, name: &BucketName, budget: &BucketBudget, now: f64) {
         let hash = budget.place(name.key);
         let params = budget.terms(name.limit);
+
         let is_under_former_limit = |bucket: &LocalBucket| name.keeps_use && bucket.key == name.key;
         if let Some(bucket) = self.table.find_mut(hash, is_under_former_limit) {
             bucket.refill(now);
@@ -232,6 +238,7 @@ impl BucketTable {
             bucket.denials = 0;
             return;
         }
+
         if budget.is_full_for(&params) {
             let has_capacity = self.evict(&params, budget, now);
             if !has_capacity {
@@ -239,6 +246,7 @@ impl BucketTable {
                 return;
             }
         }
+
         budget.buckets.fetch_add(1, Relaxed);
         let bucket = LocalBucket {
             key: name.key,
@@ -251,8 +259,8 @@ impl BucketTable {
             flags: BucketFlags::default(),
             denials: 0,
         };
-        self.table
-            .insert_unique(hash, bucket, |bucket| budget.place(bucket.key));
+        let rehash = |bucket: &LocalBucket| budget.place(bucket.key);
+        self.table.insert_unique(hash, bucket, rehash);
     }
 
     /// Drops the full buckets that have nothing to send, and frees their memory.
@@ -261,8 +269,10 @@ impl BucketTable {
             bucket.refill(now);
             bucket.used > 0.0 || bucket.unsent != 0.0
         });
-        self.table
-            .shrink_to(self.table.len() * 5 / 4, |bucket| budget.place(bucket.key));
+
+        let capacity = self.table.len() * 5 / 4;
+        let rehash = |bucket: &LocalBucket| budget.place(bucket.key);
+        self.table.shrink_to(capacity, rehash);
     }
 
     /// Drops the quarter of a fair limit's keys that is farthest from the limit, so that a flood of
@@ -272,22 +282,26 @@ impl BucketTable {
         if params.limit.mode == LimitMode::Strict {
             return false;
         }
+
         let has_this_limit = |bucket: &LocalBucket| Arc::ptr_eq(&bucket.terms, params);
         let mut used = Vec::new();
         for bucket in self.iter().filter(|bucket| has_this_limit(bucket)) {
             bucket.refill(now);
             used.push(bucket.used);
         }
+
         if used.is_empty() {
             return false;
         }
-        let mut left = used.len().div_ceil(4);
-        let most = *used.select_nth_unstable_by(left - 1, f64::total_cmp).1;
-        self.overflows += left as u64;
+
+        let mut to_evict = used.len().div_ceil(4);
+        let (_, &mut used_max, _) = used.select_nth_unstable_by(to_evict - 1, f64::total_cmp);
+        self.overflows += to_evict as u64;
+
         self.retain(budget, |bucket| {
-            let goes = left > 0 && has_this_limit(bucket) && bucket.used <= most;
-            left -= usize::from(goes);
-            !goes
+            let is_evicted = to_evict > 0 && has_this_limit(bucket) && bucket.used <= used_max;
+            to_evict -= usize::from(is_evicted);
+            !is_evicted
         });
         true
     }
@@ -310,30 +324,46 @@ mod tests {
     use super::*;
     use crate::lb::limits::rate::Rate;
 
+    struct Fixture {
+        budget: BucketBudget,
+        buckets: BucketTable,
+    }
+
+    impl Fixture {
+        /// Uses tokens of a key, and returns its total use; `None` if it gets no bucket.
+        fn draw(&mut self, key: &str, rate: Rate, tokens: f64) -> Option<f64> {
+            let name = BucketName::new(key, rate.0, false);
+            let bucket = self.buckets.open(&name, &self.budget, 0.0)?;
+            bucket.used += tokens;
+            Some(bucket.used)
+        }
+    }
+
     #[test]
     fn a_flood_of_keys_under_one_limit_frees_no_limited_key_and_leaves_room_for_other_limits() {
         for flooded in [Rate::per_hour(100), Rate::per_hour(100).strict()] {
-            let (budget, mut buckets) = (
-                BucketBudget::new(200, 0x9e37_79b9_7f4a_7c15),
-                BucketTable::default(),
-            );
-            let mut draw = |key: &str, rate: Rate, tokens| {
-                let bucket = buckets.open(&BucketName::new(key, rate.0, false), &budget, 0.0)?;
-                bucket.used += tokens;
-                Some(bucket.used)
+            let mut node = Fixture {
+                budget: BucketBudget::new(200, 0x9e37_79b9_7f4a_7c15),
+                buckets: BucketTable::default(),
             };
-            assert_eq!(draw("eve", flooded, 100.0), Some(100.0));
-            assert_eq!(draw("ann", Rate::per_minute(5), 1.0), Some(1.0));
-            let admitted = (0..1_000)
-                .filter_map(|key| draw(&key.to_string(), flooded, 2.0))
-                .count();
+            let other = Rate::per_minute(5);
+            assert_eq!(node.draw("eve", flooded, 100.0), Some(100.0));
+            assert_eq!(node.draw("ann", other, 1.0), Some(1.0));
+
+            let mut admitted = 0;
+            for key in 0..1_000 {
+                let used = node.draw(&key.to_string(), flooded, 2.0);
+                admitted += usize::from(used.is_some());
+            }
+
             assert_eq!(admitted == 1_000, flooded.mode() == LimitMode::Fair);
-            assert!(budget.len() <= 101);
-            assert_eq!(draw("eve", flooded, 0.0), Some(100.0));
-            assert_eq!(draw("ann", Rate::per_minute(5), 1.0), Some(2.0));
-            assert_eq!(draw("bob", Rate::per_minute(5).strict(), 1.0), Some(1.0));
-            buckets.sweep(&budget, 3_601.0);
-            assert_eq!(budget.len(), 0);
+            assert!(node.budget.len() <= 101);
+            assert_eq!(node.draw("eve", flooded, 0.0), Some(100.0));
+            assert_eq!(node.draw("ann", other, 1.0), Some(2.0));
+            assert_eq!(node.draw("bob", other.strict(), 1.0), Some(1.0));
+
+            node.buckets.sweep(&node.budget, 3_601.0);
+            assert_eq!(node.budget.len(), 0);
         }
     }
 }

@@ -8,12 +8,12 @@ use super::peer::{KeeperPeer, OpenTokenRequest};
 use super::{placement::RunId, store::BucketStore};
 use crate::lb::live_nodes::Moment;
 
-/// The time for a message with snapshots, which may be the first over a new connection.
+/// The timeout of a message with snapshots, which may be the first over a new connection.
 const SNAPSHOTS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The further time for each snapshot in it, which suffices at 64 kbit/s.
 const PER_SNAPSHOT: Duration = Duration::from_millis(5);
 
-/// A message to send. Its answer, or the lack of one, goes to `KeeperProtocol::handle_reply` with
+/// A message to send. Its answer, or its absence, goes to `KeeperProtocol::handle_reply` with
 /// `pending`.
 pub(crate) struct KeeperCall {
     pub(crate) message: KeeperMessage,
@@ -37,14 +37,13 @@ pub(super) enum CallContents {
 }
 
 pub(super) fn pack_requests(to: RunId, peer: &mut KeeperPeer, now: Moment) -> KeeperCall {
-    let requests: Vec<_> = peer
-        .requests
-        .drain(..peer.requests.len().min(ITEMS_MAX))
-        .collect();
+    let batch_len = peer.requests.len().min(ITEMS_MAX);
+    let requests: Vec<_> = peer.requests.drain(..batch_len).collect();
     peer.note_requests_sent(now);
-    let message = KeeperMessage::Requests(requests.iter().map(|(request, _)| *request).collect());
+
+    let token_requests = requests.iter().map(|(request, _)| *request).collect();
     KeeperCall {
-        message,
+        message: KeeperMessage::Requests(token_requests),
         timeout: peer.timeout(),
         pending: PendingCall {
             to,
@@ -64,10 +63,13 @@ pub(super) fn pack_snapshots(
     now: Moment,
 ) -> KeeperCall {
     let items_max = if peer.is_down { 0 } else { ITEMS_MAX };
+
     let mut slots = Vec::new();
-    while peer.snapshots.len() < items_max
-        && let Some((slot, only_empty)) = peer.seeds.pop_first()
-    {
+    while peer.snapshots.len() < items_max {
+        let Some((slot, only_empty)) = peer.seeds.pop_first() else {
+            break;
+        };
+
         for name in store.names(slot, only_empty, now) {
             peer.queue_snapshot(name, false);
         }
@@ -75,8 +77,9 @@ pub(super) fn pack_snapshots(
             slots.push(slot);
         }
     }
-    // The last slot goes whole unless it is huge, so that its share does not arrive before its
-    // buckets.
+
+    // The last slot is sent completely unless it is huge, so that its share does not arrive before
+    // its buckets.
     let mut snapshots = Vec::new();
     for _ in 0..4 * items_max {
         let Some((name, is_lowered)) = peer.snapshots.pop_first() else {
@@ -86,19 +89,23 @@ pub(super) fn pack_snapshots(
             snapshots.push(snapshot);
         }
     }
+
     let shares = slots
         .iter()
-        .filter_map(|slot| Some((u16::try_from(*slot).ok()?, share_of(*slot))));
-    let seeded = (peer.seeds.is_empty() && peer.snapshots.is_empty()).then_some(to);
-    let ends_flush = peer.needs_flush && seeded.is_some() && peer.requests.is_empty();
+        .filter_map(|slot| Some((u16::try_from(*slot).ok()?, share_of(*slot))))
+        .collect();
+    let is_last_batch = peer.seeds.is_empty() && peer.snapshots.is_empty();
+    let ends_flush = peer.needs_flush && is_last_batch && peer.requests.is_empty();
     peer.note_snapshots_sent(now);
+
+    let count = u32::try_from(snapshots.len()).unwrap_or(0);
     KeeperCall {
         message: KeeperMessage::Snapshots {
             snapshots: snapshots.clone(),
-            shares: shares.collect(),
-            seeded,
+            shares,
+            seeded: is_last_batch.then_some(to),
         },
-        timeout: SNAPSHOTS_TIMEOUT + PER_SNAPSHOT * snapshots.len().try_into().unwrap_or(0),
+        timeout: SNAPSHOTS_TIMEOUT + PER_SNAPSHOT * count,
         pending: PendingCall {
             to,
             sent: now,

@@ -1,6 +1,6 @@
 //! The hash that names keys and nodes in the whole fleet: SipHash-1-3 with a fixed key.
 //!
-//! Tables place its result by a secret: see [`BucketBudget`](super::bucket::BucketBudget).
+//! Tables mix its result with a secret: see [`BucketBudget`](super::bucket::BucketBudget).
 
 use siphasher::sip::SipHasher13;
 

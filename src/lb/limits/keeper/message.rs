@@ -1,4 +1,4 @@
-//! The messages between nodes and keepers. Their fields go by position.
+//! The messages between nodes and keepers. Their fields are encoded by position.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,12 +7,12 @@ use crate::lb::limits::rate::Allowance;
 use crate::wire::decoder;
 
 pub(crate) const CHANNEL: &str = "phalanx.keepers.1";
-/// The format that this node reads, which its seat announces. Format 1 has no
+/// The format that this node reads, which its share claim announces. Format 1 has no
 /// [halves](BucketName::half), and announces nothing.
 pub(crate) const FORMAT: u8 = 2;
-/// The most items of one message, which then has some 100 kB.
+/// The maximum number of items in one message, which then has about 100 kB.
 pub(super) const ITEMS_MAX: usize = 2_048;
-/// The most tokens that a message names: above any burst, and far from overflow.
+/// The maximum number of tokens in a message: above any burst, and far from overflow.
 pub(super) const AMOUNT_MAX: f64 = 1e30;
 /// The number of slots. With 64 nodes the busiest keeps about half more than the mean.
 pub(crate) const SLOTS: usize = 1_024;
@@ -25,7 +25,7 @@ pub(crate) struct BucketName {
     /// Whether the bucket takes over what the key used under another limit.
     pub(crate) keeps_use: bool,
     /// 0 for the key's own bucket; 1 or 2 for a [half](Self::half).
-    #[serde(default, skip_serializing_if = "is_whole")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) half: u8,
 }
 
@@ -40,8 +40,8 @@ impl BucketName {
         }
     }
 
-    /// Names the key's own bucket by 0, and by 1 or 2 the half of a strict limit that one side of a
-    /// partition may use.
+    /// Returns the name of the key's own bucket for 0. For 1 or 2, returns the name of the half of
+    /// a strict limit that one side of a partition may use.
     ///
     /// A half starts as a copy of the key's bucket, and pays twice for each request. So it is empty
     /// when half of what was left is used, and the mean of both halves is what the key has used on
@@ -67,7 +67,7 @@ impl BucketName {
     clippy::trivially_copy_pass_by_ref,
     reason = "serde passes a reference"
 )]
-const fn is_whole(half: &u8) -> bool {
+const fn is_zero(half: &u8) -> bool {
     *half == 0
 }
 
@@ -81,7 +81,7 @@ pub(crate) struct TokenRequest {
     pub(super) name: BucketName,
     /// The tokens that the node has used without asking; negative for a refund.
     pub(super) spent: f64,
-    /// The seconds since it used the first of them.
+    /// The seconds since the node used the first of them.
     pub(super) age: f32,
     /// The cost of a request that waits for the answer, if there is one.
     pub(super) cost: Option<u64>,
@@ -110,8 +110,8 @@ pub(crate) enum Grant {
     Withheld,
 }
 
-/// A bucket for another node: a copy for the deputy, a seed for a new keeper, or the news that a
-/// bucket is empty.
+/// A bucket for another node: a copy for the deputy, a seed for a new keeper, or the notification
+/// that a bucket is empty.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct BucketSnapshot {
     pub(super) name: BucketName,
@@ -147,7 +147,7 @@ pub(crate) enum KeeperMessage {
         /// The run of the receiver, once it has all that the sender had queued for it.
         seeded: Option<u64>,
     },
-    /// An operator's question, or order to refill the bucket.
+    /// An operator's query, or an order to refill the bucket.
     Inspect { name: BucketName, resets: bool },
 }
 
@@ -173,8 +173,8 @@ impl KeeperMessage {
             Self::Snapshots {
                 snapshots, shares, ..
             } => {
-                snapshots.iter().all(BucketSnapshot::is_valid)
-                    && shares.iter().all(|(slot, _)| usize::from(*slot) < SLOTS)
+                let has_valid_slots = shares.iter().all(|(slot, _)| usize::from(*slot) < SLOTS);
+                has_valid_slots && snapshots.iter().all(BucketSnapshot::is_valid)
             }
             Self::Inspect { name, .. } => name.is_valid(),
         }
@@ -188,10 +188,8 @@ impl TokenReply {
 
     pub(crate) fn decode_all(bytes: &[u8]) -> Option<Vec<Self>> {
         let replies: Vec<Self> = decoder::from_slice(bytes).ok()?;
-        replies
-            .iter()
-            .all(|reply| is_amount(reply.used))
-            .then_some(replies)
+        let are_valid = replies.iter().all(|reply| is_amount(reply.used));
+        are_valid.then_some(replies)
     }
 
     pub(crate) const fn used(&self) -> f64 {
@@ -209,15 +207,16 @@ mod tests {
     use super::*;
     use crate::{dev::hex, lb::limits::rate::LimitMode};
 
+    const LIMIT: Allowance = Allowance {
+        count: 5,
+        period_ms: 1_000,
+        burst: 7,
+        mode: LimitMode::Strict,
+    };
+
     #[test]
     fn the_bytes_of_0_1_1_stay() {
-        let limit = Allowance {
-            count: 5,
-            period_ms: 1_000,
-            burst: 7,
-            mode: LimitMode::Strict,
-        };
-        let name = BucketName::new("login/alice", limit, true);
+        let name = BucketName::new("login/alice", LIMIT, true);
         let requests = vec![TokenRequest {
             name,
             spent: 1.0,
@@ -229,24 +228,27 @@ mod tests {
             used: 4.0,
             is_lowered: false,
         }];
+        let copy = KeeperMessage::Snapshots {
+            snapshots,
+            shares: vec![(9, StrictShare::Half)],
+            seeded: Some(8),
+        };
+        let inspect = KeeperMessage::Inspect {
+            name,
+            resets: false,
+        };
+        let reply = TokenReply {
+            grant: Grant::Withheld,
+            used: 6.0,
+        };
+
         let sent = [
             KeeperMessage::Requests(requests).encode(),
-            KeeperMessage::Snapshots {
-                snapshots,
-                shares: vec![(9, StrictShare::Half)],
-                seeded: Some(8),
-            }
-            .encode(),
-            KeeperMessage::Inspect {
-                name,
-                resets: false,
-            }
-            .encode(),
-            TokenReply::encode_all(&[TokenReply {
-                grant: Grant::Withheld,
-                used: 6.0,
-            }]),
+            copy.encode(),
+            inspect.encode(),
+            TokenReply::encode_all(&[reply]),
         ];
+
         let released = [
             "81a6447261667473919493cf51124b847ce238b29405cd03e807a6737472696374c3cb3ff0000000000000ca40000000\
              03",
@@ -260,13 +262,7 @@ mod tests {
 
     #[test]
     fn the_bytes_of_0_1_2_stay() {
-        let limit = Allowance {
-            count: 5,
-            period_ms: 1_000,
-            burst: 7,
-            mode: LimitMode::Strict,
-        };
-        let name = BucketName::new("login/alice", limit, true).half(1);
+        let name = BucketName::new("login/alice", LIMIT, true).half(1);
         let requests = vec![TokenRequest {
             name,
             spent: 1.0,
@@ -278,15 +274,14 @@ mod tests {
             used: 4.0,
             is_lowered: true,
         }];
-        let sent = [
-            KeeperMessage::Requests(requests).encode(),
-            KeeperMessage::Snapshots {
-                snapshots,
-                shares: Vec::new(),
-                seeded: None,
-            }
-            .encode(),
-        ];
+        let copy = KeeperMessage::Snapshots {
+            snapshots,
+            shares: Vec::new(),
+            seeded: None,
+        };
+
+        let sent = [KeeperMessage::Requests(requests).encode(), copy.encode()];
+
         let released = [
             "81a6447261667473919494cf51124b847ce238b39405cd03e807a6737472696374c301cb3ff0000000000000ca400000\
              00c0",
@@ -295,34 +290,31 @@ mod tests {
         ];
         for (bytes, released) in sent.iter().zip(released) {
             assert_eq!(hex(bytes), released);
-            assert_eq!(
-                hex(&KeeperMessage::decode(bytes).unwrap().encode()),
-                released
-            );
+
+            let decoded = KeeperMessage::decode(bytes).unwrap();
+            assert_eq!(hex(&decoded.encode()), released);
         }
     }
 
     #[test]
     fn a_half_has_a_fourth_field_and_the_slot_of_its_key() {
-        let limit = Allowance {
-            count: 5,
-            period_ms: 1_000,
-            burst: 7,
-            mode: LimitMode::Strict,
-        };
-        let name = BucketName::new("login/alice", limit, true);
-        let bytes = KeeperMessage::Inspect {
+        let name = BucketName::new("login/alice", LIMIT, true);
+        let inspect = KeeperMessage::Inspect {
             name: name.half(2),
             resets: false,
-        }
-        .encode();
+        };
+
+        let bytes = inspect.encode();
         assert_eq!(
             hex(&bytes),
             "81a7496e73706563749294cf51124b847ce238b09405cd03e807a6737472696374c302c2"
         );
-        let Some(KeeperMessage::Inspect { name: read, .. }) = KeeperMessage::decode(&bytes) else {
+
+        let message = KeeperMessage::decode(&bytes);
+        let Some(KeeperMessage::Inspect { name: decoded, .. }) = message else {
             panic!()
         };
-        assert_eq!((read.slot(), read.half(0)), (name.slot(), name));
+        assert_eq!(decoded.slot(), name.slot());
+        assert_eq!(decoded.half(0), name);
     }
 }

@@ -1,4 +1,4 @@
-//! The traffic with one peer: what waits to be sent, what is on its way, and how long answers take.
+//! The traffic with one peer: what waits to be sent, what is in flight, and how long answers take.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -7,13 +7,13 @@ use super::message::{BucketName, TokenRequest};
 use super::store::WaitingRequest;
 use crate::lb::live_nodes::Moment;
 
-/// Requests that wait gather for this long for each message that is on its way. At a round trip of
-/// 130 ms that costs up to 6 ms. It keeps the messages near the 64 that a connection carries at
-/// once, whatever the load.
+/// The time for which waiting requests are batched, for each message that is in flight. At a round
+/// trip of 130 ms that costs up to 6 ms. It keeps the messages near the 64 that a connection
+/// carries concurrently, whatever the load.
 const GATHERING: Duration = Duration::from_micros(125);
-/// The pause between messages for which no request waits, so that batches grow with the load.
+/// The interval between messages for which no request waits, so that batches grow with the load.
 const PAUSE: Duration = Duration::from_millis(5);
-/// The pause between attempts to reach a peer that does not answer.
+/// The interval between attempts to reach a peer that does not answer.
 const RETRY: Duration = Duration::from_millis(250);
 /// The time beyond three round trips after which a peer counts as down. A busy host answers within
 /// it.
@@ -39,8 +39,8 @@ pub(super) struct KeeperPeer {
     pub(super) snapshots: BTreeMap<BucketName, bool>,
     /// The slots with which the peer is to be seeded, and whether only with their empty buckets.
     pub(super) seeds: BTreeMap<usize, bool>,
-    /// Whether a message with snapshots is due even if there are none: to tell the peer that it is
-    /// seeded, or to time it.
+    /// Whether a message with snapshots is due even if there are none: to notify the peer that it
+    /// is seeded, or to measure the round trip.
     pub(super) needs_ping: bool,
     /// This node leaves, and the peer has yet to confirm all that was queued for it.
     pub(super) needs_flush: bool,
@@ -48,7 +48,7 @@ pub(super) struct KeeperPeer {
     pub(super) knows_halves: bool,
     pub(super) is_down: bool,
     pub(super) requests_open: u32,
-    /// The time at which the snapshots that are on their way were sent. One message at a time keeps
+    /// The time at which the snapshots that are in flight were sent. One message at a time keeps
     /// them in order.
     pub(super) snapshots_sent: Option<Moment>,
     requests_sent: Moment,
@@ -77,13 +77,16 @@ impl KeeperPeer {
     }
 
     pub(super) fn lag(&self, now: Moment) -> PeerLag {
-        match self
+        let age = self
             .snapshots_sent
-            .map_or(Duration::ZERO, |sent| now.saturating_sub(sent))
-        {
-            age if self.is_down || age > self.timeout() => PeerLag::Down,
-            age if age > 2 * self.round_trip() + 4 * PAUSE => PeerLag::Late,
-            _ => PeerLag::Prompt,
+            .map_or(Duration::ZERO, |sent_at| now.saturating_sub(sent_at));
+
+        if self.is_down || age > self.timeout() {
+            PeerLag::Down
+        } else if age > 2 * self.round_trip() + 4 * PAUSE {
+            PeerLag::Late
+        } else {
+            PeerLag::Prompt
         }
     }
 
@@ -94,23 +97,32 @@ impl KeeperPeer {
     }
 
     pub(super) fn requests_due(&self) -> Option<Moment> {
-        if self
-            .requests
-            .iter()
-            .any(|(_, waiting)| waiting.is_some() || self.needs_flush)
-        {
+        if self.requests.is_empty() {
+            return None;
+        }
+
+        let is_urgent =
+            self.needs_flush || self.requests.iter().any(|(_, waiting)| waiting.is_some());
+        if is_urgent {
             return Some(self.requests_sent + GATHERING * self.requests_open);
         }
-        (!self.requests.is_empty() && self.requests_open == 0)
-            .then_some(self.requests_sent + PAUSE / 5)
+
+        // No request waits for these reports, so they wait for the messages in flight.
+        if self.requests_open > 0 {
+            return None;
+        }
+
+        Some(self.requests_sent + PAUSE / 5)
     }
 
     pub(super) fn snapshots_due(&self) -> Option<Moment> {
-        let has_any = self.needs_ping
-            || self.needs_flush
-            || !self.snapshots.is_empty()
-            || !self.seeds.is_empty();
-        (has_any && self.snapshots_sent.is_none()).then_some(self.next_snapshots)
+        if self.snapshots_sent.is_some() {
+            return None;
+        }
+
+        let has_queued = !self.snapshots.is_empty() || !self.seeds.is_empty();
+        let needs_message = self.needs_ping || self.needs_flush || has_queued;
+        needs_message.then_some(self.next_snapshots)
     }
 
     pub(super) fn note_requests_sent(&mut self, now: Moment) {
@@ -124,10 +136,13 @@ impl KeeperPeer {
         self.needs_ping = false;
     }
 
-    /// Notes an answer. A round trip that is the first, or much longer than usual, is measured
-    /// again at once.
+    /// Handles an answer. A round trip that is the first, or much longer than usual, is measured
+    /// again immediately.
     pub(super) fn note_answer(&mut self, round_trip: Duration) {
-        self.needs_ping |= self.trips[0].is_none() || round_trip > 2 * self.round_trip() + PAUSE;
+        let is_first = self.trips[0].is_none();
+        let is_outlier = round_trip > 2 * self.round_trip() + PAUSE;
+        self.needs_ping |= is_first || is_outlier;
+
         self.trips = [Some(round_trip), self.trips[0]];
         self.is_down = false;
     }

@@ -1,4 +1,4 @@
-//! Names the keeper and the deputy of each slot, and the share of its strict limits that they may
+//! Chooses the keeper and the deputy of each slot, and the share of its strict limits that they may
 //! use.
 //!
 //! A node that starts is a *learner* of the slots that it will hold, and takes its roles once it
@@ -21,7 +21,8 @@ use crate::NodeId;
 /// A number that names one run of a node with `Limits`.
 pub(crate) type RunId = u64;
 
-/// The part of a node's seat that concerns keepers. Seats of the second 0.1.0 lack it.
+/// The part of a node's claim record that concerns keepers. It is missing from the records of the
+/// second 0.1.0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Candidacy {
     pub(crate) is_seeded: bool,
@@ -50,9 +51,9 @@ impl Candidate {
 /// The nodes that can keep buckets, as one member sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Candidates {
-    /// The live nodes, including this one if it has a seat.
+    /// The live nodes, including this one if it has a share claim.
     pub(crate) live: Vec<Candidate>,
-    /// The silent nodes whose place no other has taken.
+    /// The silent nodes that no other node has replaced.
     pub(crate) vacant: Vec<Candidate>,
     /// Whether the member is synced, and so knows all nodes.
     pub(crate) is_complete: bool,
@@ -87,7 +88,7 @@ impl SlotReplicas {
         self.keeper == Some(run) || self.followers().any(|follower| follower == run)
     }
 
-    /// The strict share of the node `me` once these replicas have become `next`.
+    /// The strict share of the node `local_run` once these replicas have become `next`.
     pub(super) fn share_after(
         &self,
         next: &Self,
@@ -99,11 +100,14 @@ impl SlotReplicas {
             .iter()
             .flatten()
             .any(|run| candidates.is_vacant(*run));
+
+        let are_all_live = candidates.is_whole();
+        if !next.has(local_run) && (self.has(local_run) || are_all_live) {
+            return StrictShare::Nothing;
+        }
+
         match share {
-            _ if !next.has(local_run) && (self.has(local_run) || candidates.is_whole()) => {
-                StrictShare::Nothing
-            }
-            _ if candidates.is_whole() => StrictShare::Whole,
+            _ if are_all_live => StrictShare::Whole,
             StrictShare::Whole if has_lost_partner => StrictShare::Half,
             share => share,
         }
@@ -121,14 +125,13 @@ pub(crate) struct Ranking<'a> {
 
 impl<'a> Ranking<'a> {
     pub(crate) fn new(nodes: &'a [Candidate]) -> Self {
-        // A fleet that starts as a whole has nothing to hand over, so all its nodes hold buckets at
-        // once.
-        let is_new = nodes.iter().all(|candidate| !candidate.candidacy.is_seeded);
-        let hashed = nodes
+        // A fleet whose nodes all start together has nothing to hand over, so all its nodes hold
+        // buckets immediately.
+        let is_new_fleet = nodes.iter().all(|node| !node.candidacy.is_seeded);
+        let (holders, learners) = nodes
             .iter()
-            .map(|candidate| (hash(candidate.node.as_str()), candidate));
-        let (holders, learners) =
-            hashed.partition(|(_, candidate)| candidate.candidacy.is_seeded || is_new);
+            .map(|candidate| (hash(candidate.node.as_str()), candidate))
+            .partition(|(_, candidate)| candidate.candidacy.is_seeded || is_new_fleet);
         Self { holders, learners }
     }
 
@@ -136,37 +139,38 @@ impl<'a> Ranking<'a> {
         self.first(slot, |_| true)
     }
 
-    /// The holder with the highest rank among those that fit.
+    /// The holder with the highest rank among the eligible ones.
     pub(super) fn first(
         &self,
         slot: usize,
         is_eligible: impl Fn(RunId) -> bool,
     ) -> Option<&'a Candidate> {
-        first(
-            self.holders
-                .iter()
-                .copied()
-                .filter(|(_, candidate)| is_eligible(candidate.run)),
-            slot,
-        )
+        let holders = self.holders.iter().copied();
+        let eligible = holders.filter(|(_, candidate)| is_eligible(candidate.run));
+        first(eligible, slot)
     }
 
     pub(super) fn replicas(&self, slot: usize) -> SlotReplicas {
-        let holders = self.holders.iter().copied();
-        let [keeper, deputy] = pair(holders.clone(), slot);
-        let is_due = |learner: &&Hashed<'a>| {
-            pair(holders.clone().chain([**learner]), slot).contains(&Some(learner.1.run))
-        };
+        let [keeper, deputy] = pair(self.holders.iter().copied(), slot);
+        let learners = self
+            .learners
+            .iter()
+            .filter(|learner| self.will_be_replica(**learner, slot))
+            .map(|(_, candidate)| candidate.run)
+            .collect();
+
         SlotReplicas {
             keeper,
             deputy,
-            learners: self
-                .learners
-                .iter()
-                .filter(is_due)
-                .map(|(_, candidate)| candidate.run)
-                .collect(),
+            learners,
         }
+    }
+
+    /// Whether a learner will be the slot's keeper or deputy once it is seeded.
+    fn will_be_replica(&self, learner: Hashed<'a>, slot: usize) -> bool {
+        let (_, candidate) = learner;
+        let holders = self.holders.iter().copied().chain([learner]);
+        pair(holders, slot).contains(&Some(candidate.run))
     }
 }
 
@@ -184,22 +188,25 @@ fn pair<'a>(nodes: impl Iterator<Item = Hashed<'a>> + Clone, slot: usize) -> [Op
     let Some(keeper) = first(nodes.clone(), slot) else {
         return [None; 2];
     };
+
     let deputy = nodes
-        .map(|(node, candidate)| {
-            (
-                candidate.candidacy.is_remote,
-                candidate.zone == keeper.zone,
-                Reverse(rank(node, slot)),
-                candidate.run,
-            )
-        })
-        // A keeper of format 1 that reaches all nodes has no remote deputy.
-        .filter(|(is_remote, .., run)| {
-            *run != keeper.run
-                && (keeper.knows_halves() || *is_remote == keeper.candidacy.is_remote)
-        })
-        .min();
-    [Some(keeper.run), deputy.map(|(.., run)| run)]
+        .filter(|(_, candidate)| may_be_deputy(candidate, keeper))
+        .min_by_key(|(node_hash, candidate)| {
+            let is_remote = candidate.candidacy.is_remote;
+            let is_in_same_zone = candidate.zone == keeper.zone;
+            let rank = rank(*node_hash, slot);
+            (is_remote, is_in_same_zone, Reverse(rank), candidate.run)
+        });
+    [Some(keeper.run), deputy.map(|(_, deputy)| deputy.run)]
+}
+
+const fn may_be_deputy(candidate: &Candidate, keeper: &Candidate) -> bool {
+    if candidate.run == keeper.run {
+        return false;
+    }
+
+    // A keeper of format 1 that reaches all nodes has no remote deputy.
+    keeper.knows_halves() || candidate.candidacy.is_remote == keeper.candidacy.is_remote
 }
 
 /// The node with the highest rank for a key.
@@ -245,26 +252,30 @@ mod tests {
 
     #[test]
     fn every_node_keeps_about_its_part_and_its_deputies_are_in_other_zones() {
-        let (fleet, mut slot_counts) = (fleet(), [0; 6]);
-        for replicas in (0..SLOTS).map(|slot| Ranking::new(&fleet).replicas(slot)) {
-            let [keeper, deputy] = [replicas.keeper, replicas.deputy]
-                .map(|run| usize::try_from(run.unwrap()).unwrap());
+        let fleet = fleet();
+        let mut slot_counts = [0; 6];
+
+        for slot in 0..SLOTS {
+            let replicas = Ranking::new(&fleet).replicas(slot);
+            let keeper = usize::try_from(replicas.keeper.unwrap()).unwrap();
+            let deputy = usize::try_from(replicas.deputy.unwrap()).unwrap();
             assert_ne!(keeper % 3, deputy % 3);
             slot_counts[keeper] += 1;
         }
-        assert!(
-            slot_counts.iter().all(|slots| (130..210).contains(slots)),
-            "{slot_counts:?}"
-        );
+
+        let is_balanced = slot_counts.iter().all(|count| (130..210).contains(count));
+        assert!(is_balanced, "{slot_counts:?}");
     }
 
     #[test]
     fn only_the_nodes_of_a_hub_keep_keys_while_there_is_one() {
         let mut fleet = fleet();
-        fleet[2..]
-            .iter_mut()
-            .for_each(|spoke| spoke.candidacy.is_remote = true);
-        assert!((0..SLOTS).all(|slot| Ranking::new(&fleet).keeper(slot).unwrap().run < 2));
+        for spoke in &mut fleet[2..] {
+            spoke.candidacy.is_remote = true;
+        }
+
+        let ranking = Ranking::new(&fleet);
+        assert!((0..SLOTS).all(|slot| ranking.keeper(slot).unwrap().run < 2));
         assert!(Ranking::new(&fleet[2..]).keeper(0).is_some());
     }
 
@@ -274,9 +285,13 @@ mod tests {
         for spoke in &mut fleet[1..] {
             spoke.candidacy.is_remote = true;
         }
-        assert!((0..SLOTS).all(|slot| Ranking::new(&fleet).replicas(slot).deputy.is_some()));
+
+        let ranking = Ranking::new(&fleet);
+        assert!((0..SLOTS).all(|slot| ranking.replicas(slot).deputy.is_some()));
+
         fleet[0].candidacy.format = 0;
-        assert!((0..SLOTS).all(|slot| Ranking::new(&fleet).replicas(slot).deputy.is_none()));
+        let ranking = Ranking::new(&fleet);
+        assert!((0..SLOTS).all(|slot| ranking.replicas(slot).deputy.is_none()));
     }
 
     #[test]
@@ -288,9 +303,8 @@ mod tests {
             nodes: 6,
             format: 2,
         };
-        assert_eq!(
-            rmp_serde::from_slice::<Candidacy>(released).unwrap(),
-            candidacy
-        );
+
+        let decoded: Candidacy = rmp_serde::from_slice(released).unwrap();
+        assert_eq!(decoded, candidacy);
     }
 }

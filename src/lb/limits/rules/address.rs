@@ -1,4 +1,4 @@
-//! Clients' addresses as keys have them, and the networks that patterns name.
+//! Clients' addresses as they appear in keys, and the networks that patterns name.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -37,23 +37,32 @@ impl AddressBlock {
         let Some((address, bits)) = text.split_once('/') else {
             return text.parse().ok().map(Self::single);
         };
+
         let single = Self::single(address.parse().ok()?);
         let bits = bits.parse().ok()?;
-        (bits <= single.bits).then(|| single.widened(bits))
+        if bits > single.bits {
+            return None;
+        }
+
+        Some(single.widened(bits))
     }
 
     const fn single(first: IpAddr) -> Self {
-        Self {
-            first,
-            bits: if first.is_ipv4() { 32 } else { 128 },
-        }
+        let bits = if first.is_ipv4() { 32 } else { 128 };
+        Self { first, bits }
     }
 
     fn widened(self, bits: u32) -> Self {
         let bits = bits.min(self.bits);
         let first = match self.first {
-            IpAddr::V4(at) => Ipv4Addr::from(at.to_bits() & !u32::MAX.unbounded_shr(bits)).into(),
-            IpAddr::V6(at) => Ipv6Addr::from(at.to_bits() & !u128::MAX.unbounded_shr(bits)).into(),
+            IpAddr::V4(address) => {
+                let mask = !u32::MAX.unbounded_shr(bits);
+                Ipv4Addr::from(address.to_bits() & mask).into()
+            }
+            IpAddr::V6(address) => {
+                let mask = !u128::MAX.unbounded_shr(bits);
+                Ipv6Addr::from(address.to_bits() & mask).into()
+            }
         };
         Self { first, bits }
     }
@@ -79,7 +88,8 @@ impl AddressBlock {
 
     /// Whether the block is one client or less.
     pub(super) const fn is_one_client(self) -> bool {
-        self.bits >= if self.is_ipv4() { 32 } else { HOST_BITS }
+        let client_bits = if self.is_ipv4() { 32 } else { HOST_BITS };
+        self.bits >= client_bits
     }
 
     /// Whether one of the blocks lies in the other.
@@ -87,36 +97,38 @@ impl AddressBlock {
         self.widened(other.bits) == other.widened(self.bits)
     }
 
-    /// The whole octets or groups that all its addresses have, such as `192.0.2.` for a /24 to a
-    /// /31.
+    /// The whole octets or groups that all addresses of the block have, such as `192.0.2.` for a
+    /// /24 to a /31.
     pub(super) fn stem(self) -> String {
-        let whole = |width| (self.bits / width) as usize;
         let parts: Vec<_> = match self.first {
-            IpAddr::V4(at) => at
-                .octets()
-                .iter()
-                .take(whole(8).min(3))
-                .map(|it| format!("{it}."))
-                .collect(),
-            IpAddr::V6(at) => at
-                .segments()
-                .iter()
-                .take(whole(16).min(4))
-                .map(|it| format!("{it:x}:"))
-                .collect(),
+            IpAddr::V4(address) => {
+                let count = (self.bits / 8).min(3) as usize;
+                let octets = &address.octets()[..count];
+                octets.iter().map(|octet| format!("{octet}.")).collect()
+            }
+            IpAddr::V6(address) => {
+                let count = (self.bits / 16).min(4) as usize;
+                let groups = &address.segments()[..count];
+                groups.iter().map(|group| format!("{group:x}:")).collect()
+            }
         };
         parts.concat()
     }
 
-    /// A text with `*` that matches the same clients, if there is one.
+    /// A string with `*` that matches the same clients, if there is one.
     pub(super) fn as_wildcard(self) -> Option<String> {
-        let prefix = self.stem();
+        let part_bits = if self.is_ipv4() { 8 } else { 16 };
+        if self.bits == 0 || self.is_one_client() || !self.bits.is_multiple_of(part_bits) {
+            return None;
+        }
+
         // A group of zeros may be written as `::`.
-        let is_whole = self
-            .bits
-            .is_multiple_of(if self.is_ipv4() { 8 } else { 16 })
-            && !prefix.split(':').any(|it| it == "0");
-        (is_whole && self.bits > 0 && !self.is_one_client()).then(|| prefix + "*")
+        let prefix = self.stem();
+        if prefix.split(':').any(|group| group == "0") {
+            return None;
+        }
+
+        Some(prefix + "*")
     }
 }
 

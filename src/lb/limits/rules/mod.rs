@@ -34,8 +34,8 @@ use crate::{
 pub(crate) const TYPE: StateType = BuiltIn::LimitRule.state_type();
 /// The longest name or pattern, in bytes.
 const TEXT_LEN_MAX: usize = 256;
-/// Stands for no limit. It is a rate, so that nodes that know no unlimited rules let it outrank
-/// wider rules too.
+/// The rate that represents no limit. It is a rate, so that nodes that know no unlimited rules let
+/// it outrank wider rules too.
 const UNLIMITED: Rate = Rate::per_second(1_000_000_000_000);
 
 /// A rate for the keys that match a pattern. Its record is
@@ -44,7 +44,7 @@ const UNLIMITED: Rate = Rate::per_second(1_000_000_000_000);
 #[serde(try_from = "RuleRecord", into = "RuleRecord")]
 #[non_exhaustive]
 pub struct LimitRule {
-    /// The pattern of keys, in which `*` stands for any text.
+    /// The pattern of keys, in which `*` matches any string.
     ///
     /// A pattern of the form `DOMAIN/NAME=VALUE`, with one or more pairs, is matched pair by pair.
     /// Keys with more pairs match only where it has `/*` in their place. Names ignore case, and a
@@ -54,7 +54,7 @@ pub struct LimitRule {
     pub rate: Rate,
     /// Whether all matching keys draw on one bucket, instead of one each.
     pub shared: bool,
-    /// Whether the rule only counts: a request that it denies is served all the same.
+    /// Whether the rule only counts: a request that it denies is served anyway.
     pub dry_run: bool,
     /// Whether an agent [charges](super::Limits::spend) a cost above 1 even if it denies the
     /// request. A balancer that reports a cost after the response needs that: the request was
@@ -79,15 +79,15 @@ struct RuleRecord {
 }
 
 impl From<LimitRule> for RuleRecord {
-    fn from(
-        LimitRule {
+    fn from(rule: LimitRule) -> Self {
+        let LimitRule {
             keys: pattern,
             rate,
             shared,
             dry_run,
             debt,
-        }: LimitRule,
-    ) -> Self {
+        } = rule;
+
         // No key begins like this, so older nodes list a dry run but never apply it. 60 characters
         // fit `TEXT_LEN_MAX`.
         let keys = if dry_run {
@@ -95,6 +95,7 @@ impl From<LimitRule> for RuleRecord {
         } else {
             KeyPattern::new(&pattern).without_networks()
         };
+
         Self {
             pattern: (pattern != keys).then_some(pattern),
             keys,
@@ -109,23 +110,24 @@ impl From<LimitRule> for RuleRecord {
 impl TryFrom<RuleRecord> for LimitRule {
     type Error = String;
 
-    fn try_from(
-        RuleRecord {
+    fn try_from(record: RuleRecord) -> Result<Self, String> {
+        let RuleRecord {
             keys,
             rate,
             shared,
             pattern,
             dry_run,
             debt,
-        }: RuleRecord,
-    ) -> Result<Self, String> {
+        } = record;
         if dry_run && pattern.is_none() {
             return Err(
                 "older nodes would enforce this dry run; use `phalanx limits set --dry-run`".into(),
             );
         }
+
         let keys = pattern.unwrap_or(keys);
         check_pattern(&keys).map_err(|error| error.to_string())?;
+
         Ok(Self {
             keys,
             rate,
@@ -203,8 +205,8 @@ impl LimitRule {
         }
     }
 
-    /// One request of `key`, for [`Limits::check_all`](super::Limits::check_all). If the rule's
-    /// rate changes, the bucket keeps what was used.
+    /// The charge for one request of `key`, for [`Limits::check_all`](super::Limits::check_all). If
+    /// the rule's rate changes, the bucket keeps what was used.
     pub fn charge(&self, name: &str, key: &str) -> Charge {
         Charge::new(self.bucket(name, key), self.rate).keeping_use()
     }
@@ -219,14 +221,16 @@ pub(crate) fn check_pattern(pattern: &str) -> Result<(), Error> {
 }
 
 fn check_text(label: &str, text: &str) -> Result<(), Error> {
-    if (1..=TEXT_LEN_MAX).contains(&text.len()) && !text.chars().any(char::is_control) {
+    let has_valid_len = (1..=TEXT_LEN_MAX).contains(&text.len());
+    if has_valid_len && !text.chars().any(char::is_control) {
         return Ok(());
     }
+
     let reason = format!("use 1 to {TEXT_LEN_MAX} bytes without control characters");
     Err(validate::refused(label, shown::quoted(text), &reason))
 }
 
-type NamedRule = (Arc<str>, Arc<LimitRule>);
+pub(super) type NamedRule = (Arc<str>, Arc<LimitRule>);
 
 struct IndexedRule {
     rule: Arc<LimitRule>,
@@ -234,7 +238,7 @@ struct IndexedRule {
     specificity: Specificity,
 }
 
-/// The rules by the text that their keys begin with, so that a lookup costs one search for each
+/// The rules by the prefix of the keys that they match, so that a lookup costs one search for each
 /// length of such a prefix.
 #[derive(Default)]
 pub(crate) struct RuleIndex {
@@ -246,52 +250,60 @@ type ByName = BTreeMap<Arc<str>, IndexedRule>;
 
 impl RuleIndex {
     fn set(&mut self, name: &Arc<str>, rule: Option<&LimitRule>) {
-        if let Some(old) = self.prefixes.remove(name)
-            && let Some(prefixes) = self.by_prefix.get_mut(&old.len())
-            && let Some(rules) = prefixes.get_mut(&old)
-        {
-            rules.remove(name);
-            if rules.is_empty() {
-                prefixes.remove(&old);
-            }
-        }
-        if let Some(rule) = rule.cloned().map(Arc::new) {
-            let pattern = KeyPattern::new(&rule.keys);
-            let prefix = pattern.prefix();
-            let specificity = pattern.specificity();
-            let rules = self
-                .by_prefix
-                .entry(prefix.len())
-                .or_default()
-                .entry(prefix.clone())
-                .or_default();
-            rules.insert(
-                Arc::clone(name),
-                IndexedRule {
-                    rule,
-                    pattern,
-                    specificity,
-                },
-            );
-            self.prefixes.insert(Arc::clone(name), prefix);
+        self.remove(name);
+        if let Some(rule) = rule {
+            self.insert(name, rule.clone());
         }
     }
 
+    fn remove(&mut self, name: &str) {
+        let Some(prefix) = self.prefixes.remove(name) else {
+            return;
+        };
+        let Some(prefixes) = self.by_prefix.get_mut(&prefix.len()) else {
+            return;
+        };
+        let Some(rules) = prefixes.get_mut(&prefix) else {
+            return;
+        };
+
+        rules.remove(name);
+        if rules.is_empty() {
+            prefixes.remove(&prefix);
+        }
+    }
+
+    fn insert(&mut self, name: &Arc<str>, rule: LimitRule) {
+        let pattern = KeyPattern::new(&rule.keys);
+        let prefix = pattern.prefix();
+        let indexed = IndexedRule {
+            rule: Arc::new(rule),
+            specificity: pattern.specificity(),
+            pattern,
+        };
+
+        let prefixes = self.by_prefix.entry(prefix.len()).or_default();
+        let rules = prefixes.entry(prefix.clone()).or_default();
+        rules.insert(Arc::clone(name), indexed);
+        self.prefixes.insert(Arc::clone(name), prefix);
+    }
+
     fn matching(&self, key: &str) -> Vec<NamedRule> {
-        let split = SplitKey::new(key);
-        let start = key.as_bytes()[..key.len().min(TEXT_LEN_MAX)].to_ascii_lowercase();
-        let candidates = self
+        let split_key = SplitKey::new(key);
+        let key_start = key.as_bytes()[..key.len().min(TEXT_LEN_MAX)].to_ascii_lowercase();
+
+        let mut rules: Vec<_> = self
             .by_prefix
             .iter()
-            .filter_map(|(len, prefixes)| prefixes.get(start.get(..*len)?));
-        let mut rules: Vec<_> = candidates
+            .filter_map(|(len, prefixes)| prefixes.get(key_start.get(..*len)?))
             .flatten()
-            .filter(|(_, it)| it.pattern.matches(&split))
+            .filter(|(_, indexed)| indexed.pattern.matches(&split_key))
             .collect();
-        rules.cold_sort_by_key(|(name, it)| (Reverse(it.specificity), *name));
+        rules.cold_sort_by_key(|(name, indexed)| (Reverse(indexed.specificity), *name));
+
         rules
             .into_iter()
-            .map(|(name, it)| (Arc::clone(name), Arc::clone(&it.rule)))
+            .map(|(name, indexed)| (Arc::clone(name), Arc::clone(&indexed.rule)))
             .collect()
     }
 }
@@ -301,18 +313,24 @@ impl RuleIndex {
 ///
 /// A dry run is selected if it would be as an enforced rule, but it displaces no enforced rule.
 fn applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
-    let mut own = matching
+    let mut per_key_rules = matching
         .iter()
         .map(|(_, rule)| rule)
         .filter(|rule| !rule.shared);
-    let first = own.clone().next().cloned();
-    let enforced = own.find(|rule| !rule.dry_run).cloned();
+    let best_overall = per_key_rules.clone().next().cloned();
+    let best_enforced = per_key_rules.find(|rule| !rule.dry_run).cloned();
+
     matching.retain(|(_, rule)| {
-        let best = if rule.dry_run { &first } else { &enforced };
-        rule.shared
-            || best
-                .as_ref()
-                .is_some_and(|best| is_same_pattern(&best.keys, &rule.keys))
+        if rule.shared {
+            return true;
+        }
+
+        let best = if rule.dry_run {
+            best_overall.as_ref()
+        } else {
+            best_enforced.as_ref()
+        };
+        best.is_some_and(|best| is_same_pattern(&best.keys, &rule.keys))
     });
     matching
 }
@@ -357,10 +375,8 @@ impl LimitRules {
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         let list = SharedList::<LimitRule>::new(cluster.node_id());
         let index = Arc::clone(&list.index);
-        Ok(Self {
-            table: Arc::new(AttachedTable::attach(cluster, list, check_record)?),
-            index,
-        })
+        let table = Arc::new(AttachedTable::attach(cluster, list, check_record)?);
+        Ok(Self { table, index })
     }
 
     /// Adds or replaces a rule. Buckets that are [charged](LimitRule::charge) through it keep what
@@ -372,10 +388,12 @@ impl LimitRules {
     pub fn set(&self, name: impl AsRef<str>, rule: LimitRule) -> Result<(), Error> {
         check_name(name.as_ref())?;
         check_pattern(&rule.keys)?;
+
         if self.table.is_private() {
             self.table.set_private(name.as_ref(), Some(rule));
             return Ok(());
         }
+
         self.table.put(name.as_ref(), &rule)
     }
 

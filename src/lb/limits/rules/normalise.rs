@@ -11,31 +11,34 @@ const FORM: &str = "write DOMAIN/NAME=VALUE, as in edge/remote_address=192.0.2.0
 /// Normalises a pattern, and refuses one that can never match.
 pub(crate) fn pattern(input: &str) -> Result<String, String> {
     let input = input.trim();
-    let refusal = |fault| {
-        format!(
-            "the pattern {} can never match: {fault}",
-            shown::quoted(input)
-        )
-    };
     let is_network = AddressBlock::parse(input).is_some_and(|block| !block.is_one_client());
     if is_network || input.starts_with(&format!("{CLIENT}=")) {
-        return Err(refusal(format!("it has no domain; {FORM}")));
+        let reason = format!("it has no domain; {FORM}");
+        return Err(never_matches(input, &reason));
     }
-    normalised(input, client_pattern).map_err(refusal)
+
+    normalised(input, client_pattern).map_err(|reason| never_matches(input, &reason))
 }
 
-/// Warns of a pattern that matches no key of an agent. Programs choose their own keys, so it is not
-/// refused.
+fn never_matches(pattern: &str, reason: &str) -> String {
+    let pattern = shown::quoted(pattern);
+    format!("the pattern {pattern} can never match: {reason}")
+}
+
+/// Warns of a pattern that matches no key of an agent. Applications choose their own keys, so it is
+/// not refused.
 pub(crate) fn warning(pattern: &str) -> Option<String> {
-    let domain = segments(pattern)[0].1;
+    let (_, domain) = segments(pattern)[0];
     let before_wildcard = pattern.split('*').next().unwrap_or_default();
     let domain_start = domain.split('*').next().unwrap_or_default();
+
     let has_domain = !pattern.starts_with('/') && !domain_start.contains('=');
     let has_pairs = domain != pattern;
     let wildcard_covers_pairs = pattern.contains('*') && before_wildcard.matches('/').count() < 2;
     if has_domain && (has_pairs || wildcard_covers_pairs) {
         return None;
     }
+
     Some(format!(
         "this pattern never matches a key of an agent, only a program's own; {FORM}"
     ))
@@ -49,40 +52,43 @@ pub(crate) fn key(input: &str) -> Result<String, String> {
 
 /// The key with its names in lower case, as checks over HTTP have them.
 pub(crate) fn with_lower_names(key: &str) -> String {
-    joined(
-        segments(key)
-            .into_iter()
-            .map(|(name, value)| (name.to_ascii_lowercase(), value)),
-    )
+    let segments = segments(key)
+        .into_iter()
+        .map(|(name, value)| (name.to_ascii_lowercase(), value));
+    joined(segments)
 }
 
 fn normalised(
     input: &str,
-    normalise_client: impl Fn(&str) -> Result<String, String>,
+    normalise_address: impl Fn(&str) -> Result<String, String>,
 ) -> Result<String, String> {
     let mut pairs: Vec<(&str, String)> = Vec::new();
     for (name, value) in segments(input.trim()) {
         match pairs.as_mut_slice() {
-            // In `path=/find?q=1`, `find?q` is no name.
+            // In `path=/find?q=1`, `find?q` is not a name.
             [_, .., (_, last)] if name.contains(['?', '&', ';']) => {
                 last.extend(["/", name, "=", value]);
             }
             _ => pairs.push((name, value.into())),
         }
     }
+
     if pairs.len() == 1 {
         return Ok(input.into());
     }
+
     for (name, value) in &mut pairs[1..] {
         if name.is_empty() || name.trim() != *name {
             return Err(format!("a name is empty or has spaces around it; {FORM}"));
         }
+
         *value = if name.eq_ignore_ascii_case(CLIENT) {
-            normalise_client(value)?
+            normalise_address(value)?
         } else {
             escaped(value)
         };
     }
+
     Ok(joined(pairs))
 }
 
@@ -95,9 +101,11 @@ fn one_client(value: &str) -> Result<String, String> {
 }
 
 fn client_pattern(value: &str) -> Result<String, String> {
-    let (address, further_pairs) = value
-        .strip_suffix("/*")
-        .map_or((value, ""), |address| (address, "/*"));
+    let (address, further_pairs) = match value.strip_suffix("/*") {
+        Some(address) => (address, "/*"),
+        None => (value, ""),
+    };
+
     match AddressBlock::parse(address).map(AddressBlock::of_clients) {
         Some(block) if block.is_one_client() || further_pairs.is_empty() => {
             Ok(format!("{block}{further_pairs}"))
@@ -116,20 +124,22 @@ fn client_pattern(value: &str) -> Result<String, String> {
 /// Whether `text` is an address with `*`. Its octets or groups without one must be written as in
 /// keys: without leading zeros.
 fn is_wildcard(text: &str) -> bool {
+    if !text.contains('*') {
+        return false;
+    }
+
+    // An IPv6 client is a /64: up to four groups, and `::` only at the end.
     let is_ipv6 = text.contains(':');
     let separator = if is_ipv6 { ':' } else { '.' };
     let parts_max = if is_ipv6 { 5 } else { 4 };
-    // An IPv6 client is a /64: up to four groups, and `::` only at the end.
     let (start, end) = text.split_once("::").unwrap_or((text, ""));
-    text.contains('*')
-        && start.split(separator).count() <= parts_max
-        && end.chars().all(|c| c == '*')
-        && text
-            .chars()
-            .all(|c| c.is_ascii_hexdigit() || c == separator || c == '*')
-        && text
-            .split(separator)
-            .all(|part| is_address_part(part, is_ipv6))
+    if start.split(separator).count() > parts_max || end.chars().any(|c| c != '*') {
+        return false;
+    }
+
+    let is_allowed = |c: char| c.is_ascii_hexdigit() || c == separator || c == '*';
+    let mut parts = text.split(separator);
+    text.chars().all(is_allowed) && parts.all(|part| is_address_part(part, is_ipv6))
 }
 
 /// Whether `part` has a `*`, or is an octet or a group as keys write it.
@@ -140,6 +150,7 @@ fn is_address_part(part: &str, is_ipv6: bool) -> bool {
     if part.contains('*') {
         return true;
     }
+
     let is_number = if is_ipv6 {
         u16::from_str_radix(part, 16).is_ok()
     } else {
@@ -150,18 +161,17 @@ fn is_address_part(part: &str, is_ipv6: bool) -> bool {
 
 /// Escapes `=` and `%` as keys do, unless that was done already.
 fn escaped(value: &str) -> String {
-    let is_escape = |at: usize| {
-        ["%3D", "%25"]
-            .iter()
-            .any(|escape| value[at..].starts_with(escape))
-    };
     let mut text = String::new();
     for (offset, c) in value.char_indices() {
         match c {
             '=' => text.push_str("%3D"),
-            '%' if !is_escape(offset) => text.push_str("%25"),
+            '%' if !starts_with_escape(&value[offset..]) => text.push_str("%25"),
             c => text.push(c),
         }
     }
     text
+}
+
+fn starts_with_escape(text: &str) -> bool {
+    text.starts_with("%3D") || text.starts_with("%25")
 }

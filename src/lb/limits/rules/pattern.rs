@@ -40,13 +40,11 @@ struct KeySegment<'a> {
 
 impl<'a> SplitKey<'a> {
     pub(super) fn new(text: &'a str) -> Self {
-        let split = segments(text)
+        let segments = segments(text)
             .into_iter()
-            .map(|(name, value)| KeySegment::new(name, value));
-        Self {
-            text,
-            segments: split.collect(),
-        }
+            .map(|(name, value)| KeySegment::new(name, value))
+            .collect();
+        Self { text, segments }
     }
 }
 
@@ -67,6 +65,7 @@ impl KeyPattern {
         if split.len() == 1 || split.iter().any(|(_, value)| value.contains('=')) {
             split.clear();
         }
+
         let segments = split
             .into_iter()
             .map(|(name, value)| PatternSegment::new(name, value))
@@ -81,11 +80,14 @@ impl KeyPattern {
         if self.segments.is_empty() {
             return wildcard_matches(&self.text, key.text);
         }
+
         self.matches_from(0, key, 0, &mut Vec::new())
     }
 
-    /// `failed` has the positions that were tried after a `/*`. Without it, several of those would
-    /// take exponential time.
+    /// Whether the segments from `index` on match those of the key from `key_index` on.
+    ///
+    /// `failed` has the positions that were tried after a `/*`. Without it, several such wildcards
+    /// would take exponential time.
     fn matches_from(
         &self,
         index: usize,
@@ -93,11 +95,12 @@ impl KeyPattern {
         key_index: usize,
         failed: &mut Vec<[usize; 2]>,
     ) -> bool {
-        let (Some(segment), Some(key_segment)) =
-            (self.segments.get(index), key.segments.get(key_index))
-        else {
+        let segment = self.segments.get(index);
+        let key_segment = key.segments.get(key_index);
+        let (Some(segment), Some(key_segment)) = (segment, key_segment) else {
             return index == self.segments.len() && key_index == key.segments.len();
         };
+
         if !wildcard_matches(&segment.name, &key_segment.name) {
             return false;
         }
@@ -106,13 +109,15 @@ impl KeyPattern {
         {
             return true;
         }
-        // A `/*` after the domain or a value also stands for further pairs.
+
+        // A `/*` after the domain or a value also matches further pairs.
         let Some(value) = segment.value.strip_suffix("/*") else {
             return false;
         };
         if !wildcard_matches(value, key_segment.value) {
             return false;
         }
+
         for next in key_index + 2..=key.segments.len() {
             if failed.contains(&[index, next]) {
                 continue;
@@ -122,18 +127,13 @@ impl KeyPattern {
                 return true;
             }
         }
+
         false
     }
 
-    /// The text with which every matching key begins, in lower case.
+    /// The string with which every matching key begins, in lower case.
     pub(super) fn prefix(&self) -> Vec<u8> {
-        let text = self.with_networks(|network| {
-            Some(if network.is_ipv4() {
-                network.stem() + "*"
-            } else {
-                "*".into()
-            })
-        });
+        let text = self.with_networks(|network| Some(prefix_text(network)));
         text.bytes()
             .take_while(|byte| *byte != b'*')
             .map(|byte| byte.to_ascii_lowercase())
@@ -143,27 +143,16 @@ impl KeyPattern {
     /// A network counts like the wildcard for its whole octets, so that it ranks between that and
     /// its addresses.
     pub(super) fn specificity(&self) -> Specificity {
-        let text = self.with_networks(|network| {
-            let stem = network.stem();
-            let client = network
-                .is_one_client()
-                .then(|| network.of_clients().to_string());
-            Some(
-                client
-                    .filter(|client| client.len() > stem.len())
-                    .unwrap_or(stem + "*"),
-            )
-        });
-        let bits = self
+        let text = self.with_networks(|network| Some(specificity_text(network)));
+        let literal_len = text.split('*').map(str::len).sum();
+        let is_exact = !text.contains('*');
+        let network_bits = self
             .segments
             .iter()
             .filter_map(|segment| Some(segment.network?.bits() + 1))
             .sum();
-        (
-            text.split('*').map(str::len).sum(),
-            !text.contains('*'),
-            bits,
-        )
+
+        (literal_len, is_exact, network_bits)
     }
 
     /// The pattern for nodes that know no networks, as far as wildcards can express them.
@@ -171,26 +160,45 @@ impl KeyPattern {
         self.with_networks(AddressBlock::as_wildcard)
     }
 
-    fn with_networks(&self, written: impl Fn(AddressBlock) -> Option<String>) -> String {
-        if self
+    /// The pattern, with each network replaced by the string that `replace` returns for it, if any.
+    fn with_networks(&self, replace: impl Fn(AddressBlock) -> Option<String>) -> String {
+        let has_networks = self
             .segments
             .iter()
-            .all(|segment| segment.network.is_none())
-        {
+            .any(|segment| segment.network.is_some());
+        if !has_networks {
             return self.text.clone();
         }
-        joined(segments(&self.text).into_iter().zip(&self.segments).map(
-            |((name, value), segment)| {
-                (
-                    name,
-                    segment
-                        .network
-                        .and_then(&written)
-                        .unwrap_or_else(|| value.into()),
-                )
-            },
-        ))
+
+        let pairs = segments(&self.text).into_iter().zip(&self.segments);
+        let replaced = pairs.map(|((name, value), segment)| {
+            let replacement = segment.network.and_then(&replace);
+            (name, replacement.unwrap_or_else(|| value.into()))
+        });
+        joined(replaced)
     }
+}
+
+/// The wildcard that replaces a network in a pattern's prefix.
+fn prefix_text(network: AddressBlock) -> String {
+    if network.is_ipv4() {
+        network.stem() + "*"
+    } else {
+        "*".into()
+    }
+}
+
+/// The string that replaces a network when the literal text of a pattern is counted.
+fn specificity_text(network: AddressBlock) -> String {
+    let prefix = network.stem();
+    if network.is_one_client() {
+        let client = network.of_clients().to_string();
+        if client.len() > prefix.len() {
+            return client;
+        }
+    }
+
+    prefix + "*"
 }
 
 impl PatternSegment {
@@ -201,9 +209,14 @@ impl PatternSegment {
         } else {
             AddressBlock::parse(value)
         };
-        // Keys have the /64 of an IPv6 client, so a rule for one of its addresses stands for that.
-        let network =
-            block.filter(|block| !block.is_one_client() || (name == CLIENT && !block.is_ipv4()));
+
+        // Keys have the /64 of an IPv6 client, so a rule for one of its addresses applies to the
+        // /64.
+        let network = block.filter(|block| {
+            let is_ipv6_client = name == CLIENT && !block.is_ipv4();
+            !block.is_one_client() || is_ipv6_client
+        });
+
         Self {
             name,
             value: value.into(),
@@ -231,17 +244,17 @@ pub(super) fn segments(text: &str) -> Vec<(&str, &str)> {
     let mut name = "";
     let mut value_offset = 0;
     let mut piece_offset = 0;
+
     for (equals, _) in text.match_indices('=') {
-        if let Some(slash) = text[piece_offset..equals]
-            .rfind('/')
-            .map(|slash| piece_offset + slash)
-        {
+        if let Some(slash) = text[piece_offset..equals].rfind('/') {
+            let slash = piece_offset + slash;
             pairs.push((name, &text[value_offset..slash]));
             name = &text[slash + 1..equals];
             value_offset = equals + 1;
         }
         piece_offset = equals + 1;
     }
+
     pairs.push((name, &text[value_offset..]));
     pairs
 }
@@ -260,20 +273,25 @@ pub(super) fn joined(
     text
 }
 
-/// Whether `text` matches a pattern in which `*` stands for any text.
+/// Whether `text` matches a pattern in which `*` matches any string.
 fn wildcard_matches(pattern: &str, text: &str) -> bool {
     let Some((prefix, rest)) = pattern.split_once('*') else {
         return text == pattern;
     };
+
     let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
-    let Some(inner) = text
-        .strip_prefix(prefix)
-        .and_then(|text| text.strip_suffix(suffix))
-    else {
+    let Some(text) = text.strip_prefix(prefix) else {
         return false;
     };
-    middle
-        .split('*')
-        .try_fold(inner, |rest, text| Some(rest.split_once(text)?.1))
-        .is_some()
+    let Some(mut unmatched) = text.strip_suffix(suffix) else {
+        return false;
+    };
+
+    for literal in middle.split('*') {
+        let Some((_, after)) = unmatched.split_once(literal) else {
+            return false;
+        };
+        unmatched = after;
+    }
+    true
 }

@@ -1,4 +1,4 @@
-//! Patterns, the choice among rules, and the records that older nodes read.
+//! Tests patterns, the choice among rules, and the records that older nodes read.
 
 use proptest::prelude::*;
 use serde_json::json;
@@ -23,11 +23,8 @@ fn names(rules: &[NamedRule]) -> Vec<&str> {
 #[track_caller]
 fn assert_matches(cases: &[(&str, &str, bool)]) {
     for (keys, key, expected) in cases {
-        assert_eq!(
-            index(&[("a", keys, "")]).matching(key).len(),
-            usize::from(*expected),
-            "{keys} {key}"
-        );
+        let rules = index(&[("a", keys, "")]).matching(key);
+        assert_eq!(rules.len(), usize::from(*expected), "{keys} {key}");
     }
 }
 
@@ -119,7 +116,7 @@ fn a_network_matches_its_clients() {
 
 #[test]
 fn the_narrower_network_wins() {
-    for (client, wider) in [
+    let cases: [(&str, &[&str]); 3] = [
         (
             "10.0.0.1",
             &[
@@ -130,26 +127,25 @@ fn the_narrower_network_wins() {
                 "10.0.0.0/8",
                 "0.0.0.0/0",
                 "*",
-            ][..],
+            ],
         ),
         ("::/64", &["::/63", "::/48", "::/9", "::/0", "*"]),
         (
             "2001:db8:0:1::/64",
             &["2001:db8::/56", "2001:db8::/32", "2001:*", "*"],
         ),
-    ] {
-        let keys: Vec<_> = [&[client], wider]
-            .concat()
-            .iter()
-            .map(|it| format!("e/remote_address={it}"))
+    ];
+
+    for (client, wider_networks) in cases {
+        let patterns: Vec<_> = std::iter::once(&client)
+            .chain(wider_networks)
+            .map(|network| format!("e/remote_address={network}"))
             .collect();
-        let index = index(
-            &keys
-                .iter()
-                .map(|keys| (&**keys, &**keys, ""))
-                .collect::<Vec<_>>(),
-        );
-        assert_eq!(names(&index.matching(&keys[0])), keys);
+        let rules: Vec<_> = patterns.iter().map(|keys| (&**keys, &**keys, "")).collect();
+
+        let matching = index(&rules).matching(&patterns[0]);
+
+        assert_eq!(names(&matching), patterns);
     }
 }
 
@@ -164,15 +160,12 @@ fn the_most_specific_pattern_and_all_shared_rules_apply_and_a_dry_run_displaces_
         ("outranked", "e/ip=*", "dry"),
         ("total", "*", "shared dry"),
     ]);
-    let applying = |key| applying(index.matching(key));
-    assert_eq!(
-        names(&applying("e/ip=10.0.0.1")),
-        ["trial", "office", "daily", "peak", "total"]
-    );
-    assert_eq!(
-        names(&applying("e/ip=11.0.0.1")),
-        ["default", "outranked", "total"]
-    );
+
+    let rules = applying(index.matching("e/ip=10.0.0.1"));
+    assert_eq!(names(&rules), ["trial", "office", "daily", "peak", "total"]);
+
+    let rules = applying(index.matching("e/ip=11.0.0.1"));
+    assert_eq!(names(&rules), ["default", "outranked", "total"]);
 }
 
 #[test]
@@ -182,22 +175,22 @@ fn patterns_that_differ_in_the_case_of_names_apply_together() {
         ("b", "e/x-user=*a*", ""),
         ("c", "e/x-user=*A*", ""),
     ]);
-    assert_eq!(
-        names(&applying(index.matching("e/x-user=Anna"))),
-        ["a", "b"]
-    );
+
+    let rules = applying(index.matching("e/x-user=Anna"));
+    assert_eq!(names(&rules), ["a", "b"]);
 }
 
 #[test]
 fn a_record_gives_older_nodes_a_pattern_that_is_safe_for_them() {
-    for (keys, dry_run, for_older) in [
+    let cases = [
         ("e/ip=*", false, "e/ip=*"),
         ("e/ip=*", true, "(dry run) e/ip=*"),
         ("e/ip=192.0.2.0/24/path=/", false, "e/ip=192.0.2.*/path=/"),
         ("e/ip=192.0.2.0/25", false, "e/ip=192.0.2.0/25"),
         ("e/ip=2001:db8::/32", false, "e/ip=2001:db8:*"),
         ("e/ip=2001:db8::/48", false, "e/ip=2001:db8::/48"),
-    ] {
+    ];
+    for (keys, dry_run, for_older) in cases {
         let rule = LimitRule {
             dry_run,
             ..LimitRule::new(keys, Rate::per_second(1))
@@ -206,15 +199,17 @@ fn a_record_gives_older_nodes_a_pattern_that_is_safe_for_them() {
         assert_eq!(record["keys"], for_older);
         assert_eq!(serde_json::from_value::<LimitRule>(record).unwrap(), rule);
     }
+
     let plain = json!({ "keys": "*", "rate": "1/s", "shared": false });
     assert_eq!(json!(LimitRule::new("*", Rate::per_second(1))), plain);
+
     let enforced_by_older = json!({ "keys": "*", "rate": "1/s", "dry_run": true });
     assert!(serde_json::from_value::<LimitRule>(enforced_by_older).is_err());
 }
 
 #[test]
 fn a_typed_pattern_is_normalised() {
-    for (typed, stored) in [
+    let cases = [
         (
             "e/remote_address=192.0.2.7/24",
             "e/remote_address=192.0.2.0/24",
@@ -245,11 +240,11 @@ fn a_typed_pattern_is_normalised() {
             "e/remote_address=2001:db8:0:*::/64",
             "e/remote_address=2001:db8:0:*::/64",
         ),
-    ] {
-        assert_eq!(
-            [typed, stored].map(|text| normalise::pattern(text).unwrap()),
-            [stored; 2]
-        );
+    ];
+
+    for (input, stored) in cases {
+        assert_eq!(normalise::pattern(input).unwrap(), stored);
+        assert_eq!(normalise::pattern(stored).unwrap(), stored);
     }
 }
 
@@ -267,21 +262,20 @@ fn a_pattern_that_can_never_match_is_refused_and_one_that_only_a_program_can_mat
         "2001:0db8:*",
         "*.cafe.de",
     ];
-    for address in ["192.0.2.0/33", "192.0.2.256", "192.0.2", "example.com", ""]
-        .iter()
-        .chain(&wildcards)
-    {
-        assert!(
-            normalise::pattern(&format!("e/remote_address={address}")).is_err(),
-            "{address}"
-        );
+    let addresses = ["192.0.2.0/33", "192.0.2.256", "192.0.2", "example.com", ""];
+    for address in addresses.iter().chain(&wildcards) {
+        let keys = format!("e/remote_address={address}");
+        assert!(normalise::pattern(&keys).is_err(), "{address}");
     }
+
     for keys in ["192.0.2.0/24", "remote_address=*", "e/=a", "e/user =a"] {
         assert!(normalise::pattern(keys).is_err(), "{keys}");
     }
+
     for keys in ["edge", "edge/user", "user=*", "/edge/user=*", "edge/user/*"] {
         assert!(normalise::warning(keys).is_some(), "{keys}");
     }
+
     for keys in ["*", "edge/*", "edge/user=ann", "*/user=*", "*=ann"] {
         assert_eq!(normalise::warning(keys), None);
     }
@@ -308,9 +302,17 @@ proptest! {
             index.set(&name.as_str().into(), rule.as_ref());
             naive.insert(name, keys);
         }
-        naive.retain(|_, keys| keys.as_ref().is_some_and(|keys| matches(keys.as_bytes(), key.as_bytes())));
-        let found = index.matching(&key).into_iter().map(|(name, rule)| (name.to_string(), Some(rule.keys.clone())));
-        prop_assert_eq!(found.collect::<BTreeMap<_, _>>(), naive);
+
+        naive.retain(|_, keys| {
+            keys.as_ref().is_some_and(|keys| matches(keys.as_bytes(), key.as_bytes()))
+        });
+        let indexed: BTreeMap<_, _> = index
+            .matching(&key)
+            .into_iter()
+            .map(|(name, rule)| (name.to_string(), Some(rule.keys.clone())))
+            .collect();
+
+        prop_assert_eq!(indexed, naive);
     }
 
     #[test]
@@ -318,6 +320,8 @@ proptest! {
         let rule = LimitRule::new(&keys, Rate::per_second(1));
         prop_assert!(!rule.matches(&key) || matches(keys.as_bytes(), key.as_bytes()));
         prop_assert!(rule.matches(&keys.replace('*', "é")));
-        prop_assert_eq!(index(&[("a", &keys, "")]).matching(&key).len(), usize::from(rule.matches(&key)));
+
+        let indexed = index(&[("a", &keys, "")]).matching(&key);
+        prop_assert_eq!(indexed.len(), usize::from(rule.matches(&key)));
     }
 }

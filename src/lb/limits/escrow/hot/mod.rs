@@ -29,7 +29,7 @@ pub(super) struct HotKey {
     peers: KeyPeers,
     /// The total cost of the requests that wait for a round.
     waiting: u128,
-    /// The rounds for which those requests go on waiting although no tokens were found.
+    /// The rounds for which these requests keep waiting although no tokens were found.
     searches: u8,
     /// The bucket ran low since the last round began, and peers may have tokens.
     wants_tokens: bool,
@@ -38,7 +38,7 @@ pub(super) struct HotKey {
     revision: u8,
     /// The open leases at the last revision.
     stated_open: f64,
-    /// The pause between rounds. It doubles with each round that brings little.
+    /// The delay between rounds. It doubles with each round that brings little.
     pause: Duration,
     /// The tokens that the last round brought.
     gained: f64,
@@ -50,6 +50,7 @@ impl HotKey {
     pub(super) fn new(key: &str, account: Account, own_use: f64, allocation: &Division) -> Self {
         let mut peers = KeyPeers::default();
         peers.refresh(account.terms(), allocation, account.now());
+
         Self {
             key: key.into(),
             demand: Demand::new(account.terms(), own_use, account.now()),
@@ -98,18 +99,20 @@ impl HotKey {
         if cost == 0 {
             return Some(allowed(self.fleet_level()));
         }
+
         if cost as f64 > self.account.terms().size {
             self.count_denial();
             return Some(Decision::Denied {
                 retry_after: PERIOD_MAX,
             });
         }
-        let has_changed = self
-            .demand
-            .note(self.account.terms(), cost as f64, self.account.now());
+
+        let now = self.account.now();
+        let has_changed = self.demand.note(self.account.terms(), cost as f64, now);
         if has_changed {
             self.revise();
         }
+
         let decision = self.decide(cost, may_wait, false);
         if decision.is_none() {
             self.searches = SEARCHES;
@@ -121,7 +124,8 @@ impl HotKey {
     pub(super) fn resume(&mut self, cost: u64, may_wait: bool) -> Option<Decision> {
         self.abandon(cost);
         let has_rounds = self.searches > 0 || self.peers.is_in_round(self.account.now());
-        self.decide(cost, may_wait, has_rounds && self.peers.sums().is_active)
+        let is_searching = has_rounds && self.peers.sums().is_active;
+        self.decide(cost, may_wait, is_searching)
     }
 
     pub(super) fn abandon(&mut self, cost: u64) {
@@ -141,12 +145,14 @@ impl HotKey {
         is_searching: bool,
     ) -> Option<Decision> {
         let cost = integer_cost as f64;
+
         // A lease that may wait is borrowed, or every node would open a first one.
-        let must_borrow =
-            may_wait && !self.account.terms().is_rate() && !covers(self.account.level(), cost);
+        let is_lease = !self.account.terms().is_rate();
+        let must_borrow = may_wait && is_lease && !covers(self.account.level(), cost);
         if !must_borrow && self.can_afford(cost) {
             return Some(self.allow(cost));
         }
+
         let showed_fleet_level = self.is_even();
         let is_obtainable = is_searching || self.is_obtainable(cost - self.account.level());
         self.wants_tokens |= is_obtainable && !self.peers.is_in_round(self.account.now());
@@ -154,21 +160,21 @@ impl HotKey {
             self.waiting += u128::from(integer_cost);
             return None;
         }
+
         self.count_denial();
         let rate = self.account.terms().rate;
         let home = self.account.home();
-        Some(if !covers(self.fleet_level(), cost) {
-            denied(
-                cost - self.fleet_level(),
-                rate * (home + self.peers.sums().home),
-            )
+        let denial = if !covers(self.fleet_level(), cost) {
+            let fleet_rate = rate * (home + self.peers.sums().home);
+            denied(cost - self.fleet_level(), fleet_rate)
         } else if showed_fleet_level {
             denied(cost * home - self.account.level(), rate * home)
         } else {
             Decision::Denied {
                 retry_after: FETCH_TIME,
             }
-        })
+        };
+        Some(denial)
     }
 
     fn allow(&mut self, cost: f64) -> Decision {
@@ -178,11 +184,13 @@ impl HotKey {
         } else {
             self.fleet_level()
         };
+
         self.account.spend(cost);
         self.note_leases();
         if is_low(self.account.level(), self.account.capacity(), cost) {
             self.wants_tokens |= is_pooled || self.is_obtainable(cost);
         }
+
         allowed(level - cost)
     }
 
@@ -191,31 +199,45 @@ impl HotKey {
         let level = self.account.level();
         let peers = self.peers.sums();
         let may_overdraw = params.may_overdraw(self.account.home(), cost);
+
         if !params.is_rate() {
             // A peer has a debt if its share shrank under its open leases.
-            let is_first = may_overdraw && self.account.used() <= 0.0;
-            return covers(level - peers.debt, cost)
-                || (is_first && covers(params.size - peers.open, cost));
+            if covers(level - peers.debt, cost) {
+                return true;
+            }
+
+            let is_first_lease = may_overdraw && self.account.used() <= 0.0;
+            return is_first_lease && covers(params.size - peers.open, cost);
+        }
+
+        if covers(level, cost) {
+            return true;
         }
 
         // The fleet has the tokens if all buckets are as full as this one.
-        let fleet_has_it = level > SLACK && covers(level, cost * self.account.held().size);
-        covers(level, cost) || (fleet_has_it && (may_overdraw || self.is_even()))
+        let fleet_has_tokens = level > SLACK && covers(level, cost * self.account.held().size);
+        fleet_has_tokens && (may_overdraw || self.is_even())
     }
 
     /// Whether the peers may have `tokens` to give. After a round that found none, the answer is no
-    /// for one pause.
+    /// until the next round is due.
     fn is_obtainable(&self, tokens: f64) -> bool {
         let peers = self.peers.sums();
+        let peers_have_shares = peers.home > 0.0;
+        if !peers_have_shares {
+            return false;
+        }
+        if covers(peers.free - peers.debt, tokens) {
+            return true;
+        }
+
         let is_stale = self.peers.age(self.account.now()) >= self.pause;
+        if !is_stale {
+            return false;
+        }
+
         // Tokens also move between peers, unseen from here.
-        let may_have_come = || {
-            peers.is_active
-                || !self.account.terms().is_rate()
-                || covers(self.level_elsewhere(), tokens)
-        };
-        peers.home > 0.0
-            && (covers(peers.free - peers.debt, tokens) || (is_stale && may_have_come()))
+        peers.is_active || !self.account.terms().is_rate() || covers(self.level_elsewhere(), tokens)
     }
 
     fn fleet_level(&self) -> f64 {
@@ -228,17 +250,16 @@ impl HotKey {
         let share = self.account.held();
         let peers = self.peers.sums();
         let total_share = self.account.home() + peers.home;
+
         let age = self.peers.age(self.account.now());
         let refill = age.as_secs_f64() * params.rate * (total_share - share.rate).max(0.0);
-        (peers.level + refill).min(params.size * (total_share - share.size).max(0.0))
+        let peer_capacity = params.size * (total_share - share.size).max(0.0);
+        (peers.level + refill).min(peer_capacity)
     }
 
     fn is_pooled(&self) -> bool {
-        !self.account.has_loans()
-            && self
-                .account
-                .terms()
-                .is_pooled(self.account.home(), self.demand.cost())
+        let params = self.account.terms();
+        !self.account.has_loans() && params.is_pooled(self.account.home(), self.demand.cost())
     }
 
     /// Whether this bucket shows the fleet's level: it is pooled, and no round is outstanding.
@@ -252,20 +273,22 @@ impl HotKey {
         self.denied_at = Some(now);
     }
 
+    /// Marks the plan as outdated if the number of open leases has changed by enough.
     fn note_leases(&mut self) {
-        let open = self.account.used();
+        let open_leases = self.account.used();
         let tolerance = if self.peers.sums().is_short {
             0.0
         } else {
             self.stated_open / 8.0
         };
-        if !self.account.terms().is_rate() && (open - self.stated_open).abs() > tolerance {
-            self.stated_open = open;
+
+        if !self.account.terms().is_rate() && (open_leases - self.stated_open).abs() > tolerance {
+            self.stated_open = open_leases;
             self.revise();
         }
     }
 
-    /// Notes that the plan is out of date.
+    /// Marks the plan as outdated, so that the next round comes soon.
     fn revise(&mut self) {
         self.revision = self.revision.wrapping_add(1);
         self.has_news |= self.account.has_loans() || self.peers.sums().is_active;

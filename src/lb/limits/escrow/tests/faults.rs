@@ -8,10 +8,11 @@ use crate::lb::limits::rate::{Concurrency, Rate};
 
 const RATE: Rate = Rate::per_second(1_000).burst(100);
 
-/// Half of the nodes are cut off, and demand is even.
+/// A load with even demand, on a fleet in which half of the nodes are cut off.
 fn halved(rate: Rate) -> SkewedLoad {
     let mut load = SkewedLoad::new(rate, 4_000, 1);
     load.run(300);
+
     load.favourite = None;
     load.world.cut = 0b1111;
     load
@@ -27,10 +28,12 @@ fn the_checker_fires_when_both_sides_of_a_partition_use_the_whole_limit() {
 fn each_side_of_a_partition_gets_a_fair_limit_once() {
     let mut load = halved(RATE);
     load.run(DETECTION - 300);
+
     load.bound.rate = 2_000.0;
     load.bound.burst = 200.0;
     load.run(1_000);
     assert!(load.run(500) >= 950);
+
     load.world.cut = 0;
     load.run(1_000);
     assert!((475..=600).contains(&load.run(500)));
@@ -40,11 +43,13 @@ fn each_side_of_a_partition_gets_a_fair_limit_once() {
 fn the_sides_of_a_partition_share_a_strict_limit_even_if_nodes_join_both() {
     let mut load = halved(RATE.strict());
     load.run(DETECTION + 500);
+
     load.nodes = 10;
     load.world.cut = 0b1_0000_1111;
     load.world.start(8);
     load.world.start(9);
     load.run(2_600);
+
     assert!(load.run(500) >= 475);
 }
 
@@ -52,10 +57,12 @@ fn the_sides_of_a_partition_share_a_strict_limit_even_if_nodes_join_both() {
 fn a_dead_node_keeps_its_strict_home_share_until_it_is_forgotten_but_not_its_loans() {
     let mut load = SkewedLoad::new(RATE.strict(), 2_000, 1);
     load.run(300);
+
     load.world.kill(0);
     load.favourite = Some(1);
     load.run(1_500);
     assert!((830..=900).contains(&load.run(1_000)));
+
     load.world.forget(0);
     load.run(2_600);
     assert!(load.run(500) >= 475);
@@ -63,13 +70,18 @@ fn a_dead_node_keeps_its_strict_home_share_until_it_is_forgotten_but_not_its_loa
 
 #[test]
 fn open_leases_count_after_a_join_and_after_their_lender_restarts() {
-    let (mut world, limit) = (EscrowWorld::new(4, 1), Concurrency::new(40).strict().0);
-    assert!((0..40).all(|_| world.wait(0, limit, 1).is_allowed()));
+    let mut world = EscrowWorld::new(4, 1);
+    let limit = Concurrency::new(40).strict().0;
+    assert_eq!(world.count_allowed(0, limit, 40), 40);
+
     world.start(1);
     world.start(4);
+
     for _ in 0..3_500 {
         world.step();
-        assert!((0..5).all(|node| !world.check(node, limit, 1)));
+        for node in 0..5 {
+            assert!(!world.check(node, limit, 1));
+        }
     }
 }
 
@@ -77,32 +89,41 @@ fn open_leases_count_after_a_join_and_after_their_lender_restarts() {
 fn the_leases_of_a_dead_node_end_at_its_death_if_fair_and_when_it_is_forgotten_if_strict() {
     let mut world = EscrowWorld::new(4, 1);
     let limits = [Concurrency::new(20).0, Concurrency::new(20).strict().0];
-    let take_all = |world: &mut EscrowWorld, node| {
-        limits.map(|limit| {
-            (0..25)
-                .filter(|_| world.wait(node, limit, 1).is_allowed())
-                .count()
-        })
-    };
-    assert_eq!(take_all(&mut world, 0), [20, 20]);
+
+    let leases = limits.map(|limit| world.count_allowed(0, limit, 25));
+    assert_eq!(leases, [20, 20]);
+
     world.kill(0);
     world.idle(5_000);
-    assert_eq!(take_all(&mut world, 1), [20, 0]);
+    let leases = limits.map(|limit| world.count_allowed(1, limit, 25));
+    assert_eq!(leases, [20, 0]);
+
     world.forget(0);
     world.idle(5_000);
-    assert_eq!(take_all(&mut world, 1), [0, 20]);
+    let leases = limits.map(|limit| world.count_allowed(1, limit, 25));
+    assert_eq!(leases, [0, 20]);
 }
 
 fn disturb_network(world: &mut EscrowWorld) {
     match world.rng.u8(..5) {
         0 => world.cut = world.rng.u64(..),
-        1 => (world.loss, world.delay_max) = (world.rng.f64() * 0.3, world.rng.u64(1..40)),
-        2 => {
-            let (node, span) = (world.rng.usize(..8), world.rng.u64(..3_000));
-            world.pause(node, span);
+        1 => {
+            world.loss = world.rng.f64() * 0.3;
+            world.delay_max = world.rng.u64(1..40);
         }
-        _ => (world.cut, world.loss, world.delay_max) = (0, 0.0, 1),
+        2 => {
+            let node = world.rng.usize(..8);
+            let duration_ms = world.rng.u64(..3_000);
+            world.pause(node, duration_ms);
+        }
+        _ => heal_network(world),
     }
+}
+
+fn heal_network(world: &mut EscrowWorld) {
+    world.cut = 0;
+    world.loss = 0.0;
+    world.delay_max = 1;
 }
 
 fn rate_under_random_faults(seed: u64) {
@@ -110,6 +131,7 @@ fn rate_under_random_faults(seed: u64) {
     let mut load = SkewedLoad::new(RATE.burst(burst).strict(), 2_000, seed);
     load.nodes = 10;
     load.cost_max = 1 + seed % 3;
+
     for _ in 0..16 {
         let world = &mut load.world;
         let node = world.rng.usize(1..10);
@@ -118,38 +140,47 @@ fn rate_under_random_faults(seed: u64) {
             1 | 2 if world.has_neighbour(node) => world.start(node),
             _ => disturb_network(world),
         }
-        load.favourite = Some(world.rng.usize(..13)).filter(|node| *node < 10);
+
+        let favourite = world.rng.usize(..13);
+        load.favourite = (favourite < 10).then_some(favourite);
         load.demand = [0, 500, 2_000, 8_000][world.rng.usize(..4)];
         let duration_ms = world.rng.u64(..1_000);
         load.run(duration_ms);
     }
-    load.world.cut = 0;
-    load.world.loss = 0.0;
-    load.world.delay_max = 1;
+
+    heal_network(&mut load.world);
     load.world.idle(3_000);
+
     for node in 0..10 {
         if !load.world.runs(node) {
             load.world.start(node);
         }
     }
     load.world.idle(6_000);
+
     load.favourite = Some(0);
     load.demand = 4_000;
     load.cost_max = 1;
     load.run(200);
     let used = load.run(500);
+
+    let used_min = if burst < 50 { 300 } else { 475 };
     assert!(
-        used >= if burst < 50 { 300 } else { 475 },
+        used >= used_min,
         "seed {seed}: {used} of 500 after the faults"
     );
 }
 
 fn leases_under_random_faults(seed: u64) {
     let max = [40, 1, 5][(seed % 3) as usize];
-    let (mut world, limit) = (EscrowWorld::new(8, seed), Concurrency::new(max).strict().0);
-    let (mut open, mut peak) = (Vec::new(), 0);
+    let mut world = EscrowWorld::new(8, seed);
+    let limit = Concurrency::new(max).strict().0;
+    let mut open_leases = Vec::new();
+    let mut peak = 0;
+
     for _ in 0..10 {
-        let (favourite, lasts) = (world.rng.usize(..8), world.rng.u64(100..4_000));
+        let favourite = world.rng.usize(..8);
+        let lease_ms_max = world.rng.u64(100..4_000);
         for _ in 0..world.rng.u64(300..900) {
             world.step();
             let node = if world.rng.u8(..10) > 0 {
@@ -158,14 +189,20 @@ fn leases_under_random_faults(seed: u64) {
                 world.rng.usize(..8)
             };
             if world.check(node, limit, 1) {
-                open.push((node, world.now + world.rng.u64(..lasts)));
+                open_leases.push((node, world.now + world.rng.u64(..lease_ms_max)));
             }
-            peak = peak.max(open.len() as u64);
-            let ended = open.extract_if(.., |(node, end)| *end <= world.now && world.runs(*node));
-            ended.for_each(|(node, _)| world.release(node, limit));
+            peak = peak.max(open_leases.len() as u64);
+
+            let ended =
+                open_leases.extract_if(.., |(node, end)| *end <= world.now && world.runs(*node));
+            for (node, _) in ended {
+                world.release(node, limit);
+            }
         }
+
         disturb_network(&mut world);
     }
+
     assert!(
         (max * 9 / 10..=max).contains(&peak) && peak > 0,
         "seed {seed}: {peak} of {max} were open"
@@ -184,8 +221,13 @@ mod slow {
     /// `LIMIT_SEEDS` sets the number of seeds.
     #[test]
     fn strict_limits_hold_under_many_random_faults() {
-        let usual = if crate::dev::cases::all() { 12 } else { 2 };
-        for seed in 1..=std::env::var("LIMIT_SEEDS").map_or(usual, |seeds| seeds.parse().unwrap()) {
+        let default_seeds = if crate::dev::cases::all() { 12 } else { 2 };
+        let seeds = match std::env::var("LIMIT_SEEDS") {
+            Ok(seeds) => seeds.parse().unwrap(),
+            Err(_) => default_seeds,
+        };
+
+        for seed in 1..=seeds {
             println!("seed {seed}");
             rate_under_random_faults(seed);
             leases_under_random_faults(seed);

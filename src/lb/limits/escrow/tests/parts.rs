@@ -1,4 +1,4 @@
-//! The bounds of memory, and messages that must not be believed.
+//! The bounds of memory, and messages that must be refused.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,39 +16,48 @@ use crate::lb::limits::{
 
 const NOW: Duration = Duration::from_secs(10);
 
-/// One of two nodes.
+/// Creates a node of a fleet of two.
 fn node(local_node: NodeNumber, peer: NodeNumber) -> (Arc<Buckets>, Broker) {
     let buckets = Arc::new(Buckets::new(16, [1, 2], Box::new(|| ())));
     let mut broker = Broker::new(Arc::clone(&buckets));
+
     let claims = Roster {
         live: vec![Seating::new(peer).seat()],
         is_synced: true,
         ..Roster::default()
     };
-    broker.set_division(&Seating::new(local_node).update(&claims, NOW), NOW);
+    let allocation = Seating::new(local_node).update(&claims, NOW);
+    broker.set_division(&allocation, NOW);
+
     (buckets, broker)
 }
 
 #[test]
 fn endless_new_keys_take_bounded_memory_and_do_not_free_a_limited_key() {
-    for (rate, admitted) in [
+    let cases = [
         (Rate::per_hour(100), 5_000),
         (Rate::per_hour(100).strict(), ENTRIES_MAX - 1),
-    ] {
-        let (mut cold, params, mut rng) = (
-            ColdKeys::default(),
-            BucketTerms::of(rate.0),
-            fastrand::Rng::with_seed(1),
-        );
+    ];
+    for (rate, admitted) in cases {
+        let mut cold = ColdKeys::default();
+        let params = BucketTerms::of(rate.0);
+        let mut rng = fastrand::Rng::with_seed(1);
         cold.store(7, &params, 100.0, 0.0);
+
         let mut stored = 0;
         for _ in 0..5_000 {
-            stored += usize::from(cold.store(rng.u64(..), &params, 1.0, 0.0));
-            assert!(cold.len() <= ENTRIES_MAX && cold.bytes() <= 64 * cold.len().max(14));
+            let is_stored = cold.store(rng.u64(..), &params, 1.0, 0.0);
+            stored += usize::from(is_stored);
+            assert!(cold.len() <= ENTRIES_MAX);
+            assert!(cold.bytes() <= 64 * cold.len().max(14));
         }
+
         assert_eq!(stored, admitted);
-        assert!(cold.used(7, &params, 0.0) > 99.9 && cold.overflows() > 3_000);
+        assert!(cold.used(7, &params, 0.0) > 99.9);
+        assert!(cold.overflows() > 3_000);
+
         assert!(cold.store(8, &params, 1.0, 60.0), "full buckets make room");
+
         cold.sweep(3_601.0);
         assert_eq!(cold.bytes(), 0);
     }
@@ -57,15 +66,19 @@ fn endless_new_keys_take_bounded_memory_and_do_not_free_a_limited_key() {
 #[test]
 fn a_key_beyond_the_most_hot_keys_is_held_to_the_home_share() {
     let (buckets, _) = node(1, 2);
-    let check = |key: &str, cost| {
-        buckets
-            .request(key, Rate::per_hour(10).0, cost, true, NOW)
-            .unwrap()
-            .is_allowed()
-    };
-    assert!((0..HOT_MAX).all(|key| check(&key.to_string(), 5)));
-    assert_eq!((0..10).filter(|_| check("late", 1)).count(), 5);
+    for key in 0..HOT_MAX {
+        assert!(is_allowed(&buckets, &key.to_string(), 5));
+    }
+
+    let allowed = (0..10).filter(|_| is_allowed(&buckets, "late", 1)).count();
+
+    assert_eq!(allowed, 5);
     assert_eq!(buckets.stats().hot_keys, HOT_MAX as u64);
+}
+
+fn is_allowed(buckets: &Buckets, key: &str, cost: u64) -> bool {
+    let decision = buckets.request(key, Rate::per_hour(10).0, cost, true, NOW);
+    decision.unwrap().is_allowed()
 }
 
 #[test]
@@ -73,11 +86,11 @@ fn a_repeated_misdirected_or_invalid_loan_request_gets_nothing() {
     let (buckets, mut borrower) = node(1, 2);
     buckets.request("client", Rate::per_second(100).0, 40, false, NOW);
     let requests = borrower.poll(NOW).remove(0);
-    let is_granted = |lender: &mut Broker, requests: &LoanRequests| {
-        lender.answer(requests, NOW).0.iter().any(Option::is_some)
-    };
+
     let (_, mut lender) = node(2, 1);
-    assert!(is_granted(&mut lender, &requests) && !is_granted(&mut lender, &requests));
+    assert!(gets_grant(&mut lender, &requests));
+    assert!(!gets_grant(&mut lender, &requests));
+
     let corruptions: [fn(&mut LoanRequests); 6] = [
         |requests| requests.to = 3,
         |requests| requests.from = 3,
@@ -89,6 +102,13 @@ fn a_repeated_misdirected_or_invalid_loan_request_gets_nothing() {
     for corrupt in corruptions {
         let mut requests = requests.clone();
         corrupt(&mut requests);
-        assert!(!is_granted(&mut node(2, 1).1, &requests), "{requests:?}");
+
+        let (_, mut lender) = node(2, 1);
+        assert!(!gets_grant(&mut lender, &requests), "{requests:?}");
     }
+}
+
+fn gets_grant(lender: &mut Broker, requests: &LoanRequests) -> bool {
+    let grants = lender.answer(requests, NOW);
+    grants.0.iter().any(Option::is_some)
 }

@@ -9,13 +9,12 @@ const MODES: [LimitMode; 2] = [LimitMode::Fair, LimitMode::Strict];
 fn a_steady_demand_needs_few_messages_and_none_once_it_ends() {
     let mut load = SkewedLoad::new(Rate::per_second(1_000).burst(100), 2_000, 1);
     load.run(1_000);
-    let before = load.world.messages;
+
+    let messages_before = load.world.messages;
     load.run(1_000);
-    assert!(
-        load.world.messages - before < 400,
-        "{}",
-        load.world.messages - before
-    );
+    let messages = load.world.messages - messages_before;
+    assert!(messages < 400, "{messages}");
+
     load.world.idle(8_000);
     assert!((0..8).all(|node| load.world.stats(node).hot_keys == 0));
 }
@@ -24,7 +23,9 @@ fn a_steady_demand_needs_few_messages_and_none_once_it_ends() {
 fn a_key_within_the_home_shares_causes_no_message() {
     let mut load = SkewedLoad::new(Rate::per_second(1_000), 800, 1);
     load.favourite = None;
+
     load.run(2_000);
+
     assert_eq!(load.world.messages, 0);
     assert!((0..8).all(|node| load.world.stats(node).denied == 0));
 }
@@ -34,7 +35,8 @@ fn a_small_fair_limit_allows_its_count_at_any_nodes_without_waiting() {
     for (count, stride) in [(1, 1), (5, 0), (5, 1), (8, 0), (10, 3), (20, 0), (20, 1)] {
         let mut world = EscrowWorld::new(8, 1);
         for request in 0..count + 10 {
-            let is_allowed = world.check(request * stride % 8, Rate::per_hour(count as u64).0, 1);
+            let limit = Rate::per_hour(count as u64).0;
+            let is_allowed = world.check(request * stride % 8, limit, 1);
             assert_eq!(
                 is_allowed,
                 request < count,
@@ -47,32 +49,34 @@ fn a_small_fair_limit_allows_its_count_at_any_nodes_without_waiting() {
 
 #[test]
 fn a_fair_node_overdraws_by_one_request_at_most_and_repays_it() {
-    let (mut world, limit) = (EscrowWorld::new(8, 1), Rate::per_second(5).0);
-    assert_eq!(
-        (0..80)
-            .filter(|request| world.check(request % 8, limit, 1))
-            .count(),
-        8
-    );
+    let mut world = EscrowWorld::new(8, 1);
+    let limit = Rate::per_second(5).0;
+
+    let allowed = (0..80).filter(|request| world.check(request % 8, limit, 1));
+    assert_eq!(allowed.count(), 8);
+
     world.idle(750);
     assert!(!world.check(0, limit, 1));
+
     world.idle(60);
     assert!(world.check(0, limit, 1));
 }
 
 #[test]
 fn requests_that_wait_get_exactly_the_burst_wherever_they_arrive() {
+    let cases = [
+        (1, 1, 1),
+        (5, 1, 0),
+        (5, 1, 3),
+        (50, 1, 0),
+        (50, 1, 1),
+        (3, 40, 1),
+    ];
     for mode in MODES {
-        for (count, cost, stride) in [
-            (1, 1, 1),
-            (5, 1, 0),
-            (5, 1, 3),
-            (50, 1, 0),
-            (50, 1, 1),
-            (3, 40, 1),
-        ] {
+        for (count, cost, stride) in cases {
             let mut world = EscrowWorld::new(7, 1);
             let limit = Rate::per_hour(count as u64 * cost).with_mode(mode).0;
+
             for request in 0..count + 8 {
                 let is_allowed = world.wait(request * stride % 7, limit, cost).is_allowed();
                 assert_eq!(
@@ -88,29 +92,31 @@ fn requests_that_wait_get_exactly_the_burst_wherever_they_arrive() {
 
 #[test]
 fn nodes_that_compete_for_a_small_burst_leave_one_token_at_most_and_lose_none() {
-    for (seed, (count, nodes)) in (0..30).zip([(3, 4), (2, 7), (9, 7)].into_iter().cycle()) {
-        let (mut world, limit) = (
-            EscrowWorld::new(nodes, seed),
-            Rate::per_hour(count).strict().0,
-        );
+    let cases = [(3, 4), (2, 7), (9, 7)].into_iter().cycle();
+    for (seed, (count, nodes)) in (0..30).zip(cases) {
+        let mut world = EscrowWorld::new(nodes, seed);
+        let limit = Rate::per_hour(count).strict().0;
+
         let allowed = world.compete((0..nodes).cycle().take(60), limit);
         world.idle(5_000);
-        assert_eq!(allowed + world.compete(0..1, limit), count, "seed {seed}");
+        let allowed_later = world.compete(0..1, limit);
+
+        assert_eq!(allowed + allowed_later, count, "seed {seed}");
     }
 }
 
 #[test]
 fn a_request_passes_after_the_wait_that_its_denial_names() {
     for mode in MODES {
-        let (mut world, limit) = (
-            EscrowWorld::new(8, 1),
-            Rate::per_minute(5).with_mode(mode).0,
-        );
-        assert!((0..5).all(|_| world.wait(0, limit, 1).is_allowed()));
+        let mut world = EscrowWorld::new(8, 1);
+        let limit = Rate::per_minute(5).with_mode(mode).0;
+        assert_eq!(world.count_allowed(0, limit, 5), 5);
+
         let Decision::Denied { retry_after } = world.wait(0, limit, 1) else {
             panic!("a sixth passed")
         };
         assert_eq!(retry_after.as_secs(), 11, "{mode}");
+
         world.idle(u64::try_from(retry_after.as_millis()).unwrap() + 10);
         assert!(world.wait(0, limit, 1).is_allowed(), "{mode}");
     }
@@ -118,47 +124,41 @@ fn a_request_passes_after_the_wait_that_its_denial_names() {
 
 #[test]
 fn unspent_tokens_go_home_with_their_loans() {
-    let (mut world, limit) = (EscrowWorld::new(4, 1), Rate::per_day(100).strict().0);
-    assert!((0..60).all(|_| world.wait(0, limit, 1).is_allowed()));
+    let mut world = EscrowWorld::new(4, 1);
+    let limit = Rate::per_day(100).strict().0;
+    assert_eq!(world.count_allowed(0, limit, 60), 60);
+
     world.idle(90_000);
+
     assert!((0..4).all(|node| world.stats(node).hot_keys == 0));
-    assert_eq!(
-        (0..60)
-            .filter(|_| world.wait(1, limit, 1).is_allowed())
-            .count(),
-        40
-    );
+    assert_eq!(world.count_allowed(1, limit, 60), 40);
 }
 
 #[test]
 fn one_node_can_take_all_leases_and_another_gets_those_that_end() {
-    for (mode, max) in MODES
-        .into_iter()
-        .flat_map(|mode| [(mode, 1), (mode, 5), (mode, 100)])
-    {
-        let (mut world, limit) = (
-            EscrowWorld::new(8, 1),
-            Concurrency::new(max).with_mode(mode).0,
-        );
-        assert!(
-            (0..max).all(|_| world.wait(0, limit, 1).is_allowed()),
-            "{limit}"
-        );
+    let cases = MODES.map(|mode| [(mode, 1), (mode, 5), (mode, 100)]);
+    for (mode, max) in cases.into_iter().flatten() {
+        let mut world = EscrowWorld::new(8, 1);
+        let limit = Concurrency::new(max).with_mode(mode).0;
+        assert_eq!(world.count_allowed(0, limit, max), max, "{limit}");
+
         world.idle(3_000);
-        assert!(
-            (0..8).all(|node| !world.wait(node, limit, 1).is_allowed()),
-            "{limit}"
-        );
+        for node in 0..8 {
+            assert!(!world.wait(node, limit, 1).is_allowed(), "{limit}");
+        }
+
         world.release(0, limit);
         world.idle(20);
         assert!(world.wait(3, limit, 1).is_allowed(), "{limit}");
+
         world.release(3, limit);
-        (1..max).for_each(|_| world.release(0, limit));
+        for _ in 1..max {
+            world.release(0, limit);
+        }
         world.idle(8_000);
-        assert!(
-            (0..8).all(|node| world.stats(node).hot_keys == 0),
-            "{limit}"
-        );
+        for node in 0..8 {
+            assert_eq!(world.stats(node).hot_keys, 0, "{limit}");
+        }
     }
 }
 
@@ -167,14 +167,15 @@ mod slow {
 
     #[test]
     fn the_limit_is_used_100_ms_after_demand_moves_to_another_node() {
-        for (seed, (burst, demand)) in
-            (0..).zip([(50, 1_100), (50, 2_000), (100, 10_000), (1_000, 3_000)])
-        {
-            let mut load =
-                SkewedLoad::new(Rate::per_second(1_000).burst(burst).strict(), demand, seed);
+        let cases = [(50, 1_100), (50, 2_000), (100, 10_000), (1_000, 3_000)];
+        for (seed, (burst, demand)) in (0..).zip(cases) {
+            let rate = Rate::per_second(1_000).burst(burst).strict();
+            let mut load = SkewedLoad::new(rate, demand, seed);
             load.run(1_000);
+
             load.favourite = Some(5);
             load.run(100);
+
             let used = load.run(500);
             assert!(used >= 475, "burst {burst}, demand {demand}: {used} of 500");
         }

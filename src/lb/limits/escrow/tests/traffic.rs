@@ -24,8 +24,10 @@ impl BoundChecker {
     }
 
     pub(crate) fn allow(&mut self, cost: u64, now: u64) {
-        self.used = (self.used - (now - self.at) as f64 * self.rate / 1e3).max(0.0) + cost as f64;
+        let refill = (now - self.at) as f64 * self.rate / 1e3;
+        self.used = (self.used - refill).max(0.0) + cost as f64;
         self.at = now;
+
         assert!(
             self.used <= self.burst + 1e-3,
             "over the bound by {} at {now} ms",
@@ -48,12 +50,11 @@ pub(super) struct SkewedLoad {
 }
 
 impl SkewedLoad {
-    /// Eight nodes, of which the first is the favourite.
+    /// Creates a load on eight nodes, of which the first is the favourite.
     pub(super) fn new(rate: Rate, demand: u32, seed: u64) -> Self {
-        let (world, bound) = (EscrowWorld::new(8, seed), BoundChecker::new(rate));
         Self {
-            world,
-            bound,
+            world: EscrowWorld::new(8, seed),
+            bound: BoundChecker::new(rate),
             nodes: 8,
             demand,
             favourite: Some(0),
@@ -62,25 +63,36 @@ impl SkewedLoad {
         }
     }
 
-    /// Runs for `span` milliseconds, and returns the tokens that were allowed.
+    /// Runs for `duration_ms`, and returns the tokens that were allowed.
     pub(super) fn run(&mut self, duration_ms: u64) -> u64 {
         let mut allowed = 0;
         for _ in 0..duration_ms {
             self.world.step();
-            for _ in 0..(self.demand + self.world.rng.u32(..1_000)) / 1_000 {
-                let rng = &mut self.world.rng;
-                let node = match self.favourite {
-                    Some(node) if rng.u8(..10) > 0 => node,
-                    Some(node) => (node + rng.usize(1..self.nodes)) % self.nodes,
-                    None => rng.usize(..self.nodes),
-                };
-                let cost = rng.u64(1..=self.cost_max);
+
+            let requests = (self.demand + self.world.rng.u32(..1_000)) / 1_000;
+            for _ in 0..requests {
+                let node = self.pick_node();
+                let cost = self.world.rng.u64(1..=self.cost_max);
                 if self.world.check(node, self.rate.0, cost) {
                     self.bound.allow(cost, self.world.now);
                     allowed += cost;
                 }
             }
         }
+
         allowed
+    }
+
+    fn pick_node(&mut self) -> usize {
+        let rng = &mut self.world.rng;
+        let Some(favourite) = self.favourite else {
+            return rng.usize(..self.nodes);
+        };
+
+        if rng.u8(..10) > 0 {
+            favourite
+        } else {
+            (favourite + rng.usize(1..self.nodes)) % self.nodes
+        }
     }
 }

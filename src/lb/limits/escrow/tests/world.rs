@@ -1,5 +1,5 @@
 //! A deterministic fleet of escrows, in steps of a millisecond. Messages are delayed, reordered and
-//! lost, and each node learns of seats and deaths in its own time.
+//! lost, and each node learns of share claims and deaths in its own time.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ struct Process {
     broker: Broker,
     seating: Seating,
     strict_home: f64,
-    /// Each peer's latest seat, and when it was last heard.
+    /// Each peer's latest claim, and when it was last heard.
     view: BTreeMap<usize, (Seat, u64)>,
     paused_until: u64,
 }
@@ -63,29 +63,31 @@ impl EscrowWorld {
             nodes: BTreeMap::new(),
             packets: BTreeMap::new(),
         };
-        (0..nodes).for_each(|node| world.start(node));
+
+        for node in 0..nodes {
+            world.start(node);
+        }
         while !world.nodes.values().all(|node| node.seating.is_ready()) {
             world.idle(50);
         }
+
         world
     }
 
     /// Starts a process without memory, which syncs with a peer on its side.
     pub(super) fn start(&mut self, node: usize) {
         self.kill(node);
+
         let buckets = Arc::new(Buckets::new(1, [self.rng.u64(..), 0], Box::new(|| ())));
-        let (broker, seating) = (
-            Broker::new(Arc::clone(&buckets)),
-            Seating::new(self.rng.u64(..)),
-        );
         let process = Process {
+            broker: Broker::new(Arc::clone(&buckets)),
             buckets,
-            broker,
-            seating,
+            seating: Seating::new(self.rng.u64(..)),
             strict_home: 0.0,
             view: BTreeMap::new(),
             paused_until: 0,
         };
+
         self.nodes.insert(node, process);
         self.gossip(node);
     }
@@ -94,18 +96,18 @@ impl EscrowWorld {
         self.nodes.remove(&node);
     }
 
-    /// Ends a process, and has all nodes drop its seat.
+    /// Ends a process, and has all nodes drop its claim.
     pub(super) fn forget(&mut self, node: usize) {
         self.kill(node);
-        self.nodes
-            .values_mut()
-            .for_each(|process| _ = process.view.remove(&node));
+        for process in self.nodes.values_mut() {
+            process.view.remove(&node);
+        }
     }
 
     pub(super) fn pause(&mut self, node: usize, duration_ms: u64) {
-        self.nodes
-            .entry(node)
-            .and_modify(|process| process.paused_until = self.now + duration_ms);
+        if let Some(process) = self.nodes.get_mut(&node) {
+            process.paused_until = self.now + duration_ms;
+        }
     }
 
     pub(super) fn runs(&self, node: usize) -> bool {
@@ -124,50 +126,65 @@ impl EscrowWorld {
     }
 
     pub(super) fn check(&self, node: usize, limit: Allowance, cost: u64) -> bool {
-        self.runs(node)
-            && self.nodes[&node]
-                .buckets
-                .request(KEY, limit, cost, false, self.time())
-                .unwrap()
-                .is_allowed()
+        if !self.runs(node) {
+            return false;
+        }
+
+        let buckets = &self.nodes[&node].buckets;
+        let decision = buckets.request(KEY, limit, cost, false, self.time());
+        decision.unwrap().is_allowed()
     }
 
     /// Decides a request that may wait for 50 ms.
     pub(super) fn wait(&mut self, node: usize, limit: Allowance, cost: u64) -> Decision {
-        let (buckets, end) = (Arc::clone(&self.nodes[&node].buckets), self.now + 50);
+        let buckets = Arc::clone(&self.nodes[&node].buckets);
+        let fingerprint = buckets.fingerprint(KEY, limit);
+        let deadline = self.now + 50;
+
         let mut decision = buckets.request(KEY, limit, cost, true, self.time());
         while decision.is_none() {
             self.step();
-            decision = buckets.resume(
-                buckets.fingerprint(KEY, limit),
-                cost,
-                self.now < end,
-                self.time(),
-            );
+            decision = buckets.resume(fingerprint, cost, self.now < deadline, self.time());
         }
         decision.unwrap()
     }
 
-    /// Makes a request at each of `nodes` at once, each of which may wait for 200 ms. Returns how
+    /// Makes requests that may wait at a node, one after the other. Returns how many are allowed.
+    pub(super) fn count_allowed(&mut self, node: usize, limit: Allowance, requests: u64) -> u64 {
+        let mut allowed = 0;
+        for _ in 0..requests {
+            let decision = self.wait(node, limit, 1);
+            allowed += u64::from(decision.is_allowed());
+        }
+        allowed
+    }
+
+    /// Makes concurrent requests, one at each of `nodes`, that may wait for 200 ms. Returns how
     /// many are allowed.
     pub(super) fn compete(&mut self, nodes: impl Iterator<Item = usize>, limit: Allowance) -> u64 {
-        let (mut waiting, mut allowed, end) = (Vec::new(), 0, self.now + 200);
-        let mut is_open = |decision: Option<Decision>| {
-            allowed += u64::from(decision.as_ref().is_some_and(Decision::is_allowed));
-            decision.is_none()
-        };
+        let deadline = self.now + 200;
+        let mut waiting = Vec::new();
+        let mut allowed = 0;
+
         for node in nodes {
             let buckets = &self.nodes[&node].buckets;
-            if is_open(buckets.request(KEY, limit, 1, true, self.time())) {
-                waiting.push(Arc::clone(buckets));
+            match buckets.request(KEY, limit, 1, true, self.time()) {
+                Some(decision) => allowed += u64::from(decision.is_allowed()),
+                None => waiting.push(Arc::clone(buckets)),
             }
         }
+
         while !waiting.is_empty() {
             self.step();
-            waiting.retain(|at| {
-                is_open(at.resume(at.fingerprint(KEY, limit), 1, self.now < end, self.time()))
-            });
+            for buckets in std::mem::take(&mut waiting) {
+                let fingerprint = buckets.fingerprint(KEY, limit);
+                match buckets.resume(fingerprint, 1, self.now < deadline, self.time()) {
+                    Some(decision) => allowed += u64::from(decision.is_allowed()),
+                    None => waiting.push(buckets),
+                }
+            }
         }
+
         allowed
     }
 
@@ -180,22 +197,27 @@ impl EscrowWorld {
     pub(super) fn idle(&mut self, duration_ms: u64) {
         let end = self.now + duration_ms;
         while self.now < end {
-            let timers = self
-                .nodes
-                .values()
-                .filter_map(|node| node.broker.next_timeout());
-            let timers = timers.map(|at| u64::try_from(at.as_millis()).unwrap());
-            let next = timers
-                .chain(self.packets.keys().next().copied())
-                .fold(end.min(self.now + 200), u64::min);
+            let next = self.next_event(end.min(self.now + 200));
             if next >= self.now + 50 {
-                self.running()
-                    .into_iter()
-                    .for_each(|node| self.gossip(node));
+                for node in self.running() {
+                    self.gossip(node);
+                }
             }
+
             self.now = self.now.max(next.saturating_sub(1));
             self.step();
         }
+    }
+
+    /// The time of the next timer or packet, or `latest` if that is earlier.
+    fn next_event(&self, latest: u64) -> u64 {
+        let timers = self
+            .nodes
+            .values()
+            .filter_map(|process| process.broker.next_timeout())
+            .map(millis);
+        let next_packet = self.packets.keys().next().copied();
+        timers.chain(next_packet).fold(latest, u64::min)
     }
 
     pub(super) fn step(&mut self) {
@@ -203,26 +225,32 @@ impl EscrowWorld {
         for (to, packet) in self.packets.remove(&self.now).unwrap_or_default() {
             self.deliver(to, packet);
         }
+
         let now = self.time();
         for node in self.running() {
             if self.rng.u8(..50) == 0 {
                 self.gossip(node);
             }
-            for requests in self.nodes.get_mut(&node).unwrap().broker.poll(now) {
-                self.messages += 1;
-                let timeout = self.now + u64::try_from(ANSWER_TIMEOUT.as_millis()).unwrap();
-                self.packets
-                    .entry(timeout)
-                    .or_default()
-                    .push((node, answer(&requests, LoanGrants::default())));
-                let to = self.nodes[&node]
-                    .view
-                    .iter()
-                    .find(|(_, (seat, _))| seat.node == requests.to);
-                if let Some((&to, _)) = to {
-                    self.send(node, to, Packet::LoanRequests(node, requests));
-                }
+
+            let broker = &mut self.nodes.get_mut(&node).unwrap().broker;
+            for requests in broker.poll(now) {
+                self.send_requests(node, requests);
             }
+        }
+    }
+
+    /// Sends loan requests, and schedules the empty answer that represents their timeout.
+    fn send_requests(&mut self, from: usize, requests: LoanRequests) {
+        self.messages += 1;
+        let empty_answer = answer(&requests, LoanGrants::default());
+        self.schedule(self.now + millis(ANSWER_TIMEOUT), from, empty_answer);
+
+        let view = &self.nodes[&from].view;
+        let lender = view
+            .iter()
+            .find(|(_, (claim, _))| claim.node == requests.to);
+        if let Some((&to, _)) = lender {
+            self.send(from, to, Packet::LoanRequests(from, requests));
         }
     }
 
@@ -231,13 +259,14 @@ impl EscrowWorld {
         let Some(process) = self.nodes.get_mut(&to) else {
             return;
         };
+
+        if process.paused_until > self.now {
+            let resumes_at = process.paused_until;
+            self.schedule(resumes_at, to, packet);
+            return;
+        }
+
         match packet {
-            _ if process.paused_until > self.now => {
-                self.packets
-                    .entry(process.paused_until)
-                    .or_default()
-                    .push((to, packet));
-            }
             Packet::LoanRequests(from, requests) => {
                 let grants = process.broker.answer(&requests, now);
                 self.send(to, from, answer(&requests, grants));
@@ -255,59 +284,80 @@ impl EscrowWorld {
     }
 
     fn send(&mut self, from: usize, to: usize, packet: Packet) {
-        if self.connects(from, to) && self.rng.f64() >= self.loss {
-            let delay_max = if self.rng.f64() < self.loss {
-                1_500
-            } else {
-                self.delay_max
-            };
-            self.packets
-                .entry(self.now + self.rng.u64(1..=delay_max))
-                .or_default()
-                .push((to, packet));
+        if !self.connects(from, to) {
+            return;
         }
+        let is_lost = self.rng.f64() < self.loss;
+        if is_lost {
+            return;
+        }
+
+        let is_late = self.rng.f64() < self.loss;
+        let delay_max = if is_late { 1_500 } else { self.delay_max };
+        let delay = self.rng.u64(1..=delay_max);
+        self.schedule(self.now + delay, to, packet);
+    }
+
+    fn schedule(&mut self, arrives_at: u64, to: usize, packet: Packet) {
+        let packets = self.packets.entry(arrives_at).or_default();
+        packets.push((to, packet));
     }
 
     /// Brings a node's view up to date with its side, and checks the sum of the strict shares.
     fn gossip(&mut self, node: usize) {
-        let mut news: Vec<_> = self
-            .neighbours(node)
-            .map(|(id, peer)| (id, (peer.seating.seat(), self.now)))
-            .collect();
-        news.extend(
-            self.neighbours(node)
-                .take(1)
-                .flat_map(|(_, peer)| peer.view.clone()),
-        );
-        let (now, process) = (self.time(), self.nodes.get_mut(&node).unwrap());
-        for (peer, new) in news.into_iter().filter(|(peer, _)| *peer != node) {
-            if process.view.get(&peer).is_none_or(|old| old.1 < new.1) {
-                process.view.insert(peer, new);
-            }
-        }
-        let mut roster = Roster {
-            members: process.view.len() + 1,
-            is_synced: true,
-            ..Roster::default()
-        };
-        for (seat, heard) in process.view.values() {
-            let is_live = self.now < heard + DETECTION + 40 * node as u64;
-            if is_live {
-                &mut roster.live
-            } else {
-                &mut roster.silent
-            }
-            .push(*seat);
-        }
-        let division = process.seating.update(&roster, now);
-        process.strict_home = division.home(LimitMode::Strict);
-        process.broker.set_division(&division, now);
+        self.update_view(node);
+
+        let claims = self.claims_seen_by(node);
+        let now = self.time();
+        let process = self.nodes.get_mut(&node).unwrap();
+        let allocation = process.seating.update(&claims, now);
+        process.strict_home = allocation.home(LimitMode::Strict);
+        process.broker.set_division(&allocation, now);
+
         let sum: f64 = self.nodes.values().map(|process| process.strict_home).sum();
         assert!(
             sum <= 1.0,
             "the strict shares add up to {sum} at {} ms",
             self.now
         );
+    }
+
+    /// Merges the neighbours' own claims, and the view of the first neighbour, into a node's view.
+    fn update_view(&mut self, node: usize) {
+        let mut updates: Vec<_> = self
+            .neighbours(node)
+            .map(|(id, peer)| (id, (peer.seating.seat(), self.now)))
+            .collect();
+        if let Some((_, peer)) = self.neighbours(node).next() {
+            updates.extend(peer.view.clone());
+        }
+
+        let view = &mut self.nodes.get_mut(&node).unwrap().view;
+        for (peer, (claim, last_heard)) in updates {
+            let is_newer = view.get(&peer).is_none_or(|(_, old)| *old < last_heard);
+            if peer != node && is_newer {
+                view.insert(peer, (claim, last_heard));
+            }
+        }
+    }
+
+    fn claims_seen_by(&self, node: usize) -> Roster {
+        let view = &self.nodes[&node].view;
+        let mut claims = Roster {
+            members: view.len() + 1,
+            is_synced: true,
+            ..Roster::default()
+        };
+
+        let detection_timeout = DETECTION + 40 * node as u64;
+        for (claim, last_heard) in view.values() {
+            if self.now < last_heard + detection_timeout {
+                claims.live.push(*claim);
+            } else {
+                claims.silent.push(*claim);
+            }
+        }
+        claims
     }
 
     fn neighbours(&self, node: usize) -> impl Iterator<Item = (usize, &Process)> {
@@ -341,4 +391,8 @@ const fn answer(requests: &LoanRequests, grants: LoanGrants) -> Packet {
         sequence: requests.sequence,
         grants,
     }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap()
 }

@@ -21,11 +21,11 @@ use super::store::{BucketStore, KeeperTask, SlotRoute};
 use crate::lb::live_nodes::Moment;
 use crate::util::small_map::SmallMap;
 
-/// The time without a seed after which a new node stops waiting for a peer that answers, and for
-/// one that does not.
+/// The time without a seed after which a new node stops waiting for a peer that answers.
 const SEEDING_STALLED: Duration = Duration::from_secs(30);
+/// The time without a seed after which a new node stops waiting for a peer that is down.
 const SEEDING_UNREACHED: Duration = Duration::from_secs(3);
-/// The time for which halves outlast a failure, so that those of both sides can meet.
+/// The time for which halves outlast a failure, so that the halves of both sides can be merged.
 const HALVES_STAY: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Default)]
@@ -42,6 +42,17 @@ struct SlotState {
     heir: Option<RunId>,
     /// The route and the number of nodes, as the store has them.
     route: Option<(SlotRoute, usize)>,
+}
+
+impl SlotState {
+    /// The strict share that a peer gets with this slot's buckets.
+    fn share_for(&self, peer: RunId) -> StrictShare {
+        if self.heir == Some(peer) {
+            StrictShare::Nothing
+        } else {
+            self.share
+        }
+    }
 }
 
 pub(crate) struct KeeperProtocol {
@@ -74,28 +85,31 @@ impl KeeperProtocol {
     }
 
     /// Whether this node knows all nodes, and has the buckets of the slots that it would take, or
-    /// has waited in vain.
+    /// has timed out waiting for them.
     pub(crate) fn has_buckets(&self, now: Moment) -> bool {
-        let is_awaited = |peer: &KeeperPeer| {
-            let patience = if peer.is_down {
-                SEEDING_UNREACHED
-            } else {
-                SEEDING_STALLED
-            };
-            !peer.has_seeded_us && now < self.seeded_at + patience
-        };
-        let holders = self
+        if !self.candidates.is_complete {
+            return false;
+        }
+
+        let mut seeded_peers = self
             .candidates
             .live
             .iter()
-            .filter(|of| of.candidacy.is_seeded);
-        self.candidates.is_complete
-            && !holders
-                .filter_map(|of| self.peers.get(&of.run))
-                .any(is_awaited)
+            .filter(|candidate| candidate.candidacy.is_seeded)
+            .filter_map(|candidate| self.peers.get(&candidate.run));
+        !seeded_peers.any(|peer| self.expects_seed_from(peer, now))
     }
 
-    /// Begins to send the peers all that they lack, before a leave.
+    fn expects_seed_from(&self, peer: &KeeperPeer, now: Moment) -> bool {
+        let timeout = if peer.is_down {
+            SEEDING_UNREACHED
+        } else {
+            SEEDING_STALLED
+        };
+        !peer.has_seeded_us && now < self.seeded_at + timeout
+    }
+
+    /// Begins to send the peers all that they are missing, before a leave.
     pub(crate) fn flush(&mut self, now: Moment) {
         self.store.send_all(now);
         for peer in self.peers.values_mut() {
@@ -113,17 +127,22 @@ impl KeeperProtocol {
         let Some(halved_at) = self.halved_at else {
             return;
         };
-        if !self.candidates.is_whole()
-            || self
-                .peers
-                .values()
-                .any(|peer| peer.is_down || !peer.seeds.is_empty())
-        {
+
+        if self.needs_halves() {
             self.halved_at = Some(now);
         } else if now > halved_at.max(self.seeded_at) + HALVES_STAY {
             self.halved_at = None;
             self.store.drop_halves();
         }
+    }
+
+    fn needs_halves(&self) -> bool {
+        if !self.candidates.is_whole() {
+            return true;
+        }
+
+        let mut peers = self.peers.values();
+        peers.any(|peer| peer.is_down || !peer.seeds.is_empty())
     }
 
     pub(crate) fn misses_a_peer(&self) -> bool {
@@ -141,44 +160,53 @@ impl KeeperProtocol {
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Moment> {
-        let due = self
+        let peer_deadlines = self
             .peers
             .values()
-            .flat_map(|peer| [peer.requests_due(), peer.snapshots_due()]);
-        due.flatten().chain(self.later.keys().next().copied()).min()
+            .flat_map(|peer| [peer.requests_due(), peer.snapshots_due()])
+            .flatten();
+        let task_deadline = self.later.keys().next().copied();
+        peer_deadlines.chain(task_deadline).min()
     }
 
     /// Runs the tasks that are due, and returns the messages to send.
     pub(crate) fn poll(&mut self, now: Moment) -> Vec<KeeperCall> {
-        let mut tasks = Vec::new();
-        while let Some(due) = self.later.first_entry().filter(|due| *due.key() <= now) {
-            tasks.extend(due.remove());
-        }
-        for task in tasks.into_iter().chain(self.store.take_tasks()) {
-            match task {
-                KeeperTask::Ask(waiting) => self.ask(waiting, now),
-                KeeperTask::Send { due, .. } if due > now => self.postpone(task, due, 50),
-                KeeperTask::Send { name, since, .. } => self.send(name, since, now),
-            }
-        }
-        let is_due = |due: Option<Moment>| due.is_some_and(|due| due <= now);
+        self.run_tasks(now);
+
+        let is_due = |deadline: Option<Moment>| deadline.is_some_and(|deadline| deadline <= now);
         let mut calls = Vec::new();
         for (&to, peer) in self.peers.iter_mut() {
             if is_due(peer.requests_due()) {
                 calls.push(pack_requests(to, peer, now));
             }
             if is_due(peer.snapshots_due()) {
-                let share_of = |slot: usize| match &self.slots[slot] {
-                    slot if slot.heir == Some(to) => StrictShare::Nothing,
-                    slot => slot.share,
-                };
+                let share_of = |slot: usize| self.slots[slot].share_for(to);
                 calls.push(pack_snapshots(to, peer, &self.store, share_of, now));
             }
         }
         calls
     }
 
-    /// Answers a member's message. `from` is its run, if it has a seat.
+    fn run_tasks(&mut self, now: Moment) {
+        let mut tasks = Vec::new();
+        while let Some(entry) = self.later.first_entry()
+            && *entry.key() <= now
+        {
+            tasks.extend(entry.remove());
+        }
+
+        for task in tasks.into_iter().chain(self.store.take_tasks()) {
+            match task {
+                KeeperTask::Ask(waiting) => self.ask(waiting, now),
+                KeeperTask::Send { due: deadline, .. } if deadline > now => {
+                    self.postpone(task, deadline, 50);
+                }
+                KeeperTask::Send { name, since, .. } => self.send(name, since, now),
+            }
+        }
+    }
+
+    /// Answers a member's message. `from` is its run, if it has a share claim.
     pub(crate) fn answer(
         &mut self,
         from: Option<RunId>,
@@ -201,12 +229,8 @@ impl KeeperProtocol {
                 for snapshot in &snapshots {
                     self.apply_snapshot(snapshot, from, now);
                 }
-                for (slot, share) in shares {
-                    let slot = &mut self.slots[usize::from(slot)];
-                    if slot.replicas.keeper != self.me || slot.share == StrictShare::Nothing {
-                        slot.share = share;
-                    }
-                }
+
+                self.apply_shares(shares);
                 if let Some(peer) = from.and_then(|from| self.peers.get_mut(&from)) {
                     peer.has_seeded_us = seeded == self.me;
                 }
@@ -215,16 +239,32 @@ impl KeeperProtocol {
             KeeperMessage::Inspect { name, resets } => {
                 let used = self.store.used(&name, now);
                 if resets {
-                    for name in [0, 1, 2].map(|half| name.half(half)) {
-                        self.store.reset(&name, now);
-                        self.copy_to_all(name, true);
-                    }
+                    self.reset(name, now);
                 }
-                vec![TokenReply {
-                    grant: Grant::Granted,
-                    used,
-                }]
+
+                let grant = Grant::Granted;
+                vec![TokenReply { grant, used }]
             }
+        }
+    }
+
+    /// Adopts the strict shares that a peer has sent. A keeper that has a share already keeps its
+    /// own.
+    fn apply_shares(&mut self, shares: Vec<(u16, StrictShare)>) {
+        for (index, share) in shares {
+            let slot = &mut self.slots[usize::from(index)];
+            if slot.replicas.keeper != self.me || slot.share == StrictShare::Nothing {
+                slot.share = share;
+            }
+        }
+    }
+
+    /// Refills a bucket and its halves, here and at all peers.
+    fn reset(&mut self, name: BucketName, now: Moment) {
+        for half in [0, 1, 2] {
+            let name = name.half(half);
+            self.store.reset(&name, now);
+            self.copy_to_all(name, true);
         }
     }
 
@@ -240,20 +280,26 @@ impl KeeperProtocol {
             sent: sent_at,
             contents,
         } = pending;
-        let count = if let CallContents::Requests(requests) = &contents {
-            requests.len()
-        } else {
-            0
+        let expected_replies = match &contents {
+            CallContents::Requests(requests) => requests.len(),
+            CallContents::Snapshots { .. } => 0,
         };
-        let replies = replies.filter(|replies| replies.len() == count);
-        let mut gone = KeeperPeer::default();
-        let peer = self.peers.get_mut(&to).unwrap_or(&mut gone);
-        let before = (peer.is_down, peer.round_trip().as_millis());
+        let replies = replies.filter(|replies| replies.len() == expected_replies);
+        let round_trip = now.saturating_sub(sent_at);
+
+        // The peer may have been removed since the call, whose requests must still be finished.
+        let mut removed_peer = KeeperPeer::default();
+        let peer = self.peers.get_mut(&to).unwrap_or(&mut removed_peer);
+
+        let was_down = peer.is_down;
+        let old_round_trip_ms = peer.round_trip().as_millis();
         match replies {
-            Some(_) => peer.note_answer(now.saturating_sub(sent_at)),
+            Some(_) => peer.note_answer(round_trip),
             None => peer.note_failure(now),
         }
-        let has_changed = before != (peer.is_down, peer.round_trip().as_millis());
+        let has_changed =
+            peer.is_down != was_down || peer.round_trip().as_millis() != old_round_trip_ms;
+
         match (contents, replies) {
             (CallContents::Snapshots { ends_flush, .. }, Some(_)) => {
                 peer.snapshots_sent = None;
@@ -269,20 +315,15 @@ impl KeeperProtocol {
                 for snapshot in &snapshots {
                     peer.queue_snapshot(snapshot.name, snapshot.is_lowered);
                 }
-                peer.seeds
-                    .extend(slots.into_iter().map(|slot| (slot, false)));
+                for slot in slots {
+                    peer.seeds.insert(slot, false);
+                }
             }
             (CallContents::Requests(requests), Some(replies)) => {
                 peer.requests_open = peer.requests_open.saturating_sub(1);
                 // A reply knows nothing of the token requests that were sent after its own.
                 let is_latest = peer.requests_open == 0 && peer.requests.is_empty();
-                self.apply_replies(
-                    requests,
-                    &replies,
-                    is_latest,
-                    now.saturating_sub(sent_at),
-                    now,
-                );
+                self.apply_replies(requests, &replies, is_latest, round_trip, now);
             }
             (CallContents::Requests(mut requests), None) => {
                 peer.requests_open = peer.requests_open.saturating_sub(1);
@@ -290,19 +331,19 @@ impl KeeperProtocol {
                 self.retry_elsewhere(requests, now);
             }
         }
+
         if has_changed {
             self.update_routes();
         }
     }
 
-    /// Lets a task wait until `due`, rounded up to a multiple of `step` milliseconds so that tasks
-    /// form batches.
-    fn postpone(&mut self, task: KeeperTask, due: Moment, step: u128) {
-        let due = u64::try_from(due.as_millis().next_multiple_of(step)).unwrap_or(u64::MAX);
-        self.later
-            .entry(Duration::from_millis(due + 1))
-            .or_default()
-            .push(task);
+    /// Lets a task wait until `deadline`, rounded up to a multiple of `step_ms` so that tasks form
+    /// batches.
+    fn postpone(&mut self, task: KeeperTask, deadline: Moment, step_ms: u128) {
+        let rounded_ms = deadline.as_millis().next_multiple_of(step_ms);
+        let rounded_ms = u64::try_from(rounded_ms).unwrap_or(u64::MAX);
+        let run_at = Duration::from_millis(rounded_ms + 1);
+        self.later.entry(run_at).or_default().push(task);
     }
 
     /// Reports a bucket's unsent tokens to the keeper, or copies the keeper's bucket to its
@@ -314,45 +355,41 @@ impl KeeperProtocol {
         if unsent.tokens == 0.0 {
             return;
         }
+
+        let is_lowered = unsent.tokens < 0.0;
         let slot = &self.slots[name.slot()];
         if let Some(peer) = slot.decider.and_then(|run| self.peers.get_mut(&run)) {
-            let age = (now.saturating_sub(since) + peer.round_trip() / 2).as_secs_f32();
-            peer.requests.push_back((
-                TokenRequest {
-                    name,
-                    spent: unsent.tokens,
-                    age,
-                    cost: None,
-                },
-                None,
-            ));
+            let age = now.saturating_sub(since) + peer.round_trip() / 2;
+            let report = TokenRequest {
+                name,
+                spent: unsent.tokens,
+                age: age.as_secs_f32(),
+                cost: None,
+            };
+            peer.requests.push_back((report, None));
         } else if unsent.is_news {
-            self.copy_to_all(name, unsent.tokens < 0.0);
+            self.copy_to_all(name, is_lowered);
         } else {
-            self.copy(name, unsent.tokens < 0.0, None);
+            self.copy(name, is_lowered, None);
         }
     }
 
-    /// Queues a bucket for all peers. One that is down gets only a lowered bucket, without which it
-    /// would go on denying.
+    /// Queues a bucket for all peers. A peer that is down gets only a lowered bucket, without which
+    /// it would keep denying.
     fn copy_to_all(&mut self, name: BucketName, is_lowered: bool) {
-        for peer in self
-            .peers
-            .values_mut()
-            .filter(|peer| is_lowered || !peer.is_down)
-        {
-            peer.queue_snapshot(name, is_lowered);
+        for peer in self.peers.values_mut() {
+            if is_lowered || !peer.is_down {
+                peer.queue_snapshot(name, is_lowered);
+            }
         }
     }
 
     fn copy(&mut self, name: BucketName, is_lowered: bool, except: Option<RunId>) {
         let slot = &self.slots[name.slot()];
-        for follower in slot
-            .replicas
-            .followers()
-            .chain(slot.heir)
-            .filter(|run| Some(*run) != except)
-        {
+        for follower in slot.replicas.followers().chain(slot.heir) {
+            if Some(follower) == except {
+                continue;
+            }
             if let Some(peer) = self.peers.get_mut(&follower) {
                 peer.queue_snapshot(name, is_lowered);
             }
@@ -366,24 +403,25 @@ impl KeeperProtocol {
             is_lowered,
         } = *snapshot;
         let has_risen = self.store.merge(&name, used, is_lowered, now);
-        if has_risen && self.slots[name.slot()].replicas.keeper == self.me {
+        if !has_risen {
+            return;
+        }
+
+        if self.slots[name.slot()].replicas.keeper == self.me {
             self.copy(name, false, from);
         }
-        if name.half > 0 && has_risen {
+
+        // The mean of both halves is what the key has used on both sides.
+        if name.half > 0 {
             self.halved_at = Some(now);
-            let used = self
-                .store
-                .used(&name.half(1), now)
-                .midpoint(self.store.used(&name.half(2), now));
-            self.apply_snapshot(
-                &BucketSnapshot {
-                    name: name.half(0),
-                    used,
-                    is_lowered: false,
-                },
-                None,
-                now,
-            );
+            let first_half = self.store.used(&name.half(1), now);
+            let second_half = self.store.used(&name.half(2), now);
+            let merged = BucketSnapshot {
+                name: name.half(0),
+                used: first_half.midpoint(second_half),
+                is_lowered: false,
+            };
+            self.apply_snapshot(&merged, None, now);
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::lb::limits::keeper::store::{KeeperTask, WaitingRequest, decision_of};
 use crate::lb::limits::{rate::LimitMode, terms::BucketTerms};
 use crate::lb::live_nodes::Moment;
 
-/// The pause before a request that could not be decided is tried again.
+/// The delay before a request that could not be decided is tried again.
 const ASK_AGAIN: Duration = Duration::from_millis(5);
 
 impl KeeperProtocol {
@@ -26,13 +26,13 @@ impl KeeperProtocol {
             age: 0.0,
             cost: Some(waiting.cost),
         };
+
         let is_strict = waiting.name.limit.mode == LimitMode::Strict;
-        if waiting.answer.is_closed()
-            || self.me.is_none()
-            || (is_strict && slot.decider != slot.replicas.keeper)
-        {
+        let is_keeper_down = slot.decider != slot.replicas.keeper;
+        if waiting.answer.is_closed() || self.me.is_none() || (is_strict && is_keeper_down) {
             return; // the caller decides without an answer
         }
+
         if let Some(peer) = slot.decider.and_then(|run| self.peers.get_mut(&run)) {
             // The request comes after those that this node has allowed by itself. A spare token
             // stays for its retry.
@@ -42,8 +42,8 @@ impl KeeperProtocol {
                 self.store.take_unsent(&request.name, now)
             };
             let spent = unsent.map_or(0.0, |unsent| unsent.tokens);
-            peer.requests
-                .push_back((TokenRequest { spent, ..request }, Some(waiting)));
+            let request = TokenRequest { spent, ..request };
+            peer.requests.push_back((request, Some(waiting)));
         } else {
             let reply = self.apply_request(&request, now);
             self.finish_request(waiting, reply, now);
@@ -58,11 +58,13 @@ impl KeeperProtocol {
             ..
         } = &self.slots[request.name.slot()];
         let deputy = replicas.deputy.and_then(|run| self.peers.get(&run));
-        let grant = match (share, deputy.map_or(PeerLag::Prompt, |peer| peer.lag(now))) {
+        let deputy_lag = deputy.map_or(PeerLag::Prompt, |peer| peer.lag(now));
+
+        let grant = match (share, deputy_lag) {
             _ if request.name.limit.mode == LimitMode::Fair => Grant::Granted,
             _ if replicas.keeper != self.me || !self.candidates.is_complete => Grant::Later,
             (StrictShare::Nothing, _) => Grant::Withheld,
-            // The deputy could allow again the requests that it has not heard of.
+            // The deputy could allow again the requests that it has not received.
             (_, PeerLag::Late) => Grant::Later,
             (StrictShare::Whole, PeerLag::Prompt) => Grant::Granted,
             _ => return self.apply_to_half(request, *half, now),
@@ -77,30 +79,25 @@ impl KeeperProtocol {
             cost: request.cost.map(|cost| cost.saturating_mul(2)),
             ..*request
         };
+
         // A node of format 1 merges to the higher count, which covers both sides only if both have
         // charged twice.
-        if !self
-            .candidates
-            .live
-            .iter()
-            .chain(&self.candidates.vacant)
-            .all(Candidate::knows_halves)
-        {
+        let mut all_nodes = self.candidates.live.iter().chain(&self.candidates.vacant);
+        if !all_nodes.all(Candidate::knows_halves) {
             return self.store.apply_request(&doubled, Grant::Granted, now);
         }
+
         self.halved_at = Some(now);
         let half_request = TokenRequest {
             name: request.name.half(half),
             spent: 2.0 * request.spent,
             ..doubled
         };
-        self.store
-            .raise(&half_request.name, self.store.used(&request.name, now), now);
-        let grant = self
-            .store
-            .apply_request(&half_request, Grant::Granted, now)
-            .grant;
-        self.store.apply_request(request, grant, now)
+        let used = self.store.used(&request.name, now);
+        self.store.raise(&half_request.name, used, now);
+
+        let half_reply = self.store.apply_request(&half_request, Grant::Granted, now);
+        self.store.apply_request(request, half_reply.grant, now)
     }
 
     pub(super) fn apply_replies(
@@ -111,21 +108,20 @@ impl KeeperProtocol {
         round_trip: Duration,
         now: Moment,
     ) {
-        for ((request, _), reply) in requests
-            .iter()
-            .zip(replies)
-            .filter(|(_, of)| of.grant != Grant::Later)
-        {
+        for ((request, _), reply) in requests.iter().zip(replies) {
+            if reply.grant == Grant::Later {
+                continue;
+            }
+
+            // The copies that a deputy gets may be newer than the reply.
+            let is_deputy = self.slots[request.name.slot()].replicas.deputy == self.me;
+            let replaces = is_latest && !is_deputy;
+
             let refill = BucketTerms::of(request.name.limit).rate * round_trip.as_secs_f64() / 2.0;
-            // Its copies may be newer.
-            let is_follower = self.slots[request.name.slot()].replicas.deputy == self.me;
-            self.store.merge(
-                &request.name,
-                reply.used - refill,
-                is_latest && !is_follower,
-                now,
-            );
+            let used = reply.used - refill;
+            self.store.merge(&request.name, used, replaces, now);
         }
+
         for ((request, waiting), reply) in requests.into_iter().zip(replies) {
             self.store.confirm(&request);
             if let Some(waiting) = waiting {
@@ -142,10 +138,11 @@ impl KeeperProtocol {
             waiting.cost
         };
         let decision = decision_of(&BucketTerms::of(waiting.name.limit), reply.used, cost);
+
         if reply.grant == Grant::Later {
             self.postpone(KeeperTask::Ask(waiting), now + ASK_AGAIN, 1);
         } else if !decision.is_allowed() {
-            let _ = waiting.answer.send(decision); // it may have given up
+            let _ = waiting.answer.send(decision); // the caller may have given up
         } else if reply.grant == Grant::Granted {
             let is_abandoned = waiting.answer.send(decision).is_err();
             if is_abandoned {
@@ -162,10 +159,9 @@ impl KeeperProtocol {
             if request.spent > 0.0 {
                 self.store.put_back(&request.name, request.spent, now);
             }
-            self.later
-                .entry(now)
-                .or_default()
-                .extend(waiting.map(KeeperTask::Ask));
+
+            let tasks = self.later.entry(now).or_default();
+            tasks.extend(waiting.map(KeeperTask::Ask));
         }
     }
 }

@@ -2,7 +2,7 @@
 //! decides its requests.
 
 use super::{KeeperProtocol, SlotState};
-use crate::lb::limits::keeper::placement::{Candidates, Ranking, RunId};
+use crate::lb::limits::keeper::placement::{Candidates, Ranking, RunId, SlotReplicas};
 use crate::lb::limits::keeper::{peer::KeeperPeer, store::SlotRoute};
 use crate::lb::live_nodes::Moment;
 use crate::util::small_map::SmallMap;
@@ -15,9 +15,10 @@ impl KeeperProtocol {
         candidates: Candidates,
         now: Moment,
     ) {
-        if (local_run, &candidates) == (self.me, &self.candidates) {
+        if local_run == self.me && candidates == self.candidates {
             return;
         }
+
         let is_new_run = self.me != local_run;
         self.me = local_run;
         if is_new_run {
@@ -27,95 +28,103 @@ impl KeeperProtocol {
             self.seeded_at = now;
         }
         self.candidates = candidates;
-        let newcomers = self.update_peers(is_new_run, now);
-        let local_run = local_run.unwrap_or_default();
-        let ranking = Ranking::new(&self.candidates.live);
-        let all = [&self.candidates.live[..], &self.candidates.vacant].concat();
-        let usual = Ranking::new(&all);
-        for (number, slot) in self.slots.iter_mut().enumerate() {
-            let old = std::mem::replace(&mut slot.replicas, ranking.replicas(number));
-            let new = &slot.replicas;
-            slot.share = old.share_after(new, slot.share, local_run, &self.candidates);
-            let is_keeper_silent = usual
-                .keeper(number)
-                .is_some_and(|of| self.candidates.is_vacant(of.run));
-            slot.half = if is_keeper_silent { 2 } else { 1 };
-            if new.keeper == Some(local_run) {
-                for to in new.followers() {
-                    let has_copies = old.keeper == new.keeper && old.followers().any(|of| of == to);
-                    if !has_copies {
-                        queue_seed(&mut self.peers, to, number, false);
-                    }
-                }
-                for to in &newcomers {
-                    queue_seed(&mut self.peers, *to, number, true);
-                }
-            } else if new.keeper != old.keeper
-                && let Some(keeper) = new.keeper
-            {
-                queue_seed(&mut self.peers, keeper, number, false);
-            }
-        }
+
+        let new_peers = self.update_peers(is_new_run, now);
+        self.update_replicas(&new_peers);
         self.update_routes();
     }
 
     /// Adds and removes peers, and returns the new peers.
     fn update_peers(&mut self, is_new_run: bool, now: Moment) -> Vec<RunId> {
-        let mut old = std::mem::take(&mut self.peers);
-        let mut newcomers = Vec::new();
-        for of in self
-            .candidates
-            .live
-            .iter()
-            .filter(|of| self.me.is_some_and(|local_run| local_run != of.run))
-        {
-            let kept = if is_new_run {
+        let mut old_peers = std::mem::take(&mut self.peers);
+        let mut new_peers = Vec::new();
+        for candidate in &self.candidates.live {
+            let is_peer = self.me.is_some_and(|run| run != candidate.run);
+            if !is_peer {
+                continue;
+            }
+
+            let retained = if is_new_run {
                 None
             } else {
-                old.remove(&of.run)
+                old_peers.remove(&candidate.run)
             };
-            if kept.is_none() {
-                newcomers.push(of.run);
+            if retained.is_none() {
+                new_peers.push(candidate.run);
             }
-            self.peers.insert(
-                of.run,
-                kept.unwrap_or_else(|| KeeperPeer::new(of.knows_halves())),
-            );
+
+            let peer = retained.unwrap_or_else(|| KeeperPeer::new(candidate.knows_halves()));
+            self.peers.insert(candidate.run, peer);
         }
-        self.retry_elsewhere(
-            old.into_values().flat_map(|peer| peer.requests).collect(),
-            now,
-        );
-        newcomers
+
+        let unsent_requests = old_peers.into_values().flat_map(|peer| peer.requests);
+        self.retry_elsewhere(unsent_requests.collect(), now);
+
+        new_peers
+    }
+
+    /// Recomputes each slot's replicas, share and half, and queues the seeds that the change needs.
+    fn update_replicas(&mut self, new_peers: &[RunId]) {
+        let local_run = self.me.unwrap_or_default();
+        let ranking = Ranking::new(&self.candidates.live);
+        let live_and_vacant = [&self.candidates.live[..], &self.candidates.vacant].concat();
+        let full_ranking = Ranking::new(&live_and_vacant);
+
+        for (index, slot) in self.slots.iter_mut().enumerate() {
+            let old = std::mem::replace(&mut slot.replicas, ranking.replicas(index));
+            let new = &slot.replicas;
+            slot.share = old.share_after(new, slot.share, local_run, &self.candidates);
+
+            let is_keeper_silent = full_ranking
+                .keeper(index)
+                .is_some_and(|keeper| self.candidates.is_vacant(keeper.run));
+            slot.half = if is_keeper_silent { 2 } else { 1 };
+
+            if new.keeper == Some(local_run) {
+                seed_new_followers(&mut self.peers, index, &old, new);
+                for to in new_peers {
+                    queue_seed(&mut self.peers, *to, index, true);
+                }
+            } else if new.keeper != old.keeper
+                && let Some(keeper) = new.keeper
+            {
+                queue_seed(&mut self.peers, keeper, index, false);
+            }
+        }
     }
 
     pub(super) fn update_routes(&mut self) {
         let ranking = Ranking::new(&self.candidates.live);
         let nodes = self.peers.len() + 1;
         let is_alone = self.peers.is_empty() && self.candidates.is_whole();
-        for (number, slot) in self.slots.iter_mut().enumerate() {
-            let answers = |run| self.peers.get(&run).is_none_or(|peer| !peer.is_down);
-            let has_stood_in = slot.decider == self.me && slot.replicas.keeper != self.me;
-            slot.decider = ranking.first(number, answers).map(|of| of.run).or(self.me);
-            let next = if slot.decider == self.me {
-                ranking.first(number, |run| Some(run) != self.me && answers(run))
+
+        for (index, slot) in self.slots.iter_mut().enumerate() {
+            let is_up = |run| self.peers.get(&run).is_none_or(|peer| !peer.is_down);
+            let was_substitute = slot.decider == self.me && slot.replicas.keeper != self.me;
+            let decider = ranking.first(index, is_up);
+            slot.decider = decider.map(|candidate| candidate.run).or(self.me);
+
+            let runner_up = if slot.decider == self.me {
+                ranking.first(index, |run| Some(run) != self.me && is_up(run))
             } else {
                 None
             };
-            let heir = next
-                .map(|of| of.run)
+            let successor = runner_up
+                .map(|candidate| candidate.run)
                 .filter(|run| Some(*run) != slot.replicas.deputy);
-            if slot.heir != heir
-                && let Some(peer) = heir.and_then(|run| self.peers.get_mut(&run))
+            if slot.heir != successor
+                && let Some(peer) = successor.and_then(|run| self.peers.get_mut(&run))
             {
-                peer.seeds.insert(number, false);
+                peer.seeds.insert(index, false);
             }
-            slot.heir = heir;
+            slot.heir = successor;
+
             let route = match slot.decider.and_then(|run| self.peers.get_mut(&run)) {
                 _ if self.me.is_none() => SlotRoute::Closed,
                 Some(peer) => {
-                    if has_stood_in {
-                        peer.seeds.insert(number, false);
+                    // The new decider needs the buckets that this node has kept for it meanwhile.
+                    if was_substitute {
+                        peer.seeds.insert(index, false);
                     }
                     SlotRoute::Peer(peer.round_trip())
                 }
@@ -124,8 +133,23 @@ impl KeeperProtocol {
             };
             if slot.route != Some((route, nodes)) {
                 slot.route = Some((route, nodes));
-                self.store.set_route(number, route, nodes);
+                self.store.set_route(index, route, nodes);
             }
+        }
+    }
+}
+
+/// Queues a slot's buckets for the followers that have not been getting this keeper's copies.
+fn seed_new_followers(
+    peers: &mut SmallMap<RunId, KeeperPeer>,
+    slot: usize,
+    old: &SlotReplicas,
+    new: &SlotReplicas,
+) {
+    for to in new.followers() {
+        let has_copies = old.keeper == new.keeper && old.followers().any(|run| run == to);
+        if !has_copies {
+            queue_seed(peers, to, slot, false);
         }
     }
 }
@@ -134,6 +158,7 @@ impl KeeperProtocol {
 /// the empty ones.
 fn queue_seed(peers: &mut SmallMap<RunId, KeeperPeer>, to: RunId, slot: usize, only_empty: bool) {
     if let Some(peer) = peers.get_mut(&to) {
-        *peer.seeds.entry(slot).or_insert(only_empty) &= only_empty;
+        let is_only_empty = peer.seeds.entry(slot).or_insert(only_empty);
+        *is_only_empty &= only_empty;
     }
 }

@@ -1,4 +1,4 @@
-//! The keeper beside nodes of format 1, and under a load that no fleet in memory reaches.
+//! Tests the keeper beside nodes of format 1, and under a load that no fleet in memory reaches.
 
 use tokio::sync::oneshot::Receiver;
 
@@ -26,27 +26,23 @@ fn node(run: RunId, format: u8) -> Candidate {
     }
 }
 
-/// The node `n1`, with one peer of this format.
+/// Creates the node `n1`, with one peer of the given format.
 fn beside(format: u8) -> KeeperProtocol {
-    let mut protocol = KeeperProtocol::new(Arc::new(BucketStore::new(100_000, 7, Box::new(|| ()))));
-    let live = vec![node(1, FORMAT), node(2, format)];
-    protocol.set_candidates(
-        Some(1),
-        Candidates {
-            live,
-            vacant: Vec::new(),
-            is_complete: true,
-        },
-        Moment::ZERO,
-    );
+    let store = BucketStore::new(100_000, 7, Box::new(|| ()));
+    let mut protocol = KeeperProtocol::new(Arc::new(store));
+
+    let candidates = Candidates {
+        live: vec![node(1, FORMAT), node(2, format)],
+        vacant: Vec::new(),
+        is_complete: true,
+    };
+    protocol.set_candidates(Some(1), candidates, Moment::ZERO);
     protocol
 }
 
 fn ask(protocol: &KeeperProtocol, name: &BucketName, now: Moment) -> Option<Receiver<Decision>> {
-    match protocol
-        .store
-        .request("key", name, 1, Duration::from_secs(1), now)
-    {
+    let wait = Duration::from_secs(1);
+    match protocol.store.request("key", name, 1, wait, now) {
         Pending::Asked(answer) => Some(answer),
         Pending::Decided(_) => None,
     }
@@ -62,11 +58,13 @@ fn a_half_is_charged_twice_while_the_silent_node_is_of_format_1() {
             is_complete: true,
         };
         protocol.set_candidates(Some(1), candidates, Moment::ZERO);
+
         let name = BucketName::new("key", QUOTA.0, false);
         let answers: Vec<_> = (0..8)
             .filter_map(|_| ask(&protocol, &name, Moment::ZERO))
             .collect();
         protocol.poll(Moment::ZERO);
+
         let decisions = answers
             .into_iter()
             .filter_map(|mut answer| answer.try_recv().ok());
@@ -80,12 +78,11 @@ fn a_node_of_format_1_is_sent_no_half() {
     for (format, count) in [(FORMAT, 3), (0, 1)] {
         let mut protocol = beside(format);
         let name = BucketName::new("key", QUOTA.0, false);
-        protocol.answer(
-            None,
-            KeeperMessage::Inspect { name, resets: true },
-            Moment::ZERO,
-        );
+
+        let reset = KeeperMessage::Inspect { name, resets: true };
+        protocol.answer(None, reset, Moment::ZERO);
         let calls = protocol.poll(Moment::ZERO);
+
         let KeeperMessage::Snapshots { snapshots, .. } = &calls[0].message else {
             panic!()
         };
@@ -99,27 +96,23 @@ fn requests_to_a_far_keeper_leave_within_10_ms_and_in_fewer_messages_than_a_conn
     let names = (0..).map(|key| BucketName::new(&key.to_string(), QUOTA.0, false));
     let mut remote_names = names.filter(|name| protocol.slots[name.slot()].decider == Some(2));
     let name = remote_names.next().unwrap();
+
     let mut answers = Vec::new();
     let mut send_times = Vec::new();
     // 10,000 requests a second, for one round trip of 240 ms.
     for now in (0..2_400).map(|step| Duration::from_micros(100 * step)) {
         answers.extend(ask(&protocol, &name, now));
-        let calls = protocol.poll(now).into_iter();
-        send_times.extend(
-            calls
-                .filter(|call| matches!(call.message, KeeperMessage::Requests(_)))
-                .map(|_| now),
-        );
+        for call in protocol.poll(now) {
+            if matches!(call.message, KeeperMessage::Requests(_)) {
+                send_times.push(now);
+            }
+        }
     }
-    assert!(
-        send_times
-            .windows(2)
-            .all(|pair| pair[1] <= pair[0] + Duration::from_millis(10)),
-        "{send_times:?}"
-    );
-    assert!(
-        (17..=64).contains(&send_times.len()),
-        "{}",
-        send_times.len()
-    );
+
+    for pair in send_times.windows(2) {
+        let gap = pair[1].saturating_sub(pair[0]);
+        assert!(gap <= Duration::from_millis(10), "{send_times:?}");
+    }
+    let messages = send_times.len();
+    assert!((17..=64).contains(&messages), "{messages}");
 }

@@ -11,7 +11,7 @@ use crate::util::cold::ColdSort as _;
 
 /// The time after its last denial for which a key counts as limited, in seconds.
 const LIMITED_FOR: f64 = 5.0;
-/// The most limited keys that a shard lists.
+/// The maximum number of limited keys that a shard lists.
 const LIMITED_MAX: usize = 32;
 
 struct Denials {
@@ -29,7 +29,7 @@ impl DeniedKeys {
         self.0.len()
     }
 
-    /// Counts a denial. A listed key's further denials gather in its bucket, which spares each
+    /// Counts a denial. A listed key's further denials accumulate in its bucket, which spares each
     /// check a second look-up.
     #[inline(always)]
     pub(super) fn count_in(
@@ -49,20 +49,24 @@ impl DeniedKeys {
 
     /// Counts denials, and returns whether the key is listed.
     pub(super) fn count(&mut self, key: &str, name: &BucketName, count: u64, now: f64) -> bool {
-        let is_named = |of: &Denials| of.name.key == name.key && of.name.limit == name.limit;
-        if let Some(denials) = self.0.find_mut(hash(name), is_named) {
+        let matches_name =
+            |denials: &Denials| denials.name.key == name.key && denials.name.limit == name.limit;
+        if let Some(denials) = self.0.find_mut(hash(name), matches_name) {
             denials.count += count;
             denials.last = now;
-        } else if self.len() < LIMITED_MAX {
-            self.insert(Denials {
-                name: *name,
-                key: shortened(key).into(),
-                count,
-                last: now,
-            });
-        } else {
+            return true;
+        }
+
+        if self.len() >= LIMITED_MAX {
             return false;
         }
+
+        self.insert(Denials {
+            name: *name,
+            key: shortened(key).into(),
+            count,
+            last: now,
+        });
         true
     }
 
@@ -78,37 +82,41 @@ impl DeniedKeys {
             let Some(bucket) = buckets.find(&denials.name, budget) else {
                 continue;
             };
+
             let accumulated = std::mem::take(&mut bucket.denials);
             if accumulated > 1 {
                 denials.count += u64::from(accumulated - 1);
                 denials.last = now;
             }
         }
+
         self.0.retain(|denials| now < denials.last + LIMITED_FOR);
         let report = self
             .0
             .iter()
             .map(|denials| (denials.count, Arc::clone(&denials.key), denials.name.limit))
             .collect();
+
         if self.len() == LIMITED_MAX {
             let mut listed: Vec<_> = self.0.drain().collect();
             listed.cold_sort_by_key(|denials| Reverse((denials.count, denials.name)));
-            // The less denied half makes room, since an unlisted key may be denied more.
+            // The less denied half is dropped, since an unlisted key may be denied more.
             for denials in listed.into_iter().take(LIMITED_MAX / 2) {
                 self.insert(denials);
             }
         }
+
         report
     }
 
     fn insert(&mut self, denials: Denials) {
-        self.0
-            .insert_unique(hash(&denials.name), denials, |denials| hash(&denials.name));
+        let rehash = |denials: &Denials| hash(&denials.name);
+        self.0.insert_unique(hash(&denials.name), denials, rehash);
     }
 }
 
-/// The keys of a shard share their highest bits, which a table compares first. It is too small to
-/// be flooded.
+/// The hash of a name in a shard's table. The keys of a shard share their highest bits, which a
+/// table compares first. The table is too small to be flooded.
 const fn hash(name: &BucketName) -> u64 {
     name.key.rotate_left(32)
 }
@@ -125,19 +133,19 @@ mod tests {
         let store = BucketStore::new(100, 1, Box::new(|| ()));
         let name = BucketName::new("key", Rate::per_hour(1).0, false);
         assert!(store.decide("key", &name, 1, 0.0).is_allowed());
+
         let mut total = 0;
         for (second, denials) in (1..).zip([1, 2, 254, 255, 256, 1_000]) {
             let now = Duration::from_secs(second);
-            (0..denials).for_each(|_| {
-                assert!(
-                    !store
-                        .decide("key", &name, 1, now.as_secs_f64())
-                        .is_allowed()
-                );
-            });
+            for _ in 0..denials {
+                let decision = store.decide("key", &name, 1, now.as_secs_f64());
+                assert!(!decision.is_allowed());
+            }
+
             total += denials;
             assert_eq!(store.limited(now)[0].0, total);
         }
+
         assert!(store.limited(Duration::from_secs(20)).is_empty());
     }
 }

@@ -28,7 +28,7 @@ pub(crate) const UNDECIDED: Decision = Decision::Denied {
     retry_after: Duration::from_secs(1),
 };
 
-/// The place where the requests of a slot are decided.
+/// The node that decides the requests of a slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum SlotRoute {
     /// The node does not run, and cannot know what others have allowed.
@@ -40,6 +40,13 @@ pub(crate) enum SlotRoute {
     Here,
     /// Another node, with the round trip to it.
     Peer(Duration),
+}
+
+/// A slot's route and the size of the fleet, which together decide when a bucket is reported.
+#[derive(Clone, Copy, Default)]
+struct SlotRouting {
+    route: SlotRoute,
+    nodes: f64,
 }
 
 /// Work for the protocol.
@@ -71,10 +78,9 @@ pub(crate) enum Pending {
 
 #[derive(Default)]
 struct Shard {
-    route: SlotRoute,
-    nodes: f64,
+    routing: SlotRouting,
     buckets: BucketTable,
-    /// The tokens of each key whose report is on its way to the keeper.
+    /// The tokens of each key whose report is in flight to the keeper.
     unconfirmed: BTreeMap<u64, u64>,
     limited: DeniedKeys,
     allowed: u64,
@@ -112,16 +118,18 @@ impl BucketStore {
         let Some(bucket) = bucket else {
             return shard.count(key, name, cost, without_room(name.limit, cost), seconds);
         };
+
         bucket.refill(seconds);
         if cost == 0 || covers(bucket.level(), cost as f64) {
-            let decision = self.take(bucket, cost, (shard.route, shard.nodes), seconds);
+            let decision = self.take(bucket, cost, shard.routing, seconds);
             return shard.count(key, name, cost, decision, seconds);
         }
+
         let params = *bucket.terms;
         let used = bucket.used;
         shard.denied += 1;
         shard.limited.count_in(bucket, key, name, seconds);
-        drop(guard); // the time of a retry takes a division, for which no other thread should wait
+        drop(guard); // no other thread should wait for the division that the retry time needs
         decision_of(&params, used, cost)
     }
 
@@ -137,50 +145,29 @@ impl BucketStore {
         let shard = &mut *self.shard(name);
         let seconds = now.as_secs_f64();
         let Some(bucket) = shard.buckets.open(name, &self.budget, seconds) else {
-            return Pending::Decided(shard.count(
-                key,
-                name,
-                cost,
-                without_room(name.limit, cost),
-                seconds,
-            ));
+            let decision = without_room(name.limit, cost);
+            return Pending::Decided(shard.count(key, name, cost, decision, seconds));
         };
+
         bucket.refill(seconds);
-        let unsent = f64::from(bucket.unsent) + cost as f64;
-        let is_paid = cost > 0 && unsent <= 0.0;
-        let needs_keeper = match shard.route {
-            _ if is_paid || !preview(bucket, cost).is_allowed() => false,
-            SlotRoute::Alone => false,
-            _ if name.limit.mode == LimitMode::Strict => true,
-            SlotRoute::Closed | SlotRoute::Here => false,
-            SlotRoute::Peer(trip) => {
-                let unconfirmed = unsent
-                    + shard
-                        .unconfirmed
-                        .get(&name.key)
-                        .map_or(0.0, |tokens| *tokens as f64);
-                trip <= wait && (cost == 0 || unconfirmed > unasked_max(bucket, shard.nodes))
-            }
-        };
-        if needs_keeper {
+        if needs_keeper(bucket, name, cost, wait, shard.routing, &shard.unconfirmed) {
             let (answer, receiver) = oneshot::channel();
-            if shard.route != SlotRoute::Closed {
-                self.queue(KeeperTask::Ask(WaitingRequest {
-                    name: *name,
-                    cost,
-                    answer,
-                }));
+            if shard.routing.route != SlotRoute::Closed {
+                let name = *name;
+                self.queue(KeeperTask::Ask(WaitingRequest { name, cost, answer }));
             }
             return Pending::Asked(receiver);
         }
-        let decision = self.take(bucket, cost, (shard.route, shard.nodes), seconds);
-        // The keeper's answer is back before the next request needs it, and keeps the view of a
-        // slow limit fresh.
-        if f64::from(bucket.unsent) * 8.0 * shard.nodes
-            > bucket.level().abs().min(bucket.terms.rate)
-        {
+
+        let decision = self.take(bucket, cost, shard.routing, seconds);
+
+        // An early report brings the keeper's answer back before the next request needs it, and
+        // keeps the view of a slow limit fresh.
+        let threshold = bucket.level().abs().min(bucket.terms.rate);
+        if f64::from(bucket.unsent) * 8.0 * shard.routing.nodes > threshold {
             self.send(bucket, Queued::Urgent, Duration::ZERO, now);
         }
+
         Pending::Decided(shard.count(key, name, cost, decision, seconds))
     }
 
@@ -199,17 +186,16 @@ impl BucketStore {
         decision: Decision,
         now: Moment,
     ) -> Decision {
-        self.shard(name)
-            .count(key, name, cost, decision, now.as_secs_f64())
+        let seconds = now.as_secs_f64();
+        self.shard(name).count(key, name, cost, decision, seconds)
     }
 
-    /// Takes tokens that were allowed elsewhere, or puts tokens back.
+    /// Charges tokens that were allowed elsewhere, or puts tokens back.
     pub(crate) fn draw(&self, name: &BucketName, tokens: f64, now: Moment) {
         self.with(name, now, |bucket, routing| {
             bucket.draw(tokens);
-            bucket
-                .flags
-                .add_if(BucketFlags::TELLS_EMPTYING, tokens > 0.0);
+            let is_use = tokens > 0.0;
+            bucket.flags.add_if(BucketFlags::TELLS_EMPTYING, is_use);
             self.note(bucket, routing, now.as_secs_f64());
         });
     }
@@ -217,11 +203,12 @@ impl BucketStore {
     /// The keys that are being limited, with their denials.
     pub(crate) fn limited(&self, now: Moment) -> Vec<(u64, Arc<str>, Allowance)> {
         let mut keys = Vec::new();
-        for mut shard in self.shards.iter().map(lock) {
-            let Shard {
-                limited, buckets, ..
-            } = &mut *shard;
-            keys.append(&mut limited.report(buckets, &self.budget, now.as_secs_f64()));
+        for shard in &self.shards {
+            let shard = &mut *lock(shard);
+            let denied_keys = &mut shard.limited;
+            let mut report =
+                denied_keys.report(&mut shard.buckets, &self.budget, now.as_secs_f64());
+            keys.append(&mut report);
         }
         keys
     }
@@ -240,13 +227,9 @@ impl BucketStore {
 
     /// Frees the full buckets of some shards. Calls once a second reach every shard in 32 seconds.
     pub(crate) fn sweep(&self, now: Moment) {
-        for mut shard in self
-            .shards
-            .iter()
-            .skip((now.as_secs() % 32) as usize)
-            .step_by(32)
-            .map(lock)
-        {
+        let first_index = (now.as_secs() % 32) as usize;
+        for shard in self.shards.iter().skip(first_index).step_by(32) {
+            let mut shard = lock(shard);
             shard.buckets.sweep(&self.budget, now.as_secs_f64());
             for bucket in shard.buckets.iter() {
                 if bucket.used <= 0.0 && bucket.queued == Queued::No {
@@ -254,6 +237,7 @@ impl BucketStore {
                 }
             }
         }
+
         self.budget.forget_unused_limits();
     }
 
@@ -262,17 +246,17 @@ impl BucketStore {
         lock(&self.shards[name.slot()])
     }
 
-    /// Calls `change` with a refilled bucket, and with its slot's route and the number of nodes.
+    /// Calls `update` with a refilled bucket, and with its slot's routing.
     fn with<R>(
         &self,
         name: &BucketName,
         now: Moment,
-        update: impl FnOnce(&mut LocalBucket, (SlotRoute, f64)) -> R,
+        update: impl FnOnce(&mut LocalBucket, SlotRouting) -> R,
     ) -> Option<R> {
         let shard = &mut *self.shard(name);
         let bucket = shard.buckets.open(name, &self.budget, now.as_secs_f64())?;
         bucket.refill(now.as_secs_f64());
-        Some(update(bucket, (shard.route, shard.nodes)))
+        Some(update(bucket, shard.routing))
     }
 
     /// Decides a request by a refilled bucket, and charges it.
@@ -281,7 +265,7 @@ impl BucketStore {
         &self,
         bucket: &mut LocalBucket,
         cost: u64,
-        routing: (SlotRoute, f64),
+        routing: SlotRouting,
         seconds: f64,
     ) -> Decision {
         let decision = preview(bucket, cost);
@@ -292,11 +276,13 @@ impl BucketStore {
         decision
     }
 
-    /// Queues what a bucket has to send: at once near the limit, in a batch far from it.
+    /// Queues what a bucket has to send: immediately near the limit, in a batch far from it.
     #[inline(always)]
-    fn note(&self, bucket: &mut LocalBucket, (route, nodes): (SlotRoute, f64), seconds: f64) {
+    fn note(&self, bucket: &mut LocalBucket, routing: SlotRouting, seconds: f64) {
+        let SlotRouting { route, nodes } = routing;
         let now = || Moment::from_secs_f64(seconds.max(0.0));
         let unsent = f64::from(bucket.unsent);
+
         if matches!(route, SlotRoute::Closed | SlotRoute::Alone) {
             bucket.unsent = 0.0; // a later keeper is seeded with the whole bucket
         } else if unsent < 0.0 || unsent * 4.0 * nodes > bucket.level() {
@@ -347,6 +333,34 @@ impl Shard {
     }
 }
 
+/// Whether a request that may `wait` should go to the keeper instead of being decided by the view.
+#[inline]
+fn needs_keeper(
+    bucket: &LocalBucket,
+    name: &BucketName,
+    cost: u64,
+    wait: Duration,
+    routing: SlotRouting,
+    unconfirmed: &BTreeMap<u64, u64>,
+) -> bool {
+    let unsent = f64::from(bucket.unsent) + cost as f64;
+    let is_prepaid = cost > 0 && unsent <= 0.0;
+    if is_prepaid || !preview(bucket, cost).is_allowed() {
+        return false;
+    }
+
+    match routing.route {
+        SlotRoute::Alone => false,
+        _ if name.limit.mode == LimitMode::Strict => true,
+        SlotRoute::Closed | SlotRoute::Here => false,
+        SlotRoute::Peer(round_trip) if round_trip > wait => false,
+        SlotRoute::Peer(_) => {
+            let in_flight = unconfirmed.get(&name.key).copied().unwrap_or(0);
+            cost == 0 || unsent + in_flight as f64 > unasked_max(bucket, routing.nodes)
+        }
+    }
+}
+
 /// The tokens that a node may use of a fair limit before the keeper has confirmed them. All nodes
 /// together stay under a quarter of what is left. A limit that is small and slow stays exact.
 fn unasked_max(bucket: &LocalBucket, nodes: f64) -> f64 {
@@ -363,7 +377,7 @@ fn preview(bucket: &LocalBucket, cost: u64) -> Decision {
     decision_of(&bucket.terms, bucket.used, cost)
 }
 
-/// The decision of a bucket that lacks `used` tokens.
+/// The decision of a bucket from which `used` tokens are missing.
 #[inline]
 pub(super) fn decision_of(params: &BucketTerms, used: f64, cost: u64) -> Decision {
     let level = params.size - used;
@@ -379,6 +393,7 @@ pub(super) fn decision_of(params: &BucketTerms, used: f64, cost: u64) -> Decisio
     }
 }
 
+/// The decision for a key that gets no bucket, because the budget is used up.
 fn without_room(limit: Allowance, cost: u64) -> Decision {
     if limit.mode == LimitMode::Strict && cost > 0 {
         UNDECIDED

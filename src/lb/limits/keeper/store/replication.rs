@@ -2,8 +2,8 @@
 
 use std::{collections::btree_map::Entry, time::Duration};
 
-use super::{BucketStore, KeeperTask, SlotRoute};
-use crate::lb::limits::keeper::bucket::{BucketFlags, Queued};
+use super::{BucketStore, KeeperTask, SlotRoute, SlotRouting};
+use crate::lb::limits::keeper::bucket::{BucketFlags, LocalBucket, Queued};
 use crate::lb::limits::keeper::message::{
     BucketName, BucketSnapshot, Grant, KeeperMessage, SLOTS, TokenReply, TokenRequest,
 };
@@ -31,9 +31,8 @@ impl BucketStore {
     }
 
     pub(crate) fn set_route(&self, slot: usize, route: SlotRoute, nodes: usize) {
-        let shard = &mut *lock(&self.shards[slot]);
-        shard.route = route;
-        shard.nodes = nodes as f64;
+        let nodes = nodes as f64;
+        lock(&self.shards[slot]).routing = SlotRouting { route, nodes };
     }
 
     pub(crate) fn take_unsent(&self, name: &BucketName, now: Moment) -> Option<Unsent> {
@@ -42,7 +41,8 @@ impl BucketStore {
         bucket.refill(now.as_secs_f64());
         bucket.queued = Queued::No;
         let tokens = f64::from(std::mem::take(&mut bucket.unsent));
-        // A token that comes within 20 ms would overtake the news.
+
+        // A token that comes within 20 ms would overtake the broadcast.
         let is_empty = !covers(bucket.level() + bucket.terms.rate * 0.02, 1.0);
         let is_watched =
             bucket.flags.has(BucketFlags::TELLS_EMPTYING) || name.limit.mode == LimitMode::Strict;
@@ -51,26 +51,30 @@ impl BucketStore {
         } else {
             tokens > 0.0 && is_empty && is_watched
         };
+
         if needs_broadcast {
             bucket.flags.remove(BucketFlags::TELLS_REFUNDS);
         }
         bucket.flags.add_if(BucketFlags::TELLS_REFUNDS, is_empty);
-        if matches!(shard.route, SlotRoute::Peer(_)) && tokens >= 1.0 {
+
+        if matches!(shard.routing.route, SlotRoute::Peer(_)) && tokens >= 1.0 {
             let unconfirmed = shard.unconfirmed.entry(name.key).or_default();
             *unconfirmed = unconfirmed.saturating_add(whole(tokens));
         }
+
         Some(Unsent {
             tokens,
             is_news: needs_broadcast,
         })
     }
 
-    /// Notes that a report was answered, or has failed.
+    /// Stops counting a report as in flight, since it was answered or has failed.
     pub(crate) fn confirm(&self, request: &TokenRequest) {
         let mut shard = self.shard(&request.name);
         let Entry::Occupied(mut unconfirmed) = shard.unconfirmed.entry(request.name.key) else {
             return;
         };
+
         let remaining = unconfirmed.get().saturating_sub(whole(request.spent));
         if remaining == 0 {
             unconfirmed.remove();
@@ -90,13 +94,12 @@ impl BucketStore {
 
     pub(crate) fn drop_halves(&self) {
         for mut shard in self.shards.iter().map(lock) {
-            shard
-                .buckets
-                .retain(&self.budget, |bucket| bucket.half == 0);
+            let is_own_bucket = |bucket: &mut LocalBucket| bucket.half == 0;
+            shard.buckets.retain(&self.budget, is_own_bucket);
         }
     }
 
-    /// Notes tokens as unsent again, after their report got no answer.
+    /// Counts tokens as unsent again, after their report got no answer.
     #[expect(
         clippy::cast_possible_truncation,
         reason = "the figure came from this field"
@@ -117,30 +120,23 @@ impl BucketStore {
         now: Moment,
     ) -> TokenReply {
         let shard = &mut *self.shard(&request.name);
-        let place = (shard.route, shard.nodes);
-        let Some(bucket) = shard
-            .buckets
-            .open(&request.name, &self.budget, now.as_secs_f64())
-        else {
-            let is_fair = request.name.limit.mode == LimitMode::Fair;
-            return TokenReply {
-                grant: if is_fair {
-                    Grant::Granted
-                } else {
-                    Grant::Withheld
-                },
-                used: 0.0,
+        let seconds = now.as_secs_f64();
+        let Some(bucket) = shard.buckets.open(&request.name, &self.budget, seconds) else {
+            let grant = match request.name.limit.mode {
+                LimitMode::Fair => Grant::Granted,
+                LimitMode::Strict => Grant::Withheld,
             };
+            return TokenReply { grant, used: 0.0 };
         };
-        // Reported requests are past: tokens that have overflowed since then would have paid for
-        // them.
-        let overflow = bucket
-            .refill(now.as_secs_f64())
-            .min(f64::from(request.age) * bucket.terms.rate);
+
+        // Reported requests are in the past: tokens that have overflowed since then would have paid
+        // for them.
+        let overflow = bucket.refill(seconds);
+        let overflow = overflow.min(f64::from(request.age) * bucket.terms.rate);
         bucket.draw(request.spent - overflow.min(request.spent.max(0.0)));
-        bucket
-            .flags
-            .add_if(BucketFlags::TELLS_EMPTYING, request.spent > 0.0);
+        let has_spent = request.spent > 0.0;
+        bucket.flags.add_if(BucketFlags::TELLS_EMPTYING, has_spent);
+
         let tokens = request.cost.unwrap_or(0) as f64;
         let grant = match grant {
             _ if tokens == 0.0 => Grant::Granted,
@@ -151,10 +147,12 @@ impl BucketStore {
             Grant::Granted => Grant::Refused,
             grant => grant,
         };
+
         if request.name.limit.mode == LimitMode::Strict && bucket.unsent > 0.0 {
             self.send(bucket, Queued::Urgent, Duration::ZERO, now);
         }
-        self.note(bucket, place, now.as_secs_f64());
+        self.note(bucket, shard.routing, seconds);
+
         TokenReply {
             grant,
             used: bucket.used,
@@ -168,7 +166,7 @@ impl BucketStore {
             .unwrap_or(false)
     }
 
-    /// Takes back tokens that were granted to a request that no longer waits. A strict retry may
+    /// Refunds tokens that were granted to a request that no longer waits. A strict retry may
     /// use them for a while.
     pub(crate) fn keep_spare(&self, name: &BucketName, cost: u64, now: Moment) {
         let delay = if name.limit.mode == LimitMode::Strict {
@@ -176,18 +174,19 @@ impl BucketStore {
         } else {
             Duration::ZERO
         };
+
         self.with(name, now, |bucket, _| {
             bucket.draw(-(cost as f64));
             self.send(bucket, Queued::Urgent, delay, now);
         });
     }
 
-    /// The tokens that a bucket lacks.
+    /// The tokens that are missing from a bucket.
     pub(crate) fn used(&self, name: &BucketName, now: Moment) -> f64 {
         self.with(name, now, |bucket, _| bucket.used).unwrap_or(0.0)
     }
 
-    /// Lets a bucket lack at least this much.
+    /// Raises a bucket's use to at least `used`.
     pub(crate) fn raise(&self, name: &BucketName, used: f64, now: Moment) {
         self.with(name, now, |bucket, _| bucket.used = bucket.used.max(used));
     }
@@ -214,6 +213,7 @@ impl BucketStore {
             None if is_lowered => 0.0,
             None => return None,
         };
+
         Some(BucketSnapshot {
             name,
             used,
