@@ -180,8 +180,11 @@ struct Health {
     pending_dynamic_removal: bool,
 }
 
-fn read(answer: &[u8], checked: &BTreeSet<String>) -> io::Result<BTreeMap<String, LoadedPool>> {
-    let clusters: Clusters = serde_json::from_slice(answer).map_err(|error| {
+fn read(
+    body: &[u8],
+    checked_clusters: &BTreeSet<String>,
+) -> io::Result<BTreeMap<String, LoadedPool>> {
+    let clusters: Clusters = serde_json::from_slice(body).map_err(|error| {
         io::Error::new(
             io::ErrorKind::InvalidData,
             format!("/clusters cannot be read: {error}"),
@@ -190,7 +193,7 @@ fn read(answer: &[u8], checked: &BTreeSet<String>) -> io::Result<BTreeMap<String
     let mut pools = BTreeMap::<_, LoadedPool>::new();
     for cluster in clusters.cluster_statuses {
         // Its name in the statistics.
-        let has_checks = checked.contains(&cluster.name.replace(':', "_"));
+        let has_checks = checked_clusters.contains(&cluster.name.replace(':', "_"));
         let name = cluster.eds_service_name.filter(|name| !name.is_empty());
         let pool = pools.entry(name.unwrap_or(cluster.name)).or_default();
         pool.is_checked |= has_checks;

@@ -29,10 +29,10 @@ pub(super) fn file_name(pool: &str) -> String {
 
 /// The file's contents, with one line for each endpoint. Backends without a known address are
 /// omitted.
-pub(super) fn endpoints(pool: &str, serving: &[&DesiredBackend], parting: &Parting) -> String {
+pub(super) fn endpoints(pool: &str, serving: &[&DesiredBackend], draining: &Parting) -> String {
     // Envoy refuses endpoints of one locality whose weights add up to more than 32 bits.
     let limit = u32::MAX
-        / u32::try_from(serving.len() + parting.len())
+        / u32::try_from(serving.len() + draining.len())
             .unwrap_or(u32::MAX)
             .max(1);
     let weight = weights_up_to(limit, serving.iter().filter_map(|target| target.weight));
@@ -58,7 +58,7 @@ pub(super) fn endpoints(pool: &str, serving: &[&DesiredBackend], parting: &Parti
             &rest,
         );
     }
-    for (address, zone) in parting {
+    for (address, zone) in draining {
         add_endpoint(
             localities.entry(zone.as_deref()).or_default(),
             *address,
@@ -77,7 +77,7 @@ pub(super) fn endpoints(pool: &str, serving: &[&DesiredBackend], parting: &Parti
 }
 
 /// Appends an endpoint to the lines of its locality. `rest` has its fields besides the address.
-fn add_endpoint(lines: &mut String, address: SocketAddr, rest: &str) {
+fn add_endpoint(lines: &mut String, address: SocketAddr, other_fields: &str) {
     lines.push_str(if lines.is_empty() { "\n" } else { ",\n" });
     let address = format!(
         r#"{{"address": "{}", "port_value": {}}}"#,
@@ -86,7 +86,7 @@ fn add_endpoint(lines: &mut String, address: SocketAddr, rest: &str) {
     );
     let _ = write!(
         lines,
-        r#"{{"endpoint": {{"address": {{"socket_address": {address}}}}}, {rest}}}"#
+        r#"{{"endpoint": {{"address": {{"socket_address": {address}}}}}, {other_fields}}}"#
     );
 }
 

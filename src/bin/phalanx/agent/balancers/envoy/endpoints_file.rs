@@ -33,7 +33,7 @@ impl PoolFile {
     pub(super) fn write(
         &mut self,
         node: &LocalNode,
-        is_counted: impl Fn(&SocketAddr) -> bool,
+        needs_envoy_counter: impl Fn(&SocketAddr) -> bool,
     ) -> io::Result<Option<String>> {
         let path = self.file.path().display().to_string();
         let serving = self.pool.serving(node.shared_pools.contains(&self.name));
@@ -61,7 +61,7 @@ impl PoolFile {
             .then(|| eds::endpoints(&self.name, &unordered, &Parting::new()));
         self.file
             .set_neutral(neutral.as_deref().map(str::as_bytes))?;
-        let parting = self.pool.parting(&serving, is_counted);
+        let parting = self.pool.parting(&serving, needs_envoy_counter);
         let status = self
             .file
             .settle(eds::endpoints(&self.name, &serving, &parting).as_bytes())?;

@@ -31,7 +31,7 @@ pub(super) const UNSEEN: &str =
 
 impl Envoy {
     /// Reports the facts on each backend. `fault` says why the files cannot be written.
-    pub(super) fn report(&mut self, fault: Option<&str>) {
+    pub(super) fn report(&mut self, write_error: Option<&str>) {
         if !self.is_steered {
             self.bridge.report_unsteered();
             return;
@@ -42,14 +42,14 @@ impl Envoy {
         let mut report = BalancerReport::default();
         report.view.pools = Some(self.pools.keys().cloned().collect());
         for file in self.pools.values() {
-            let trouble = fault.map(Into::into).or_else(|| self.trouble(file));
+            let problem = write_error.map(Into::into).or_else(|| self.trouble(file));
             for target in &file.pool.listed {
-                self.report_listed(&mut report, file, target, trouble.as_ref());
+                self.report_listed(&mut report, file, target, problem.as_ref());
             }
             if file.pool.loaded.is_read {
-                report.former = report.former.max(self.gate(file, None, trouble.as_ref()));
+                report.former = report.former.max(self.gate(file, None, problem.as_ref()));
             }
-            report.add_fault(BalancerCondition::Outdated, trouble);
+            report.add_fault(BalancerCondition::Outdated, problem);
         }
         self.bridge.report(report);
     }
@@ -118,7 +118,7 @@ impl Envoy {
         report: &mut BalancerReport,
         file: &PoolFile,
         target: &DesiredBackend,
-        trouble: Option<&String>,
+        problem: Option<&String>,
     ) {
         let backend = || target.name.clone();
         let open = target.address.map_or(0, |address| file.pool.open(address));
@@ -126,7 +126,7 @@ impl Envoy {
             report,
             &target.in_pool(),
             open,
-            &self.gate(file, Some(target), trouble),
+            &self.gate(file, Some(target), problem),
         );
         report.view.servers.push(target.server());
         add_unused(report, file, target);
@@ -135,7 +135,7 @@ impl Envoy {
             report.view.differs.insert(backend(), text);
             return;
         };
-        if let Some(difference) = file.difference.as_ref().or(trouble) {
+        if let Some(difference) = file.difference.as_ref().or(problem) {
             self.bridge.differ(report, target, difference);
         }
         let Some(is_up) = file
@@ -176,7 +176,7 @@ impl Envoy {
         &self,
         file: &PoolFile,
         target: Option<&DesiredBackend>,
-        trouble: Option<&String>,
+        problem: Option<&String>,
     ) -> Gate {
         let sees_sockets = matches!(self.processes, EnvoyProcesses::Seen(_));
         if !sees_sockets && self.gauges.may_have_parent() {
@@ -187,7 +187,7 @@ impl Envoy {
             None => file.pool.is_loaded(),
         };
         if !is_closed {
-            return trouble.cloned().map_or(Gate::Open(None), Gate::Unknown);
+            return problem.cloned().map_or(Gate::Open(None), Gate::Unknown);
         }
         let address = target.and_then(|target| target.address);
         if sees_sockets && !address.is_some_and(|address| self.has_endpoint(address)) {
@@ -206,7 +206,7 @@ fn add_unused(report: &mut BalancerReport, file: &PoolFile, target: &DesiredBack
     let endpoint = target
         .address
         .and_then(|address| file.pool.loaded.endpoints.get(&address));
-    let why = match endpoint.filter(|endpoint| !endpoint.is_draining) {
+    let reason = match endpoint.filter(|endpoint| !endpoint.is_draining) {
         Some(endpoint) if endpoint.is_up == Some(false) => "its checks fail".into(),
         Some(_) => return,
         None if target.address.is_none() => "its address is not known".into(),
@@ -216,5 +216,8 @@ fn add_unused(report: &mut BalancerReport, file: &PoolFile, target: &DesiredBack
             return;
         }
     };
-    report.add_unused(&target.name, Unused::new(pool, UnusedCause::Failing, why));
+    report.add_unused(
+        &target.name,
+        Unused::new(pool, UnusedCause::Failing, reason),
+    );
 }

@@ -189,17 +189,17 @@ impl Envoy {
             self.list_backends();
         }
         let sees_sockets = matches!(self.processes, EnvoyProcesses::Seen(_));
-        let is_counted = |address: &SocketAddr| {
+        let needs_envoy_counter = |address: &SocketAddr| {
             self.has_answered && (!sees_sockets || self.shared.contains(address))
         };
         // It stays set if a write fails, so that the next poll tries again.
         let was_stale = std::mem::replace(&mut self.is_stale, true);
         let mut has_rendered = false;
         for file in self.pools.values_mut() {
-            let was_touched = file.file.take_touch();
-            if was_touched || was_stale {
+            let was_modified = file.file.take_touch();
+            if was_modified || was_stale {
                 let was_loaded = file.pool.is_loaded();
-                let difference = file.write(&self.bridge.node, is_counted)?;
+                let difference = file.write(&self.bridge.node, needs_envoy_counter)?;
                 has_rendered |=
                     difference != file.difference || was_loaded != file.pool.is_loaded();
                 file.difference = difference;
@@ -255,15 +255,15 @@ impl Envoy {
 
     /// Reports an Envoy that has not answered, and returns the text for the log. `fault` says why
     /// the files cannot be written.
-    fn on_silence(&mut self, error: &io::Error, fault: Option<&str>) -> String {
+    fn on_silence(&mut self, error: &io::Error, write_error: Option<&str>) -> String {
         self.read_at = None;
         if !self.processes.is_any_alive() {
             self.processes.search(&self.settings.endpoints);
         }
         if self.processes != EnvoyProcesses::Gone {
-            let why = format!("Envoy does not answer at {}: {error}", self.settings.admin);
+            let reason = format!("Envoy does not answer at {}: {error}", self.settings.admin);
             self.bridge
-                .report_silence(BalancerCondition::Unreachable, why);
+                .report_silence(BalancerCondition::Unreachable, reason);
             return format!("Envoy does not answer, and drains wait for it: {error}");
         }
         // A stopped Envoy has no connections and reads the files when it starts.
@@ -274,10 +274,10 @@ impl Envoy {
             }
             self.is_stale = true;
         }
-        match fault {
-            Some(fault) => self
+        match write_error {
+            Some(error_text) => self
                 .bridge
-                .report_silence(BalancerCondition::Outdated, fault),
+                .report_silence(BalancerCondition::Outdated, error_text),
             None if self.is_steered => self.bridge.report_stopped("Envoy does not run"),
             None => self.bridge.report_unsteered(),
         }

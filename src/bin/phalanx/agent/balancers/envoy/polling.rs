@@ -30,12 +30,12 @@ const NEWS_EACH: Duration = Duration::from_micros(220);
 
 impl Envoy {
     /// Reads the gauges, and the endpoints if they are due. Returns whether they were.
-    pub(super) async fn read(&mut self, is_asked: bool) -> io::Result<bool> {
+    pub(super) async fn read(&mut self, has_query: bool) -> io::Result<bool> {
         let admin = &self.settings.admin;
         let gauges = ClusterGauges::read(admin).await?;
         let is_same_process = gauges.continues(&self.gauges);
         self.gauges = gauges;
-        if is_asked {
+        if has_query {
             self.members_read.clear();
         }
         if self.read_at.is_none() || !is_same_process {
@@ -47,14 +47,14 @@ impl Envoy {
         {
             return Ok(false);
         }
-        let mut loaded = admin::pools(admin).await?;
-        self.size = loaded.values().map(|pool| pool.endpoints.len()).sum();
+        let mut loaded_pools = admin::pools(admin).await?;
+        self.size = loaded_pools.values().map(|pool| pool.endpoints.len()).sum();
         self.read_at = Some(clock::now());
         self.members_read.clone_from(&self.gauges.members);
         self.is_stale = true;
         for file in self.pools.values_mut() {
             file.pool
-                .set_loaded(loaded.remove(&file.name).unwrap_or_default());
+                .set_loaded(loaded_pools.remove(&file.name).unwrap_or_default());
         }
         Ok(true)
     }

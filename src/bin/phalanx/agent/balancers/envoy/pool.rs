@@ -34,20 +34,20 @@ pub(super) struct EnvoyPool {
 impl EnvoyPool {
     /// The backends that take requests. `is_shared` if the fleet's verdicts apply although Envoy
     /// has checks of its own.
-    pub(super) fn serving(&self, is_shared: bool) -> Vec<&DesiredBackend> {
+    pub(super) fn serving(&self, shares_health: bool) -> Vec<&DesiredBackend> {
         let mut serving = self.unordered();
         // Like Envoy's own checks, verdicts never empty a cluster.
         if !serving
             .iter()
-            .all(|target| self.is_excluded(target, is_shared))
+            .all(|target| self.is_excluded(target, shares_health))
         {
-            serving.retain(|target| !self.is_excluded(target, is_shared));
+            serving.retain(|target| !self.is_excluded(target, shares_health));
         }
         serving
     }
 
     /// Whether the fleet's verdict takes a backend out of the file.
-    fn is_excluded(&self, target: &DesiredBackend, is_shared: bool) -> bool {
+    fn is_excluded(&self, target: &DesiredBackend, shares_health: bool) -> bool {
         // An Envoy that checks a cluster itself is its judge, and so is one that has not said
         // whether it does.
         let is_unchecked = self.loaded.is_read && !self.loaded.is_checked;
@@ -56,7 +56,7 @@ impl EnvoyPool {
         let is_up = target
             .address
             .and_then(|address| self.loaded.endpoints.get(&address)?.is_up);
-        let follows_fleet = is_unchecked || (is_shared && is_up != Some(false));
+        let follows_fleet = is_unchecked || (shares_health && is_up != Some(false));
         target.is_unhealthy() && (follows_fleet || target.verdict.is_selected)
     }
 
@@ -76,12 +76,12 @@ impl EnvoyPool {
     pub(super) fn parting(
         &self,
         serving: &[&DesiredBackend],
-        is_counted: impl Fn(&SocketAddr) -> bool,
+        needs_envoy_counter: impl Fn(&SocketAddr) -> bool,
     ) -> Parting {
         let counted = self
             .written
             .iter()
-            .filter(|(at, serves)| !**serves || is_counted(at))
+            .filter(|(at, serves)| !**serves || needs_envoy_counter(at))
             .map(|(at, _)| *at);
         // Without `ignore_health_on_host_removal`, only this mark stops the requests to an endpoint
         // that Envoy keeps.
@@ -115,10 +115,10 @@ impl EnvoyPool {
         self.written.get(&address) == Some(&false) && self.is_loaded() && self.open(address) == 0
     }
 
-    pub(super) fn set_written(&mut self, serving: Vec<SocketAddr>, parting: Parting) {
+    pub(super) fn set_written(&mut self, serving: Vec<SocketAddr>, draining: Parting) {
         let serving = serving.into_iter().map(|address| (address, true));
         let written = serving
-            .chain(parting.into_keys().map(|address| (address, false)))
+            .chain(draining.into_keys().map(|address| (address, false)))
             .collect();
         if self.written != written {
             self.written = written;

@@ -66,17 +66,21 @@ impl EnvoyProcesses {
 
     /// Whether a process that the last search has found still runs.
     pub(super) fn is_any_alive(&self) -> bool {
-        let Self::Seen(all) = self else { return false };
-        all.iter().any(|process| process.is_alive())
+        let Self::Seen(processes) = self else {
+            return false;
+        };
+        processes.iter().any(|process| process.is_alive())
     }
 
     /// Counts the processes; `None` unless the agent can see their sockets. Only the newest has the
     /// admin port.
     pub(super) fn census(&self) -> Option<Census> {
-        let Self::Seen(all) = self else { return None };
-        let (newest, older) = all.split_last()?;
+        let Self::Seen(processes) = self else {
+            return None;
+        };
+        let (newest, older) = processes.split_last()?;
         let old = older.iter().map(|process| process.id).collect();
-        let open = connections_of(all).ok()?;
+        let open = connections_of(processes).ok()?;
         Some(Census {
             current: [newest.id].into(),
             old,

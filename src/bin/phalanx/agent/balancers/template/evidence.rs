@@ -22,31 +22,31 @@ impl Program {
         if self.targets.is_none() {
             return;
         }
-        let at = clock::now();
+        let started_at = clock::now();
         if self.load.is_loaded() {
             self.finder.require_current_file();
         }
-        let census = self.finder.take_census();
+        let snapshot = self.finder.take_census();
         if self.finder.has_run
             && let Some(contents) = self.missed_reload.take()
         {
             self.load.fail(
                 &contents,
                 "nginx was starting during the last reload".into(),
-                at,
+                started_at,
             );
             self.load.set_file(None);
         }
-        let evidence = self.evidence(&census.current).await;
-        self.load.look(evidence, at);
+        let evidence = self.evidence(&snapshot.current).await;
+        self.load.look(evidence, started_at);
         self.end_reload();
         if self.is_written {
             self.load.set_file(Some(self.uses()));
         }
-        self.reload_if_in_doubt(at);
+        self.reload_if_in_doubt(started_at);
         self.list_addresses(); // host names in the template may resolve to others by now
         let is_loaded = self.has_current_file();
-        self.bridge.witness.count(census, is_loaded, at);
+        self.bridge.witness.count(snapshot, is_loaded, started_at);
     }
 
     /// Whether the program is known to serve with the file that the fleet's state gives.
@@ -90,10 +90,10 @@ impl Program {
         if would_help
             && is_possible
             && self.bridge.holds_up_drain()
-            && let Some(why) = self.doubt_of_workers()
+            && let Some(reason) = self.doubt_of_workers()
             && let Ok(Some(contents)) = &self.contents
         {
-            self.load.fail(contents, why, now);
+            self.load.fail(contents, reason, now);
             self.load.set_file(None);
         }
     }
@@ -105,14 +105,14 @@ impl Program {
             return Ok(());
         };
         self.finder.check_reading()?;
-        let mut is_shown = accepting.is_disjoint(&offer.workers);
+        let mut is_confirmed = accepting.is_disjoint(&offer.workers);
         if let Some(url) = &self.settings.loaded {
             let body = url.get().await?;
-            is_shown &=
+            is_confirmed &=
                 revision_in(&offer.contents).is_some_and(|revision| body.contains(revision));
         }
         let target = self.settings.target.display();
-        if is_shown {
+        if is_confirmed {
             Ok(())
         } else {
             Err(format!(
@@ -133,23 +133,23 @@ impl Program {
     }
 
     pub(super) fn report(&mut self) {
-        let lag = self.lag();
+        let outdated_reason = self.lag();
         let Some(targets) = &self.targets else {
             match &self.contents {
                 Ok(_) => self.bridge.report_unsteered(),
-                Err(fault) => self
+                Err(error) => self
                     .bridge
-                    .report_silence(BalancerCondition::Outdated, fault),
+                    .report_silence(BalancerCondition::Outdated, error),
             }
             return;
         };
         if self.finder.is_missing() {
-            self.report_absence(lag);
+            self.report_absence(outdated_reason);
             return;
         }
         let mut report = BalancerReport::default();
         for places in targets.chunk_by(|a, b| a.name == b.name) {
-            let gate = self.gate(&places[0].name, lag.as_ref());
+            let gate = self.gate(&places[0].name, outdated_reason.as_ref());
             report.count(&places[0].name, 0, &gate);
             let is_partly_ordered = places
                 .iter()
@@ -166,7 +166,9 @@ impl Program {
             }
         }
         if !self.has_current_file() {
-            report.former = lag.clone().map_or(Gate::Open(None), Gate::Unknown);
+            report.former = outdated_reason
+                .clone()
+                .map_or(Gate::Open(None), Gate::Unknown);
         }
         let pools = self.source.pools();
         for target in targets {
@@ -182,52 +184,54 @@ impl Program {
             }
             if let Some(difference) = &self.difference {
                 self.bridge.differ(&mut report, target, difference);
-            } else if let Some(why) = &lag
+            } else if let Some(reason) = &outdated_reason
                 && target.is_ordered() == self.load.is_live(&target.name)
             {
                 self.bridge
-                    .differ(&mut report, target, &format!("it is out of date: {why}"));
+                    .differ(&mut report, target, &format!("it is out of date: {reason}"));
             }
         }
-        report.add_fault(BalancerCondition::Outdated, lag);
+        report.add_fault(BalancerCondition::Outdated, outdated_reason);
         report.view.servers = targets.iter().map(DesiredBackend::server).collect();
         report.view.pools = pools;
         self.bridge.report(report);
     }
 
     /// Reports that no process of the program runs. Until one has, `process` may as well be wrong.
-    fn report_absence(&mut self, lag: Option<String>) {
+    fn report_absence(&mut self, outdated_reason: Option<String>) {
         let process = self.settings.process.as_deref().unwrap_or_default();
         if self.finder.doubt == Some(SearchDoubt::Ambiguous) {
-            let why = "several nginx run whose configurations the agent cannot read; set `pid-file`, or for a container run the agent as root";
+            let reason = "several nginx run whose configurations the agent cannot read; set `pid-file`, or for a container run the agent as root";
             self.bridge
-                .report_silence(BalancerCondition::Unreachable, why);
-        } else if let Err(why) = self.finder.check_inclusion() {
-            self.bridge.report_silence(BalancerCondition::Outdated, why);
+                .report_silence(BalancerCondition::Unreachable, reason);
+        } else if let Err(reason) = self.finder.check_inclusion() {
+            self.bridge
+                .report_silence(BalancerCondition::Outdated, reason);
         } else if !self.finder.has_run {
-            let why = format!(
+            let reason = format!(
                 "the agent has seen no process {process:?} that reads {}; for containers, see docs/containers.md",
                 self.settings.target.display()
             );
             self.bridge
-                .report_silence(BalancerCondition::Unreachable, why);
+                .report_silence(BalancerCondition::Unreachable, reason);
         } else if self.finder.doubt == Some(SearchDoubt::Starting) {
-            let why = format!("{process} is starting, and may have read an earlier file");
+            let reason = format!("{process} is starting, and may have read an earlier file");
             self.bridge
-                .report_silence(BalancerCondition::Unreachable, why);
+                .report_silence(BalancerCondition::Unreachable, reason);
         } else if self.is_written {
             self.bridge
                 .report_stopped(&format!("{process} does not run"));
         } else {
-            let why = lag.unwrap_or_else(|| "its file is being written".into());
-            self.bridge.report_silence(BalancerCondition::Outdated, why);
+            let reason = outdated_reason.unwrap_or_else(|| "its file is being written".into());
+            self.bridge
+                .report_silence(BalancerCondition::Outdated, reason);
         }
     }
 
-    fn gate(&self, name: &str, lag: Option<&String>) -> Gate {
+    fn gate(&self, name: &str, outdated_reason: Option<&String>) -> Gate {
         let settings = &self.settings;
-        if let Some(lack) = settings.lack_of_evidence() {
-            Gate::Unknown(lack)
+        if let Some(reason) = settings.lack_of_evidence() {
+            Gate::Unknown(reason)
         } else if self.trials.ignores(name) {
             Gate::Unknown(
                 "the template has it in the file whether it is drained or not; let it test `.down`, \
@@ -235,9 +239,11 @@ impl Program {
                     .into(),
             )
         } else if self.load.is_live(name) {
-            lag.cloned().map_or(Gate::Open(None), Gate::Unknown)
-        } else if let Some(why) = self.doubt_of_workers() {
-            Gate::Unknown(why)
+            outdated_reason
+                .cloned()
+                .map_or(Gate::Open(None), Gate::Unknown)
+        } else if let Some(reason) = self.doubt_of_workers() {
+            Gate::Unknown(reason)
         } else if self.trials.unaddressed.contains(name) {
             self.gate_without_address()
         } else if settings.process.is_none()

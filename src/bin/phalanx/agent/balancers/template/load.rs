@@ -92,18 +92,18 @@ impl FileLoad {
     }
 
     /// Takes note that `check` or `command` has failed.
-    pub(super) fn fail(&mut self, contents: &str, why: String, now: Instant) {
-        let tries = self
+    pub(super) fn fail(&mut self, contents: &str, reason: String, now: Instant) {
+        let attempts = self
             .failure
             .as_ref()
             .filter(|it| it.contents == contents)
             .map_or(0, |it| it.tries);
-        let again = now + backoff::after(tries, RETRY, RETRY_MAX);
+        let retry_at = now + backoff::after(attempts, RETRY, RETRY_MAX);
         self.failure = Some(Failure {
             contents: contents.into(),
-            why,
-            tries: tries + 1,
-            again,
+            why: reason,
+            tries: attempts + 1,
+            again: retry_at,
         });
         self.stage = Stage::Unknown;
     }
@@ -118,17 +118,17 @@ impl FileLoad {
 
     /// Takes the result of a look that began `at`: the evidence for the awaited offer, or the
     /// reason for its lack.
-    pub(super) fn look(&mut self, evidence: Result<(), String>, at: Instant) {
+    pub(super) fn look(&mut self, evidence: Result<(), String>, started_at: Instant) {
         self.stage = match (std::mem::take(&mut self.stage), evidence) {
             (Stage::Offered(offer) | Stage::Rejected(offer), Ok(())) => {
                 self.failure = None;
                 Stage::Shown(offer.since + offer.grace)
             }
-            (Stage::Offered(offer), Err(why)) if at >= offer.since + LOADS_WITHIN => {
-                self.fail(&offer.contents, why, at);
+            (Stage::Offered(offer), Err(reason)) if started_at >= offer.since + LOADS_WITHIN => {
+                self.fail(&offer.contents, reason, started_at);
                 Stage::Rejected(offer)
             }
-            (Stage::Shown(from), _) if at >= from => Stage::Loaded,
+            (Stage::Shown(grace_end), _) if started_at >= grace_end => Stage::Loaded,
             (stage, _) => stage,
         };
     }

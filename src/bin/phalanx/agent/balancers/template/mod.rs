@@ -155,9 +155,9 @@ impl Program {
     /// A census takes tens of milliseconds even on an idle host. So one is taken only while a drain
     /// or a reload waits, when someone asks, and when the program starts or ends. A pause of the
     /// same length follows each.
-    fn is_look_due(&self, last: &Range<Instant>, is_asked: bool) -> bool {
-        let age = last.end.elapsed();
-        let is_wanted = is_asked
+    fn is_look_due(&self, previous: &Range<Instant>, has_query: bool) -> bool {
+        let age = previous.end.elapsed();
+        let is_wanted = has_query
             || self.load.is_under_way()
             || self
                 .bridge
@@ -166,7 +166,7 @@ impl Program {
             || (self.finder.is_missing() && (self.finder.has_run || age >= SEARCHES))
             || (self.missed_reload.is_some() && age >= SEARCHES)
             || self.finder.has_changed();
-        self.bridge.is_last_look || (is_wanted && age >= last.end - last.start)
+        self.bridge.is_last_look || (is_wanted && age >= previous.end - previous.start)
     }
 
     /// Puts the backends that the template selects by name under the floor, as a pool with the
@@ -230,25 +230,25 @@ impl Program {
     /// Writes the file and reloads the program, if that is due. Returns the reason why the file is
     /// left as it is.
     async fn write(&mut self, contents: String) -> io::Result<Option<String>> {
-        let old = self.file.read()?;
+        let on_disk = self.file.read()?;
         let path = self.settings.target.display().to_string();
-        self.is_written = old.as_deref() == Some(contents.as_bytes());
+        self.is_written = on_disk.as_deref() == Some(contents.as_bytes());
         if self.bridge.is_observing() {
             return Ok((!self.is_written).then(|| format!("the agent would write {path}")));
         }
-        if let Some(fault) = self.settings.overwrites_source() {
-            return Ok(Some(fault));
+        if let Some(error) = self.settings.overwrites_source() {
+            return Ok(Some(error));
         }
         if !self.is_written
-            && let Some(lack) = self.lack()
+            && let Some(precondition) = self.lack()
         {
             return Ok(Some(format!(
-                "{path} is not the agent's, and stays until {lack}"
+                "{path} is not the agent's, and stays until {precondition}"
             )));
         }
-        let is_stale = self.file.is_stale(old.as_deref(), contents.as_bytes());
-        let was_cut_short = self.load.is_fresh() && self.pending().exists();
-        if was_cut_short || self.load.is_due(&contents, is_stale, clock::now()) {
+        let is_stale = self.file.is_stale(on_disk.as_deref(), contents.as_bytes());
+        let was_interrupted = self.load.is_fresh() && self.pending().exists();
+        if was_interrupted || self.load.is_due(&contents, is_stale, clock::now()) {
             self.reload_latest().await?;
             return Ok(self.contents.clone().err());
         }
@@ -298,14 +298,14 @@ impl Program {
     /// Renders again if the fleet's state or the template has changed. Returns `false` if neither
     /// has.
     fn render_if_changed(&mut self, is_edited: bool) -> bool {
-        let is_retried = self.contents.is_err() && self.rendered_at.elapsed() >= RENDERS_AGAIN;
+        let is_retry_due = self.contents.is_err() && self.rendered_at.elapsed() >= RENDERS_AGAIN;
         if is_edited {
             self.trials = Trials::default();
             self.report_pool();
             self.bridge.follow_only_list(self.source.pools());
         }
         self.contents = match self.bridge.refresh() {
-            Some(false) if !is_edited && !is_retried => return false,
+            Some(false) if !is_edited && !is_retry_due => return false,
             Some(_) => self.render(),
             None => Ok(None),
         };
@@ -377,26 +377,26 @@ impl Program {
             ..
         } = self.settings.clone();
         files::create_marker(&self.pending())?;
-        let before = self.file.snapshot()?;
+        let old_file = self.file.snapshot()?;
         self.file.settle(contents.as_bytes())?;
         // An nginx that starts later reads this file. The reload cannot wait for an earlier one:
         // with `master_process off`, nginx always looks as if it were starting.
         let is_first_start = command.is_some() && self.finder.is_in_first_start();
         self.missed_reload = is_first_start.then(|| contents.into());
-        let begun = clock::now();
+        let check_started_at = clock::now();
         let output = beside(&target, "output");
         let target = target.display();
         if let Some(check) = check
-            && let Err(fault) = run_into_file(&check, &dir, &output).await
+            && let Err(error) = run_into_file(&check, &dir, &output).await
         {
             self.load.fail(
                 contents,
-                format!("{target}: the check failed, so the old file stays: {fault}"),
+                format!("{target}: the check failed, so the old file stays: {error}"),
                 clock::now(),
             );
-            return self.file.put_back(before);
+            return self.file.put_back(old_file);
         }
-        let grace = TAKES_OVER.max(begun.elapsed() * 2);
+        let grace = TAKES_OVER.max(check_started_at.elapsed() * 2);
         // The command only signals nginx: new workers are the evidence.
         let workers = self.finder.prepare_reload();
         // A command that tolerates a stopped nginx would succeed without reloading it.
@@ -404,18 +404,18 @@ impl Program {
             && self.finder.is_nginx
             && self.finder.doubt == Some(SearchDoubt::Starting)
         {
-            let why = format!("{target}: the reload waits until nginx has started");
-            self.load.fail(contents, why, clock::now());
+            let reason = format!("{target}: the reload waits until nginx has started");
+            self.load.fail(contents, reason, clock::now());
             return Ok(());
         }
         // At boot, `systemctl reload` waits for the balancer's start, and that waits for the agent.
         self.bridge.allow_boot();
         if let Some(command) = command
-            && let Err(fault) = run_into_file(&command, &dir, &output).await
+            && let Err(error) = run_into_file(&command, &dir, &output).await
         {
             self.load.fail(
                 contents,
-                format!("{target}: the reload failed: {fault}"),
+                format!("{target}: the reload failed: {error}"),
                 clock::now(),
             );
             return Ok(());

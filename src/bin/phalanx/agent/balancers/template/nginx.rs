@@ -49,11 +49,11 @@ pub(super) fn config_place(process: HostProcess) -> Option<ConfigPlace> {
 
 /// Whether a process is about to become a master, and may have read the target already.
 pub(super) fn is_starting(process: HostProcess, target: &Path) -> bool {
-    let words = process.words();
-    let is_one_shot = words
+    let arguments = process.words();
+    let is_one_shot = arguments
         .iter()
-        .any(|word| ONE_SHOT_OPTIONS.contains(&word.as_str()));
-    if words.is_empty() || is_one_shot || words.join(" ").starts_with(TITLED) {
+        .any(|argument| ONE_SHOT_OPTIONS.contains(&argument.as_str()));
+    if arguments.is_empty() || is_one_shot || arguments.join(" ").starts_with(TITLED) {
         return false;
     }
     !matches!(
@@ -63,8 +63,8 @@ pub(super) fn is_starting(process: HostProcess, target: &Path) -> bool {
 }
 
 /// Finds the configuration that a process names in the `words` of its command line.
-fn config(process: HostProcess, words: &[String]) -> Option<NginxConfig> {
-    let option = |name: &str| words.iter().skip_while(|word| *word != name).nth(1);
+fn config(process: HostProcess, arguments: &[String]) -> Option<NginxConfig> {
+    let option = |name: &str| arguments.iter().skip_while(|word| *word != name).nth(1);
     let prefix = fs::read_link(process.path("cwd"))
         .unwrap_or_default()
         .join(option("-p").map_or("", String::as_str));

@@ -101,10 +101,10 @@ impl NginxConfig {
 
     fn search(&self, target: &Path) -> Option<Inclusion> {
         let target = std::path::absolute(target).ok()?;
-        let own = identity(&target)?;
-        let own_text = fs::read_to_string(&target).unwrap_or_default();
+        let target_id = identity(&target)?;
+        let target_text = fs::read_to_string(&target).unwrap_or_default();
         // A container can have a copy at the same path.
-        let is_same_there = identity(&rooted(&self.root, &target)) == Some(own);
+        let is_same_under_root = identity(&rooted(&self.root, &target)) == Some(target_id);
         let dir = self.main.parent()?;
 
         let mut queue = VecDeque::from([QueuedFile {
@@ -112,7 +112,7 @@ impl NginxConfig {
             included_by: Vec::new(),
         }]);
         // Thousands of servers may include the same snippets.
-        let mut followed = BTreeSet::new();
+        let mut seen_includes = BTreeSet::new();
         let mut is_complete = true;
         let mut has_copy = false;
 
@@ -132,17 +132,18 @@ impl NginxConfig {
             let text = String::from_utf8_lossy(&bytes);
             let words = words(&text);
 
-            let names_target = is_same_there && words.iter().any(|word| Path::new(word) == target);
-            let is_target = identity(&path) == Some(own);
+            let names_target =
+                is_same_under_root && words.iter().any(|word| Path::new(word) == target);
+            let is_target = identity(&path) == Some(target_id);
             let mut chain = included_by;
             chain.push(path);
             if names_target || is_target {
                 return self.versions(&chain, &target).map(Inclusion::Direct);
             }
-            has_copy |= !own_text.is_empty() && text.contains(&own_text);
+            has_copy |= !target_text.is_empty() && text.contains(&target_text);
 
             for pair in words.windows(2) {
-                if pair[0] != "include" || !followed.insert(pair[1].to_owned()) {
+                if pair[0] != "include" || !seen_includes.insert(pair[1].to_owned()) {
                     continue;
                 }
                 let Some(paths) = included(&rooted(&self.root, &dir.join(pair[1]))) else {
@@ -295,15 +296,15 @@ mod tests {
             ("*/web.conf", "site/web.conf", true),
             ("*/web.conf", "site/api.conf", false),
         ] {
-            let found = search(&format!("include {pattern};"), target);
-            assert_eq!(found, Some(is_included), "{pattern} and {target}");
+            let result = search(&format!("include {pattern};"), target);
+            assert_eq!(result, Some(is_included), "{pattern} and {target}");
         }
     }
 
     #[test]
     fn a_directory_that_is_renamed_into_place_is_a_change_and_a_new_file_in_it_is_none() {
         let dir = tempfile::tempdir().unwrap();
-        let [config, aside, target] =
+        let [config, renamed, target] =
             ["config", "aside", "web.conf"].map(|name| dir.path().join(name));
         fs::create_dir(&config).unwrap();
         fs::write(config.join("nginx.conf"), "include ../web.conf;").unwrap();
@@ -320,8 +321,8 @@ mod tests {
         // File times advance in steps of some milliseconds.
         let mut rounds = 0;
         while search() == before {
-            fs::rename(&config, &aside).unwrap();
-            fs::rename(&aside, &config).unwrap();
+            fs::rename(&config, &renamed).unwrap();
+            fs::rename(&renamed, &config).unwrap();
             rounds += 1;
             assert!(rounds < 100_000, "the renames go unnoticed");
         }
@@ -335,12 +336,12 @@ mod tests {
 
     #[test]
     fn an_unreadable_include_leaves_a_doubt_unless_another_has_the_target() {
-        for doubt in ["include missing.conf;", "include [[:digit:]]*.conf;"] {
-            assert_eq!(search(doubt, "web.conf"), None, "{doubt}");
+        for unreadable in ["include missing.conf;", "include [[:digit:]]*.conf;"] {
+            assert_eq!(search(unreadable, "web.conf"), None, "{unreadable}");
             assert_eq!(
-                search(&format!("{doubt} include web.conf;"), "web.conf"),
+                search(&format!("{unreadable} include web.conf;"), "web.conf"),
                 Some(true),
-                "{doubt}"
+                "{unreadable}"
             );
         }
     }

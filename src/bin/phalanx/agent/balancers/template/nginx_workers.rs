@@ -51,7 +51,7 @@ impl NginxWorkers {
     pub(super) fn inclusion(&mut self, master: HostProcess, target: &Path) -> Inclusion {
         let inclusion = nginx::inclusion(master, target);
         if inclusion == Inclusion::Absent {
-            self.lacking.retain(|earlier| earlier.is_alive());
+            self.lacking.retain(|master| master.is_alive());
             self.lacking.insert(master);
         }
         inclusion

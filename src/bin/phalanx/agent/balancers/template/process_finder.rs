@@ -94,8 +94,9 @@ impl Finder {
 
     /// Whether the last search has not found the program, although it would know its processes.
     pub(super) fn is_missing(&self) -> bool {
-        let lacks_include = self.doubt == Some(SearchDoubt::NotIncluded) && !self.has_loaded_url;
-        self.found.is_empty() && (self.name.is_some() || lacks_include)
+        let is_include_missing =
+            self.doubt == Some(SearchDoubt::NotIncluded) && !self.has_loaded_url;
+        self.found.is_empty() && (self.name.is_some() || is_include_missing)
     }
 
     /// Whether the oldest process or the newest has ended, as they do after a stop and after a
@@ -131,15 +132,15 @@ impl Finder {
         let accepting = self.titled(nginx::ACCEPTING);
         self.worker_config = self.examine_workers(&accepting);
 
-        let mut census = Census {
+        let mut snapshot = Census {
             current: ids(&accepting),
             old: ids(&self.titled(nginx::RETIRING)),
             ..Census::default()
         };
         if self.is_missing() {
-            return census;
+            return snapshot;
         }
-        census.unseen = self.lack_of_sight();
+        snapshot.unseen = self.lack_of_sight();
         // nginx's master has no connections to backends, and only root may read its sockets.
         let serving: Vec<_> = self
             .found
@@ -153,14 +154,14 @@ impl Finder {
             _ => connections_beside(&self.found),
         };
         match open {
-            Ok(open) => census.open = open,
+            Ok(open) => snapshot.open = open,
             Err(error) => {
-                census.fault = Some(format!(
+                snapshot.fault = Some(format!(
                     "the agent cannot read the connections in /proc ({error})"
                 ));
             }
         }
-        census
+        snapshot
     }
 
     fn examine_workers(&mut self, accepting: &BTreeSet<HostProcess>) -> WorkerConfig {
@@ -275,19 +276,19 @@ impl Finder {
     /// A process that has appeared since the program stopped may be the program, before it has
     /// written its pid file.
     fn look_for_newcomer(&mut self) {
-        let namesakes = self.namesakes();
+        let same_name = self.namesakes();
         let is_known = |it: &HostProcess| {
             self.known.contains(it) || it.parent().is_some_and(|it| self.known.contains(&it))
         };
-        if self.found.is_empty() && !namesakes.iter().all(is_known) {
+        if self.found.is_empty() && !same_name.iter().all(is_known) {
             self.doubt = Some(SearchDoubt::Starting);
         }
     }
 
     fn find_running(&mut self) {
-        let mut namesakes = self.namesakes();
-        namesakes.cold_sort();
-        self.found.clone_from(&namesakes);
+        let mut same_name = self.namesakes();
+        same_name.cold_sort();
+        self.found.clone_from(&same_name);
 
         if self.is_nginx || self.pid_file.is_some() {
             let masters = self.find_masters();
@@ -304,26 +305,26 @@ impl Finder {
         if let Some(oldest) = self.found.first() {
             self.has_run = true;
             self.config = nginx::config_place(*oldest).or(self.config.take());
-            self.known = namesakes;
-        } else if self.has_run && namesakes.iter().any(|process| self.is_successor(*process)) {
+            self.known = same_name;
+        } else if self.has_run && same_name.iter().any(|process| self.is_successor(*process)) {
             // An nginx that has returned without the target has not stopped.
-            let doubt = match self.pid_file {
+            let uncertainty = match self.pid_file {
                 Some(_) => SearchDoubt::Starting,
                 None => SearchDoubt::NotIncluded,
             };
-            self.doubt.get_or_insert(doubt);
+            self.doubt.get_or_insert(uncertainty);
         }
     }
 
     /// Whether a process is a master with the main file of the nginx that last ran.
     fn is_successor(&self, process: HostProcess) -> bool {
-        let (Some(last), Some(place)) = (&self.config, nginx::config_place(process)) else {
+        let (Some(last), Some(location)) = (&self.config, nginx::config_place(process)) else {
             return false;
         };
 
         // A container has another root after each restart. One that ran beside nginx is not nginx.
         let is_new_container = self.pid_file.is_none() && !self.known.contains(&process);
-        place == *last || (is_new_container && place.main == last.main)
+        location == *last || (is_new_container && location.main == last.main)
     }
 
     /// The program's main processes. There are two while nginx upgrades its binary.
@@ -331,26 +332,26 @@ impl Finder {
         let ended = self.masters.iter().filter(|(master, _)| !master.is_alive());
         self.orphaned.extend(ended.map(|(_, group)| *group));
         self.masters.retain(|master, _| master.is_alive());
-        let named = self
+        let pid_text = self
             .pid_file
             .as_ref()
             .map(|file| fs::read_to_string(file).unwrap_or_default());
 
         let mut unreadable = Vec::new();
-        let mut lacks_target = false;
+        let mut is_target_missing = false;
         for process in self.found.iter().copied() {
             if self.masters.contains_key(&process) {
                 continue;
             }
-            if let Some(id) = &named {
+            if let Some(id) = &pid_text {
                 if id.trim().parse() == Ok(process.id) {
                     self.masters.insert(process, process.group());
                 }
             } else if nginx::is_master(process) {
                 match self.workers.inclusion(process, &self.target) {
                     Inclusion::Direct(_) => _ = self.masters.insert(process, process.group()),
-                    Inclusion::Copy => lacks_target |= self.name.is_some(),
-                    Inclusion::Absent => lacks_target = true,
+                    Inclusion::Copy => is_target_missing |= self.name.is_some(),
+                    Inclusion::Absent => is_target_missing = true,
                     Inclusion::Unreadable => unreadable.push(process),
                 }
             }
@@ -361,7 +362,7 @@ impl Finder {
         let knows_none = self.masters.is_empty() && self.orphaned.is_empty();
         self.doubt = match unreadable.len() {
             _ if !knows_none => None,
-            0 => (lacks_target && !self.has_run).then_some(SearchDoubt::NotIncluded),
+            0 => (is_target_missing && !self.has_run).then_some(SearchDoubt::NotIncluded),
             1 => None,
             _ => Some(SearchDoubt::Ambiguous),
         };

@@ -75,11 +75,11 @@ impl TemplateSource {
     /// previous text stays in use.
     pub(super) fn refresh(&mut self) -> Result<bool, String> {
         let latest = self.look()?;
-        let facts = &latest.template.as_ref()?.facts;
-        if self.facts().is_some_and(TemplateFacts::uses_backends) && !facts.uses_backends() {
-            let shown = self.path.display();
+        let usage = &latest.template.as_ref()?.facts;
+        if self.facts().is_some_and(TemplateFacts::uses_backends) && !usage.uses_backends() {
+            let display = self.path.display();
             return Err(format!(
-                "template {shown}: it no longer uses any backend; restart the agent if that is meant"
+                "template {display}: it no longer uses any backend; restart the agent if that is meant"
             ));
         }
         let is_edited = latest.since.elapsed() >= SETTLED
@@ -92,10 +92,10 @@ impl TemplateSource {
 
     /// Returns the file's contents. Parses them only if they have changed.
     fn look(&mut self) -> Result<Arc<Version>, String> {
-        let before = self.latest.take();
+        let previous = self.latest.take();
         let text = text_of(&self.path)?;
-        let latest = match before {
-            Some(before) if before.text == text => before,
+        let latest = match previous {
+            Some(previous) if previous.text == text => previous,
             _ => {
                 let template = usable(&self.path, &text);
                 Arc::new(Version {
@@ -149,20 +149,20 @@ impl TemplateSource {
     /// The backends that the template selects by name.
     pub(super) fn named(&self) -> BTreeSet<String> {
         self.facts()
-            .map(|facts| facts.named.clone())
+            .map(|usage| usage.named.clone())
             .unwrap_or_default()
     }
 
     /// Names the backends that are missing for the template's loops to produce anything; `None` if
     /// none are.
     pub(super) fn lack(&self, targets: &[DesiredBackend]) -> Option<String> {
-        let facts = self.facts().filter(|facts| facts.lists_backends())?;
+        let usage = self.facts().filter(|usage| usage.lists_backends())?;
         let listed: BTreeSet<_> = targets
             .iter()
             .filter(|it| it.address.is_some())
             .map(|it| it.pool.as_deref())
             .collect();
-        match facts
+        match usage
             .compared_pools
             .iter()
             .find(|pool| !pool.is_empty() && !listed.contains(&Some(pool.as_str())))
@@ -180,14 +180,14 @@ impl TemplateSource {
 }
 
 fn text_of(path: &Path) -> Result<String, String> {
-    let shown = path.display();
+    let display = path.display();
     let mut bytes = Vec::new();
     fs::File::open(path)
         .and_then(|file| file.take(TEXT_LEN_MAX as u64 + 1).read_to_end(&mut bytes))
-        .map_err(|error| format!("template {shown}: it cannot be read ({error})"))?;
+        .map_err(|error| format!("template {display}: it cannot be read ({error})"))?;
     if bytes.len() > TEXT_LEN_MAX {
         return Err(format!(
-            "template {shown}: it has more than {} MiB; use loops",
+            "template {display}: it has more than {} MiB; use loops",
             TEXT_LEN_MAX >> 20
         ));
     }
@@ -195,24 +195,26 @@ fn text_of(path: &Path) -> Result<String, String> {
         bytes[..],
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [_, 0, _, 0, ..] | [0, _, 0, _, ..]
     ) {
-        return Err(format!("template {shown}: it is UTF-16; save it as UTF-8"));
+        return Err(format!(
+            "template {display}: it is UTF-16; save it as UTF-8"
+        ));
     }
     String::from_utf8(bytes).map_err(|error| {
         let line = error.as_bytes()[..error.utf8_error().valid_up_to()]
             .split(|byte| *byte == b'\n')
             .count();
-        format!("template {shown} line {line}: it has another encoding; save it as UTF-8")
+        format!("template {display} line {line}: it has another encoding; save it as UTF-8")
     })
 }
 
 fn usable(path: &Path, text: &str) -> Result<Template, String> {
-    let shown = path.display();
+    let display = path.display();
     if text.trim().is_empty() {
         return Err(format!(
-            "template {shown}: it is empty; see docs/templates.md"
+            "template {display}: it is empty; see docs/templates.md"
         ));
     }
-    Template::parse(text).map_err(|fault| format!("template {shown} {fault}"))
+    Template::parse(text).map_err(|error| format!("template {display} {error}"))
 }
 
 /// The value of `revision` in a rendered file, if it has that.
@@ -294,14 +296,14 @@ mod tests {
         let mut source = TemplateSource::new(file.path().into());
         let rendered =
             |source: &TemplateSource| source.render(&[target("web")], "", "").unwrap().unwrap();
-        for (half, fault) in [
+        for (partial, message) in [
             ("", "it is empty"),
             ("upstream web {\n", "any backend"),
             (&LOOP[..LOOP.len() - 12], "endfor"),
         ] {
-            fs::write(&file, half).unwrap();
+            fs::write(&file, partial).unwrap();
             for _ in 0..2 {
-                assert!(source.refresh().unwrap_err().contains(fault), "{half}");
+                assert!(source.refresh().unwrap_err().contains(message), "{partial}");
                 tokio::time::advance(SETTLED).await;
             }
             assert_eq!(rendered(&source), "80");

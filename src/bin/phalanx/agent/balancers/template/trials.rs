@@ -47,27 +47,27 @@ impl Program {
     /// Like `render_with`, with at most that many other backends.
     fn render_among(
         &self,
-        others: usize,
+        others_max: usize,
         name: &str,
         state: Option<BackendState>,
     ) -> Option<String> {
-        let all = self.targets.iter().flatten();
-        let mut targets: Vec<_> = all
+        let all_targets = self.targets.iter().flatten();
+        let mut targets: Vec<_> = all_targets
             .clone()
             .filter(|target| target.name != name)
-            .take(others)
+            .take(others_max)
             .cloned()
             .collect();
-        for own in all.filter(|target| target.name == name) {
-            let plain = DesiredBackend {
+        for membership in all_targets.filter(|target| target.name == name) {
+            let normalised = DesiredBackend {
                 weight: Some(1),
                 why: String::new(),
-                ..own.clone()
+                ..membership.clone()
             };
             if let Some(state) = state {
                 targets.push(DesiredBackend {
                     state,
-                    ..plain.clone()
+                    ..normalised.clone()
                 });
             }
             // With two more backends in its pool, the file cannot differ by `.only` alone.
@@ -77,7 +77,7 @@ impl Program {
                     name: filler.into(),
                     address,
                     state: BackendState::Ready,
-                    ..plain.clone()
+                    ..normalised.clone()
                 });
             }
         }
@@ -116,7 +116,7 @@ impl Program {
                     .collect(),
             );
         }
-        let before = std::mem::take(&mut self.trials.is_ignored);
+        let previous = std::mem::take(&mut self.trials.is_ignored);
         if self.settings.process.is_none() {
             return;
         }
@@ -126,7 +126,7 @@ impl Program {
             .flatten()
             .filter(|target| target.is_ordered())
         {
-            let is_ignored = before
+            let is_ignored = previous
                 .get(&target.name)
                 .copied()
                 .unwrap_or_else(|| self.ignores_drain_of(&target.name));

@@ -21,9 +21,9 @@ fn list(pool: &mut EnvoyPool, states: &[BackendState]) {
 }
 
 /// Writes the file, and returns its ports: negative if they are draining.
-fn write(pool: &mut EnvoyPool, is_counted: bool) -> Vec<i32> {
+fn write(pool: &mut EnvoyPool, needs_envoy_counter: bool) -> Vec<i32> {
     let serving = pool.serving(true);
-    let parting = pool.parting(&serving, |_| is_counted);
+    let parting = pool.parting(&serving, |_| needs_envoy_counter);
     let serving = serving.iter().filter_map(|target| target.address).collect();
     pool.set_written(serving, parting);
     pool.written

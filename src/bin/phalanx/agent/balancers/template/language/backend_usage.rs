@@ -24,14 +24,14 @@ pub(in super::super) struct TemplateFacts {
 
 impl TemplateFacts {
     pub(super) fn of(tags: &[Tag<'_>], loops: &Loops<'_, '_>) -> Self {
-        let mut facts = Self::default();
-        for (number, tag) in tags.iter().enumerate() {
-            let head = loops.get(&number);
+        let mut usage = Self::default();
+        for (tag_index, tag) in tags.iter().enumerate() {
+            let for_tag = loops.get(&tag_index);
             for run in tag.runs() {
-                facts.read(run, head);
+                usage.read(run, for_tag);
             }
         }
-        facts
+        usage
     }
 
     pub(crate) fn lists_backends(&self) -> bool {
@@ -52,14 +52,14 @@ impl TemplateFacts {
         Some(pools?.into_iter().flatten().cloned().collect())
     }
 
-    fn read(&mut self, run: &[TagToken<'_>], head: Option<&ForTag<'_, '_>>) {
+    fn read(&mut self, run: &[TagToken<'_>], for_tag: Option<&ForTag<'_, '_>>) {
         let tests = tokens::clauses(run)
             .into_iter()
             .filter_map(|(clause, _)| PoolTest::of(clause));
         self.compared_pools
             .extend(tests.filter_map(|test| test.literal_pools()).flatten());
-        for at in 0..run.len() {
-            match &run[at..] {
+        for index in 0..run.len() {
+            match &run[index..] {
                 [TagToken::Word("revision"), ..] => self.reads_revision = true,
                 [
                     TagToken::Word("backends"),
@@ -70,8 +70,9 @@ impl TemplateFacts {
                     self.named.extend(key.field().map(Into::into));
                 }
                 [TagToken::Word("backends"), filters @ ..] => {
-                    let head = head.filter(|head| head.list.as_ptr() == run[at..].as_ptr());
-                    self.lists.push(limit_of(filters, head));
+                    let for_tag =
+                        for_tag.filter(|for_tag| for_tag.list.as_ptr() == run[index..].as_ptr());
+                    self.lists.push(limit_of(filters, for_tag));
                 }
                 rest => self
                     .compared_pools
@@ -92,7 +93,7 @@ fn is_position(key: &[TagToken<'_>]) -> bool {
 /// loop that goes over it.
 fn limit_of(
     mut filters: &[TagToken<'_>],
-    head: Option<&ForTag<'_, '_>>,
+    for_tag: Option<&ForTag<'_, '_>>,
 ) -> Option<BTreeSet<String>> {
     let mut limits = Vec::new();
     while let [TagToken::Filter(name), rest @ ..] = filters
@@ -106,7 +107,7 @@ fn limit_of(
         };
     }
     if let [TagToken::Word("if"), ..] = filters {
-        limits.extend(head.and_then(ForTag::possible_pools));
+        limits.extend(for_tag.and_then(ForTag::possible_pools));
     }
     (!limits.is_empty()).then(|| limits.into_iter().flatten().collect())
 }

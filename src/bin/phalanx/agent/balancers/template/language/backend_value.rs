@@ -83,19 +83,19 @@ pub(super) struct RowTable {
 }
 
 impl RowTable {
-    pub(super) fn new(mut rows: Vec<TemplateRow>, optional: BTreeSet<String>) -> Self {
-        let mut up = BTreeMap::new();
+    pub(super) fn new(mut rows: Vec<TemplateRow>, optional_fields: BTreeSet<String>) -> Self {
+        let mut up_counts = BTreeMap::new();
         for row in rows
             .iter()
             .filter(|row| !row.is_down && row.address.is_some())
         {
-            *up.entry(row.pool.clone()).or_default() += 1;
+            *up_counts.entry(row.pool.clone()).or_default() += 1;
         }
         rows.push(TemplateRow::default());
         Self {
             rows,
-            up,
-            optional,
+            up: up_counts,
+            optional: optional_fields,
             missed: Mutex::default(),
         }
     }
@@ -176,9 +176,9 @@ impl BackendItem {
         }
     }
 
-    pub(super) fn marked(&self, mark: &SplitMark) -> Self {
+    pub(super) fn marked(&self, flag: &SplitMark) -> Self {
         Self {
-            is_taken: Some(Arc::clone(mark)),
+            is_taken: Some(Arc::clone(flag)),
             ..self.chosen()
         }
     }

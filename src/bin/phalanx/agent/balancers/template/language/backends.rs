@@ -35,9 +35,9 @@ pub(super) struct Asked {
 }
 
 impl TemplateBackends {
-    pub(super) fn new(rows: Vec<TemplateRow>, optional: BTreeSet<String>) -> Self {
+    pub(super) fn new(rows: Vec<TemplateRow>, optional_fields: BTreeSet<String>) -> Self {
         let known = rows.len();
-        let table = Arc::new(RowTable::new(rows, optional));
+        let table = Arc::new(RowTable::new(rows, optional_fields));
         let mut addressed = Vec::new();
         let mut by_name = BTreeMap::new();
         let mut start = 0;
@@ -100,11 +100,11 @@ impl TemplateBackends {
 
     /// The names that a trial has asked for, without those that it made from the sample.
     pub(super) fn take_asked(&self) -> Asked {
-        let mut asked = std::mem::take(&mut *lock(&self.asked));
-        for names in [&mut asked.names, &mut asked.pools] {
+        let mut lookups = std::mem::take(&mut *lock(&self.asked));
+        for names in [&mut lookups.names, &mut lookups.pools] {
             names.retain(|name| !name.is_empty() && !name.contains(SAMPLE));
         }
-        asked
+        lookups
     }
 
     fn named(&self, name: &str) -> Value {

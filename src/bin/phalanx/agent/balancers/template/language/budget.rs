@@ -42,8 +42,8 @@ impl io::Write for BoundedOutput {
     }
 }
 
-pub(super) fn fuel(rows: usize) -> u64 {
-    FUEL + FUEL_PER_ROW * rows as u64
+pub(super) fn fuel(row_count: usize) -> u64 {
+    FUEL + FUEL_PER_ROW * row_count as u64
 }
 
 /// Fails if the time is up.

@@ -121,7 +121,7 @@ impl<'a> Translator<'a> {
 
     fn expression(&mut self, depth: usize) -> Option<String> {
         let mut jinja = String::new();
-        let mut is_joined = false;
+        let mut has_operator = false;
         loop {
             while self.take(&["not"]).is_some() {
                 jinja += "not ";
@@ -131,14 +131,14 @@ impl<'a> Translator<'a> {
                 jinja.extend([operator, &self.value(depth)?]);
             }
             let Some(operator) = self.take(&["and", "or"]) else {
-                return Some(if is_joined {
+                return Some(if has_operator {
                     format!("not not ({jinja})")
                 } else {
                     jinja
                 });
             };
             jinja.extend([" ", operator, " "]);
-            is_joined = true;
+            has_operator = true;
         }
     }
 
@@ -181,8 +181,8 @@ impl<'a> Translator<'a> {
         Some(backend)
     }
 
-    fn take(&mut self, one_of: &[&str]) -> Option<&'a str> {
-        if one_of.contains(self.words.front()?) {
+    fn take(&mut self, candidates: &[&str]) -> Option<&'a str> {
+        if candidates.contains(self.words.front()?) {
             self.words.pop_front()
         } else {
             None
@@ -193,10 +193,10 @@ impl<'a> Translator<'a> {
 /// Splits a text at the first `close` outside a string.
 fn up_to<'a>(text: &'a str, close: &str) -> Option<(&'a str, &'a str)> {
     let mut is_quoted = false;
-    for (at, c) in text.char_indices() {
+    for (offset, c) in text.char_indices() {
         is_quoted ^= c == '"';
-        if !is_quoted && let Some(after) = text[at..].strip_prefix(close) {
-            return Some((text[..at].trim(), after));
+        if !is_quoted && let Some(after) = text[offset..].strip_prefix(close) {
+            return Some((text[..offset].trim(), after));
         }
     }
     None

@@ -33,7 +33,7 @@ pub(super) fn add_to(environment: &mut Environment<'static>) {
     }
     environment.add_test(
         "contains",
-        |state: &State<'_, '_>, all: &Value, one: &Value| is_in(state, one, all),
+        |state: &State<'_, '_>, container: &Value, item: &Value| is_in(state, item, container),
     );
     environment.add_test("startingwith", starts_with);
     environment.add_test("endingwith", ends_with);
@@ -100,60 +100,70 @@ fn is_equal(state: &State<'_, '_>, left: &Value, right: &Value) -> Result<bool, 
     }
 }
 
-fn is_in(state: &State<'_, '_>, one: &Value, all: &Value) -> Result<bool, Error> {
-    if let Some((backends, name)) = all
+fn is_in(state: &State<'_, '_>, item: &Value, container: &Value) -> Result<bool, Error> {
+    if let Some((backends, name)) = container
         .downcast_object_ref::<TemplateBackends>()
-        .zip(one.as_str())
+        .zip(item.as_str())
     {
         return Ok(backends.has(name));
     }
-    if all.kind() == ValueKind::Seq {
-        for item in all.try_iter()? {
+    if container.kind() == ValueKind::Seq {
+        for element in container.try_iter()? {
             state.consume_fuel(1)?;
-            if is_equal(state, &item, one)? {
+            if is_equal(state, &element, item)? {
                 return Ok(true);
             }
         }
         return Ok(false);
     }
-    if one.is_undefined() || all.is_undefined() {
+    if item.is_undefined() || container.is_undefined() {
         return Ok(false);
     }
-    let all = if all.kind() == ValueKind::String {
-        unescaped(state, all)?
+    let container = if container.kind() == ValueKind::String {
+        unescaped(state, container)?
     } else {
-        all.clone()
+        container.clone()
     };
-    minijinja::tests::is_in(state, &unescaped(state, one)?, &all)
+    minijinja::tests::is_in(state, &unescaped(state, item)?, &container)
 }
 
 pub(super) fn starts_with(
     state: &State<'_, '_>,
-    whole: &Value,
-    ends: &Value,
+    subject: &Value,
+    affixes: &Value,
 ) -> Result<bool, Error> {
-    has_any(state, whole, ends, |whole, end| whole.starts_with(end))
+    has_any(state, subject, affixes, |subject, affix| {
+        subject.starts_with(affix)
+    })
 }
 
-pub(super) fn ends_with(state: &State<'_, '_>, whole: &Value, ends: &Value) -> Result<bool, Error> {
-    has_any(state, whole, ends, |whole, end| whole.ends_with(end))
+pub(super) fn ends_with(
+    state: &State<'_, '_>,
+    subject: &Value,
+    affixes: &Value,
+) -> Result<bool, Error> {
+    has_any(state, subject, affixes, |subject, affix| {
+        subject.ends_with(affix)
+    })
 }
 
 /// Whether a text has a string, or one of a list of them.
 fn has_any(
     state: &State<'_, '_>,
-    whole: &Value,
-    ends: &Value,
-    has: fn(&str, &str) -> bool,
+    subject: &Value,
+    affixes: &Value,
+    has_affix: fn(&str, &str) -> bool,
 ) -> Result<bool, Error> {
-    if whole.is_undefined() || ends.is_undefined() {
+    if subject.is_undefined() || affixes.is_undefined() {
         return Ok(false);
     }
-    let whole = text(state, whole)?;
-    if ends.as_object().is_none() {
-        return Ok(has(&whole, &text(state, ends)?));
+    let subject = text(state, subject)?;
+    if affixes.as_object().is_none() {
+        return Ok(has_affix(&subject, &text(state, affixes)?));
     }
-    Ok(unescaped(state, ends)?
-        .try_iter()?
-        .any(|end| end.as_str().is_some_and(|end| has(&whole, end))))
+    Ok(unescaped(state, affixes)?.try_iter()?.any(|affix| {
+        affix
+            .as_str()
+            .is_some_and(|affix| has_affix(&subject, affix))
+    }))
 }

@@ -87,7 +87,7 @@ fn without_marks(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
 /// its pieces.
 fn joined(state: &State<'_, '_>, pieces: &[Value]) -> Result<Value, Error> {
     let is_safe = pieces.iter().any(Value::is_safe);
-    let mut whole = String::new();
+    let mut result = String::new();
     for piece in pieces {
         let text = if is_safe {
             printed(state, piece)?
@@ -95,12 +95,12 @@ fn joined(state: &State<'_, '_>, pieces: &[Value]) -> Result<Value, Error> {
             text(state, piece)?
         };
         budget::charge_bytes(state, text.len())?;
-        whole += &text;
+        result += &text;
     }
     Ok(if is_safe {
-        Value::from_safe_string(whole)
+        Value::from_safe_string(result)
     } else {
-        whole.into()
+        result.into()
     })
 }
 
@@ -113,11 +113,11 @@ pub(super) fn join(
     items: &Value,
     separator: Option<Value>,
     attribute: Option<&str>,
-    named: Kwargs,
+    kwargs: Kwargs,
 ) -> Result<Value, Error> {
-    let separator = separator.or(named.get("d")?);
-    let attribute = attribute.or(named.get("attribute")?);
-    named.assert_all_used()?;
+    let separator = separator.or(kwargs.get("d")?);
+    let attribute = attribute.or(kwargs.get("attribute")?);
+    kwargs.assert_all_used()?;
     let mut pieces = Vec::new();
     for item in items.try_iter()?.checked() {
         if !pieces.is_empty() {
@@ -138,10 +138,10 @@ pub(super) fn replace(
     count: Option<usize>,
 ) -> Result<Value, Error> {
     let old = text(state, old)?;
-    let whole = text(state, value)?;
+    let subject = text(state, value)?;
     let mut rest = value.as_str().unwrap_or_default();
     let mut pieces = Vec::new();
-    for piece in whole.splitn(count.unwrap_or(usize::MAX).saturating_add(1), &*old) {
+    for piece in subject.splitn(count.unwrap_or(usize::MAX).saturating_add(1), &*old) {
         budget::charge_bytes(state, piece.len())?;
         if !pieces.is_empty() {
             pieces.push(new.clone());
@@ -159,8 +159,8 @@ pub(super) fn replace(
 }
 
 /// Keeps a slice of a safe string safe.
-pub(super) fn slice_of(slice: Value, whole: &Value) -> Value {
-    if whole.is_safe() {
+pub(super) fn slice_of(slice: Value, original: &Value) -> Value {
+    if original.is_safe() {
         Value::from_safe_string(slice.to_string())
     } else {
         slice
@@ -196,16 +196,16 @@ pub(super) fn tojson(
     state: &State<'_, '_>,
     value: &Value,
     indent: Option<Value>,
-    named: Kwargs,
+    kwargs: Kwargs,
 ) -> Result<Value, Error> {
-    let indent = indent.or(named.get("indent")?);
+    let indent = indent.or(kwargs.get("indent")?);
     if indent.as_ref().and_then(Value::as_usize) > Some(INDENT_MAX) {
         return Err(Error::new(
             ErrorKind::InvalidOperation,
             format!("indent by at most {INDENT_MAX}"),
         ));
     }
-    let json = filters::tojson(&unescaped(state, value)?, indent, named)?.to_string();
+    let json = filters::tojson(&unescaped(state, value)?, indent, kwargs)?.to_string();
     Ok(Value::from_safe_string(with_unicode_escapes(&json, |c| {
         c <= '~' && !"$`".contains(c)
     })))

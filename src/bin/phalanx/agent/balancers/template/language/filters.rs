@@ -87,15 +87,15 @@ fn is_true(value: &Value) -> bool {
 /// Replaces an empty field too, because a backend without a zone or a pool has an empty one.
 fn default(value: Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error> {
     let arguments = arguments.into_values();
-    let (given, named): (&[Value], Kwargs) = from_args(&arguments)?;
-    let if_false = given
+    let (positional, kwargs): (&[Value], Kwargs) = from_args(&arguments)?;
+    let if_false = positional
         .get(1)
         .map(Value::is_true)
-        .or(named.get("boolean")?)
+        .or(kwargs.get("boolean")?)
         .unwrap_or_default();
-    named.assert_all_used()?;
+    kwargs.assert_all_used()?;
     let is_missing = value.is_undefined() || value.as_str() == Some("") && !value.is_safe();
-    let other = || given.first().cloned().unwrap_or_else(|| "".into());
+    let other = || positional.first().cloned().unwrap_or_else(|| "".into());
     Ok(if is_missing || if_false && !value.is_true() {
         other()
     } else {
@@ -107,9 +107,9 @@ fn filter(
     state: &mut State<'_, '_>,
     input: &Value,
     name: &str,
-    rest: Rest<ValueOrKwargs>,
+    arguments: Rest<ValueOrKwargs>,
 ) -> Result<Value, Error> {
-    apply(state, name, input, &rest.into_values())
+    apply(state, name, input, &arguments.into_values())
 }
 
 /// Applies a filter. A missing label stays missing, so that it is false in a condition and an error
@@ -118,13 +118,13 @@ fn apply(
     state: &mut State<'_, '_>,
     name: &str,
     input: &Value,
-    rest: &[Value],
+    arguments: &[Value],
 ) -> Result<Value, Error> {
     if input.is_undefined() && !matches!(name, "bool" | "d" | "default") {
         return Ok(input.clone());
     }
     let len = input.as_str().map_or(0, str::len);
-    let input = match (name, rest) {
+    let input = match (name, arguments) {
         ("selectattr", [field, test, pool]) if selects_one_pool(field, test) => {
             in_pool(state, input, pool)?
         }
@@ -135,15 +135,15 @@ fn apply(
                 .as_str()
                 .map_or_else(|| input.clone(), |text| without_marks(text, input))
         }
-        ("trim", [these]) => {
+        ("trim", [characters]) => {
             // Each pair of characters.
-            budget::charge_bytes(state, len.saturating_mul(these.len().unwrap_or(0)))?;
+            budget::charge_bytes(state, len.saturating_mul(characters.len().unwrap_or(0)))?;
             input.clone()
         }
         ("d" | "default", _) => input.clone(),
         _ => TemplateBackends::list_of(input),
     };
-    let result = pools::apply(state, name, [&[input], rest].concat())?;
+    let result = pools::apply(state, name, [&[input], arguments].concat())?;
     charged(state, result)
 }
 
@@ -232,8 +232,10 @@ fn method(
         }
         (String, "strip", _) => apply(state, "trim", value, arguments),
         (String, "join", [items]) => apply(state, "join", items, std::slice::from_ref(value)),
-        (String, "startswith", [ends]) => Ok(compare::starts_with(state, value, ends)?.into()),
-        (String, "endswith", [ends]) => Ok(compare::ends_with(state, value, ends)?.into()),
+        (String, "startswith", [affixes]) => {
+            Ok(compare::starts_with(state, value, affixes)?.into())
+        }
+        (String, "endswith", [affixes]) => Ok(compare::ends_with(state, value, affixes)?.into()),
         _ => Err(ErrorKind::UnknownMethod.into()),
     }
 }

@@ -19,11 +19,11 @@ pub(super) fn source(
     loops: &Loops<'_, '_>,
 ) -> String {
     let mut out = Source(text[gaps[0].clone()].into());
-    for (number, (tag, gap)) in tags.iter().zip(&gaps[1..]).enumerate() {
+    for (tag_index, (tag, gap)) in tags.iter().zip(&gaps[1..]).enumerate() {
         let start = out.0.len();
         out.put(tag.open).put(" ");
-        match (tag.keyword(), loops.get(&number)) {
-            (_, Some(head)) => out.for_tag(head),
+        match (tag.keyword(), loops.get(&tag_index)) {
+            (_, Some(for_tag)) => out.for_tag(for_tag),
             (Some("set"), _) => out.set_tag(&tag.tokens[1..]),
             (Some(keyword), _) => out.put(keyword).put(" ").expression(&tag.tokens[1..]),
             (None, _) => out.expression(&tag.tokens),
@@ -49,26 +49,30 @@ impl Source {
 
     /// A loop sees a backend once for each pool if its body reads `.pool`, and otherwise at most
     /// once.
-    fn for_tag(&mut self, head: &ForTag<'_, '_>) -> &mut Self {
-        let selects_by_pool = head.selects_by_pool();
+    fn for_tag(&mut self, for_tag: &ForTag<'_, '_>) -> &mut Self {
+        let selects_by_pool = for_tag.selects_by_pool();
         self.put("for ")
-            .operand(head.target)
+            .operand(for_tag.target)
             .put(" in (")
-            .expression(head.list)
+            .expression(for_tag.list)
             .put(")|__timed");
-        if let Some(pool) = head.required_pool() {
+        if let Some(pool) = for_tag.required_pool() {
             self.put("|__in_pool(").operand(pool).put(")");
         }
-        if selects_by_pool || head.shows_pool {
+        if selects_by_pool || for_tag.shows_pool {
             self.put("|__by_pool");
         }
-        if !head.condition.is_empty() {
-            self.put(" if (").expression(head.condition).put(")");
+        if !for_tag.condition.is_empty() {
+            self.put(" if (").expression(for_tag.condition).put(")");
         }
-        if selects_by_pool && !head.shows_pool {
-            self.put(" and ").operand(head.target).put("|__once");
+        if selects_by_pool && !for_tag.shows_pool {
+            self.put(" and ").operand(for_tag.target).put("|__once");
         }
-        self.put(if head.is_recursive { " recursive" } else { "" })
+        self.put(if for_tag.is_recursive {
+            " recursive"
+        } else {
+            ""
+        })
     }
 
     /// Only assignments can build a value step by step, so each is charged for all that the value
@@ -152,15 +156,15 @@ impl Source {
     fn first_of<'t, 'a>(&mut self, tokens: &'t [TagToken<'a>]) -> &'t [TagToken<'a>] {
         match tokens {
             [
-                whole @ (TagToken::Word(_) | TagToken::Text(_)),
+                subject @ (TagToken::Word(_) | TagToken::Text(_)),
                 slice @ TagToken::Group('[', bounds),
                 rest @ ..,
             ] if bounds.contains(&TagToken::Sign(":")) => {
                 self.put("(")
-                    .token(whole)
+                    .token(subject)
                     .token(slice)
                     .put("|__slice_of(")
-                    .token(whole)
+                    .token(subject)
                     .put("))");
                 rest
             }
@@ -223,12 +227,16 @@ fn input_of<'t, 'a>(term: &'t [TagToken<'a>]) -> Option<&'t [TagToken<'a>]> {
     match term {
         [TagToken::Group('(', inner), ..] if tokens::clauses(inner).len() == 1 => input_of(inner),
         [TagToken::Word(_), rest @ ..] => {
-            let fields = rest
+            let field_count = rest
                 .iter()
                 .take_while(|token| token.field().is_some())
                 .count();
-            let is_call = matches!(rest.get(fields), Some(TagToken::Group('(', _)));
-            let len = if is_call { fields } else { fields + 1 };
+            let is_call = matches!(rest.get(field_count), Some(TagToken::Group('(', _)));
+            let len = if is_call {
+                field_count
+            } else {
+                field_count + 1
+            };
             (len > 0).then_some(&term[..len])
         }
         _ => None,

@@ -31,22 +31,27 @@ pub(super) fn kept_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
         start: 0,
         is_kept: false,
     };
-    for at in 0..gaps.len() {
-        let gap = trimmed(text, gaps[at].clone(), tags[..at].last(), tags.get(at));
+    for index in 0..gaps.len() {
+        let gap = trimmed(
+            text,
+            gaps[index].clone(),
+            tags[..index].last(),
+            tags.get(index),
+        );
         let data = &text[gap.clone()];
         if let Some((head, _)) = data.split_once('\n') {
             line.is_kept |= !head.trim().is_empty();
-            line.end(&mut gaps[..=at], gap.start + head.len() + 1);
+            line.end(&mut gaps[..=index], gap.start + head.len() + 1);
             let tail = data.rsplit('\n').next().unwrap_or_default();
             line = Line {
-                first_gap: at,
+                first_gap: index,
                 start: gap.end - tail.len(),
                 is_kept: !tail.trim().is_empty(),
             };
         } else {
             line.is_kept |= !data.trim().is_empty();
         }
-        if let Some(tag) = tags.get(at) {
+        if let Some(tag) = tags.get(index) {
             line.is_kept |= tag.open.starts_with("{{") || tag.open.len() > 2 || tag.close.len() > 2;
         }
     }

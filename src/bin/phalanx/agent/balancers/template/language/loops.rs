@@ -34,7 +34,7 @@ pub(super) fn loops<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Loops<'t, 'a>, String
         if let Some(mut head) = ForTag::of(&block.head.tokens[1..]) {
             head.shows_pool = head
                 .variable()
-                .is_some_and(|item| shows_pool(block.body, item, &macros));
+                .is_some_and(|variable| shows_pool(block.body, variable, &macros));
             loops.insert(block.number, head);
         }
     }
@@ -66,17 +66,17 @@ impl<'t, 'a> ForTag<'t, 'a> {
 
     /// Whether the condition reads the `pool` of the loop's variable.
     pub(super) fn selects_by_pool(&self) -> bool {
-        self.variable().is_some_and(|item| {
+        self.variable().is_some_and(|variable| {
             tokens::runs(self.condition)
                 .iter()
-                .any(|run| reads_pool_of(run, item))
+                .any(|run| reads_pool_of(run, variable))
         })
     }
 
     /// The one pool that the condition demands, if it is a string or a variable's field, known
     /// before the loop begins.
     pub(super) fn required_pool(&self) -> Option<&'t [TagToken<'a>]> {
-        let item = self.variable()?;
+        let variable = self.variable()?;
         let field = if self.selects_by_pool() {
             "pool"
         } else {
@@ -85,7 +85,7 @@ impl<'t, 'a> ForTag<'t, 'a> {
         let is_known = |pool: &[TagToken<'_>]| match pool {
             [TagToken::Text(_)] => true,
             [TagToken::Word(name), fields @ ..] => {
-                *name != item && fields.iter().all(|it| matches!(it, TagToken::Field(_)))
+                *name != variable && fields.iter().all(|it| matches!(it, TagToken::Field(_)))
             }
             _ => false,
         };
@@ -93,7 +93,7 @@ impl<'t, 'a> ForTag<'t, 'a> {
             .into_iter()
             .filter_map(PoolTest::of);
         let mut pools = tests
-            .filter(|test| test.is_about(item) && test.field == field && !test.is_list)
+            .filter(|test| test.is_about(variable) && test.field == field && !test.is_list)
             .map(|test| test.pools);
         pools.find(|pool| is_known(pool))
     }
@@ -145,8 +145,8 @@ impl<'t, 'a> PoolTest<'t, 'a> {
         })
     }
 
-    fn is_about(&self, item: &str) -> bool {
-        matches!(self.backend, [TagToken::Word(name)] if *name == item)
+    fn is_about(&self, variable: &str) -> bool {
+        matches!(self.backend, [TagToken::Word(name)] if *name == variable)
     }
 
     pub(super) fn literal_pools(&self) -> Option<BTreeSet<String>> {
@@ -168,7 +168,7 @@ pub(super) fn literal_pools(pools: &[TagToken<'_>], is_list: bool) -> Option<BTr
         .collect()
 }
 
-fn possible_pools(condition: &[TagToken<'_>], item: &str) -> Option<BTreeSet<String>> {
+fn possible_pools(condition: &[TagToken<'_>], variable: &str) -> Option<BTreeSet<String>> {
     let condition = unwrapped(condition);
     if condition.contains(&TagToken::Word("if")) {
         return None;
@@ -178,9 +178,9 @@ fn possible_pools(condition: &[TagToken<'_>], item: &str) -> Option<BTreeSet<Str
         let limits = alternative
             .split(|token| *token == TagToken::Word("and"))
             .filter_map(|part| match part {
-                [TagToken::Group('(', _)] => possible_pools(part, item),
+                [TagToken::Group('(', _)] => possible_pools(part, variable),
                 _ => PoolTest::of(part)
-                    .filter(|test| test.is_about(item) && is_plain(part))?
+                    .filter(|test| test.is_about(variable) && is_plain(part))?
                     .literal_pools(),
             });
         let limits: Vec<_> = limits.collect();
@@ -201,15 +201,15 @@ fn conjuncts<'t, 'a>(condition: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]> {
     {
         return Vec::new();
     }
-    let mut found = Vec::new();
+    let mut clauses = Vec::new();
     for part in condition.split(|token| *token == TagToken::Word("and")) {
         match part {
-            [TagToken::Group('(', _)] => found.extend(conjuncts(part)),
-            _ if is_plain(part) => found.push(part),
+            [TagToken::Group('(', _)] => clauses.extend(conjuncts(part)),
+            _ if is_plain(part) => clauses.push(part),
             _ => {}
         }
     }
-    found
+    clauses
 }
 
 fn is_plain(part: &[TagToken<'_>]) -> bool {
@@ -233,28 +233,28 @@ fn split_at_word<'t, 'a>(
     tokens: &'t [TagToken<'a>],
     word: &str,
 ) -> Option<(&'t [TagToken<'a>], &'t [TagToken<'a>])> {
-    let at = tokens
+    let index = tokens
         .iter()
         .position(|token| matches!(token, TagToken::Word(other) if *other == word))?;
-    Some((&tokens[..at], &tokens[at + 1..]))
+    Some((&tokens[..index], &tokens[index + 1..]))
 }
 
-fn reads_pool_of(run: &[TagToken<'_>], item: &str) -> bool {
+fn reads_pool_of(run: &[TagToken<'_>], variable: &str) -> bool {
     run.windows(2).any(
-        |pair| matches!(pair, [TagToken::Word(name), field] if *name == item && field.field() == Some("pool")),
+        |pair| matches!(pair, [TagToken::Word(name), field] if *name == variable && field.field() == Some("pool")),
     )
 }
 
 /// Whether a body reads the `pool` of `item`, or hands `item` on and reads that of something.
-fn shows_pool(body: &[Tag<'_>], item: &str, macros: &BTreeSet<&str>) -> bool {
+fn shows_pool(body: &[Tag<'_>], variable: &str, macros: &BTreeSet<&str>) -> bool {
     let is_handed_on = |run: &[TagToken<'_>]| {
-        let is_item = |at: &usize| matches!(run[*at], TagToken::Word(name) if name == item);
+        let is_item = |at: &usize| matches!(run[*at], TagToken::Word(name) if name == variable);
         (0..run.len())
             .filter(is_item)
             .any(|at| matches!(run.get(at + 1), None | Some(TagToken::Sign(","))))
     };
     let runs = || body.iter().flat_map(Tag::runs);
-    runs().any(|run| reads_pool_of(run, item))
+    runs().any(|run| reads_pool_of(run, variable))
         || runs().any(is_handed_on) && reads_any_pool(body, macros)
 }
 
@@ -270,7 +270,7 @@ fn reads_any_pool(body: &[Tag<'_>], macros: &BTreeSet<&str>) -> bool {
 fn macros_that_read_pools<'a>(blocks: &[Block<'_, 'a>]) -> BTreeSet<&'a str> {
     let mut macros = BTreeSet::new();
     for _ in 0..CALLS_MAX {
-        let known = macros.len();
+        let previous_count = macros.len();
         for block in blocks {
             if let [TagToken::Word("macro"), TagToken::Word(name), ..] = block.head.tokens[..]
                 && reads_any_pool(block.body, &macros)
@@ -278,7 +278,7 @@ fn macros_that_read_pools<'a>(blocks: &[Block<'_, 'a>]) -> BTreeSet<&'a str> {
                 macros.insert(name);
             }
         }
-        if macros.len() == known {
+        if macros.len() == previous_count {
             break;
         }
     }

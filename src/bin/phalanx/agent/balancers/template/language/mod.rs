@@ -128,9 +128,9 @@ impl Template {
             {
                 return Err(text);
             }
-            let asked = backends.take_asked();
-            self.facts.named.extend(asked.names);
-            self.facts.compared_pools.extend(asked.pools);
+            let lookups = backends.take_asked();
+            self.facts.named.extend(lookups.names);
+            self.facts.compared_pools.extend(lookups.pools);
         }
         Ok(())
     }
@@ -221,15 +221,15 @@ impl RenderCause {
 }
 
 fn explained(error: &Error, backends: &TemplateBackends) -> RenderFault {
-    let cause = RenderCause::of(error);
-    let is_exhausted = matches!(cause, RenderCause::OutOfFuel | RenderCause::OutputTooLong);
+    let kind = RenderCause::of(error);
+    let has_reached_limit = matches!(kind, RenderCause::OutOfFuel | RenderCause::OutputTooLong);
     let line = error.line().unwrap_or(1);
     let label = backends
         .table
         .missed_label()
         .map(|missed| format!(" ({missed})"))
         .unwrap_or_default();
-    let text = match cause {
+    let message = match kind {
         RenderCause::OutOfFuel => {
             let excess = error
                 .detail()
@@ -250,7 +250,10 @@ fn explained(error: &Error, backends: &TemplateBackends) -> RenderFault {
         RenderCause::UndefinedOperand => located(error) + &label,
         RenderCause::Other => located(error),
     };
-    RenderFault { text, is_exhausted }
+    RenderFault {
+        text: message,
+        is_exhausted: has_reached_limit,
+    }
 }
 
 fn located(error: &Error) -> String {

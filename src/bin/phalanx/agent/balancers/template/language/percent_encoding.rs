@@ -43,9 +43,9 @@ pub(super) fn plain(text: &str) -> Cow<'_, str> {
 
 /// Splits a marked text after that many bytes of its plain form.
 pub(super) fn split_at_plain(text: &str, mut len: usize) -> (&str, &str) {
-    for (at, c) in text.char_indices() {
+    for (offset, c) in text.char_indices() {
         if len == 0 {
-            return text.split_at(at);
+            return text.split_at(offset);
         }
         len = len.saturating_sub(byte_of(c).map_or(c.len_utf8(), |_| 1));
     }

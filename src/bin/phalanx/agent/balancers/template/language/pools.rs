@@ -38,10 +38,10 @@ pub(super) struct PoolBackends {
 }
 
 impl PoolBackends {
-    pub(super) fn new(whole: Vec<Value>) -> Self {
+    pub(super) fn new(backends: Vec<Value>) -> Self {
         Self {
-            parts: split(&whole),
-            whole,
+            parts: split(&backends),
+            whole: backends,
             by_pool: OnceLock::new(),
         }
     }
@@ -94,9 +94,9 @@ pub(super) fn apply(
     if goes_by_pool(filter, &arguments) {
         return apply_by_pool(state, filter, arguments);
     }
-    let whole = state.apply_filter(filter, &arguments)?;
+    let result = state.apply_filter(filter, &arguments)?;
     if !KEEP_BACKENDS.contains(&filter) || arguments[0].as_object().is_none() {
-        return Ok(whole);
+        return Ok(result);
     }
     let parts = parts(&arguments[0])?;
     if !parts
@@ -104,12 +104,12 @@ pub(super) fn apply(
         .filter_map(BackendItem::of)
         .any(BackendItem::has_several_pools)
     {
-        return Ok(whole);
+        return Ok(result);
     }
     arguments[0] = parts.into();
     let parts = items(&state.apply_filter(filter, &arguments)?)?;
     Ok(Value::from_object(PoolBackends {
-        whole: items(&whole)?,
+        whole: items(&result)?,
         parts,
         by_pool: OnceLock::new(),
     }))
@@ -158,15 +158,15 @@ fn goes_by_pool(filter: &str, arguments: &[Value]) -> bool {
 
 /// `Web` and `web` are two pools, unless the template says otherwise.
 fn set_case_sensitive(arguments: &mut Vec<Value>) -> Result<(), Error> {
-    let (positional, named): (&[Value], Kwargs) = from_args(arguments)?;
+    let (positional, kwargs): (&[Value], Kwargs) = from_args(arguments)?;
     let mut pairs = vec![("case_sensitive", Value::from(true))];
-    for name in named.args() {
-        pairs.push((name, named.peek(name)?));
+    for name in kwargs.args() {
+        pairs.push((name, kwargs.peek(name)?));
     }
     let len = positional.len();
-    let named = Value::from(pairs.into_iter().collect::<Kwargs>());
+    let kwargs = Value::from(pairs.into_iter().collect::<Kwargs>());
     arguments.truncate(len);
-    arguments.push(named);
+    arguments.push(kwargs);
     Ok(())
 }
 
@@ -190,11 +190,11 @@ pub(super) fn in_pool(list: &Value, pool: &str) -> Result<Value, Error> {
 /// Lists each backend once for each of its pools, for a loop. The parts of one backend share a mark
 /// for `BackendItem::take_once`.
 pub(super) fn by_pool(list: &Value) -> Result<Vec<Value>, Error> {
-    let mut marks = BTreeMap::<usize, SplitMark>::new();
+    let mut flags = BTreeMap::<usize, SplitMark>::new();
     let mut parts = parts(list)?;
     for part in &mut parts {
         if let Some(item) = BackendItem::of(part).filter(|item| item.has_several_pools()) {
-            *part = Value::from_object(item.marked(marks.entry(item.backend()).or_default()));
+            *part = Value::from_object(item.marked(flags.entry(item.backend()).or_default()));
         }
     }
     Ok(parts)

@@ -42,13 +42,17 @@ fn fleet() -> Vec<TemplateRow> {
 fn render(text: &str, rows: Vec<TemplateRow>) -> Result<String, String> {
     Template::parse(text)?
         .render(rows, "lb-1", "fra")
-        .map_err(|fault| fault.text)
+        .map_err(|error| error.text)
 }
 
 #[track_caller]
 fn assert_all(rows: &[TemplateRow], cases: &[(&str, &str)]) {
-    for (text, file) in cases {
-        assert_eq!(render(text, rows.into()).as_deref(), Ok(*file), "{text}");
+    for (text, expected) in cases {
+        assert_eq!(
+            render(text, rows.into()).as_deref(),
+            Ok(*expected),
+            "{text}"
+        );
     }
 }
 
@@ -123,10 +127,10 @@ const CLASSIC: &[(&str, &str)] = &[
 fn templates_of_the_first_release_render_as_they_did() {
     assert_all(&fleet(), UNCHANGED);
     assert_all(&fleet(), CLASSIC);
-    for (text, file) in UNCHANGED {
+    for (text, expected) in UNCHANGED {
         assert_all(
             &fleet(),
-            &[(&format!("{{% set newer = 1 %}}\n{text}"), file)],
+            &[(&format!("{{% set newer = 1 %}}\n{text}"), expected)],
         );
     }
 }
@@ -194,7 +198,7 @@ fn everyday_jinja_renders_as_its_users_expect() {
 
 #[test]
 fn values_are_escaped_and_literals_are_not() {
-    for (text, file) in [
+    for (text, expected) in [
         (
             "{{ v }} {{ v | safe }} {{ v | upper }}",
             "%2Fa%20b /a b %2FA%20B",
@@ -246,7 +250,7 @@ fn values_are_escaped_and_literals_are_not() {
             &fleet(),
             &[(
                 &format!("{{% set v = backends['w'].labels.path %}}{text}"),
-                file,
+                expected,
             )],
         );
     }
@@ -263,7 +267,7 @@ fn a_backend_appears_for_each_pool_only_where_the_template_looks_at_pools() {
         drained(both("api", "web")),
         row("b", "api", 2),
     ];
-    for (list, file) in [
+    for (list, expected) in [
         ("backends", "a-b+"),
         ("backends if b.pool == 'web'", "a+"),
         ("backends if b.pool == \"api\"", "a-b+"),
@@ -279,7 +283,10 @@ fn a_backend_appears_for_each_pool_only_where_the_template_looks_at_pools() {
         ("backends | selectattr('pool', 'ne', 'db')", "a-b+"),
     ] {
         let body = "{{ b.name }}{% if b.down %}-{% else %}+{% endif %}{% endfor %}";
-        assert_all(&rows, &[(&format!("{{% for b in {list} %}}{body}"), file)]);
+        assert_all(
+            &rows,
+            &[(&format!("{{% for b in {list} %}}{body}"), expected)],
+        );
     }
     assert_all(
         &rows,
@@ -315,7 +322,7 @@ fn a_line_elsewhere_does_not_change_what_an_expression_means() {
         drained(both("api", "web")),
         row("b", "api", 2),
     ];
-    for (text, file) in [
+    for (text, expected) in [
         ("{{ up | join(',', 'name') }} {{ up | length }}", "b 1"),
         (
             "{% for b in up | sort(attribute='name') %}{{ b.name }}{% endfor %}",
@@ -332,7 +339,10 @@ fn a_line_elsewhere_does_not_change_what_an_expression_means() {
     ] {
         let text = format!("{{% set up = backends | rejectattr('down') | list %}}{text}");
         let with_pool = format!("{text}{{{{ backends['b'].pool }}}}");
-        assert_all(&rows, &[(&text, file), (&with_pool, &format!("{file}api"))]);
+        assert_all(
+            &rows,
+            &[(&text, expected), (&with_pool, &format!("{expected}api"))],
+        );
     }
 }
 
@@ -363,7 +373,7 @@ fn a_missing_label_is_false_in_any_condition() {
 
 #[test]
 fn a_label_that_says_false_is_false_through_bool() {
-    for (label, file) in [
+    for (label, expected) in [
         ("false", ""),
         ("No", ""),
         ("0", ""),
@@ -380,7 +390,7 @@ fn a_label_that_says_false_is_false_through_bool() {
             &rows,
             &[(
                 "{{ backends[0].labels.on | bool }}{{ backends[0].labels.no | bool }}",
-                file,
+                expected,
             )],
         );
         let of_first_release = "{{ backends[\"a\"].zone or backends[\"a\"].why }}";
@@ -448,7 +458,7 @@ fn the_hooks_leave_the_rest_of_jinja_alone() {
 
 #[test]
 fn a_mistake_is_found_with_its_line_before_its_code_runs() {
-    for (text, said) in [
+    for (text, message) in [
         (
             "{{ zon }}",
             "one of node, revision, zone, backends should be; it is undefined",
@@ -487,12 +497,12 @@ fn a_mistake_is_found_with_its_line_before_its_code_runs() {
         ("{{ (1 }}", ") is missing"),
         ("{{ 'a }}", "a string has no end"),
     ] {
-        let fault = Template::parse(&format!("{{% if false %}}\n\n{text}\n{{% endif %}}"))
+        let error = Template::parse(&format!("{{% if false %}}\n\n{text}\n{{% endif %}}"))
             .err()
             .unwrap();
         assert!(
-            fault.starts_with("line 3: ") && fault.contains(said),
-            "{text}: {fault}"
+            error.starts_with("line 3: ") && error.contains(message),
+            "{text}: {error}"
         );
     }
 }
@@ -510,10 +520,10 @@ fn printing_a_missing_label_names_the_line_and_the_backend() {
         "v | safe",
     ] {
         let text = format!("{{% set v = backends['m'].labels.path %}}\n\n{{{{ {value} }}}}\n");
-        let fault = render(&text, fleet()).unwrap_err();
+        let error = render(&text, fleet()).unwrap_err();
         assert!(
-            fault.starts_with("line 3: ") && fault.contains("\"m\" has no label \"path\""),
-            "{fault}"
+            error.starts_with("line 3: ") && error.contains("\"m\" has no label \"path\""),
+            "{error}"
         );
     }
 }
@@ -525,7 +535,7 @@ fn endless_work_is_refused() {
             "{{% set n = namespace(v='x' * 9999) %}}{{% for i in range(99999) %}}{step}{{% endfor %}}"
         )
     };
-    for (text, said) in [
+    for (text, message) in [
         (
             repeated("{% for j in range(99999) %}{% endfor %}"),
             "it takes",
@@ -541,8 +551,8 @@ fn endless_work_is_refused() {
         ),
         (format!("{{{{ {}1 }}}}", "not ".repeat(20_000)), "split it"),
     ] {
-        let fault = render(&text, Vec::new()).unwrap_err();
-        assert!(fault.contains(said), "{text}: {fault}");
+        let error = render(&text, Vec::new()).unwrap_err();
+        assert!(error.contains(message), "{text}: {error}");
     }
 }
 
@@ -590,11 +600,11 @@ fn the_pools_of_a_template_are_unknown_unless_it_plainly_selects_them() {
         ("backends | rejectattr('pool', 'eq', 'a')", None, ""),
         ("backends | groupby('pool')", None, ""),
     ] {
-        let facts = Template::parse(&format!("{{% for b in {list} %}}{{% endfor %}}"))
+        let usage = Template::parse(&format!("{{% for b in {list} %}}{{% endfor %}}"))
             .unwrap()
             .facts;
-        assert_eq!(facts.pools().map(joined).as_deref(), pools, "{list}");
-        assert_eq!(joined(facts.compared_pools), compared, "{list}");
+        assert_eq!(usage.pools().map(joined).as_deref(), pools, "{list}");
+        assert_eq!(joined(usage.compared_pools), compared, "{list}");
     }
     let text = "{% set all = backends %}{{ all | selectattr('pool', 'eq', 'a') }}{{ all }}";
     assert_eq!(Template::parse(text).unwrap().facts.pools(), None);

@@ -92,15 +92,15 @@ pub(super) fn clauses<'t, 'a>(
 ) -> Vec<(&'t [TagToken<'a>], Option<&'t TagToken<'a>>)> {
     let mut clauses = Vec::new();
     let mut start = 0;
-    for (at, token) in tokens.iter().enumerate() {
+    for (index, token) in tokens.iter().enumerate() {
         let ends_clause = match token {
-            TagToken::Word("not") => at == start, // any other belongs to `is not` or `not in`
+            TagToken::Word("not") => index == start, // any other belongs to `is not` or `not in`
             TagToken::Word("and" | "or" | "if" | "else") | TagToken::Sign("," | ":" | "=") => true,
             _ => false,
         };
         if ends_clause {
-            clauses.push((&tokens[start..at], Some(token)));
-            start = at + 1;
+            clauses.push((&tokens[start..index], Some(token)));
+            start = index + 1;
         }
     }
     clauses.push((&tokens[start..], None));
@@ -185,14 +185,14 @@ impl<'a> Scanner<'a> {
     }
 
     fn take(&mut self, len: usize) -> &'a str {
-        let taken = &self.rest()[..len];
+        let text = &self.rest()[..len];
         self.at += len;
-        taken
+        text
     }
 
-    fn take_while(&mut self, fits: impl Fn(char) -> bool) -> &'a str {
+    fn take_while(&mut self, predicate: impl Fn(char) -> bool) -> &'a str {
         let rest = self.rest();
-        self.take(rest.find(|c| !fits(c)).unwrap_or(rest.len()))
+        self.take(rest.find(|c| !predicate(c)).unwrap_or(rest.len()))
     }
 
     /// The start of the next tag. Within `raw`, only its end is one.
@@ -239,9 +239,9 @@ impl<'a> Scanner<'a> {
             .rest()
             .split_once("#}")
             .ok_or("syntax error: #} is missing")?;
-        let control = usize::from(comment.ends_with(['-', '+']));
-        self.at += comment.len() - control;
-        Ok(self.take(control + 2))
+        let control_len = usize::from(comment.ends_with(['-', '+']));
+        self.at += comment.len() - control_len;
+        Ok(self.take(control_len + 2))
     }
 
     /// Reads up to the end of a tag or a bracket. Returns the tokens, and that end as it is
@@ -254,9 +254,9 @@ impl<'a> Scanner<'a> {
         let mut tokens = Vec::new();
         loop {
             self.take_while(char::is_whitespace);
-            let control = usize::from(depth == 0 && self.rest().starts_with(['-', '+']));
-            if self.rest()[control..].starts_with(close) {
-                return Ok((tokens, self.take(control + close.len())));
+            let control_len = usize::from(depth == 0 && self.rest().starts_with(['-', '+']));
+            if self.rest()[control_len..].starts_with(close) {
+                return Ok((tokens, self.take(control_len + close.len())));
             }
             self.tokens += 1;
             if self.tokens > CHAIN_MAX || depth > NESTING_MAX {
@@ -326,12 +326,12 @@ fn strings_len(text: &str) -> Option<usize> {
     let mut end = 0;
     let mut quote = None;
     let mut bytes = text.bytes().enumerate();
-    while let Some((at, byte)) = bytes.next() {
+    while let Some((offset, byte)) = bytes.next() {
         match (quote, byte) {
             (Some(_), b'\\') => _ = bytes.next(),
             (Some(open), _) if byte == open => {
                 quote = None;
-                end = at + 1;
+                end = offset + 1;
             }
             (None, b'"' | b'\'') => quote = Some(byte),
             (None, _) if !byte.is_ascii_whitespace() => break,

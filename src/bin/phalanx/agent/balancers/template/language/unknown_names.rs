@@ -50,22 +50,22 @@ pub(super) struct OwnWords<'a> {
 
 impl<'a> OwnWords<'a> {
     pub(super) fn of(tags: &[Tag<'a>]) -> Self {
-        let mut words = Self::default();
+        let mut declared = Self::default();
         for tag in tags {
             if let Some("set" | "macro") = tag.keyword() {
                 let target = tag.tokens[1..]
                     .split(|token| *token == TagToken::Sign("="))
                     .next()
                     .unwrap_or_default();
-                words.names.extend(target.iter().filter_map(word_of));
+                declared.names.extend(target.iter().filter_map(word_of));
             }
             for run in tag.runs() {
-                for at in 0..run.len() {
-                    words.read(&run[at], &run[at + 1..]);
+                for index in 0..run.len() {
+                    declared.read(&run[index], &run[index + 1..]);
                 }
             }
         }
-        words
+        declared
     }
 
     fn read(&mut self, token: &TagToken<'a>, rest: &[TagToken<'a>]) {
@@ -174,8 +174,9 @@ impl<'a> OwnWords<'a> {
 
     fn field_fault(&self, name: &str) -> Option<String> {
         let is_built_in = FIELDS.contains(&name) || OTHER_FIELDS.contains(&name) || is_index(name);
-        let is_own = self.has_any_key || self.keys.contains(name) || self.optional.contains(name);
-        (!is_built_in && !is_own).then(|| unknown_field(name))
+        let is_declared =
+            self.has_any_key || self.keys.contains(name) || self.optional.contains(name);
+        (!is_built_in && !is_declared).then(|| unknown_field(name))
     }
 
     /// Fails at the first use of a name that minijinja finds undeclared, unless it is ours or the

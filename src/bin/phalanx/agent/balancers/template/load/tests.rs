@@ -26,14 +26,14 @@ fn a_backend_is_live_until_a_look_after_the_evidence_and_the_grace() {
     let (mut load, now) = loaded();
     load.may_use(names(&["b", "c"]));
     load.offer("bc".into(), [7].into(), SECOND, now);
-    for (evidence, at) in [
+    for (evidence, inspected_at) in [
         (Err(String::new()), now),
         (Ok(()), now),
         (Ok(()), now + SECOND / 2),
         (Ok(()), now + SECOND),
     ] {
         assert!(load.is_under_way() && load.is_live("a") && load.is_live("c"));
-        load.look(evidence, at);
+        load.look(evidence, inspected_at);
         load.set_file(Some(names(&["b", "c"])));
     }
     assert!(load.is_loaded() && !load.is_live("a"));
@@ -51,12 +51,12 @@ fn no_second_reload_begins_while_nginx_replaces_its_workers() {
 #[test]
 fn a_rejected_file_is_offered_again_and_stays_a_fault_until_it_is_loaded() {
     let (mut load, mut now) = loaded();
-    for pause in [1, 2, 4] {
+    for backoff_secs in [1, 2, 4] {
         load.offer("b".into(), [7].into(), SECOND, now);
         now += LOADS_WITHIN;
         load.look(Err("rejected".into()), now);
         assert_eq!(load.fault().unwrap(), "rejected");
-        now += SECOND * pause;
+        now += SECOND * backoff_secs;
         assert!(!load.is_due("b", false, now - SECOND / 2) && load.is_due("b", false, now));
     }
     load.look(Ok(()), now);
