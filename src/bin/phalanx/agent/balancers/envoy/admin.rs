@@ -16,14 +16,14 @@ pub(super) struct Endpoint {
     /// Active requests and TCP-proxied connections. Idle pooled connections do not count.
     pub(super) open: u64,
     pub(super) is_draining: bool,
-    /// The file lacks the endpoint, and Envoy keeps it for as long as its checks pass.
+    /// The endpoint is missing from the file, and Envoy keeps it for as long as its checks pass.
     pub(super) is_kept: bool,
     pub(super) zone: Option<String>,
     /// The result of Envoy's active health checks, if any.
     pub(super) is_up: Option<bool>,
 }
 
-/// A pool as Envoy has it.
+/// A pool as Envoy has loaded it.
 #[derive(Default)]
 pub(super) struct LoadedPool {
     /// A cluster reads the pool: one with that `service_name`, or without one and of that name.
@@ -34,7 +34,7 @@ pub(super) struct LoadedPool {
     pub(super) endpoints: BTreeMap<SocketAddr, Endpoint>,
 }
 
-/// The gauges that show cheaply whether anything has happened.
+/// The gauges that show cheaply whether anything has changed.
 #[derive(Default)]
 pub(super) struct ClusterGauges {
     /// The lines with the numbers of each cluster's endpoints: all, healthy, degraded and not yet
@@ -42,8 +42,8 @@ pub(super) struct ClusterGauges {
     pub(super) members: String,
     uptime: u64,
     epoch: u64,
-    /// 0 is live, 1 draining, and higher ones are stages of the start. These two are set every few
-    /// seconds.
+    /// The server's state: 0 is live, 1 is draining, and higher values are stages of the start.
+    /// Envoy updates this gauge and `parent_connections` every few seconds.
     state: Option<u64>,
     parent_connections: Option<u64>,
 }
@@ -51,8 +51,10 @@ pub(super) struct ClusterGauges {
 impl ClusterGauges {
     pub(super) async fn read(admin: &str) -> io::Result<Self> {
         let path = "/stats?usedonly&type=Gauges&filter=membership_%7Cserver.(parent_c%7Cuptime%7Chot_restart_e%7Cstate)";
+        let body = get(admin, path).await?;
+
         let mut gauges = Self::default();
-        for line in String::from_utf8_lossy(&get(admin, path).await?).lines() {
+        for line in String::from_utf8_lossy(&body).lines() {
             let (name, value) = line.rsplit_once(": ").unwrap_or_default();
             match name {
                 "server.uptime" => gauges.uptime = value.parse().unwrap_or_default(),
@@ -62,16 +64,19 @@ impl ClusterGauges {
                 _ => gauges.members.push_str(line),
             }
         }
+
         Ok(gauges)
     }
 
-    /// Whether the old process of a hot restart may still serve. It does not show its requests
-    /// here.
+    /// Whether the old process of a hot restart may still serve. The admin port does not show its
+    /// requests.
     pub(super) fn may_have_parent(&self) -> bool {
-        self.epoch > 0 && (self.parent_connections != Some(0) || !matches!(self.state, Some(0 | 1)))
+        let is_restarted = self.epoch > 0;
+        let has_started = matches!(self.state, Some(0 | 1));
+        is_restarted && (self.parent_connections != Some(0) || !has_started)
     }
 
-    /// Whether these are of the same process as earlier ones.
+    /// Whether these gauges come from the same process as the `earlier` ones.
     pub(super) const fn continues(&self, earlier: &Self) -> bool {
         self.uptime >= earlier.uptime && self.epoch == earlier.epoch
     }
@@ -79,38 +84,36 @@ impl ClusterGauges {
 
 /// The configuration of every cluster.
 pub(super) async fn cluster_configs(admin: &str) -> io::Result<Vec<Value>> {
-    let mut all = Vec::new();
+    let mut clusters = Vec::new();
     for resource in ["static_clusters", "dynamic_active_clusters"] {
-        let dump: Value = serde_json::from_slice(
-            &get(admin, &format!("/config_dump?resource={resource}")).await?,
-        )?;
-        all.extend(
-            dump["configs"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .map(|config| config["cluster"].clone()),
-        );
+        let body = get(admin, &format!("/config_dump?resource={resource}")).await?;
+        let dump: Value = serde_json::from_slice(&body)?;
+
+        if let Some(configs) = dump["configs"].as_array() {
+            clusters.extend(configs.iter().map(|config| config["cluster"].clone()));
+        }
     }
-    Ok(all)
+
+    Ok(clusters)
 }
 
 pub(super) async fn pools(admin: &str) -> io::Result<BTreeMap<String, LoadedPool>> {
     // Only the statistics show which clusters have active health checks.
     let counters = get(admin, "/stats?type=Counters&filter=health_check.attempt").await?;
-    let name = |line: &str| {
-        Some(
-            line.strip_prefix("cluster.")?
-                .rsplit_once(".health_check.attempt:")?
-                .0
-                .into(),
-        )
-    };
-    let checked = String::from_utf8_lossy(&counters)
+    let checked_clusters = String::from_utf8_lossy(&counters)
         .lines()
-        .filter_map(name)
+        .filter_map(checked_cluster_name)
         .collect();
-    read(&get(admin, "/clusters?format=json").await?, &checked)
+
+    let body = get(admin, "/clusters?format=json").await?;
+    read(&body, &checked_clusters)
+}
+
+/// The name of the cluster in a line with a `health_check.attempt` counter.
+fn checked_cluster_name(line: &str) -> Option<String> {
+    let counter = line.strip_prefix("cluster.")?;
+    let (cluster, _) = counter.rsplit_once(".health_check.attempt:")?;
+    Some(cluster.into())
 }
 
 #[derive(Deserialize)]
@@ -155,12 +158,12 @@ struct SocketAddress {
 }
 
 fn active_requests<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    let active = Vec::<Stat<'de>>::deserialize(deserializer)?
-        .into_iter()
-        .find(|stat| stat.name == "rq_active");
-    Ok(active
-        .and_then(|stat| stat.value.parse().ok())
-        .unwrap_or_default())
+    let stats = Vec::<Stat<'de>>::deserialize(deserializer)?;
+    let Some(active) = stats.iter().find(|stat| stat.name == "rq_active") else {
+        return Ok(0);
+    };
+
+    Ok(active.value.parse().unwrap_or_default())
 }
 
 #[derive(Deserialize)]
@@ -190,47 +193,52 @@ fn read(
             format!("/clusters cannot be read: {error}"),
         )
     })?;
+
     let mut pools = BTreeMap::<_, LoadedPool>::new();
     for cluster in clusters.cluster_statuses {
-        // Its name in the statistics.
-        let has_checks = checked_clusters.contains(&cluster.name.replace(':', "_"));
-        let name = cluster.eds_service_name.filter(|name| !name.is_empty());
-        let pool = pools.entry(name.unwrap_or(cluster.name)).or_default();
-        pool.is_checked |= has_checks;
-        for Host {
-            address,
-            open,
-            health_status,
-            locality,
-        } in cluster.host_statuses
-        {
-            let Some(address) = address.socket_address else {
-                continue;
-            };
-            let Ok(ip) = address.address.parse() else {
-                continue;
-            };
-            let new = Endpoint {
-                is_draining: true,
-                zone: locality.zone,
-                ..Endpoint::default()
-            };
-            let endpoint = pool
-                .endpoints
-                .entry(SocketAddr::new(ip, address.port_value))
-                .or_insert(new);
-            endpoint.open += open;
-            // The clusters load a file one after the other. One that still uses the endpoint
-            // decides.
-            endpoint.is_draining &= health_status.eds_health_status == "DRAINING";
-            endpoint.is_kept |= health_status.pending_dynamic_removal;
-            let is_up = (has_checks && !health_status.pending_active_hc)
-                .then_some(!health_status.failed_active_health_check);
-            endpoint.is_up = endpoint.is_up.max(is_up);
-        }
+        let name_in_stats = cluster.name.replace(':', "_");
+        let has_checks = checked_clusters.contains(&name_in_stats);
+
+        let service_name = cluster.eds_service_name.filter(|name| !name.is_empty());
+        let pool_name = service_name.unwrap_or(cluster.name);
+        let pool = pools.entry(pool_name).or_default();
         pool.is_read = true;
+        pool.is_checked |= has_checks;
+
+        for host in cluster.host_statuses {
+            add_host(pool, host, has_checks);
+        }
     }
+
     Ok(pools)
+}
+
+/// Merges one cluster's view of a host into the pool. A host without an IP address is skipped.
+fn add_host(pool: &mut LoadedPool, host: Host, has_checks: bool) {
+    let Some(socket) = host.address.socket_address else {
+        return;
+    };
+    let Ok(ip) = socket.address.parse() else {
+        return;
+    };
+
+    let address = SocketAddr::new(ip, socket.port_value);
+    let endpoint = pool.endpoints.entry(address).or_insert(Endpoint {
+        is_draining: true,
+        zone: host.locality.zone,
+        ..Endpoint::default()
+    });
+    endpoint.open += host.open;
+
+    // The clusters load a file one after the other. A cluster that still uses the endpoint decides.
+    let health = host.health_status;
+    endpoint.is_draining &= health.eds_health_status == "DRAINING";
+    endpoint.is_kept |= health.pending_dynamic_removal;
+
+    if has_checks && !health.pending_active_hc {
+        let is_up = !health.failed_active_health_check;
+        endpoint.is_up = endpoint.is_up.max(Some(is_up));
+    }
 }
 
 #[cfg(test)]
@@ -249,22 +257,26 @@ mod tests {
     #[test]
     fn the_endpoints_of_envoy_are_read() {
         let key = |address: &str| address.parse().unwrap();
-        for (checks, is_up) in [("", [None; 2]), ("web", [Some(false), Some(true)])] {
-            let [busy, idle] = is_up;
-            let web = &read(CLUSTERS.as_bytes(), &[checks.into()].into()).unwrap()["web"];
+        let cases = [("", [None; 2]), ("web", [Some(false), Some(true)])];
+
+        for (checked_cluster, [is_busy_up, is_idle_up]) in cases {
+            let checked_clusters = BTreeSet::from([checked_cluster.into()]);
+            let pools = read(CLUSTERS.as_bytes(), &checked_clusters).unwrap();
+            let web = &pools["web"];
+
             let busy = Endpoint {
                 open: 2,
                 is_draining: true,
-                is_up: busy,
+                is_up: is_busy_up,
                 ..Endpoint::default()
             };
             let idle = Endpoint {
-                is_up: idle,
+                is_up: is_idle_up,
                 ..Endpoint::default()
             };
             let expected = [(key("127.0.0.1:42001"), busy), (key("[::1]:42002"), idle)];
             assert_eq!(web.endpoints, BTreeMap::from(expected));
-            assert_eq!(web.is_checked, !checks.is_empty());
+            assert_eq!(web.is_checked, !checked_cluster.is_empty());
         }
     }
 }

@@ -6,8 +6,8 @@ use serde_json::json;
 
 use crate::agent::balancers::target::{DesiredBackend, weights_up_to};
 
-/// The addresses of draining endpoints, each with its zone: in another one Envoy would begin to
-/// count anew.
+/// The addresses of draining endpoints, each with its zone. If an endpoint moved to another zone,
+/// Envoy would reset its counters.
 pub(super) type Parting = BTreeMap<SocketAddr, Option<String>>;
 
 const TYPE: &str = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment";
@@ -24,6 +24,7 @@ pub(super) fn file_name(pool: &str) -> String {
             }
         }
     }
+
     name + ".json"
 }
 
@@ -31,54 +32,59 @@ pub(super) fn file_name(pool: &str) -> String {
 /// omitted.
 pub(super) fn endpoints(pool: &str, serving: &[&DesiredBackend], draining: &Parting) -> String {
     // Envoy refuses endpoints of one locality whose weights add up to more than 32 bits.
-    let limit = u32::MAX
-        / u32::try_from(serving.len() + draining.len())
-            .unwrap_or(u32::MAX)
-            .max(1);
-    let weight = weights_up_to(limit, serving.iter().filter_map(|target| target.weight));
-    let mut localities: BTreeMap<Option<&str>, String> = BTreeMap::new();
+    let endpoint_count = u32::try_from(serving.len() + draining.len()).unwrap_or(u32::MAX);
+    let weight_max = u32::MAX / endpoint_count.max(1);
+    let weights = serving.iter().filter_map(|target| target.weight);
+    let scale_weight = weights_up_to(weight_max, weights);
+
+    let mut lines_by_zone: BTreeMap<Option<&str>, String> = BTreeMap::new();
     for target in serving {
         let Some(address) = target.address else {
             continue;
         };
-        let weight = target
-            .weight
-            .map(|given| format!(r#""load_balancing_weight": {}, "#, weight(given)));
-        let metadata = format!(
-            r#"{{"filter_metadata": {{"phalanx": {{"backend": {}}}}}}}"#,
-            json!(target.name)
-        );
-        let rest = format!(
-            r#""health_status": "HEALTHY", {}"metadata": {metadata}"#,
-            weight.unwrap_or_default()
-        );
-        add_endpoint(
-            localities.entry(target.zone.as_deref()).or_default(),
-            address,
-            &rest,
-        );
+
+        let fields = serving_fields(&target.name, target.weight.map(&scale_weight));
+        let lines = lines_by_zone.entry(target.zone.as_deref()).or_default();
+        add_endpoint(lines, address, &fields);
     }
+
     for (address, zone) in draining {
-        add_endpoint(
-            localities.entry(zone.as_deref()).or_default(),
-            *address,
-            r#""health_status": "DRAINING""#,
-        );
+        let lines = lines_by_zone.entry(zone.as_deref()).or_default();
+        add_endpoint(lines, *address, r#""health_status": "DRAINING""#);
     }
+
     let pool = json!(pool);
-    let localities = localities
+    let localities = lines_by_zone
         .iter()
         .map(|(zone, lines)| locality(*zone, lines))
         .collect::<Vec<_>>()
         .join(", ");
-    format!(
+    let document = format!(
         r#"{{"resources": [{{"@type": "{TYPE}", "cluster_name": {pool}, "endpoints": [{localities}]}}]}}"#
-    ) + "\n"
+    );
+    document + "\n"
 }
 
-/// Appends an endpoint to the lines of its locality. `rest` has its fields besides the address.
+/// The fields of an endpoint that takes requests, besides its address.
+fn serving_fields(backend: &str, weight: Option<u32>) -> String {
+    let weight_field = match weight {
+        Some(weight) => format!(r#""load_balancing_weight": {weight}, "#),
+        None => String::new(),
+    };
+    let metadata = format!(
+        r#"{{"filter_metadata": {{"phalanx": {{"backend": {}}}}}}}"#,
+        json!(backend)
+    );
+
+    format!(r#""health_status": "HEALTHY", {weight_field}"metadata": {metadata}"#)
+}
+
+/// Appends an endpoint to the lines of its locality. `other_fields` has its fields besides the
+/// address.
 fn add_endpoint(lines: &mut String, address: SocketAddr, other_fields: &str) {
-    lines.push_str(if lines.is_empty() { "\n" } else { ",\n" });
+    let separator = if lines.is_empty() { "\n" } else { ",\n" };
+    lines.push_str(separator);
+
     let address = format!(
         r#"{{"address": "{}", "port_value": {}}}"#,
         address.ip(),
@@ -91,9 +97,11 @@ fn add_endpoint(lines: &mut String, address: SocketAddr, other_fields: &str) {
 }
 
 fn locality(zone: Option<&str>, lines: &str) -> String {
-    let zone = zone
-        .map(|zone| format!(r#""locality": {{"zone": {}}}, "#, json!(zone)))
-        .unwrap_or_default();
+    let zone = match zone {
+        Some(zone) => format!(r#""locality": {{"zone": {}}}, "#, json!(zone)),
+        None => String::new(),
+    };
+
     format!("{{{zone}\"lb_endpoints\": [{lines}\n]}}")
 }
 
@@ -109,45 +117,54 @@ mod tests {
         let files = [
             "web", "a.b", "%2E", "%2E.", "%2E.%2Fx", "a%20b%0A", "", "%C3%A9",
         ];
+
         assert_eq!(names, files.map(|name| format!("{name}.json")));
     }
 
-    #[test]
-    fn endpoints_have_the_weight_and_zone_of_their_backend() {
-        let address = |port: u16| SocketAddr::from(([10, 0, 0, 1], port));
-        let target = |weight, zone: Option<&str>, port| DesiredBackend {
+    fn address(port: u16) -> SocketAddr {
+        SocketAddr::from(([10, 0, 0, 1], port))
+    }
+
+    fn target(weight: Option<u32>, zone: Option<&str>, port: u16) -> DesiredBackend {
+        DesiredBackend {
             weight,
             zone: zone.map(Into::into),
             address: Some(address(port)),
             ..DesiredBackend::default()
-        };
+        }
+    }
+
+    /// The port, health status and weight of one endpoint of a resource.
+    fn summary(resource: &Value, locality: usize, index: usize) -> String {
+        let endpoint = &resource["endpoints"][locality]["lb_endpoints"][index];
+        let port = &endpoint["endpoint"]["address"]["socket_address"]["port_value"];
+        let health = &endpoint["health_status"];
+        let weight = &endpoint["load_balancing_weight"];
+        format!("{port} {health} {weight}")
+    }
+
+    #[test]
+    fn endpoints_have_the_weight_and_zone_of_their_backend() {
         let targets = [
             target(None, Some("fra"), 1),
             target(Some(u32::MAX), Some("lon\"\n"), 3),
             target(Some(7), None, 4),
         ];
-        let text = endpoints(
-            "we\"b",
-            &targets.each_ref(),
-            &[(address(2), Some("fra".into()))].into(),
-        );
-        let parsed: Value = serde_json::from_str(&text).unwrap();
-        let parsed = &parsed["resources"][0];
-        assert_eq!(parsed["cluster_name"], "we\"b");
-        assert_eq!(parsed["endpoints"][2]["locality"]["zone"], "lon\"\n");
-        let short = |locality: usize, endpoint: usize| {
-            let endpoint = &parsed["endpoints"][locality]["lb_endpoints"][endpoint];
-            let port = &endpoint["endpoint"]["address"]["socket_address"]["port_value"];
-            format!(
-                "{port} {} {}",
-                endpoint["health_status"], endpoint["load_balancing_weight"]
-            )
-        };
-        assert_eq!(short(0, 0), "4 \"HEALTHY\" 1");
+        let draining = Parting::from([(address(2), Some("fra".into()))]);
+
+        let text = endpoints("we\"b", &targets.each_ref(), &draining);
+
+        let document: Value = serde_json::from_str(&text).unwrap();
+        let resource = &document["resources"][0];
+        assert_eq!(resource["cluster_name"], "we\"b");
+        assert_eq!(resource["endpoints"][2]["locality"]["zone"], "lon\"\n");
+
+        assert_eq!(summary(resource, 0, 0), "4 \"HEALTHY\" 1");
+        assert_eq!(summary(resource, 1, 0), "1 \"HEALTHY\" null");
+        assert_eq!(summary(resource, 1, 1), "2 \"DRAINING\" null");
         assert_eq!(
-            [short(1, 0), short(1, 1)],
-            ["1 \"HEALTHY\" null", "2 \"DRAINING\" null"]
+            summary(resource, 2, 0),
+            format!("3 \"HEALTHY\" {}", u32::MAX / 4)
         );
-        assert_eq!(short(2, 0), format!("3 \"HEALTHY\" {}", u32::MAX / 4));
     }
 }

@@ -36,47 +36,60 @@ impl PoolFile {
         needs_envoy_counter: impl Fn(&SocketAddr) -> bool,
     ) -> io::Result<Option<String>> {
         let path = self.file.path().display().to_string();
-        let serving = self.pool.serving(node.shared_pools.contains(&self.name));
+        let shares_health = node.shared_pools.contains(&self.name);
+        let serving = self.pool.serving(shares_health);
+
         if node.fleet.is_observing() {
             let contents = eds::endpoints(&self.name, &serving, &Parting::new());
-            let is_same = self
-                .file
-                .read()?
-                .is_some_and(|found| found == contents.as_bytes());
-            return Ok((!is_same).then(|| format!("the agent would write {path}")));
+            let on_disk = self.file.read()?;
+            if on_disk.as_deref() == Some(contents.as_bytes()) {
+                return Ok(None);
+            }
+            return Ok(Some(format!("the agent would write {path}")));
         }
-        if self.file.is_foreign()
-            && self
-                .pool
-                .listed
-                .iter()
-                .all(|target| target.address.is_none())
-        {
+
+        if self.file.is_foreign() && !self.has_addressed_backend() {
             return Ok(Some(format!(
                 "{path} is not the agent's, and stays until its pool has a backend"
             )));
         }
-        let unordered = self.pool.unordered();
-        let neutral = (unordered.len() > serving.len())
-            .then(|| eds::endpoints(&self.name, &unordered, &Parting::new()));
-        self.file
-            .set_neutral(neutral.as_deref().map(str::as_bytes))?;
-        let parting = self.pool.parting(&serving, needs_envoy_counter);
-        let status = self
-            .file
-            .settle(eds::endpoints(&self.name, &serving, &parting).as_bytes())?;
+
+        // The neutral file has the endpoints that the pool would have without the fleet's verdicts.
+        let without_verdicts = self.pool.unordered();
+        if without_verdicts.len() > serving.len() {
+            let neutral = eds::endpoints(&self.name, &without_verdicts, &Parting::new());
+            self.file.set_neutral(Some(neutral.as_bytes()))?;
+        } else {
+            self.file.set_neutral(None)?;
+        }
+
+        let draining = self.pool.parting(&serving, needs_envoy_counter);
+        let contents = eds::endpoints(&self.name, &serving, &draining);
+        let status = self.file.settle(contents.as_bytes())?;
         if status == FileStatus::Written {
             tracing::info!(%path, "wrote Envoy's endpoints");
         }
-        let serving = serving.iter().filter_map(|target| target.address).collect();
-        self.pool.set_written(serving, parting);
-        Ok((status == FileStatus::ByHand).then(|| format!("{path} was changed by hand")))
+
+        let serving_addresses = serving.iter().filter_map(|target| target.address).collect();
+        self.pool.set_written(serving_addresses, draining);
+
+        if status == FileStatus::ByHand {
+            return Ok(Some(format!("{path} was changed by hand")));
+        }
+        Ok(None)
     }
 
+    fn has_addressed_backend(&self) -> bool {
+        let backends = &self.pool.listed;
+        backends.iter().any(|target| target.address.is_some())
+    }
+
+    /// Writes the file without the fleet's verdicts, if it has any.
     pub(super) fn lift_verdicts(&mut self) -> io::Result<()> {
         let Some(neutral) = self.file.neutral() else {
             return Ok(());
         };
+
         self.file.settle(&neutral)?;
         self.file.set_neutral(None)
     }

@@ -1,13 +1,13 @@
-//! Gathers the facts on each backend from Envoy's endpoints and its sockets.
+//! Gathers the evidence on each backend from Envoy's endpoints and its sockets.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use phalanx::lb::{
     BalancerCondition,
     external::{Unused, UnusedCause},
 };
 
-use super::{Envoy, endpoints_file::PoolFile, processes::EnvoyProcesses};
+use super::{Envoy, endpoints_file::PoolFile, pool::EnvoyPool, processes::EnvoyProcesses};
 use crate::agent::{
     balancers::{
         address_ledger::UpstreamConnection, health_reports::Finding, report::BalancerReport,
@@ -16,7 +16,8 @@ use crate::agent::{
     clock,
 };
 
-/// Envoy loads a file within milliseconds. After this long it is taken not to watch it.
+/// Envoy loads a file within milliseconds. After this timeout, the agent assumes that Envoy does
+/// not watch the file.
 const LOADS_WITHIN: Duration = Duration::from_secs(10);
 
 pub(super) fn unread(pool: &str) -> String {
@@ -30,81 +31,84 @@ pub(super) const UNSEEN: &str =
     "the agent sees no process of Envoy; run the agent in Envoy's PID namespace";
 
 impl Envoy {
-    /// Reports the facts on each backend. `fault` says why the files cannot be written.
+    /// Reports the evidence on each backend. `write_error` says why the files cannot be written.
     pub(super) fn report(&mut self, write_error: Option<&str>) {
         if !self.is_steered {
             self.bridge.report_unsteered();
             return;
         }
+
         if self.bridge.awaited_after().is_some() || self.bridge.witness.ledger.has_history() {
             self.take_census();
         }
+
         let mut report = BalancerReport::default();
         report.view.pools = Some(self.pools.keys().cloned().collect());
+
         for file in self.pools.values() {
-            let problem = write_error.map(Into::into).or_else(|| self.trouble(file));
+            let problem = match write_error {
+                Some(error) => Some(error.into()),
+                None => self.trouble(file),
+            };
+
             for target in &file.pool.listed {
                 self.report_listed(&mut report, file, target, problem.as_ref());
             }
+
             if file.pool.loaded.is_read {
-                report.former = report.former.max(self.gate(file, None, problem.as_ref()));
+                let gate = self.gate(file, None, problem.as_ref());
+                report.former = report.former.max(gate);
             }
             report.add_fault(BalancerCondition::Outdated, problem);
         }
+
         self.bridge.report(report);
     }
 
-    /// The reason why Envoy does not have a pool as the fleet wants it.
-    fn trouble(
-        &self,
-        PoolFile {
-            name,
-            pool,
-            difference,
-            file,
-            ..
-        }: &PoolFile,
-    ) -> Option<String> {
+    /// The reason why Envoy does not have a pool in its desired state.
+    fn trouble(&self, file: &PoolFile) -> Option<String> {
+        let pool = &file.pool;
         if !pool.loaded.is_read {
-            return (!pool.listed.is_empty()).then(|| unread(name));
+            if pool.listed.is_empty() {
+                return None;
+            }
+            return Some(unread(&file.name));
         }
-        if self.bridge.is_observing() || (pool.listed.is_empty() && difference.is_some()) {
+
+        if self.bridge.is_observing() {
             return None;
         }
-        if difference.is_some() {
-            return difference.clone();
+
+        if let Some(difference) = &file.difference {
+            if pool.listed.is_empty() {
+                return None;
+            }
+            return Some(difference.clone());
         }
-        let is_late = !pool.is_loaded() && self.changed_at.elapsed() >= LOADS_WITHIN;
-        is_late.then(|| format!("Envoy has not loaded {}", file.path().display()))
+
+        if pool.is_loaded() || self.changed_at.elapsed() < LOADS_WITHIN {
+            return None;
+        }
+
+        let path = file.file.path();
+        Some(format!("Envoy has not loaded {}", path.display()))
     }
 
-    /// Envoy keeps idle connections to the endpoints that it has, so its own counters stand for the
-    /// sockets of those.
+    /// Passes Envoy's processes and connections to the drain tracker.
     fn take_census(&mut self) {
         self.processes.search(&self.settings.endpoints);
-        let mut census = self.processes.census().unwrap_or_default();
-        census.unseen = self.processes.is_none().then(|| UNSEEN.into());
-        census
-            .open
-            .retain(|upstream| !self.has_endpoint(upstream.remote));
-        for PoolFile { pool, .. } in self.pools.values() {
-            let is_listed = |address| {
-                pool.listed
-                    .iter()
-                    .any(|target| target.address == Some(address))
-            };
-            for (&remote, _) in pool
-                .written
-                .iter()
-                .filter(|(at, serves)| !**serves && !is_listed(**at))
-            {
-                census
-                    .open
-                    .extend((0..pool.open(remote)).map(|id| UpstreamConnection { remote, id }));
-            }
+        let mut snapshot = self.processes.census().unwrap_or_default();
+        snapshot.unseen = self.processes.is_none().then(|| UNSEEN.into());
+
+        // Envoy keeps idle connections to its endpoints, so its own counters replace their sockets.
+        let connections = &mut snapshot.open;
+        connections.retain(|upstream| !self.has_endpoint(upstream.remote));
+        for file in self.pools.values() {
+            add_unlisted_requests(connections, &file.pool);
         }
-        let is_loaded = self.pools.values().all(|it| it.pool.is_settled());
-        self.bridge.witness.count(census, is_loaded, clock::now());
+
+        let is_loaded = self.pools.values().all(|file| file.pool.is_settled());
+        self.bridge.witness.count(snapshot, is_loaded, clock::now());
     }
 
     fn has_endpoint(&self, address: SocketAddr) -> bool {
@@ -120,58 +124,27 @@ impl Envoy {
         target: &DesiredBackend,
         problem: Option<&String>,
     ) {
-        let backend = || target.name.clone();
         let open = target.address.map_or(0, |address| file.pool.open(address));
-        self.bridge.count(
-            report,
-            &target.in_pool(),
-            open,
-            &self.gate(file, Some(target), problem),
-        );
+        let gate = self.gate(file, Some(target), problem);
+        self.bridge.count(report, &target.in_pool(), open, &gate);
         report.view.servers.push(target.server());
         add_unused(report, file, target);
+
         let Some(address) = target.address else {
             let text = format!("{} lacks it: its address is not known", file.name);
-            report.view.differs.insert(backend(), text);
+            report.view.differs.insert(target.name.clone(), text);
             return;
         };
+
         if let Some(difference) = file.difference.as_ref().or(problem) {
             self.bridge.differ(report, target, difference);
         }
-        let Some(is_up) = file
-            .pool
-            .loaded
-            .endpoints
-            .get(&address)
-            .and_then(|endpoint| endpoint.is_up)
-        else {
-            return;
-        };
-        // The result is shared for all pools of the backend, so it fails only if it does in each.
-        if is_up || !report.findings.contains_key(&target.name) {
-            let reason = if is_up {
-                "its health checks pass"
-            } else {
-                "its health checks fail"
-            }
-            .into();
-            let finding = Finding {
-                is_up,
-                reason,
-                address: Some(address),
-                ..Finding::default()
-            };
-            report.findings.insert(backend(), finding);
-        }
-        if !is_up && target.is_ready() {
-            report.view.unusable.insert(
-                backend(),
-                format!("Envoy's own checks fail in {}", file.name),
-            );
-        }
+
+        add_check_result(report, file, target, address);
     }
 
-    /// Whether a request can begin to a listed backend of a pool, or else to one that has left it.
+    /// Whether a request can begin to a listed backend of a pool. Without a `target`, the gate
+    /// applies to the backends that have left the pool.
     fn gate(
         &self,
         file: &PoolFile,
@@ -182,13 +155,18 @@ impl Envoy {
         if !sees_sockets && self.gauges.may_have_parent() {
             return Gate::Unknown("the old process of a hot restart may still serve".into());
         }
+
         let is_closed = match target {
             Some(target) => file.pool.is_closed(target),
             None => file.pool.is_loaded(),
         };
         if !is_closed {
-            return problem.cloned().map_or(Gate::Open(None), Gate::Unknown);
+            return match problem {
+                Some(problem) => Gate::Unknown(problem.clone()),
+                None => Gate::Open(None),
+            };
         }
+
         let address = target.and_then(|target| target.address);
         if sees_sockets && !address.is_some_and(|address| self.has_endpoint(address)) {
             Gate::Closed
@@ -198,14 +176,60 @@ impl Envoy {
     }
 }
 
+/// Adds one connection for each request to a draining endpoint that is no longer listed.
+fn add_unlisted_requests(connections: &mut BTreeSet<UpstreamConnection>, pool: &EnvoyPool) {
+    for (&remote, &is_serving) in &pool.written {
+        if is_serving || pool.lists_address(remote) {
+            continue;
+        }
+
+        let request_ids = 0..pool.open(remote);
+        connections.extend(request_ids.map(|id| UpstreamConnection { remote, id }));
+    }
+}
+
+/// Adds the result of Envoy's own health checks of a backend, if there is one.
+fn add_check_result(
+    report: &mut BalancerReport,
+    file: &PoolFile,
+    target: &DesiredBackend,
+    address: SocketAddr,
+) {
+    let endpoint = file.pool.loaded.endpoints.get(&address);
+    let Some(is_up) = endpoint.and_then(|endpoint| endpoint.is_up) else {
+        return;
+    };
+
+    // The result is shared for all pools of the backend, so it fails only if it does in each.
+    if is_up || !report.findings.contains_key(&target.name) {
+        let reason = if is_up {
+            "its health checks pass"
+        } else {
+            "its health checks fail"
+        };
+        let result = Finding {
+            is_up,
+            reason: reason.into(),
+            address: Some(address),
+            ..Finding::default()
+        };
+        report.findings.insert(target.name.clone(), result);
+    }
+
+    if !is_up && target.is_ready() {
+        let reason = format!("Envoy's own checks fail in {}", file.name);
+        report.view.unusable.insert(target.name.clone(), reason);
+    }
+}
+
+/// Adds the reason why Envoy sends no requests to a backend that has no order, if it sends none.
 fn add_unused(report: &mut BalancerReport, file: &PoolFile, target: &DesiredBackend) {
     if target.is_ordered() {
         return;
     }
+
     let pool = target.pool.as_deref().unwrap_or_default();
-    let endpoint = target
-        .address
-        .and_then(|address| file.pool.loaded.endpoints.get(&address));
+    let endpoint = file.pool.loaded_endpoint(target);
     let reason = match endpoint.filter(|endpoint| !endpoint.is_draining) {
         Some(endpoint) if endpoint.is_up == Some(false) => "its checks fail".into(),
         Some(_) => return,
@@ -216,6 +240,7 @@ fn add_unused(report: &mut BalancerReport, file: &PoolFile, target: &DesiredBack
             return;
         }
     };
+
     report.add_unused(
         &target.name,
         Unused::new(pool, UnusedCause::Failing, reason),

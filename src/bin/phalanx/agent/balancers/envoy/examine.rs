@@ -1,5 +1,5 @@
-//! Tries an Envoy's admin port and files for `phalanx doctor`, and checks what the agent relies on
-//! in its clusters.
+//! Diagnoses an Envoy for `phalanx doctor`: tries its admin port and files, and checks the cluster
+//! settings that the agent relies on.
 
 use std::path::Path;
 
@@ -12,54 +12,68 @@ use super::{
 };
 use crate::agent::balancers::{Examination, file::unwritable};
 
-/// Finds each thing that the agent could not do, or that does not hold.
+/// Finds each action that the agent could not perform, and each requirement that is not met.
 pub(in crate::agent::balancers) async fn examine(settings: &EnvoySettings) -> Examination {
     let admin = &settings.admin;
-    let mut faults = Vec::new();
-    let mut warnings = Vec::new();
+    let mut diagnosis = Examination::default();
+
     match admin::cluster_configs(admin).await {
         _ if admin.contains('/') => {
-            warnings.push(format!("admin = {admin:?} is a URL; write HOST:PORT"));
+            let warning = format!("admin = {admin:?} is a URL; write HOST:PORT");
+            diagnosis.warnings.push(warning);
         }
         Err(error) => {
-            warnings.push(format!(
-                "Envoy does not answer at {admin} ({error}); drains wait until it does"
-            ));
+            let warning =
+                format!("Envoy does not answer at {admin} ({error}); drains wait until it does");
+            diagnosis.warnings.push(warning);
         }
-        Ok(clusters) => {
-            // An Envoy is recognised by its watch on the agent's directory, which it lacks until it
-            // reads a pool.
-            let mut is_read = false;
-            for pool in &settings.pools {
-                let readers: Vec<_> = clusters
-                    .iter()
-                    .filter(|cluster| pool_of(cluster) == pool)
-                    .collect();
-                is_read |= !readers.is_empty();
-                if readers.is_empty() {
-                    warnings.push(unread(pool));
-                }
-                warnings.extend(readers.into_iter().flat_map(|cluster| unmet(cluster, pool)));
-            }
-            let mut processes = EnvoyProcesses::default();
-            processes.search(&settings.endpoints);
-            if processes.is_none() && is_read {
-                faults.push(UNSEEN.into());
-            } else if processes.census().is_none() {
-                warnings.push(format!(
-                    "its sockets are hidden from this user, so a drain proves less: {BY_COUNTERS}"
-                ));
-            }
-        }
+        Ok(clusters) => diagnose_running(&mut diagnosis, settings, &clusters),
     }
+
     // The agent creates the directory, so the nearest one that exists decides.
     let file = settings.endpoints.join("*.json");
-    let first_new = file.ancestors().find(|path| {
-        path.parent()
-            .is_none_or(|dir| dir.as_os_str().is_empty() || dir.exists())
-    });
-    warnings.extend(first_new.and_then(unwritable));
-    Examination { faults, warnings }
+    let first_to_create = file.ancestors().find(|path| has_existing_parent(path));
+    let write_blocker = first_to_create.and_then(unwritable);
+    diagnosis.warnings.extend(write_blocker);
+
+    diagnosis
+}
+
+/// Checks the clusters and the processes of an Envoy that has responded.
+fn diagnose_running(diagnosis: &mut Examination, settings: &EnvoySettings, clusters: &[Value]) {
+    let mut reads_any_pool = false;
+    for pool in &settings.pools {
+        let readers: Vec<_> = clusters
+            .iter()
+            .filter(|cluster| pool_of(cluster) == pool)
+            .collect();
+        if readers.is_empty() {
+            diagnosis.warnings.push(unread(pool));
+            continue;
+        }
+
+        reads_any_pool = true;
+        for cluster in readers {
+            diagnosis.warnings.extend(unmet(cluster, pool));
+        }
+    }
+
+    // An Envoy is recognised by its watch on the agent's directory. That watch is missing until it
+    // reads a pool.
+    let mut processes = EnvoyProcesses::default();
+    processes.search(&settings.endpoints);
+    if processes.is_none() && reads_any_pool {
+        diagnosis.faults.push(UNSEEN.into());
+    } else if processes.census().is_none() {
+        diagnosis.warnings.push(format!(
+            "its sockets are hidden from this user, so a drain proves less: {BY_COUNTERS}"
+        ));
+    }
+}
+
+fn has_existing_parent(path: &Path) -> bool {
+    path.parent()
+        .is_none_or(|dir| dir.as_os_str().is_empty() || dir.exists())
 }
 
 fn pool_of(cluster: &Value) -> &Value {
@@ -68,15 +82,17 @@ fn pool_of(cluster: &Value) -> &Value {
         .unwrap_or(&cluster["name"])
 }
 
-/// The manual's demands on a cluster that it does not meet, each with what is lost.
+/// The manual's requirements that a cluster does not meet, each with its consequence.
 fn unmet(cluster: &Value, pool: &str) -> Vec<String> {
     let eds = &cluster["eds_cluster_config"]["eds_config"];
     let source = eds.get("path_config_source").unwrap_or(eds);
+    let source_path = Path::new(source["path"].as_str().unwrap_or_default());
     let balancing = &cluster["common_lb_config"];
     let has_checks = cluster["health_checks"].is_array();
-    let demands = [
+
+    let problems = [
         (
-            !Path::new(source["path"].as_str().unwrap_or_default()).ends_with(eds::file_name(pool)),
+            !source_path.ends_with(eds::file_name(pool)),
             "does not read the agent's file, so it obeys no order",
         ),
         (
@@ -96,8 +112,10 @@ fn unmet(cluster: &Value, pool: &str) -> Vec<String> {
             "has `watched_directory`, so a change of any pool makes Envoy load this one too",
         ),
     ];
-    let found = demands.into_iter().filter(|(is_unmet, _)| *is_unmet);
-    found
+
+    problems
+        .into_iter()
+        .filter(|(is_present, _)| *is_present)
         .map(|(_, text)| format!("cluster {} {text}", cluster["name"]))
         .collect()
 }

@@ -1,8 +1,8 @@
 //! Drives an Envoy through endpoint (EDS) files, and reads back its endpoints, checks and
 //! connections.
 //!
-//! `pool` decides what a file has, `endpoints_file` writes it, `polling` asks Envoy, and `evidence`
-//! reports.
+//! `pool` decides the contents of a file, `endpoints_file` writes it, `polling` queries Envoy, and
+//! `evidence` reports.
 
 mod admin;
 mod eds;
@@ -19,6 +19,7 @@ use std::{
     io,
     net::SocketAddr,
     path::PathBuf,
+    sync::Arc,
 };
 
 use phalanx::for_command::files;
@@ -40,34 +41,34 @@ use crate::agent::{
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(in crate::agent) struct EnvoySettings {
     /// The name shown by `phalanx backends`.
-    #[serde(default = "name")]
+    #[serde(default = "default_name")]
     pub(in crate::agent) name: String,
     /// The directory of the EDS files, one per cluster: `web.json`.
     pub(in crate::agent) endpoints: PathBuf,
-    /// The pools of the shared list. A cluster reads the one of its `service_name`, or else of its
+    /// The pools of the shared list. A cluster reads the pool of its `service_name`, or else of its
     /// name.
     pools: Vec<String>,
     /// The address of the admin port.
     admin: String,
 }
 
-fn name() -> String {
+fn default_name() -> String {
     "envoy".into()
 }
 
 impl EnvoySettings {
-    /// The pool of a listed backend. A backend that names none has one only if there is a single
+    /// The pool of a listed backend. A backend that names no pool has one only if there is a single
     /// pool.
     fn pool_of<'a>(&'a self, target: &'a DesiredBackend) -> Option<&'a String> {
         if !target.is_listed {
             return None;
         }
-        let only = if self.pools.len() == 1 {
-            self.pools.first()
-        } else {
-            None
+
+        let only_pool = match self.pools.as_slice() {
+            [pool] => Some(pool),
+            _ => None,
         };
-        target.pool.as_ref().or(only)
+        target.pool.as_ref().or(only_pool)
     }
 }
 
@@ -75,20 +76,20 @@ struct Envoy {
     bridge: Bridge,
     settings: EnvoySettings,
     pools: BTreeMap<String, PoolFile>,
-    /// The pools have had the fleet's state.
+    /// The pools have received the fleet's state.
     is_steered: bool,
     /// The list or Envoy's endpoints may have changed since the files were rendered.
     is_stale: bool,
     gauges: ClusterGauges,
-    /// When the endpoints were last read, and their number. The time is `None` after a fault.
+    /// When the endpoints were last read; `None` after an error.
     read_at: Option<Instant>,
+    /// The number of endpoints at the last read.
     size: usize,
-    /// The gauges' numbers of endpoints at that time; empty once someone has asked for fresh
-    /// counts.
+    /// The membership gauges at the last read. A query for fresh counts clears them.
     members_read: String,
     /// When Envoy last started, or a pool that it had loaded changed.
     changed_at: Instant,
-    /// Envoy has answered since the agent started or saw it stop, so it may have requests open.
+    /// Envoy has responded since the agent started or saw it stop, so it may have requests open.
     has_answered: bool,
     processes: EnvoyProcesses,
     /// The addresses that an order takes out of one pool and leaves in another. A socket does not
@@ -98,22 +99,27 @@ struct Envoy {
 
 pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
     let mut envoy = Envoy::new(bridge, settings);
-    let fault = envoy.make_files().err().map(unwritable);
-    envoy.bridge.log(fault);
-    // Envoy is read before the first write. Otherwise a restart of the agent would lift the
-    // verdicts for a moment.
-    envoy.has_answered = envoy.read(false).await.is_ok(); // the first poll reports a fault
+    let write_error = envoy.make_files().err().map(unwritable);
+    envoy.bridge.log(write_error);
+
+    // Envoy is read before the first write. Otherwise a restart of the agent would briefly lift the
+    // verdicts. If this read fails, the first poll reports the error.
+    envoy.has_answered = envoy.read(false).await.is_ok();
     for file in envoy.pools.values_mut() {
         file.pool.adopt_loaded();
     }
+
     loop {
         envoy.poll().await;
-        if !envoy.bridge.wait(envoy.pause()).await {
+
+        let is_running = envoy.bridge.wait(envoy.pause()).await;
+        if !is_running {
             break;
         }
     }
-    let fault = envoy.lift_verdicts().err().map(unwritable);
-    envoy.bridge.log(fault);
+
+    let write_error = envoy.lift_verdicts().err().map(unwritable);
+    envoy.bridge.log(write_error);
 }
 
 fn unwritable(error: impl Display) -> String {
@@ -122,11 +128,18 @@ fn unwritable(error: impl Display) -> String {
 
 impl Envoy {
     fn new(mut bridge: Bridge, settings: EnvoySettings) -> Self {
-        bridge.follow_only_list(Some(settings.pools.iter().cloned().collect()));
-        let pool = |name: &String| (name.clone(), PoolFile::new(name, &settings.endpoints));
+        let pool_names = settings.pools.iter().cloned().collect();
+        bridge.follow_only_list(Some(pool_names));
+
+        let pools = settings
+            .pools
+            .iter()
+            .map(|name| (name.clone(), PoolFile::new(name, &settings.endpoints)))
+            .collect();
+
         Self {
             bridge,
-            pools: settings.pools.iter().map(pool).collect(),
+            pools,
             settings,
             is_steered: false,
             is_stale: true,
@@ -146,41 +159,43 @@ impl Envoy {
         if self.bridge.is_observing() {
             return Ok(());
         }
+
         files::create_dir(&self.settings.endpoints)?;
-        for (name, pool) in self
-            .pools
-            .iter_mut()
-            .filter(|(_, pool)| !pool.file.path().exists())
-        {
-            pool.file
-                .settle(eds::endpoints(name, &[], &Parting::new()).as_bytes())?;
+        for (name, pool) in &mut self.pools {
+            if !pool.file.path().exists() {
+                let contents = eds::endpoints(name, &[], &Parting::new());
+                pool.file.settle(contents.as_bytes())?;
+            }
         }
+
         Ok(())
     }
 
     async fn poll(&mut self) {
         let queries = self.bridge.take_queries();
-        let has_changed = self.bridge.refresh();
-        let written = match has_changed {
+
+        // This is `None` while the fleet's state is unknown.
+        let has_fleet_changed = self.bridge.refresh();
+        let write_result = match has_fleet_changed {
             Some(has_changed) => self.follow(has_changed),
             None if self.bridge.is_adrift() => self.lift_verdicts().map(|()| false),
             None => Ok(false),
         };
-        let has_news = has_changed != Some(false) || !matches!(written, Ok(false));
-        let mut fault = written.err().map(unwritable);
-        match self.read(!queries.is_empty()).await {
-            Ok(has_read) => {
+        let is_unchanged = has_fleet_changed == Some(false) && matches!(write_result, Ok(false));
+        let write_error = write_result.err().map(unwritable);
+
+        let read_error = match self.read(!queries.is_empty()).await {
+            Ok(has_read_endpoints) => {
                 self.has_answered = true;
-                if has_news || has_read || self.bridge.awaited_after().is_some() {
-                    self.report(fault.as_deref());
+                if !is_unchanged || has_read_endpoints || self.bridge.awaited_after().is_some() {
+                    self.report(write_error.as_deref());
                 }
+                None
             }
-            Err(error) => {
-                let silence = self.on_silence(&error, fault.as_deref());
-                fault.get_or_insert(silence);
-            }
-        }
-        self.bridge.log(fault);
+            Err(error) => Some(self.on_silence(&error, write_error.as_deref())),
+        };
+
+        self.bridge.log(write_error.or(read_error));
     }
 
     /// Renders the files that are out of date, and returns whether that has changed anything.
@@ -188,84 +203,99 @@ impl Envoy {
         if has_changed {
             self.list_backends();
         }
-        let sees_sockets = matches!(self.processes, EnvoyProcesses::Seen(_));
-        let needs_envoy_counter = |address: &SocketAddr| {
-            self.has_answered && (!sees_sockets || self.shared.contains(address))
-        };
-        // It stays set if a write fails, so that the next poll tries again.
+
+        // This flag stays set if a write fails, so that the next poll tries again.
         let was_stale = std::mem::replace(&mut self.is_stale, true);
-        let mut has_rendered = false;
+
+        // Envoy's own counter is needed where the sockets cannot show an endpoint's requests.
+        let sees_sockets = matches!(self.processes, EnvoyProcesses::Seen(_));
+        let is_uncountable = |address: &SocketAddr| !sees_sockets || self.shared.contains(address);
+        let needs_counter = |address: &SocketAddr| self.has_answered && is_uncountable(address);
+
+        let mut has_status_changed = false;
         for file in self.pools.values_mut() {
             let was_modified = file.file.take_touch();
-            if was_modified || was_stale {
-                let was_loaded = file.pool.is_loaded();
-                let difference = file.write(&self.bridge.node, needs_envoy_counter)?;
-                has_rendered |=
-                    difference != file.difference || was_loaded != file.pool.is_loaded();
-                file.difference = difference;
+            if !was_modified && !was_stale {
+                continue;
             }
+
+            let was_loaded = file.pool.is_loaded();
+            let difference = file.write(&self.bridge.node, needs_counter)?;
+            if difference != file.difference || was_loaded != file.pool.is_loaded() {
+                has_status_changed = true;
+            }
+            file.difference = difference;
         }
+
         self.is_stale = false;
-        if has_rendered {
+        if has_status_changed {
             self.changed_at = clock::now();
         }
-        Ok(has_rendered)
+
+        Ok(has_status_changed)
     }
 
     /// Gives each pool its backends.
     fn list_backends(&mut self) {
-        let has = |it: &DesiredBackend| {
-            self.settings
-                .pool_of(it)
-                .is_some_and(|pool| self.pools.contains_key(pool))
-        };
-        let mut targets = self.bridge.listed_targets(has);
-        targets.retain(|target| has(target));
-        let mut listed = BTreeSet::new();
-        let mut ordered = BTreeSet::new();
-        let mut others = BTreeSet::new();
-        for target in &targets {
-            let Some(address) = target.address else {
-                continue;
-            };
-            listed.insert((address, target.name.clone()));
-            if target.is_ordered() {
-                ordered.insert(address);
-            } else {
-                others.insert(address);
-            }
-        }
-        self.bridge.witness.ledger.set_listed(listed);
-        self.shared = ordered.intersection(&others).copied().collect();
+        let is_own = |target: &DesiredBackend| has_file(&self.settings, &self.pools, target);
+        let mut targets = self.bridge.listed_targets(is_own);
+        targets.retain(|target| is_own(target));
+
+        self.track_addresses(&targets);
+
         for file in self.pools.values_mut() {
             file.pool.listed.clear();
         }
         for target in targets {
-            if let Some(file) = self
-                .settings
-                .pool_of(&target)
-                .and_then(|pool| self.pools.get_mut(pool))
+            if let Some(pool) = self.settings.pool_of(&target)
+                && let Some(file) = self.pools.get_mut(pool)
             {
                 file.pool.listed.push(target);
             }
         }
+
         self.is_stale = true;
         self.is_steered = true;
     }
 
-    /// Reports an Envoy that has not answered, and returns the text for the log. `fault` says why
-    /// the files cannot be written.
+    /// Passes the backends' addresses to the ledger, and finds the addresses that have an order in
+    /// only some of their pools.
+    fn track_addresses(&mut self, targets: &[Arc<DesiredBackend>]) {
+        let mut listed = BTreeSet::new();
+        let mut with_order = BTreeSet::new();
+        let mut without_order = BTreeSet::new();
+        for target in targets {
+            let Some(address) = target.address else {
+                continue;
+            };
+
+            listed.insert((address, target.name.clone()));
+            if target.is_ordered() {
+                with_order.insert(address);
+            } else {
+                without_order.insert(address);
+            }
+        }
+
+        self.bridge.witness.ledger.set_listed(listed);
+        self.shared = with_order.intersection(&without_order).copied().collect();
+    }
+
+    /// Reports an Envoy that has not responded, and returns the message for the log. `write_error`
+    /// says why the files cannot be written.
     fn on_silence(&mut self, error: &io::Error, write_error: Option<&str>) -> String {
         self.read_at = None;
         if !self.processes.is_any_alive() {
             self.processes.search(&self.settings.endpoints);
         }
+
         if self.processes != EnvoyProcesses::Gone {
             let reason = format!("Envoy does not answer at {}: {error}", self.settings.admin);
             self.bridge
                 .report_silence(BalancerCondition::Unreachable, reason);
             return format!("Envoy does not answer, and drains wait for it: {error}");
         }
+
         // A stopped Envoy has no connections and reads the files when it starts.
         if self.has_answered {
             self.has_answered = false;
@@ -274,13 +304,16 @@ impl Envoy {
             }
             self.is_stale = true;
         }
+
         match write_error {
-            Some(error_text) => self
-                .bridge
-                .report_silence(BalancerCondition::Outdated, error_text),
+            Some(reason) => {
+                let condition = BalancerCondition::Outdated;
+                self.bridge.report_silence(condition, reason);
+            }
             None if self.is_steered => self.bridge.report_stopped("Envoy does not run"),
             None => self.bridge.report_unsteered(),
         }
+
         format!("Envoy does not run: {error}")
     }
 
@@ -288,16 +321,28 @@ impl Envoy {
         if self.bridge.is_observing() {
             return Ok(());
         }
+
         for file in self.pools.values_mut() {
             file.lift_verdicts()?;
         }
+
         Ok(())
     }
 }
 
+/// Whether a backend is in one of the pools that have a file.
+fn has_file(
+    settings: &EnvoySettings,
+    files: &BTreeMap<String, PoolFile>,
+    target: &DesiredBackend,
+) -> bool {
+    let pool = settings.pool_of(target);
+    pool.is_some_and(|pool| files.contains_key(pool))
+}
+
 #[cfg(test)]
 mod tests {
-    use std::{fs, sync::Arc};
+    use std::fs;
 
     use phalanx::{Cluster, Config, lb::Fleet};
     use tokio::sync::watch;
@@ -328,18 +373,22 @@ mod tests {
             health_changes: Arc::default(),
             ended: watch::channel(false).1,
         };
+
         let settings = EnvoySettings {
-            name: name(),
+            name: default_name(),
             endpoints: dir.path().into(),
             pools: vec!["web".into()],
             admin: String::new(),
         };
+
         let mut envoy = Envoy::new(Bridge::new(&node, "envoy", None), settings);
         envoy.make_files().unwrap();
         envoy.follow(false).unwrap();
+
         let path = dir.path().join(eds::file_name("web"));
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
+
         assert!(envoy.follow(false).is_err());
         assert!(envoy.follow(false).is_err(), "the fault lasts");
     }

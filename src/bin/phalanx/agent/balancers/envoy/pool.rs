@@ -1,5 +1,5 @@
-//! One pool of an Envoy: the endpoints that its file is to have, and whether Envoy has loaded them.
-//! Does no I/O.
+//! One pool of an Envoy: the endpoints that its file should have, and whether Envoy has loaded
+//! them. Does no I/O.
 //!
 //! The file has only endpoints that take requests, because Envoy's panic mode and its session
 //! cookies reach all others too. The exception is an endpoint whose requests only Envoy can count:
@@ -9,11 +9,14 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-use super::{admin::LoadedPool, eds::Parting};
+use super::{
+    admin::{Endpoint, LoadedPool},
+    eds::Parting,
+};
 use crate::agent::balancers::target::DesiredBackend;
 
-/// Envoy's workers follow its admin port a moment later, so one answer does not show that they have
-/// a file.
+/// Envoy's workers follow its admin port after a short delay, so one response does not show that
+/// they have loaded a file.
 const ANSWERS_NEEDED: u8 = 2;
 
 #[derive(Default)]
@@ -22,135 +25,132 @@ pub(super) struct EnvoyPool {
     pub(super) listed: Vec<Arc<DesiredBackend>>,
     /// The addresses in the file, each with whether it takes requests.
     pub(super) written: BTreeMap<SocketAddr, bool>,
-    /// Envoy's last answer.
+    /// Envoy's last response.
     pub(super) loaded: LoadedPool,
-    /// The answers in a row since the last write that agree with the file.
+    /// The number of consecutive responses since the last write that match the file.
     agreements: u8,
-    /// The listed backends that the file lacks, each with whether Envoy has loaded a file without
-    /// it since.
+    /// The listed backends that are missing from the file, each with whether Envoy has since loaded
+    /// a file without it.
     left_out: BTreeMap<String, bool>,
 }
 
 impl EnvoyPool {
-    /// The backends that take requests. `is_shared` if the fleet's verdicts apply although Envoy
-    /// has checks of its own.
+    /// The backends that take requests. With `shares_health`, the fleet's verdicts apply although
+    /// Envoy has checks of its own.
     pub(super) fn serving(&self, shares_health: bool) -> Vec<&DesiredBackend> {
         let mut serving = self.unordered();
+
         // Like Envoy's own checks, verdicts never empty a cluster.
-        if !serving
+        let are_all_excluded = serving
             .iter()
-            .all(|target| self.is_excluded(target, shares_health))
-        {
+            .all(|target| self.is_excluded(target, shares_health));
+        if !are_all_excluded {
             serving.retain(|target| !self.is_excluded(target, shares_health));
         }
+
         serving
     }
 
     /// Whether the fleet's verdict takes a backend out of the file.
     fn is_excluded(&self, target: &DesiredBackend, shares_health: bool) -> bool {
-        // An Envoy that checks a cluster itself is its judge, and so is one that has not said
-        // whether it does.
+        // An Envoy that checks a cluster itself decides on its health. So does an Envoy that has
+        // not yet reported whether it checks the cluster.
         let is_unchecked = self.loaded.is_read && !self.loaded.is_checked;
-        // Envoy leaves out an endpoint that fails its checks, and would stop checking it if the
-        // file lacked it.
-        let is_up = target
-            .address
-            .and_then(|address| self.loaded.endpoints.get(&address)?.is_up);
+
+        // Envoy leaves out an endpoint that fails its checks, and would stop checking it if it were
+        // missing from the file.
+        let endpoint = self.loaded_endpoint(target);
+        let is_up = endpoint.and_then(|endpoint| endpoint.is_up);
+
         let follows_fleet = is_unchecked || (shares_health && is_up != Some(false));
         target.is_unhealthy() && (follows_fleet || target.verdict.is_selected)
     }
 
     /// The backends that would take requests without any verdict.
     pub(super) fn unordered(&self) -> Vec<&DesiredBackend> {
-        let serves =
-            |it: &&DesiredBackend| !it.is_ordered() && it.weight != Some(0) && it.address.is_some();
         self.listed
             .iter()
             .map(AsRef::as_ref)
-            .filter(serves)
+            .filter(|target| can_serve(target))
             .collect()
     }
 
-    /// The endpoints that stay in the file as `DRAINING`. `is_counted` where the kernel cannot tell
-    /// their connections.
+    /// The endpoints that stay in the file as `DRAINING`. `needs_envoy_counter` selects the
+    /// addresses whose connections the kernel cannot count.
     pub(super) fn parting(
         &self,
         serving: &[&DesiredBackend],
         needs_envoy_counter: impl Fn(&SocketAddr) -> bool,
     ) -> Parting {
-        let counted = self
+        let counted_by_envoy = self
             .written
             .iter()
-            .filter(|(at, serves)| !**serves || needs_envoy_counter(at))
-            .map(|(at, _)| *at);
-        // Without `ignore_health_on_host_removal`, only this mark stops the requests to an endpoint
-        // that Envoy keeps.
-        let kept = self
+            .filter(|(address, is_serving)| !**is_serving || needs_envoy_counter(address))
+            .map(|(address, _)| *address);
+
+        // Without `ignore_health_on_host_removal`, only the `DRAINING` status stops the requests to
+        // an endpoint that Envoy keeps.
+        let pending_removal = self
             .loaded
             .endpoints
             .iter()
-            .filter(|(_, it)| it.is_kept && !it.is_draining)
-            .map(|(at, _)| *at);
-        let zone = |at| {
-            (
-                at,
-                self.loaded
-                    .endpoints
-                    .get(&at)
-                    .and_then(|endpoint| endpoint.zone.clone()),
-            )
-        };
-        let mut parting: Parting = counted
-            .chain(kept)
-            .filter(|at| !self.has_ended(*at))
-            .map(zone)
+            .filter(|(_, endpoint)| endpoint.is_kept && !endpoint.is_draining)
+            .map(|(address, _)| *address);
+
+        let mut draining: Parting = counted_by_envoy
+            .chain(pending_removal)
+            .filter(|address| !self.has_ended(*address))
+            .map(|address| (address, self.loaded_zone(address)))
             .collect();
         for address in serving.iter().filter_map(|target| target.address) {
-            parting.remove(&address);
+            draining.remove(&address);
         }
-        parting
+
+        draining
+    }
+
+    fn loaded_zone(&self, address: SocketAddr) -> Option<String> {
+        self.loaded.endpoints.get(&address)?.zone.clone()
     }
 
     fn has_ended(&self, address: SocketAddr) -> bool {
-        self.written.get(&address) == Some(&false) && self.is_loaded() && self.open(address) == 0
+        let is_written_as_draining = self.written.get(&address) == Some(&false);
+        is_written_as_draining && self.is_loaded() && self.open(address) == 0
     }
 
     pub(super) fn set_written(&mut self, serving: Vec<SocketAddr>, draining: Parting) {
         let serving = serving.into_iter().map(|address| (address, true));
-        let written = serving
-            .chain(draining.into_keys().map(|address| (address, false)))
-            .collect();
+        let draining = draining.into_keys().map(|address| (address, false));
+        let written = serving.chain(draining).collect();
         if self.written != written {
             self.written = written;
             self.agreements = 0;
         }
-        let before = std::mem::take(&mut self.left_out);
+
+        let previously_omitted = std::mem::take(&mut self.left_out);
         for target in &self.listed {
-            if target
-                .address
-                .is_some_and(|at| self.written.contains_key(&at))
+            if let Some(address) = target.address
+                && self.written.contains_key(&address)
             {
                 continue;
             }
-            let is_unloaded = before.get(&target.name) == Some(&true) || self.is_loaded();
+
+            let was_unloaded = previously_omitted.get(&target.name) == Some(&true);
+            let is_unloaded = was_unloaded || self.is_loaded();
             self.left_out.insert(target.name.clone(), is_unloaded);
         }
     }
 
-    /// Takes Envoy's endpoints for those of the file, which an earlier run of the agent has
-    /// written.
+    /// Assumes that the file, which an earlier run of the agent has written, has Envoy's endpoints.
     pub(super) fn adopt_loaded(&mut self) {
-        let endpoints = self
-            .loaded
-            .endpoints
-            .iter()
-            .filter(|(_, endpoint)| !endpoint.is_kept);
+        let endpoints = self.loaded.endpoints.iter();
         self.written = endpoints
+            .filter(|(_, endpoint)| !endpoint.is_kept)
             .map(|(address, endpoint)| (*address, !endpoint.is_draining))
             .collect();
     }
 
-    /// Takes note that Envoy has stopped.
+    /// Clears the endpoints after Envoy has stopped.
     pub(super) fn forget_endpoints(&mut self) {
         self.loaded.endpoints.clear();
         self.written.clear();
@@ -159,21 +159,12 @@ impl EnvoyPool {
 
     pub(super) fn set_loaded(&mut self, loaded: LoadedPool) {
         self.loaded = loaded;
-        let endpoints = &self.loaded.endpoints;
-        let has_all = self.written.iter().all(|(at, serves)| {
-            endpoints
-                .get(at)
-                .is_some_and(|it| it.is_draining != *serves)
-        });
-        let has_no_other = endpoints
-            .iter()
-            .all(|(at, it)| self.written.contains_key(at) || (it.is_kept && it.is_draining));
-        let agrees = has_all && has_no_other && self.loaded.is_read;
-        self.agreements = if agrees {
+        self.agreements = if self.response_matches_file() {
             self.agreements.saturating_add(1)
         } else {
             0
         };
+
         if self.is_loaded() {
             for is_unloaded in self.left_out.values_mut() {
                 *is_unloaded = true;
@@ -181,28 +172,43 @@ impl EnvoyPool {
         }
     }
 
+    /// Whether Envoy's last response has the endpoints of the file, and uses no others.
+    fn response_matches_file(&self) -> bool {
+        let endpoints = &self.loaded.endpoints;
+
+        let has_all = self.written.iter().all(|(address, is_serving)| {
+            let endpoint = endpoints.get(address);
+            endpoint.is_some_and(|endpoint| endpoint.is_draining != *is_serving)
+        });
+        let has_no_other = endpoints
+            .iter()
+            .all(|(address, endpoint)| self.written.contains_key(address) || is_retired(endpoint));
+
+        has_all && has_no_other && self.loaded.is_read
+    }
+
     /// Whether Envoy's workers have the endpoints of the file, and use no others.
     pub(super) const fn is_loaded(&self) -> bool {
         self.agreements >= ANSWERS_NEEDED
     }
 
-    /// Whether no request to a listed backend can begin, short of a panic at an endpoint that Envoy
-    /// keeps.
+    /// Whether no request to a listed backend can begin. The exception is Envoy's panic mode, which
+    /// can reach an endpoint that Envoy keeps.
     pub(super) fn is_closed(&self, target: &DesiredBackend) -> bool {
-        let endpoint = target
-            .address
-            .and_then(|address| self.loaded.endpoints.get(&address));
-        self.left_out.get(&target.name) == Some(&true)
-            && self.loaded.is_read
-            && endpoint.is_none_or(|endpoint| endpoint.is_kept && endpoint.is_draining)
+        let is_unloaded = self.left_out.get(&target.name) == Some(&true);
+        is_unloaded && self.loaded.is_read && self.loaded_endpoint(target).is_none_or(is_retired)
     }
 
-    /// Whether Envoy has the file or no use for it, and no endpoint is on its way out.
+    /// Whether no cluster reads the file, or else Envoy has loaded it and no endpoint is draining.
     pub(super) fn is_settled(&self) -> bool {
-        !self.loaded.is_read || (self.is_loaded() && self.written.values().all(|serves| *serves))
+        if !self.loaded.is_read {
+            return true;
+        }
+
+        self.is_loaded() && self.written.values().all(|is_serving| *is_serving)
     }
 
-    /// Whether Envoy has an endpoint that takes no requests, and counts those that are left.
+    /// Whether Envoy has an endpoint that takes no new requests, and counts its remaining ones.
     pub(super) fn is_counted(&self) -> bool {
         self.loaded
             .endpoints
@@ -210,13 +216,34 @@ impl EnvoyPool {
             .any(|endpoint| endpoint.is_draining)
     }
 
-    /// The requests at an address by Envoy's counter, which ends with the endpoint.
+    /// The open requests to an address according to Envoy's counter, which is removed with the
+    /// endpoint.
     pub(super) fn open(&self, address: SocketAddr) -> u64 {
         self.loaded
             .endpoints
             .get(&address)
             .map_or(0, |endpoint| endpoint.open)
     }
+
+    /// Envoy's endpoint at the address of a backend.
+    pub(super) fn loaded_endpoint(&self, target: &DesiredBackend) -> Option<&Endpoint> {
+        self.loaded.endpoints.get(&target.address?)
+    }
+
+    pub(super) fn lists_address(&self, address: SocketAddr) -> bool {
+        self.listed
+            .iter()
+            .any(|target| target.address == Some(address))
+    }
+}
+
+fn can_serve(target: &DesiredBackend) -> bool {
+    !target.is_ordered() && target.weight != Some(0) && target.address.is_some()
+}
+
+/// Whether Envoy keeps an endpoint only for its health checks, and sends it no requests.
+const fn is_retired(endpoint: &Endpoint) -> bool {
+    endpoint.is_kept && endpoint.is_draining
 }
 
 #[cfg(test)]

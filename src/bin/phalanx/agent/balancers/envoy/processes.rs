@@ -14,10 +14,10 @@ use crate::agent::balancers::{
 /// The result of the agent's search for an Envoy's processes.
 #[derive(Default, PartialEq, Eq)]
 pub(super) enum EnvoyProcesses {
-    /// The agent has seen none: they may be in another container, or have another name.
+    /// The agent has seen no process. Envoy may be in another container, or have another name.
     #[default]
     Unseen,
-    /// An Envoy runs whose open files the agent may not read, so it may be another.
+    /// An Envoy runs whose open files the agent may not read, so it may be another instance.
     Hidden,
     /// These processes watch the directory, the oldest first.
     Seen(Vec<HostProcess>),
@@ -26,31 +26,32 @@ pub(super) enum EnvoyProcesses {
 }
 
 impl EnvoyProcesses {
+    /// Searches the host for the processes that watch `dir`.
     pub(super) fn search(&mut self, dir: &Path) {
-        let watch = format!(
-            " ino:{:x} ",
-            fs::metadata(dir).map(|dir| dir.ino()).unwrap_or_default()
-        );
-        let mut own = Vec::new();
-        let mut has_hidden = false;
+        let inode = fs::metadata(dir).map(|dir| dir.ino()).unwrap_or_default();
+        let inode_field = format!(" ino:{inode:x} ");
+
+        let mut watchers = Vec::new();
+        let mut has_hidden_process = false;
         for process in HostProcess::named(|name| name.contains("envoy")) {
             let Ok(files) = descriptors(process) else {
-                has_hidden = true;
+                has_hidden_process = true;
                 continue;
             };
-            let watchers = files
+
+            let is_watcher = files
                 .iter()
-                .filter(|(_, link)| link == "anon_inode:inotify");
-            let mut infos = watchers
-                .filter_map(|(file, _)| fs::read_to_string(process.path("fdinfo").join(file)).ok());
-            if infos.any(|info| info.contains(&watch)) {
-                own.push(process);
+                .filter(|(_, link)| link == "anon_inode:inotify")
+                .any(|(descriptor, _)| has_watch(process, descriptor, &inode_field));
+            if is_watcher {
+                watchers.push(process);
             }
         }
-        own.cold_sort();
-        *self = if !own.is_empty() {
-            Self::Seen(own)
-        } else if has_hidden {
+        watchers.cold_sort();
+
+        *self = if !watchers.is_empty() {
+            Self::Seen(watchers)
+        } else if has_hidden_process {
             Self::Hidden
         } else if *self == Self::Unseen {
             Self::Unseen
@@ -69,16 +70,18 @@ impl EnvoyProcesses {
         let Self::Seen(processes) = self else {
             return false;
         };
+
         processes.iter().any(|process| process.is_alive())
     }
 
-    /// Counts the processes; `None` unless the agent can see their sockets. Only the newest has the
-    /// admin port.
+    /// The processes and their connections; `None` unless the agent can see their sockets. Only the
+    /// newest process has the admin port.
     pub(super) fn census(&self) -> Option<Census> {
         let Self::Seen(processes) = self else {
             return None;
         };
         let (newest, older) = processes.split_last()?;
+
         let old = older.iter().map(|process| process.id).collect();
         let open = connections_of(processes).ok()?;
         Some(Census {
@@ -88,4 +91,10 @@ impl EnvoyProcesses {
             ..Census::default()
         })
     }
+}
+
+/// Whether an inotify descriptor of a process watches the inode that `inode_field` names.
+fn has_watch(process: HostProcess, descriptor: impl AsRef<Path>, inode_field: &str) -> bool {
+    let info = fs::read_to_string(process.path("fdinfo").join(descriptor));
+    info.is_ok_and(|info| info.contains(inode_field))
 }

@@ -1,4 +1,4 @@
-//! Gathers the facts on each backend from the file that the program has loaded, and from its
+//! Gathers the evidence on each backend from the file that the balancer has loaded, and from its
 //! processes.
 
 use std::collections::BTreeSet;
@@ -17,55 +17,61 @@ use crate::agent::{
 const IN_OTHER_POOLS: &str = "the backend stays in another pool, and a connection does not show its pool; drain it by its name";
 
 impl Program {
-    /// Takes a census, and looks for evidence that the program has loaded the offered file.
+    /// Takes a snapshot of the processes, and checks whether the balancer has loaded the offered
+    /// file.
     pub(super) async fn look(&mut self) {
         if self.targets.is_none() {
             return;
         }
+
         let started_at = clock::now();
         if self.load.is_loaded() {
             self.finder.require_current_file();
         }
         let snapshot = self.finder.take_census();
+
         if self.finder.has_run
             && let Some(contents) = self.missed_reload.take()
         {
-            self.load.fail(
-                &contents,
-                "nginx was starting during the last reload".into(),
-                started_at,
-            );
+            let reason = "nginx was starting during the last reload".into();
+            self.load.fail(&contents, reason, started_at);
             self.load.set_file(None);
         }
+
         let evidence = self.evidence(&snapshot.current).await;
         self.load.look(evidence, started_at);
         self.end_reload();
         if self.is_written {
             self.load.set_file(Some(self.uses()));
         }
+
         self.reload_if_in_doubt(started_at);
-        self.list_addresses(); // host names in the template may resolve to others by now
+
+        // Host names in the template may resolve to other addresses by now.
+        self.list_addresses();
+
         let is_loaded = self.has_current_file();
         self.bridge.witness.count(snapshot, is_loaded, started_at);
     }
 
-    /// Whether the program is known to serve with the file that the fleet's state gives.
+    /// Whether the balancer is known to serve with the file that the fleet's state gives.
     fn has_current_file(&self) -> bool {
         self.is_written && self.load.is_loaded() && self.doubt_of_workers().is_none()
     }
 
-    /// The reason why nginx's workers may have another file than any that the agent has offered.
+    /// The reason why nginx's workers may have a file that the agent has never offered.
     fn doubt_of_workers(&self) -> Option<String> {
         if self.finder.worker_config != WorkerConfig::Doubtful {
             return self.unloaded_file();
         }
+
         Some(format!(
             "nginx may not have loaded {}: that file, or one that includes it, has changed since the last reload",
             self.settings.target.display()
         ))
     }
 
-    /// The reason why nginx's workers are known to lack the file.
+    /// The reason why nginx's workers are known not to have loaded the file.
     pub(super) fn unloaded_file(&self) -> Option<String> {
         match self.finder.worker_config {
             WorkerConfig::NotIncluded => self.finder.check_inclusion().err(),
@@ -98,179 +104,235 @@ impl Program {
         }
     }
 
-    /// Fails unless the program reads this very file, nginx's `accepting` workers are new, and
-    /// `loaded` shows the revision.
+    /// Fails unless the balancer reads the target itself, nginx's `accepting` workers are new, and
+    /// the `loaded` URL shows the revision.
     async fn evidence(&self, accepting: &BTreeSet<u32>) -> Result<(), String> {
         let Some(offer) = self.load.awaited() else {
             return Ok(());
         };
+
         self.finder.check_reading()?;
+
         let mut is_confirmed = accepting.is_disjoint(&offer.workers);
         if let Some(url) = &self.settings.loaded {
             let body = url.get().await?;
-            is_confirmed &=
-                revision_in(&offer.contents).is_some_and(|revision| body.contains(revision));
+            let revision = revision_in(&offer.contents);
+            is_confirmed &= revision.is_some_and(|revision| body.contains(revision));
         }
-        let target = self.settings.target.display();
-        if is_confirmed {
-            Ok(())
-        } else {
-            Err(format!(
+
+        if !is_confirmed {
+            let target = self.settings.target.display();
+            return Err(format!(
                 "the program has not loaded {target}; see the balancer's error log"
-            ))
+            ));
         }
+
+        Ok(())
     }
 
-    /// The backends that the current contents let the program use. One that only fails its checks
-    /// may be a fallback.
+    /// The backends that the current contents let the balancer use. A backend that only fails its
+    /// checks is included, because it may be a fallback.
     pub(super) fn uses(&self) -> BTreeSet<String> {
-        let used = self
-            .targets
+        self.targets
             .iter()
             .flatten()
-            .filter(|it| !it.is_ordered() || self.trials.ignores(&it.name));
-        used.map(|target| target.name.clone()).collect()
+            .filter(|target| !target.is_ordered() || self.trials.ignores(&target.name))
+            .map(|target| target.name.clone())
+            .collect()
     }
 
     pub(super) fn report(&mut self) {
         let outdated_reason = self.lag();
+
         let Some(targets) = &self.targets else {
             match &self.contents {
                 Ok(_) => self.bridge.report_unsteered(),
-                Err(error) => self
-                    .bridge
-                    .report_silence(BalancerCondition::Outdated, error),
+                Err(error) => {
+                    let condition = BalancerCondition::Outdated;
+                    self.bridge.report_silence(condition, error);
+                }
             }
             return;
         };
+
         if self.finder.is_missing() {
             self.report_absence(outdated_reason);
             return;
         }
+
         let mut report = BalancerReport::default();
-        for places in targets.chunk_by(|a, b| a.name == b.name) {
-            let gate = self.gate(&places[0].name, outdated_reason.as_ref());
-            report.count(&places[0].name, 0, &gate);
-            let is_partly_ordered = places
-                .iter()
-                .any(|place| place.is_ordered() != places[0].is_ordered());
-            let gate = if is_partly_ordered {
-                Gate::Unknown(IN_OTHER_POOLS.into())
-            } else {
-                gate
-            };
-            for place in places.iter().map(DesiredBackend::in_pool) {
-                for scope in self.bridge.scopes.of(&place) {
-                    report.count(scope, 0, &gate);
-                }
-            }
+        for memberships in targets.chunk_by(|a, b| a.name == b.name) {
+            self.add_gates(&mut report, memberships, outdated_reason.as_ref());
         }
         if !self.has_current_file() {
-            report.former = outdated_reason
-                .clone()
-                .map_or(Gate::Open(None), Gate::Unknown);
+            report.former = open_gate(outdated_reason.as_ref());
         }
+
         let pools = self.source.pools();
         for target in targets {
             let pool = target.pool.as_deref().unwrap_or_default();
             let is_selected =
                 pool.is_empty() || pools.as_ref().is_none_or(|pools| pools.contains(pool));
-            let is_left_out = target.is_unhealthy() && !self.trials.ignores(&target.name);
-            if is_selected
-                && (is_left_out || !self.load.has_loaded(&target.name))
-                && !self.bridge.is_observing()
-            {
+            if is_selected && self.is_left_out(target) && !self.bridge.is_observing() {
                 report.add_left_out(target, pool);
             }
-            if let Some(difference) = &self.difference {
-                self.bridge.differ(&mut report, target, difference);
-            } else if let Some(reason) = &outdated_reason
-                && target.is_ordered() == self.load.is_live(&target.name)
-            {
-                self.bridge
-                    .differ(&mut report, target, &format!("it is out of date: {reason}"));
-            }
+
+            self.add_difference(&mut report, target, outdated_reason.as_ref());
         }
+
         report.add_fault(BalancerCondition::Outdated, outdated_reason);
         report.view.servers = targets.iter().map(DesiredBackend::server).collect();
         report.view.pools = pools;
         self.bridge.report(report);
     }
 
-    /// Reports that no process of the program runs. Until one has, `process` may as well be wrong.
+    /// Adds the gates of one backend and of its scopes. `memberships` has one entry for each pool
+    /// of the backend.
+    fn add_gates(
+        &self,
+        report: &mut BalancerReport,
+        memberships: &[DesiredBackend],
+        outdated_reason: Option<&String>,
+    ) {
+        let backend = &memberships[0];
+        let backend_gate = self.gate(&backend.name, outdated_reason);
+        report.count(&backend.name, 0, &backend_gate);
+
+        let is_partly_ordered = memberships
+            .iter()
+            .any(|other| other.is_ordered() != backend.is_ordered());
+        let scope_gate = if is_partly_ordered {
+            Gate::Unknown(IN_OTHER_POOLS.into())
+        } else {
+            backend_gate
+        };
+
+        for server in memberships.iter().map(DesiredBackend::in_pool) {
+            for scope in self.bridge.scopes.of(&server) {
+                report.count(scope, 0, &scope_gate);
+            }
+        }
+    }
+
+    /// Whether a verdict excludes the backend, or the balancer has not loaded a file with it.
+    fn is_left_out(&self, target: &DesiredBackend) -> bool {
+        let is_excluded = target.is_unhealthy() && !self.trials.ignores(&target.name);
+        is_excluded || !self.load.has_loaded(&target.name)
+    }
+
+    /// Adds the reason why the balancer differs from the fleet at a backend, if it does.
+    fn add_difference(
+        &self,
+        report: &mut BalancerReport,
+        target: &DesiredBackend,
+        outdated_reason: Option<&String>,
+    ) {
+        if let Some(difference) = &self.difference {
+            self.bridge.differ(report, target, difference);
+            return;
+        }
+
+        // Either the backend is still used despite an order, or it has none and is not used yet.
+        if let Some(reason) = outdated_reason
+            && target.is_ordered() == self.load.is_live(&target.name)
+        {
+            let message = format!("it is out of date: {reason}");
+            self.bridge.differ(report, target, &message);
+        }
+    }
+
+    /// Reports that no process of the balancer runs. Until one has run, the `process` setting may
+    /// be wrong instead.
     fn report_absence(&mut self, outdated_reason: Option<String>) {
         let process = self.settings.process.as_deref().unwrap_or_default();
+
         if self.finder.doubt == Some(SearchDoubt::Ambiguous) {
             let reason = "several nginx run whose configurations the agent cannot read; set `pid-file`, or for a container run the agent as root";
-            self.bridge
-                .report_silence(BalancerCondition::Unreachable, reason);
+            self.report_unreachable(reason);
         } else if let Err(reason) = self.finder.check_inclusion() {
-            self.bridge
-                .report_silence(BalancerCondition::Outdated, reason);
+            self.report_outdated(reason);
         } else if !self.finder.has_run {
             let reason = format!(
                 "the agent has seen no process {process:?} that reads {}; for containers, see docs/containers.md",
                 self.settings.target.display()
             );
-            self.bridge
-                .report_silence(BalancerCondition::Unreachable, reason);
+            self.report_unreachable(reason);
         } else if self.finder.doubt == Some(SearchDoubt::Starting) {
             let reason = format!("{process} is starting, and may have read an earlier file");
-            self.bridge
-                .report_silence(BalancerCondition::Unreachable, reason);
+            self.report_unreachable(reason);
         } else if self.is_written {
-            self.bridge
-                .report_stopped(&format!("{process} does not run"));
+            let reason = format!("{process} does not run");
+            self.bridge.report_stopped(&reason);
         } else {
             let reason = outdated_reason.unwrap_or_else(|| "its file is being written".into());
-            self.bridge
-                .report_silence(BalancerCondition::Outdated, reason);
+            self.report_outdated(reason);
         }
     }
 
+    fn report_unreachable(&self, reason: impl Into<String>) {
+        let condition = BalancerCondition::Unreachable;
+        self.bridge.report_silence(condition, reason);
+    }
+
+    fn report_outdated(&self, reason: impl Into<String>) {
+        let condition = BalancerCondition::Outdated;
+        self.bridge.report_silence(condition, reason);
+    }
+
+    /// Whether a request to a backend can begin.
     fn gate(&self, name: &str, outdated_reason: Option<&String>) -> Gate {
         let settings = &self.settings;
         if let Some(reason) = settings.lack_of_evidence() {
-            Gate::Unknown(reason)
-        } else if self.trials.ignores(name) {
-            Gate::Unknown(
-                "the template has it in the file whether it is drained or not; let it test `.down`, \
-                 or set `balancer = false` if no balancer reads the file"
-                    .into(),
-            )
-        } else if self.load.is_live(name) {
-            outdated_reason
-                .cloned()
-                .map_or(Gate::Open(None), Gate::Unknown)
-        } else if let Some(reason) = self.doubt_of_workers() {
-            Gate::Unknown(reason)
-        } else if self.trials.unaddressed.contains(name) {
-            self.gate_without_address()
-        } else if settings.process.is_none()
-            && settings.command.is_none()
-            && settings.loaded.is_none()
-        {
-            Gate::Unproven(
-                "nothing tells whether a program has loaded the file; set `process`, `command` or `loaded`"
-                    .into(),
-            )
-        } else {
-            Gate::Closed
+            return Gate::Unknown(reason);
         }
+
+        if self.trials.ignores(name) {
+            let reason = "the template has it in the file whether it is drained or not; let it test `.down`, \
+                 or set `balancer = false` if no balancer reads the file";
+            return Gate::Unknown(reason.into());
+        }
+
+        if self.load.is_live(name) {
+            return open_gate(outdated_reason);
+        }
+
+        if let Some(reason) = self.doubt_of_workers() {
+            return Gate::Unknown(reason);
+        }
+
+        if self.trials.unaddressed.contains(name) {
+            return self.gate_without_address();
+        }
+
+        if settings.process.is_none() && settings.command.is_none() && settings.loaded.is_none() {
+            let reason = "nothing tells whether a program has loaded the file; set `process`, `command` or `loaded`";
+            return Gate::Unproven(reason.into());
+        }
+
+        Gate::Closed
     }
 
-    /// Connections to an unknown address cannot be counted. But in nginx only old workers have any,
-    /// until they exit.
+    /// The gate of a backend whose address is unknown, so that its connections cannot be counted.
+    /// In nginx only old workers have any, until they exit.
     fn gate_without_address(&self) -> Gate {
         const UNCOUNTED: &str = "its address is not known, so its connections cannot be counted; list it with its address";
-        match (
-            self.finder.is_nginx,
-            self.bridge.witness.has_old_workers(),
-            &self.settings.process,
-        ) {
-            (true, false, _) => Gate::Closed,
-            (false, _, None) => Gate::Unproven(UNCOUNTED.into()),
-            _ => Gate::Unknown(UNCOUNTED.into()),
+
+        let is_nginx = self.finder.is_nginx;
+        if is_nginx && !self.bridge.witness.has_old_workers() {
+            Gate::Closed
+        } else if !is_nginx && self.settings.process.is_none() {
+            Gate::Unproven(UNCOUNTED.into())
+        } else {
+            Gate::Unknown(UNCOUNTED.into())
         }
+    }
+}
+
+/// The gate of a backend that the balancer may still use. It is unknown if the balancer's file is
+/// out of date.
+fn open_gate(outdated_reason: Option<&String>) -> Gate {
+    match outdated_reason {
+        Some(reason) => Gate::Unknown(reason.clone()),
+        None => Gate::Open(None),
     }
 }

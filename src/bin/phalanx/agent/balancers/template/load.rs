@@ -1,11 +1,11 @@
-//! Follows a generated file from its write until the program has loaded it. Does no I/O.
+//! Tracks a generated file from its write until the balancer has loaded it. Does no I/O.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use phalanx::for_command::backoff;
 use tokio::time::Instant;
 
-/// A program that has not loaded a file within this time has rejected it.
+/// A balancer that has not loaded a file within this timeout has rejected it.
 const LOADS_WITHIN: Duration = Duration::from_secs(10);
 /// The first delay of the exponential backoff after a failure.
 const RETRY: Duration = Duration::from_secs(1);
@@ -14,12 +14,12 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct FileLoad {
     stage: Stage,
-    /// The latest failure. It stands until a file is seen to be loaded.
+    /// The latest failure. It is cleared once a file is seen to be loaded.
     failure: Option<Failure>,
-    /// The backends of every file that the serving processes may have. `None`, which means all,
-    /// until one is loaded.
+    /// The backends of every file that the serving processes may have. Until a file is loaded this
+    /// is `None`, which means all backends.
     live: Option<BTreeSet<String>>,
-    /// The live backends that the last loaded file lacks.
+    /// The live backends that are missing from the last loaded file.
     arriving: BTreeSet<String>,
 }
 
@@ -31,19 +31,19 @@ enum Stage {
     Offered(Offer),
     /// The evidence is overdue, and may still come.
     Rejected(Offer),
-    /// The evidence has come. Until this time, a request that was on its way may not have its
+    /// The evidence has arrived. Until this time, a request that was in flight may not have its
     /// connection yet.
     Shown(Instant),
     Loaded,
 }
 
-/// A file that the program has been told to load.
+/// A file that the balancer has been instructed to load.
 pub(super) struct Offer {
     pub(super) contents: String,
     /// nginx's workers from before the reload.
     pub(super) workers: BTreeSet<u32>,
     since: Instant,
-    /// The program may use its old file for this long in any case.
+    /// The time for which the balancer may use its old file in any case.
     grace: Duration,
 }
 
@@ -55,20 +55,22 @@ struct Failure {
 }
 
 impl FileLoad {
-    /// Whether to write these contents and reload now. `is_stale` if the file has others.
+    /// Whether to write these contents and reload now. `is_stale` means that the file has other
+    /// contents.
     pub(super) fn is_due(&self, contents: &str, is_stale: bool, now: Instant) -> bool {
-        let failure = self.failure.as_ref();
-        match &self.stage {
-            // While nginx replaces its workers, those of a second reload could not be told from the
-            // first's.
-            Stage::Offered(offer) => is_stale && offer.workers.is_empty(),
-            _ => failure.map_or(is_stale, |failure| {
-                failure.contents != contents || now >= failure.again
-            }),
+        // While nginx replaces its workers, the workers of a second reload could not be
+        // distinguished from those of the first.
+        if let Stage::Offered(offer) = &self.stage {
+            return is_stale && offer.workers.is_empty();
+        }
+
+        match &self.failure {
+            Some(failure) => failure.contents != contents || now >= failure.again,
+            None => is_stale,
         }
     }
 
-    /// Takes note of the backends of contents that may be written from now on.
+    /// Records the backends of contents that may be written from now on.
     pub(super) fn may_use(&mut self, backends: BTreeSet<String>) {
         if let Some(live) = &mut self.live {
             self.arriving.extend(backends.difference(live).cloned());
@@ -76,6 +78,7 @@ impl FileLoad {
         }
     }
 
+    /// Records that the balancer has been instructed to load these contents.
     pub(super) fn offer(
         &mut self,
         contents: String,
@@ -91,14 +94,14 @@ impl FileLoad {
         });
     }
 
-    /// Takes note that `check` or `command` has failed.
+    /// Records that `check` or `command` has failed.
     pub(super) fn fail(&mut self, contents: &str, reason: String, now: Instant) {
-        let attempts = self
-            .failure
-            .as_ref()
-            .filter(|it| it.contents == contents)
-            .map_or(0, |it| it.tries);
+        let attempts = match &self.failure {
+            Some(failure) if failure.contents == contents => failure.tries,
+            _ => 0,
+        };
         let retry_at = now + backoff::after(attempts, RETRY, RETRY_MAX);
+
         self.failure = Some(Failure {
             contents: contents.into(),
             why: reason,
@@ -116,8 +119,8 @@ impl FileLoad {
         }
     }
 
-    /// Takes the result of a look that began `at`: the evidence for the awaited offer, or the
-    /// reason for its lack.
+    /// Handles the result of an inspection: the evidence for the pending offer, or the reason why
+    /// it is missing.
     pub(super) fn look(&mut self, evidence: Result<(), String>, started_at: Instant) {
         self.stage = match (std::mem::take(&mut self.stage), evidence) {
             (Stage::Offered(offer) | Stage::Rejected(offer), Ok(())) => {
@@ -133,7 +136,7 @@ impl FileLoad {
         };
     }
 
-    /// Takes note of the backends of the file as it is; `None` if someone else has written it.
+    /// Records the backends of the current file; `None` if someone else has written it.
     pub(super) fn set_file(&mut self, backends: Option<BTreeSet<String>>) {
         if backends.is_none() || self.is_loaded() {
             self.live = backends;
@@ -146,7 +149,7 @@ impl FileLoad {
         matches!(self.stage, Stage::Unknown) && self.failure.is_none()
     }
 
-    /// Whether a look could move the file on.
+    /// Whether an inspection could advance the file to its next stage.
     pub(super) const fn is_under_way(&self) -> bool {
         !matches!(self.stage, Stage::Unknown | Stage::Loaded)
     }
@@ -155,11 +158,13 @@ impl FileLoad {
         matches!(self.stage, Stage::Loaded)
     }
 
-    /// Whether the program has the last file, or can be left to load it.
+    /// Whether the balancer has the last file, or can be left to load it.
     pub(super) fn needs_no_reload(&self) -> bool {
-        self.failure.is_none()
-            && self.awaited().is_none_or(|offer| offer.workers.is_empty())
-            && !self.is_fresh()
+        if self.failure.is_some() || self.is_fresh() {
+            return false;
+        }
+
+        self.awaited().is_none_or(|offer| offer.workers.is_empty())
     }
 
     pub(super) fn fault(&self) -> Option<&String> {
@@ -168,7 +173,8 @@ impl FileLoad {
 
     /// Whether the serving processes are known to have loaded a file with the backend.
     pub(super) fn has_loaded(&self, name: &str) -> bool {
-        self.live.as_ref().is_some_and(|live| live.contains(name)) && !self.arriving.contains(name)
+        let is_live = self.live.as_ref().is_some_and(|live| live.contains(name));
+        is_live && !self.arriving.contains(name)
     }
 
     /// Whether a serving process may have a file that uses the backend.

@@ -1,7 +1,7 @@
-//! Drives nginx, or any program that reads a file: renders a template, checks the result and runs a
-//! reload command.
+//! Drives nginx, or any balancer that reads a file: renders a template, checks the result and runs
+//! a reload command.
 //!
-//! `load` follows each file until the program has it, `process_finder` finds the program's
+//! `load` tracks each file until the balancer has loaded it, `process_finder` finds the balancer's
 //! processes, and `evidence` reports.
 
 mod evidence;
@@ -40,23 +40,23 @@ use crate::{
     shell::run_into_file,
 };
 
-/// Changes within this time of the first share one reload.
+/// Changes within this delay after the first change share one reload.
 const TOGETHER: Duration = Duration::from_millis(50);
 /// The minimum time between the starts of two reloads, each of which closes idle client
 /// connections.
 const APART: Duration = Duration::from_millis(500);
-/// A program may always use its old file for this long after a reload, or twice as long as its
-/// check took.
+/// The minimum time for which a balancer may use its old file after a reload. The grace period is
+/// twice the duration of the check, if that is longer.
 const TAKES_OVER: Duration = Duration::from_secs(1);
-/// A rendering that has failed is repeated after this long, even without a change: the host may
+/// A rendering that has failed is repeated after this delay, even without a change: the host may
 /// have been busy.
 const RENDERS_AGAIN: Duration = Duration::from_secs(10);
-/// The pause between two looks at the template, the file and the program's processes.
+/// The minimum interval between two polls of the template, the file and the balancer's processes.
 const LOOKS: Duration = Duration::from_millis(200);
-/// The pause between two searches for a program that does not run.
+/// The interval between two searches for a balancer that does not run.
 const SEARCHES: Duration = Duration::from_secs(1);
 
-/// A generated file and the program that reads it.
+/// Drives a generated file and the balancer that reads it.
 pub(super) struct Program {
     bridge: Bridge,
     settings: TemplateSettings,
@@ -77,13 +77,14 @@ pub(super) struct Program {
     finder: Finder,
     /// The earliest start of the next reload.
     next_reload: Instant,
-    /// The contents of a reload that met nginx in its first start. It is repeated once nginx runs.
+    /// The contents of a reload that ran during nginx's first start. The reload is repeated once
+    /// nginx runs.
     missed_reload: Option<String>,
 }
 
 impl Program {
     pub(super) fn new(bridge: Bridge, settings: TemplateSettings) -> Self {
-        let mut program = Self {
+        let mut driver = Self {
             bridge,
             source: TemplateSource::new(settings.source.clone()),
             file: GeneratedFile::new(settings.target.clone()),
@@ -99,90 +100,128 @@ impl Program {
             next_reload: clock::now(),
             missed_reload: None,
         };
-        program.bridge.follow_only_list(program.source.pools());
-        program.report_pool();
-        program
+
+        driver.bridge.follow_only_list(driver.source.pools());
+        driver.report_pool();
+        driver
     }
 
     pub(super) async fn run(mut self) {
-        let mut looked = clock::now()..clock::now();
+        let mut last_inspection = clock::now()..clock::now();
         loop {
-            let queries = self.bridge.take_queries();
-            let edit = self.source.refresh();
-            let was_rendered = self.render_if_changed(edit == Ok(true));
-            let was_touched = self.file.take_touch();
-            let lag = self.lag();
-            if was_rendered || was_touched || self.load.is_under_way() || lag.is_some() {
-                self.follow().await;
-            }
-            if was_rendered
-                || was_touched
-                || self.lag() != lag
-                || self.is_look_due(&looked, !queries.is_empty())
-            {
-                looked.start = clock::now();
-                self.look().await;
-                self.report();
-                looked.end = clock::now();
-            }
-            drop(queries);
-            self.bridge.log(self.lag().or(edit.err()));
-            let backends = if self.load.is_under_way() {
-                0
-            } else {
-                self.targets.as_ref().map_or(0, Vec::len)
-            };
-            if !self.bridge.wait(LOOKS.max(polling_pause(backends))).await {
+            self.poll(&mut last_inspection).await;
+
+            let is_running = self.bridge.wait(self.poll_delay()).await;
+            if !is_running {
                 break;
             }
         }
+
         if let Err(error) = self.lift_verdicts().await {
             self.bridge.log(Some(self.unwritable(&error)));
         }
         self.end_reload();
     }
 
-    /// The reason why the program does not use the file that the fleet's state gives. An observer
-    /// expects no such thing.
+    /// Updates the file, and inspects the balancer and reports if that is due. `last_inspection`
+    /// has the start and end of the previous inspection.
+    async fn poll(&mut self, last_inspection: &mut Range<Instant>) {
+        let queries = self.bridge.take_queries();
+        let refresh_result = self.source.refresh();
+        let was_rendered = self.render_if_changed(refresh_result == Ok(true));
+        let was_modified = self.file.take_touch();
+        let has_changed = was_rendered || was_modified;
+
+        let outdated_reason = self.lag();
+        if has_changed || self.load.is_under_way() || outdated_reason.is_some() {
+            self.follow().await;
+        }
+
+        let needs_report = has_changed || self.lag() != outdated_reason;
+        if needs_report || self.is_look_due(last_inspection, !queries.is_empty()) {
+            last_inspection.start = clock::now();
+            self.look().await;
+            self.report();
+            last_inspection.end = clock::now();
+        }
+
+        // Dropping the queries completes them.
+        drop(queries);
+        self.bridge.log(self.lag().or(refresh_result.err()));
+    }
+
+    /// The delay until the next poll. It grows with the number of backends, except during a reload.
+    fn poll_delay(&self) -> Duration {
+        let backend_count = if self.load.is_under_way() {
+            0
+        } else {
+            self.targets.as_ref().map_or(0, Vec::len)
+        };
+
+        LOOKS.max(polling_pause(backend_count))
+    }
+
+    /// The reason why the balancer does not use the file that the fleet's state gives. Always
+    /// `None` for an observer, which does not write the file.
     fn lag(&self) -> Option<String> {
         if self.bridge.is_observing() {
             return None;
         }
-        let fault = self.load.fault().or(self.difference.as_ref()).cloned();
-        fault.or_else(|| self.unloaded_file())
+
+        match self.load.fault().or(self.difference.as_ref()) {
+            Some(reason) => Some(reason.clone()),
+            None => self.unloaded_file(),
+        }
     }
 
-    /// A census takes tens of milliseconds even on an idle host. So one is taken only while a drain
-    /// or a reload waits, when someone asks, and when the program starts or ends. A pause of the
-    /// same length follows each.
+    /// Whether to take a snapshot of the balancer's processes now.
+    ///
+    /// A snapshot takes tens of milliseconds even on an idle host. So one is taken only when it is
+    /// needed, and each is followed by a delay of the same length.
     fn is_look_due(&self, previous: &Range<Instant>, has_query: bool) -> bool {
         let age = previous.end.elapsed();
-        let is_wanted = has_query
-            || self.load.is_under_way()
-            || self
-                .bridge
-                .awaited_after()
-                .is_some_and(|after| age >= after)
-            || (self.finder.is_missing() && (self.finder.has_run || age >= SEARCHES))
-            || (self.missed_reload.is_some() && age >= SEARCHES)
-            || self.finder.has_changed();
-        self.bridge.is_last_look || (is_wanted && age >= previous.end - previous.start)
+        let is_needed = has_query || self.needs_inspection(age);
+
+        let previous_duration = previous.end - previous.start;
+        self.bridge.is_last_look || (is_needed && age >= previous_duration)
+    }
+
+    /// Whether a reload or a drain waits, or the balancer may have started or stopped. `age` is the
+    /// time since the last inspection.
+    fn needs_inspection(&self, age: Duration) -> bool {
+        if self.load.is_under_way() {
+            return true;
+        }
+
+        if let Some(drain_delay) = self.bridge.awaited_after()
+            && age >= drain_delay
+        {
+            return true;
+        }
+
+        let is_search_due = age >= SEARCHES;
+        if self.finder.is_missing() && (self.finder.has_run || is_search_due) {
+            return true;
+        }
+        if self.missed_reload.is_some() && is_search_due {
+            return true;
+        }
+
+        self.finder.has_changed()
     }
 
     /// Puts the backends that the template selects by name under the floor, as a pool with the
     /// template's name.
     fn report_pool(&mut self) {
-        let named = self
-            .source
-            .named()
-            .into_iter()
-            .map(|name| (name, PoolMember::Unchecked));
-        self.bridge
-            .report_pools([(self.bridge.name.clone(), named.collect())].into());
+        let names = self.source.named().into_iter();
+        let members = names.map(|name| (name, PoolMember::Unchecked)).collect();
+
+        let pool = (self.bridge.name.clone(), members);
+        self.bridge.report_pools([pool].into());
     }
 
-    /// A marker that exists from the write until the program has loaded the file, so that an agent
-    /// that dies in between reloads at its next start.
+    /// The path of a marker that exists from the write until the balancer has loaded the file. An
+    /// agent that dies in between then reloads at its next start.
     fn pending(&self) -> PathBuf {
         beside(&self.settings.target, "pending")
     }
@@ -193,52 +232,64 @@ impl Program {
         }
     }
 
-    /// Brings the file up to date, and notes why it is not.
+    /// Brings the file up to date, or records why that is not possible.
     async fn follow(&mut self) {
         self.is_written = false;
         let mut difference = match self.contents.clone() {
             Ok(Some(contents)) => self.write(contents).await,
-            other => Ok(other.err()),
+            Ok(None) => Ok(None),
+            Err(error) => Ok(Some(error)),
         };
+
         if self.have_verdicts_lapsed() {
             difference = self.lift_verdicts().await.and(difference);
         }
+
         self.difference = difference.unwrap_or_else(|error| Some(self.unwritable(&error)));
     }
 
-    /// A verdict is a lease. It ends when the file cannot follow the fleet, and the agent no longer
-    /// knows it to hold.
+    /// Whether the verdicts in the file have expired. A verdict is a lease. It ends when the file
+    /// cannot follow the fleet, and the agent no longer knows that the verdict is valid.
     fn have_verdicts_lapsed(&self) -> bool {
-        let has_recovered = |written: &DesiredBackend| {
-            written.is_unhealthy()
-                && self
-                    .bridge
-                    .targets()
-                    .get(&written.name)
-                    .is_some_and(|now| now.is_ready())
-        };
         match self.contents {
             Ok(Some(_)) => false,
             Ok(None) => self.bridge.is_adrift(),
             Err(_) => {
+                let mut written = self.targets.iter().flatten();
                 !self.bridge.node.fleet.is_current()
-                    || self.targets.iter().flatten().any(has_recovered)
+                    || written.any(|target| self.has_recovered(target))
             }
         }
     }
 
-    /// Writes the file and reloads the program, if that is due. Returns the reason why the file is
+    /// Whether a backend that was written as unhealthy is now ready.
+    fn has_recovered(&self, written: &DesiredBackend) -> bool {
+        if !written.is_unhealthy() {
+            return false;
+        }
+
+        let current = self.bridge.targets().get(&written.name);
+        current.is_some_and(|backend| backend.is_ready())
+    }
+
+    /// Writes the file and reloads the balancer, if that is due. Returns the reason why the file is
     /// left as it is.
     async fn write(&mut self, contents: String) -> io::Result<Option<String>> {
         let on_disk = self.file.read()?;
         let path = self.settings.target.display().to_string();
         self.is_written = on_disk.as_deref() == Some(contents.as_bytes());
+
         if self.bridge.is_observing() {
-            return Ok((!self.is_written).then(|| format!("the agent would write {path}")));
+            if self.is_written {
+                return Ok(None);
+            }
+            return Ok(Some(format!("the agent would write {path}")));
         }
+
         if let Some(error) = self.settings.overwrites_source() {
             return Ok(Some(error));
         }
+
         if !self.is_written
             && let Some(precondition) = self.lack()
         {
@@ -246,29 +297,37 @@ impl Program {
                 "{path} is not the agent's, and stays until {precondition}"
             )));
         }
+
         let is_stale = self.file.is_stale(on_disk.as_deref(), contents.as_bytes());
         let was_interrupted = self.load.is_fresh() && self.pending().exists();
         if was_interrupted || self.load.is_due(&contents, is_stale, clock::now()) {
             self.reload_latest().await?;
             return Ok(self.contents.clone().err());
         }
+
         if !is_stale && self.file.settle(contents.as_bytes())? == FileStatus::ByHand {
             self.load.set_file(None);
             return Ok(Some(format!("{path} was changed by hand")));
         }
+
+        // At the agent's start, a file that needs no reload must still be confirmed as loaded.
         if self.load.is_fresh() {
-            self.load
-                .offer(contents, BTreeSet::new(), TAKES_OVER, clock::now());
+            let now = clock::now();
+            self.load.offer(contents, BTreeSet::new(), TAKES_OVER, now);
         }
+
         Ok(None)
     }
 
-    /// Waits for further changes, and reloads the program with the latest contents.
+    /// Waits for further changes, and reloads the balancer with the latest contents.
     async fn reload_latest(&mut self) -> io::Result<()> {
-        tokio::time::sleep_until(self.next_reload.max(clock::now() + TOGETHER)).await;
+        let start_at = self.next_reload.max(clock::now() + TOGETHER);
+        tokio::time::sleep_until(start_at).await;
         self.next_reload = clock::now() + APART;
+
         self.bridge.hurry();
         self.render_if_changed(false);
+
         self.is_written = false;
         if let Ok(Some(contents)) = self.contents.clone()
             && self.lack().is_none()
@@ -276,82 +335,99 @@ impl Program {
             self.reload(&contents).await?;
             self.is_written = self.file.read()? == Some(contents.into_bytes());
         }
+
         Ok(())
     }
 
-    /// The backends that must be listed before a file that phalanx did not write may be replaced,
-    /// if any.
+    /// Describes the backends that must be listed before a file that phalanx did not write may be
+    /// replaced; `None` if nothing is missing.
     fn lack(&self) -> Option<String> {
-        let lack = self.source.lack(self.targets.as_deref()?)?;
-        (self.file.is_foreign() && !self.pending().exists()).then_some(lack)
+        let precondition = self.source.lack(self.targets.as_deref()?)?;
+        let is_foreign = self.file.is_foreign() && !self.pending().exists();
+        is_foreign.then_some(precondition)
     }
 
     fn rendered(&self, targets: &[DesiredBackend]) -> Result<Option<String>, String> {
         let cluster = &self.bridge.node.cluster;
-        self.source.render(
-            targets,
-            cluster.node_id().as_str(),
-            &cluster.config().zone.unwrap_or_default(),
-        )
+        let node = cluster.node_id();
+        let zone = cluster.config().zone.unwrap_or_default();
+
+        self.source.render(targets, node.as_str(), &zone)
     }
 
     /// Renders again if the fleet's state or the template has changed. Returns `false` if neither
     /// has.
     fn render_if_changed(&mut self, is_edited: bool) -> bool {
         let is_retry_due = self.contents.is_err() && self.rendered_at.elapsed() >= RENDERS_AGAIN;
+
         if is_edited {
             self.trials = Trials::default();
             self.report_pool();
             self.bridge.follow_only_list(self.source.pools());
         }
+
         self.contents = match self.bridge.refresh() {
             Some(false) if !is_edited && !is_retry_due => return false,
             Some(_) => self.render(),
             None => Ok(None),
         };
         self.rendered_at = clock::now();
+
         true
     }
 
     fn render(&mut self) -> Result<Option<String>, String> {
-        let named = self.source.named();
-        let has =
-            |target: &DesiredBackend| target.address.is_some() || named.contains(&target.name);
-        let mut targets: Vec<_> = self
-            .bridge
-            .listed_targets(has)
-            .into_iter()
-            .map(Arc::unwrap_or_clone)
-            .collect();
+        let named_backends = self.source.named();
+        let is_mentionable = |target: &DesiredBackend| can_mention(target, &named_backends);
+        let listed = self.bridge.listed_targets(is_mentionable);
+        let mut targets: Vec<_> = listed.into_iter().map(Arc::unwrap_or_clone).collect();
+
         let Some(contents) = self.rendered(&targets)? else {
             return Ok(None);
         };
-        if !self.bridge.is_observing()
-            && (self.source.lack(&targets).is_none() || !self.file.is_foreign())
-        {
-            let mut neutral = None;
-            if targets.iter().any(DesiredBackend::is_unhealthy) {
-                let targets: Vec<_> = targets
-                    .iter()
-                    .map(DesiredBackend::without_verdict)
-                    .collect();
-                neutral = self
-                    .rendered(&targets)?
-                    .filter(|neutral| *neutral != contents);
-            }
-            self.file
-                .set_neutral(neutral.as_deref().map(str::as_bytes))
-                .map_err(|error| self.unwritable(&error))?;
+        if self.may_write(&targets) {
+            self.save_neutral(&targets, &contents)?;
         }
-        targets.retain(has);
-        let unknown = named
-            .iter()
-            .filter(|name| !self.bridge.targets().contains_key(*name));
-        targets.extend(unknown.map(|name| DesiredBackend::named(name)));
+
+        // The template may name backends that the fleet does not know.
+        targets.retain(is_mentionable);
+        for name in &named_backends {
+            if !self.bridge.targets().contains_key(name) {
+                targets.push(DesiredBackend::named(name));
+            }
+        }
+
         self.targets = Some(targets);
         self.list_addresses();
         self.load.may_use(self.uses());
+
         Ok(Some(contents))
+    }
+
+    /// Whether the agent may write a file that was rendered for these backends.
+    fn may_write(&self, targets: &[DesiredBackend]) -> bool {
+        if self.bridge.is_observing() {
+            return false;
+        }
+
+        self.source.lack(targets).is_none() || !self.file.is_foreign()
+    }
+
+    /// Saves the contents that the file would have without the fleet's verdicts, if they differ
+    /// from `contents`.
+    fn save_neutral(&mut self, targets: &[DesiredBackend], contents: &str) -> Result<(), String> {
+        let mut neutral = None;
+        if targets.iter().any(DesiredBackend::is_unhealthy) {
+            let without_verdicts: Vec<_> = targets
+                .iter()
+                .map(DesiredBackend::without_verdict)
+                .collect();
+            let rendered = self.rendered(&without_verdicts)?;
+            neutral = rendered.filter(|neutral| neutral != contents);
+        }
+
+        let result = self.file.set_neutral(neutral.as_deref().map(str::as_bytes));
+        result.map_err(|error| self.unwritable(&error))
     }
 
     /// Loads the file without the fleet's verdicts, if it has any.
@@ -362,12 +438,15 @@ impl Program {
         if self.bridge.is_observing() {
             return Ok(());
         }
+
         self.reload(&String::from_utf8_lossy(&neutral)).await?;
-        self.file.set_neutral(None) // one attempt
+
+        // The reload is attempted only once.
+        self.file.set_neutral(None)
     }
 
-    /// Writes the file, checks it and runs the reload command. Their failure is a matter for
-    /// `load`.
+    /// Writes the file, checks it and runs the reload command. A failure of either command is
+    /// recorded in `load`, and not returned.
     async fn reload(&mut self, contents: &str) -> io::Result<()> {
         let TemplateSettings {
             target,
@@ -376,53 +455,55 @@ impl Program {
             dir,
             ..
         } = self.settings.clone();
+
         files::create_marker(&self.pending())?;
         let old_file = self.file.snapshot()?;
         self.file.settle(contents.as_bytes())?;
+
         // An nginx that starts later reads this file. The reload cannot wait for an earlier one:
         // with `master_process off`, nginx always looks as if it were starting.
         let is_first_start = command.is_some() && self.finder.is_in_first_start();
         self.missed_reload = is_first_start.then(|| contents.into());
+
         let check_started_at = clock::now();
         let output = beside(&target, "output");
         let target = target.display();
         if let Some(check) = check
             && let Err(error) = run_into_file(&check, &dir, &output).await
         {
-            self.load.fail(
-                contents,
-                format!("{target}: the check failed, so the old file stays: {error}"),
-                clock::now(),
-            );
+            let reason = format!("{target}: the check failed, so the old file stays: {error}");
+            self.load.fail(contents, reason, clock::now());
             return self.file.put_back(old_file);
         }
-        let grace = TAKES_OVER.max(check_started_at.elapsed() * 2);
+
+        let grace_period = TAKES_OVER.max(check_started_at.elapsed() * 2);
+
         // The command only signals nginx: new workers are the evidence.
         let workers = self.finder.prepare_reload();
+
         // A command that tolerates a stopped nginx would succeed without reloading it.
-        if command.is_some()
-            && self.finder.is_nginx
-            && self.finder.doubt == Some(SearchDoubt::Starting)
-        {
+        let is_nginx_starting =
+            self.finder.is_nginx && self.finder.doubt == Some(SearchDoubt::Starting);
+        if command.is_some() && is_nginx_starting {
             let reason = format!("{target}: the reload waits until nginx has started");
             self.load.fail(contents, reason, clock::now());
             return Ok(());
         }
+
         // At boot, `systemctl reload` waits for the balancer's start, and that waits for the agent.
         self.bridge.allow_boot();
         if let Some(command) = command
             && let Err(error) = run_into_file(&command, &dir, &output).await
         {
-            self.load.fail(
-                contents,
-                format!("{target}: the reload failed: {error}"),
-                clock::now(),
-            );
+            let reason = format!("{target}: the reload failed: {error}");
+            self.load.fail(contents, reason, clock::now());
             return Ok(());
         }
+
         tracing::info!(%target, "wrote the file and reloaded its program");
-        self.load
-            .offer(contents.into(), workers, grace, clock::now());
+        let now = clock::now();
+        self.load.offer(contents.into(), workers, grace_period, now);
+
         Ok(())
     }
 
@@ -432,4 +513,9 @@ impl Program {
             self.settings.target.display()
         )
     }
+}
+
+/// Whether a file can mention a backend: a loop needs its address, and a lookup needs its name.
+fn can_mention(target: &DesiredBackend, named_backends: &BTreeSet<String>) -> bool {
+    target.address.is_some() || named_backends.contains(&target.name)
 }

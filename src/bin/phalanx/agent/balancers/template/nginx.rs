@@ -9,7 +9,7 @@ use crate::agent::balancers::process::HostProcess;
 pub(super) const ACCEPTING: &str = "nginx: worker process";
 pub(super) const RETIRING: &str = "nginx: worker process is shutting down";
 const MASTER: &str = "nginx: master process";
-/// The beginning of every title. A process that is starting still has its command line instead.
+/// The prefix of every title. A process that is starting still has its command line instead.
 const TITLED: &str = "nginx: ";
 /// With these options nginx exits without serving.
 const ONE_SHOT_OPTIONS: [&str; 5] = ["-s", "-t", "-T", "-v", "-V"];
@@ -18,11 +18,17 @@ pub(super) fn is_name(name: &str) -> bool {
     name == "nginx" || name == "openresty"
 }
 
+/// Whether a process is a master.
+///
 /// A new worker has its master's title until it has set itself up. The new master of an upgrade is
-/// a master's child too, but it has executed the program.
+/// a master's child too, but it has executed the binary.
 pub(super) fn is_master(process: HostProcess) -> bool {
-    let is_worker = || process.is_fork() && process.parent().is_some_and(has_master_title);
-    has_master_title(process) && !is_worker()
+    if !has_master_title(process) {
+        return false;
+    }
+
+    let is_new_worker = process.is_fork() && process.parent().is_some_and(has_master_title);
+    !is_new_worker
 }
 
 fn has_master_title(process: HostProcess) -> bool {
@@ -36,14 +42,18 @@ pub(super) fn is_orphan(process: HostProcess) -> bool {
 
 /// Searches a master's configuration for the target.
 pub(super) fn inclusion(master: HostProcess, target: &Path) -> Inclusion {
-    config(master, &master.words()).map_or(Inclusion::Unreadable, |config| config.inclusion(target))
+    match config(master, &master.words()) {
+        Some(config) => config.inclusion(target),
+        None => Inclusion::Unreadable,
+    }
 }
 
-/// The place of a master's configuration; `None` for any other process.
+/// The location of a master's configuration; `None` for any other process.
 pub(super) fn config_place(process: HostProcess) -> Option<ConfigPlace> {
     if !is_master(process) {
         return None;
     }
+
     config(process, &process.words())?.into_place()
 }
 
@@ -56,31 +66,37 @@ pub(super) fn is_starting(process: HostProcess, target: &Path) -> bool {
     if arguments.is_empty() || is_one_shot || arguments.join(" ").starts_with(TITLED) {
         return false;
     }
-    !matches!(
-        inclusion(process, target),
-        Inclusion::Copy | Inclusion::Absent
-    )
+
+    let inclusion = inclusion(process, target);
+    !matches!(inclusion, Inclusion::Copy | Inclusion::Absent)
 }
 
-/// Finds the configuration that a process names in the `words` of its command line.
+/// Finds the configuration that a process names in the `arguments` of its command line.
 fn config(process: HostProcess, arguments: &[String]) -> Option<NginxConfig> {
-    let option = |name: &str| arguments.iter().skip_while(|word| *word != name).nth(1);
-    let prefix = fs::read_link(process.path("cwd"))
-        .unwrap_or_default()
-        .join(option("-p").map_or("", String::as_str));
-    let beside_program = fs::read_link(process.path("exe"))
-        .unwrap_or_default()
-        .with_file_name("../conf/nginx.conf");
-    let files = match option("-c") {
+    let working_dir = fs::read_link(process.path("cwd")).unwrap_or_default();
+    let prefix = working_dir.join(option_value(arguments, "-p").unwrap_or(""));
+    let binary = fs::read_link(process.path("exe")).unwrap_or_default();
+    let beside_binary = binary.with_file_name("../conf/nginx.conf");
+
+    let candidates = match option_value(arguments, "-c") {
         Some(file) => vec![prefix.join(file)],
         None => vec![
             prefix.join("conf/nginx.conf"),
-            beside_program,
+            beside_binary,
             "/etc/nginx/nginx.conf".into(),
         ],
     };
-    let root = Some(process.path("root"))
-        .filter(|root| root.exists())
-        .unwrap_or_else(|| "/".into());
-    NginxConfig::find(root, files)
+
+    let mut root = process.path("root");
+    if !root.exists() {
+        root = "/".into();
+    }
+
+    NginxConfig::find(root, candidates)
+}
+
+/// The argument that follows `option`.
+fn option_value<'a>(arguments: &'a [String], option: &str) -> Option<&'a str> {
+    let index = arguments.iter().position(|argument| argument == option)?;
+    arguments.get(index + 1).map(String::as_str)
 }

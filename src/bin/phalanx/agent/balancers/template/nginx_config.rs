@@ -12,7 +12,7 @@ use std::{
 
 use glob::{MatchOptions, Pattern};
 
-/// The most files of one configuration that are searched.
+/// The maximum number of files that are searched in one configuration.
 const FILES_MAX: usize = 10_000;
 /// With any of these, nginx passes a path to glob(3).
 const WILDCARDS: [char; 3] = ['*', '?', '['];
@@ -24,17 +24,18 @@ pub(super) struct NginxConfig {
     main: PathBuf,
 }
 
-/// The place of a main file, which outlasts edits and restarts.
+/// The location of a main file, which stays the same across edits and restarts.
 #[derive(PartialEq, Eq)]
 pub(super) struct ConfigPlace {
+    /// The device and inode of the root directory.
     root: (u64, u64),
     pub(super) main: PathBuf,
 }
 
-/// The way in which the files of a configuration, as they are now, have the target.
+/// The relation between the current files of a configuration and the target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Inclusion {
-    /// They include the target, or name its path.
+    /// The files include the target, or name its path.
     Direct(IncludeChain),
     /// Another file has the target's text.
     Copy,
@@ -43,12 +44,12 @@ pub(super) enum Inclusion {
     Unreadable,
 }
 
-/// The version of each file on the way from the main file to the target.
+/// The version of each file in the chain of includes from the main file to the target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct IncludeChain {
     pub(super) target: ContentHash,
     /// The last change of each file, and of the links and renamed directories in its path. Unlike
-    /// the time of modification, no program can set it back.
+    /// the time of modification, no process can set it back.
     changes: Vec<SystemTime>,
 }
 
@@ -59,9 +60,8 @@ pub(super) struct ContentHash(u64);
 impl ContentHash {
     pub(super) fn read(file: &Path) -> Option<Self> {
         let bytes = fs::read(file).ok()?;
-        Some(Self(
-            BuildHasherDefault::<DefaultHasher>::default().hash_one(bytes),
-        ))
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        Some(Self(hasher.hash_one(bytes)))
     }
 }
 
@@ -74,7 +74,7 @@ impl IncludeChain {
 /// A file that the search has yet to read.
 struct QueuedFile {
     path: PathBuf,
-    /// The files that have led to it, from the main file on.
+    /// The chain of files that include this one, starting with the main file.
     included_by: Vec<PathBuf>,
 }
 
@@ -103,6 +103,7 @@ impl NginxConfig {
         let target = std::path::absolute(target).ok()?;
         let target_id = identity(&target)?;
         let target_text = fs::read_to_string(&target).unwrap_or_default();
+
         // A container can have a copy at the same path.
         let is_same_under_root = identity(&rooted(&self.root, &target)) == Some(target_id);
         let dir = self.main.parent()?;
@@ -111,6 +112,7 @@ impl NginxConfig {
             path: rooted(&self.root, &self.main),
             included_by: Vec::new(),
         }]);
+
         // Thousands of servers may include the same snippets.
         let mut seen_includes = BTreeSet::new();
         let mut is_complete = true;
@@ -125,49 +127,67 @@ impl NginxConfig {
                 };
                 return is_complete.then_some(result);
             };
+
             let Ok(bytes) = fs::read(&path) else {
                 is_complete = false;
                 continue;
             };
+
             let text = String::from_utf8_lossy(&bytes);
             let words = words(&text);
 
             let names_target =
                 is_same_under_root && words.iter().any(|word| Path::new(word) == target);
             let is_target = identity(&path) == Some(target_id);
+
             let mut chain = included_by;
             chain.push(path);
             if names_target || is_target {
                 return self.versions(&chain, &target).map(Inclusion::Direct);
             }
+
             has_copy |= !target_text.is_empty() && text.contains(&target_text);
 
             for pair in words.windows(2) {
-                if pair[0] != "include" || !seen_includes.insert(pair[1].to_owned()) {
+                let (directive, argument) = (pair[0], pair[1]);
+                if directive != "include" {
                     continue;
                 }
-                let Some(paths) = included(&rooted(&self.root, &dir.join(pair[1]))) else {
+
+                let is_new = seen_includes.insert(argument.to_owned());
+                if !is_new {
+                    continue;
+                }
+
+                let include_path = rooted(&self.root, &dir.join(argument));
+                let Some(paths) = included(&include_path) else {
                     is_complete = false;
                     continue;
                 };
+
                 queue.extend(paths.into_iter().map(|path| QueuedFile {
                     path,
                     included_by: chain.clone(),
                 }));
             }
         }
+
         None
     }
 
     fn versions(&self, chain: &[PathBuf], target: &Path) -> Option<IncludeChain> {
-        let mut changes = vec![last_change(&fs::metadata(target).ok()?)?];
+        let target_metadata = fs::metadata(target).ok()?;
+        let mut changes = vec![last_change(&target_metadata)?];
 
         for file in chain {
-            changes.push(last_change(&fs::metadata(file).ok()?)?);
+            let metadata = fs::metadata(file).ok()?;
+            changes.push(last_change(&metadata)?);
+
             // A deploy may switch to other files by replacing their directory, or a link to it.
             for part in file.ancestors().take_while(|part| *part != self.root) {
                 let entry = fs::symlink_metadata(part).ok()?;
                 let change = last_change(&entry)?;
+
                 // A new file in a directory sets both of its times, and a rename only one.
                 let was_renamed = entry.is_dir() && entry.modified().ok()? != change;
                 if entry.is_symlink() || was_renamed {
@@ -193,14 +213,18 @@ fn rooted(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
+/// The device and inode of a file.
 fn identity(path: &Path) -> Option<(u64, u64)> {
     fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
 }
 
+/// Splits a configuration into its words, without comments.
 fn words(text: &str) -> Vec<&str> {
     let is_separator = |c: char| c.is_whitespace() || ";{}\"'".contains(c);
-    let code = text.lines().filter_map(|line| line.split('#').next());
-    code.flat_map(|line| line.split(is_separator))
+
+    text.lines()
+        .filter_map(|line| line.split('#').next())
+        .flat_map(|line| line.split(is_separator))
         .filter(|word| !word.is_empty())
         .collect()
 }
@@ -210,6 +234,7 @@ fn included(path: &Path) -> Option<Vec<PathBuf>> {
     if !path.to_string_lossy().contains(WILDCARDS) {
         return Some(vec![path.into()]);
     }
+
     let mut paths = vec![PathBuf::new()];
     for part in path {
         let text = part.to_string_lossy();
@@ -223,17 +248,20 @@ fn included(path: &Path) -> Option<Vec<PathBuf>> {
             paths.iter().map(|dir| dir.join(part)).collect()
         };
     }
+
     paths.retain(|path| !is_absent(path));
     Some(paths)
 }
 
-/// Translates one part of a path from the syntax of glob(3). The crate has no escapes and no
+/// Translates one part of a path from the syntax of glob(3). The `glob` crate has no escapes and no
 /// classes like `[[:digit:]]`.
 fn pattern(part: &str) -> Option<Pattern> {
     if part.contains('\\') || part.contains("[:") {
         return None;
     }
-    Pattern::new(&part.replace("[^", "[!").replace("**", "*")).ok()
+
+    let translated = part.replace("[^", "[!").replace("**", "*");
+    Pattern::new(&translated).ok()
 }
 
 fn entries_matching(dir: &Path, pattern: &Pattern) -> Vec<PathBuf> {
@@ -241,16 +269,24 @@ fn entries_matching(dir: &Path, pattern: &Pattern) -> Vec<PathBuf> {
         require_literal_leading_dot: true,
         ..MatchOptions::new()
     };
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let matching =
-        entries.filter(|it| pattern.matches_with(&it.file_name().to_string_lossy(), options));
-    matching.map(|entry| entry.path()).collect()
+
+    let Ok(entries) = fs::read_dir(dir) else {
+        return Vec::new();
+    };
+
+    entries
+        .flatten()
+        .filter(|entry| pattern.matches_with(&entry.file_name().to_string_lossy(), options))
+        .map(|entry| entry.path())
+        .collect()
 }
 
 fn is_absent(path: &Path) -> bool {
-    let error = fs::symlink_metadata(path).err();
-    error
-        .is_some_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
+    let Err(error) = fs::symlink_metadata(path) else {
+        return false;
+    };
+
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
 #[cfg(test)]
@@ -266,12 +302,17 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        let config = NginxConfig::find("/".into(), vec![dir.path().join("nginx.conf")]).unwrap();
-        match config.inclusion(&dir.path().join(target)) {
+
+        match search_from(&dir.path().join("nginx.conf"), &dir.path().join(target)) {
             Inclusion::Direct(_) => Some(true),
             Inclusion::Copy | Inclusion::Absent => Some(false),
             Inclusion::Unreadable => None,
         }
+    }
+
+    fn search_from(main: &Path, target: &Path) -> Inclusion {
+        let config = NginxConfig::find("/".into(), vec![main.into()]).unwrap();
+        config.inclusion(target)
     }
 
     #[test]
@@ -304,15 +345,15 @@ mod tests {
     #[test]
     fn a_directory_that_is_renamed_into_place_is_a_change_and_a_new_file_in_it_is_none() {
         let dir = tempfile::tempdir().unwrap();
-        let [config, renamed, target] =
-            ["config", "aside", "web.conf"].map(|name| dir.path().join(name));
+        let config = dir.path().join("config");
+        let renamed = dir.path().join("aside");
+        let target = dir.path().join("web.conf");
         fs::create_dir(&config).unwrap();
         fs::write(config.join("nginx.conf"), "include ../web.conf;").unwrap();
         fs::write(&target, "").unwrap();
-        let search = || {
-            let main = NginxConfig::find("/".into(), vec![config.join("nginx.conf")]);
-            main.unwrap().inclusion(&target)
-        };
+
+        let main = config.join("nginx.conf");
+        let search = || search_from(&main, &target);
 
         let before = search();
         fs::write(config.join("other"), "").unwrap();
@@ -338,11 +379,9 @@ mod tests {
     fn an_unreadable_include_leaves_a_doubt_unless_another_has_the_target() {
         for unreadable in ["include missing.conf;", "include [[:digit:]]*.conf;"] {
             assert_eq!(search(unreadable, "web.conf"), None, "{unreadable}");
-            assert_eq!(
-                search(&format!("{unreadable} include web.conf;"), "web.conf"),
-                Some(true),
-                "{unreadable}"
-            );
+
+            let with_target = format!("{unreadable} include web.conf;");
+            assert_eq!(search(&with_target, "web.conf"), Some(true), "{unreadable}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Finds out whether the workers of nginx have loaded the target. Blocks, and changes nothing.
 //!
-//! The files say only what nginx would load now. A worker has loaded them if they have not changed
-//! since it began. The agent knows that of the workers that follow its own reload. For any other,
-//! it compares the worker's start with the last change of each file.
+//! The files show only what nginx would load now. A worker has loaded them if they have not changed
+//! since it started. The agent knows this for the workers that follow its own reload. For any other
+//! worker, it compares the start time with the last change of each file.
 //!
 //! A line in the template could make each worker hold a file with the revision open, which would
 //! be simpler to read. But templates without that line would still need all of this.
@@ -28,7 +28,7 @@ pub(super) enum WorkerConfig {
     Unreadable,
     /// nginx includes a copy of the target.
     Copy,
-    /// The target, or a file that includes it, has changed since a worker began.
+    /// The target, or a file that includes it, has changed since a worker started.
     Doubtful,
     /// The `include` is new, and nginx has not been reloaded since.
     NotReloaded,
@@ -39,21 +39,25 @@ pub(super) enum WorkerConfig {
 pub(super) struct NginxWorkers {
     /// The workers that have loaded the target, each with the version that it has.
     loaded: BTreeMap<HostProcess, ContentHash>,
-    /// The masters whose configuration has lacked the target, and who have not loaded it since.
+    /// The masters whose configuration was once missing the target, and that have not loaded it
+    /// since.
     lacking: BTreeSet<HostProcess>,
-    /// The workers, and the masters' files, just before the agent's last reload.
+    /// The workers just before the agent's last reload.
     replaced: BTreeSet<HostProcess>,
+    /// The masters' files just before the agent's last reload.
     offered: Vec<IncludeChain>,
 }
 
 impl NginxWorkers {
-    /// Searches a master's configuration for the target, and remembers if it lacks that.
+    /// Searches a master's configuration for the target, and remembers the master if the target is
+    /// missing.
     pub(super) fn inclusion(&mut self, master: HostProcess, target: &Path) -> Inclusion {
         let inclusion = nginx::inclusion(master, target);
         if inclusion == Inclusion::Absent {
             self.lacking.retain(|master| master.is_alive());
             self.lacking.insert(master);
         }
+
         inclusion
     }
 
@@ -70,13 +74,14 @@ impl NginxWorkers {
         }
     }
 
-    /// Forgets the workers that have another version of the target than its present one.
+    /// Forgets the workers whose version of the target is not the current one.
     pub(super) fn forget_outdated(&mut self, target: &Path) {
         let current = ContentHash::read(target);
         self.loaded.retain(|_, version| Some(*version) == current);
     }
 
-    /// Returns the worst case among the workers. One that has loaded any version counts as loaded.
+    /// Returns the worst case among the workers. A worker that has loaded any version counts as
+    /// loaded.
     pub(super) fn examine(
         &mut self,
         accepting: &BTreeSet<HostProcess>,
@@ -100,6 +105,7 @@ impl NginxWorkers {
             };
             worst = worst.max(config);
         }
+
         worst
     }
 
@@ -116,10 +122,10 @@ impl NginxWorkers {
             Inclusion::Unreadable => return WorkerConfig::Unreadable,
         };
 
-        if !workers
+        let are_all_newer = workers
             .iter()
-            .all(|worker| self.began_after(*worker, &chain))
-        {
+            .all(|worker| self.began_after(*worker, &chain));
+        if !are_all_newer {
             if self.lacking.contains(&master) {
                 return WorkerConfig::NotReloaded;
             }
@@ -130,12 +136,13 @@ impl NginxWorkers {
         for worker in workers {
             self.loaded.insert(*worker, chain.target);
         }
+
         WorkerConfig::Loaded
     }
 
-    /// Whether a worker began after the last change of these files.
+    /// Whether a worker started after the last change of these files.
     fn began_after(&self, worker: HostProcess, chain: &IncludeChain) -> bool {
-        // This needs no clock, so a reload settles it even if a file has a date in the future.
+        // This needs no clock, so a reload decides it even if a file has a date in the future.
         let follows_reload = self.offered.contains(chain) && !self.replaced.contains(&worker);
         follows_reload || !chain.has_changed_since(worker.started_at())
     }

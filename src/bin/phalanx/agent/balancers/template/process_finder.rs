@@ -1,13 +1,13 @@
-//! Finds the processes of the program that reads a generated file, and their connections. Blocks,
+//! Finds the processes of the balancer that reads a generated file, and their connections. Blocks,
 //! and changes nothing.
 //!
-//! Several instances of one program are told apart by `pid-file`. nginx needs none if the agent can
-//! read which instance includes the target. Only nginx's old workers are recognised; those of
-//! another program hold a drain only while they have a connection.
+//! `pid-file` distinguishes several instances of one balancer. nginx needs none if the agent can
+//! read which instance includes the target. Only nginx's old workers are recognised. The old
+//! workers of another balancer block a drain only while they have a connection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
+    fs, io,
     path::PathBuf,
 };
 
@@ -19,13 +19,14 @@ use super::{
     nginx_workers::{NginxWorkers, WorkerConfig},
 };
 use crate::agent::balancers::{
+    address_ledger::UpstreamConnection,
     mounts::{self, MountedFile},
     process::{HostProcess, in_any_listing},
     sockets::{connections_beside, connections_of},
     witness::Census,
 };
 
-/// Linux keeps this many bytes of a process's name.
+/// The maximum length in bytes of a process's name on Linux.
 const NAME_MAX: usize = 15;
 
 const UNNAMED: &str = "the agent sees no process of the program, so it may miss connections; \
@@ -34,43 +35,43 @@ const UNNAMED: &str = "the agent sees no process of the program, so it may miss 
 const UNREADABLE: &str = "the agent cannot read nginx's configuration, so it cannot tell whether nginx \
     includes the file; run the agent as root, or set `loaded`";
 
-/// The way to recognise a program's processes.
+/// Recognises a balancer's processes, and remembers the results of earlier searches.
 #[derive(Default)]
 pub(super) struct Finder {
     name: Option<String>,
     pub(super) is_nginx: bool,
     pid_file: Option<PathBuf>,
     target: PathBuf,
-    /// The program itself says which file it has loaded.
+    /// The balancer itself reports which file it has loaded.
     has_loaded_url: bool,
     /// The main processes that the pid file has named or that read the target, each with its
     /// process group.
     masters: BTreeMap<HostProcess, Option<u32>>,
-    /// The process groups of those that have ended. nginx's workers go on serving when their master
-    /// is killed.
+    /// The process groups of the main processes that have ended. nginx's workers go on serving when
+    /// their master is killed.
     orphaned: BTreeSet<Option<u32>>,
     /// The processes of the last search, the oldest first.
     found: Vec<HostProcess>,
-    /// All processes of the same name when the program last ran.
+    /// All processes of the same name when the balancer last ran.
     known: Vec<HostProcess>,
-    /// The place of the configuration with which nginx last ran.
+    /// The location of the configuration with which nginx last ran.
     config: Option<ConfigPlace>,
     workers: NginxWorkers,
-    /// The file that nginx's workers had at the last census.
+    /// The file that nginx's workers had at the last snapshot.
     pub(super) worker_config: WorkerConfig,
-    /// This run of the agent has seen the program.
+    /// This run of the agent has seen the balancer.
     pub(super) has_run: bool,
     pub(super) doubt: Option<SearchDoubt>,
 }
 
-/// The reason why the program may run although the last search has not found it.
+/// The reason why the balancer may run although the last search has not found it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SearchDoubt {
-    /// Several nginx run whose configurations cannot be read, so any of them may be the program.
+    /// Several nginx run whose configurations cannot be read, so any of them may be the balancer.
     Ambiguous,
-    /// The program is starting again: nginx has no master yet, or the pid file is not written.
+    /// The balancer is starting again: nginx has no master yet, or the pid file is not written.
     Starting,
-    /// An nginx runs that may be the program, and its configuration lacks the target.
+    /// An nginx runs that may be the balancer, and its configuration is missing the target.
     NotIncluded,
 }
 
@@ -92,7 +93,8 @@ impl Finder {
         }
     }
 
-    /// Whether the last search has not found the program, although it would know its processes.
+    /// Whether the last search has not found the balancer, although it would recognise its
+    /// processes.
     pub(super) fn is_missing(&self) -> bool {
         let is_include_missing =
             self.doubt == Some(SearchDoubt::NotIncluded) && !self.has_loaded_url;
@@ -102,29 +104,33 @@ impl Finder {
     /// Whether the oldest process or the newest has ended, as they do after a stop and after a
     /// reload.
     pub(super) fn has_changed(&self) -> bool {
-        self.found
-            .first()
+        let oldest_and_newest = [self.found.first(), self.found.last()];
+        oldest_and_newest
             .into_iter()
-            .chain(self.found.last())
+            .flatten()
             .any(|process| !process.is_alive())
     }
 
     /// Searches the processes, and returns the ids of nginx's workers that a reload must replace.
     pub(super) fn prepare_reload(&mut self) -> BTreeSet<u32> {
         self.search();
+
         let accepting = self.titled(nginx::ACCEPTING);
         self.workers.on_reload(&accepting, &self.target);
         ids(&accepting)
     }
 
-    /// Lets only the workers that have the target's present version count as loaded.
+    /// Lets only the workers that have the target's current version count as loaded.
     pub(super) fn require_current_file(&mut self) {
         self.workers.forget_outdated(&self.target);
     }
 
     fn titled(&self, title: &str) -> BTreeSet<HostProcess> {
-        let found = self.found.iter().copied();
-        found.filter(|process| process.title() == title).collect()
+        self.found
+            .iter()
+            .copied()
+            .filter(|process| process.title() == title)
+            .collect()
     }
 
     pub(super) fn take_census(&mut self) -> Census {
@@ -137,39 +143,43 @@ impl Finder {
             old: ids(&self.titled(nginx::RETIRING)),
             ..Census::default()
         };
+
         if self.is_missing() {
             return snapshot;
         }
+
         snapshot.unseen = self.lack_of_sight();
-        // nginx's master has no connections to backends, and only root may read its sockets.
-        let serving: Vec<_> = self
-            .found
-            .iter()
-            .copied()
-            .filter(|it| !nginx::is_master(*it))
-            .collect();
-        // systemd's `ProcSubset=pid` hides `/proc/net`, and `ProtectProc` other users' processes.
-        let open = match connections_of(&serving) {
-            Ok(open) if !self.found.is_empty() => Ok(open),
-            _ => connections_beside(&self.found),
-        };
-        match open {
-            Ok(open) => snapshot.open = open,
+        match self.read_connections() {
+            Ok(connections) => snapshot.open = connections,
             Err(error) => {
-                snapshot.fault = Some(format!(
-                    "the agent cannot read the connections in /proc ({error})"
-                ));
+                let message = format!("the agent cannot read the connections in /proc ({error})");
+                snapshot.fault = Some(message);
             }
         }
+
         snapshot
     }
 
+    /// The connections of the balancer's processes, or else all those of their network namespace.
+    fn read_connections(&self) -> io::Result<BTreeSet<UpstreamConnection>> {
+        // nginx's master has no connections to backends, and only root may read its sockets.
+        let mut serving = self.found.clone();
+        serving.retain(|process| !nginx::is_master(*process));
+
+        // systemd's `ProcSubset=pid` hides `/proc/net`, and `ProtectProc` other users' processes.
+        match connections_of(&serving) {
+            Ok(connections) if !self.found.is_empty() => Ok(connections),
+            _ => connections_beside(&self.found),
+        }
+    }
+
     fn examine_workers(&mut self, accepting: &BTreeSet<HostProcess>) -> WorkerConfig {
+        // There is nothing to load yet.
         if !self.target.exists() {
-            return WorkerConfig::Loaded; // there is nothing to load yet
+            return WorkerConfig::Loaded;
         }
 
-        // With a pid file, `command` may copy the target into place, and may change it on the way.
+        // With a pid file, `command` may copy the target into place, and may modify the copy.
         let may_copy = self.pid_file.is_some();
         match self.workers.examine(accepting, &self.target) {
             WorkerConfig::Unreadable if self.has_loaded_url => WorkerConfig::Loaded,
@@ -179,10 +189,13 @@ impl Finder {
         }
     }
 
-    /// The reason why the processes of the last census say nothing about the file.
+    /// The reason why the processes of the last snapshot prove nothing about the file.
     fn lack_of_sight(&self) -> Option<String> {
+        if self.found.is_empty() {
+            return Some(UNNAMED.into());
+        }
+
         match self.worker_config {
-            _ if self.found.is_empty() => Some(UNNAMED.into()),
             WorkerConfig::Unreadable => Some(UNREADABLE.into()),
             WorkerConfig::Copy => Some(format!(
                 "nginx does not include {} itself; include it, and not a copy",
@@ -194,32 +207,32 @@ impl Finder {
 
     /// Fails if a reload cannot give the target, as it is now, to the processes of the last search.
     pub(super) fn check_reading(&self) -> Result<(), String> {
-        let mount = self
-            .found
-            .first()
-            .and_then(|main| mounts::mounted_file(*main, &self.target));
-        if mount == Some(MountedFile::Replaced) {
+        // A balancer that does not run reads the file when it starts.
+        let Some(&main) = self.found.first() else {
+            return Ok(());
+        };
+
+        if mounts::mounted_file(main, &self.target) == Some(MountedFile::Replaced) {
             return Err(mounts::remedy(&self.target));
         }
-        if self.found.is_empty() {
-            return Ok(()); // the program reads the file when it starts
-        }
+
         self.check_inclusion()
     }
 
-    /// Fails if the last census has found that nginx runs without the target.
+    /// Fails if the last snapshot has found that nginx runs without the target.
     pub(super) fn check_inclusion(&self) -> Result<(), String> {
         let is_absent = self.is_missing() && self.doubt == Some(SearchDoubt::NotIncluded);
         if !is_absent && self.worker_config != WorkerConfig::NotIncluded {
             return Ok(());
         }
+
         Err(format!(
             "nginx runs, but does not include {}; include that file itself, and reload nginx",
             self.target.display()
         ))
     }
 
-    /// Whether any process with the program's name has the target mounted by itself.
+    /// Whether any process with the balancer's name has the target mounted as a single file.
     pub(super) fn is_target_mounted(&self) -> bool {
         self.namesakes()
             .into_iter()
@@ -230,24 +243,26 @@ impl Finder {
         if self.name.is_none() && !self.is_nginx {
             return Vec::new();
         }
+
         HostProcess::named(|name| self.is_own_name(name))
     }
 
     fn is_own_name(&self, other: &str) -> bool {
         match &self.name {
-            Some(name) => other.as_bytes() == &name.as_bytes()[..name.len().min(NAME_MAX)],
+            Some(name) => {
+                let truncated_len = name.len().min(NAME_MAX);
+                other.as_bytes() == &name.as_bytes()[..truncated_len]
+            }
             None => self.is_nginx && nginx::is_name(other),
         }
     }
 
     fn is_nginx_starting(&self) -> bool {
+        let is_starting = |process: &HostProcess| nginx::is_starting(*process, &self.target);
+
         in_any_listing(
             |name| self.is_own_name(name),
-            |listed| {
-                listed
-                    .iter()
-                    .any(|process| nginx::is_starting(*process, &self.target))
-            },
+            |processes| processes.iter().any(is_starting),
         )
     }
 
@@ -257,32 +272,43 @@ impl Finder {
 
     fn search(&mut self) {
         self.find_running();
+
         if self.pid_file.is_some() && !self.is_nginx {
             self.look_for_newcomer();
         }
+
         // With `master_process off`, an nginx never gets a title. Such a process must not delay a
         // running one's reloads.
         let has_nginx_stopped = self.is_nginx && self.has_run && self.found.is_empty();
         if !has_nginx_stopped {
             return;
         }
+
         if self.is_nginx_starting() {
             self.doubt = Some(SearchDoubt::Starting);
         } else {
-            self.find_running(); // it may have become a master in between
+            // A starting process may have become a master in between.
+            self.find_running();
         }
     }
 
-    /// A process that has appeared since the program stopped may be the program, before it has
-    /// written its pid file.
+    /// Treats the balancer as starting if a process has appeared since it stopped. That process may
+    /// be the balancer, before it has written its pid file.
     fn look_for_newcomer(&mut self) {
         let same_name = self.namesakes();
-        let is_known = |it: &HostProcess| {
-            self.known.contains(it) || it.parent().is_some_and(|it| self.known.contains(&it))
-        };
-        if self.found.is_empty() && !same_name.iter().all(is_known) {
+        if self.found.is_empty() && !same_name.iter().all(|process| self.was_seen(*process)) {
             self.doubt = Some(SearchDoubt::Starting);
         }
+    }
+
+    /// Whether a process or its parent existed when the balancer last ran.
+    fn was_seen(&self, process: HostProcess) -> bool {
+        if self.known.contains(&process) {
+            return true;
+        }
+
+        let parent = process.parent();
+        parent.is_some_and(|parent| self.known.contains(&parent))
     }
 
     fn find_running(&mut self) {
@@ -293,18 +319,15 @@ impl Finder {
         if self.is_nginx || self.pid_file.is_some() {
             let masters = self.find_masters();
             let orphaned = &self.orphaned;
-            self.found.retain(|process| {
-                masters.contains(process)
-                    || process
-                        .parent()
-                        .is_some_and(|parent| masters.contains(&parent))
-                    || (orphaned.contains(&process.group()) && nginx::is_orphan(*process))
-            });
+            self.found
+                .retain(|process| belongs_to_instance(*process, &masters, orphaned));
         }
 
         if let Some(oldest) = self.found.first() {
             self.has_run = true;
-            self.config = nginx::config_place(*oldest).or(self.config.take());
+            if let Some(location) = nginx::config_place(*oldest) {
+                self.config = Some(location);
+            }
             self.known = same_name;
         } else if self.has_run && same_name.iter().any(|process| self.is_successor(*process)) {
             // An nginx that has returned without the target has not stopped.
@@ -322,20 +345,18 @@ impl Finder {
             return false;
         };
 
-        // A container has another root after each restart. One that ran beside nginx is not nginx.
+        // A container has another root after each restart. A container that ran beside nginx is not
+        // its successor.
         let is_new_container = self.pid_file.is_none() && !self.known.contains(&process);
         location == *last || (is_new_container && location.main == last.main)
     }
 
-    /// The program's main processes. There are two while nginx upgrades its binary.
+    /// The balancer's main processes. There are two while nginx upgrades its binary.
     fn find_masters(&mut self) -> BTreeSet<HostProcess> {
-        let ended = self.masters.iter().filter(|(master, _)| !master.is_alive());
-        self.orphaned.extend(ended.map(|(_, group)| *group));
-        self.masters.retain(|master, _| master.is_alive());
-        let pid_text = self
-            .pid_file
-            .as_ref()
-            .map(|file| fs::read_to_string(file).unwrap_or_default());
+        self.forget_ended_masters();
+
+        let pid_file = self.pid_file.as_ref();
+        let pid_text = pid_file.map(|file| fs::read_to_string(file).unwrap_or_default());
 
         let mut unreadable = Vec::new();
         let mut is_target_missing = false;
@@ -343,13 +364,16 @@ impl Finder {
             if self.masters.contains_key(&process) {
                 continue;
             }
+
             if let Some(id) = &pid_text {
                 if id.trim().parse() == Ok(process.id) {
                     self.masters.insert(process, process.group());
                 }
             } else if nginx::is_master(process) {
                 match self.workers.inclusion(process, &self.target) {
-                    Inclusion::Direct(_) => _ = self.masters.insert(process, process.group()),
+                    Inclusion::Direct(_) => {
+                        self.masters.insert(process, process.group());
+                    }
                     Inclusion::Copy => is_target_missing |= self.name.is_some(),
                     Inclusion::Absent => is_target_missing = true,
                     Inclusion::Unreadable => unreadable.push(process),
@@ -357,20 +381,57 @@ impl Finder {
             }
         }
 
-        // A lone nginx whose configuration cannot be read counts, unless the agent has known
-        // another.
-        let knows_none = self.masters.is_empty() && self.orphaned.is_empty();
-        self.doubt = match unreadable.len() {
-            _ if !knows_none => None,
-            0 => (is_target_missing && !self.has_run).then_some(SearchDoubt::NotIncluded),
-            1 => None,
-            _ => Some(SearchDoubt::Ambiguous),
-        };
-        if knows_none && unreadable.len() == 1 {
+        self.doubt = None;
+        let has_known_master = !self.masters.is_empty() || !self.orphaned.is_empty();
+        if has_known_master {
+            return self.masters.keys().copied().collect();
+        }
+
+        // A lone nginx whose configuration cannot be read counts, since the agent has known no
+        // other.
+        if unreadable.len() == 1 {
             return unreadable.into_iter().collect();
         }
-        self.masters.keys().copied().collect()
+
+        if !unreadable.is_empty() {
+            self.doubt = Some(SearchDoubt::Ambiguous);
+        } else if is_target_missing && !self.has_run {
+            self.doubt = Some(SearchDoubt::NotIncluded);
+        }
+
+        BTreeSet::new()
     }
+
+    /// Removes the masters that have ended, and remembers their process groups.
+    fn forget_ended_masters(&mut self) {
+        for (master, group) in &self.masters {
+            if !master.is_alive() {
+                self.orphaned.insert(*group);
+            }
+        }
+
+        self.masters.retain(|master, _| master.is_alive());
+    }
+}
+
+/// Whether a process is one of the `masters`, a child of one, or a worker that has outlived its
+/// master.
+fn belongs_to_instance(
+    process: HostProcess,
+    masters: &BTreeSet<HostProcess>,
+    orphaned_groups: &BTreeSet<Option<u32>>,
+) -> bool {
+    if masters.contains(&process) {
+        return true;
+    }
+
+    if let Some(parent) = process.parent()
+        && masters.contains(&parent)
+    {
+        return true;
+    }
+
+    orphaned_groups.contains(&process.group()) && nginx::is_orphan(process)
 }
 
 fn ids(processes: &BTreeSet<HostProcess>) -> BTreeSet<u32> {

@@ -11,8 +11,8 @@ use super::{
 };
 use crate::agent::balancers::{Examination, file::unwritable, http, mounts};
 
-/// The words of the manual's recipes that a drain relies on: the program, the word, and what is
-/// lost without it.
+/// The keywords of the manual's recipes that a drain relies on: the balancer, the keyword, and the
+/// consequence of omitting it.
 const RELIED_ON: [(&str, &str, &str); 3] = [
     (
         "traefik",
@@ -35,23 +35,23 @@ const RELIED_ON: [(&str, &str, &str); 3] = [
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(in crate::agent) struct TemplateSettings {
     /// The name shown by `phalanx backends`.
-    #[serde(default = "name")]
+    #[serde(default = "default_name")]
     pub(in crate::agent) name: String,
     pub(super) source: PathBuf,
     pub(in crate::agent) target: PathBuf,
     /// Validates the new file in place. On failure the old file is restored and `command` is not
     /// run.
     pub(super) check: Option<String>,
-    /// Reloads the program.
+    /// Reloads the balancer.
     pub(super) command: Option<String>,
-    /// The program's process name, to exclude other programs' connections from the count.
+    /// The balancer's process name, to exclude other programs' connections from the count.
     pub(super) process: Option<String>,
-    /// The file with the id of the program's main process, if several of that name run.
+    /// The file with the id of the balancer's main process, if several of that name run.
     pub(super) pid_file: Option<PathBuf>,
-    /// A URL whose answer has the template's `revision` once the program has loaded the file.
+    /// A URL whose response has the template's `revision` once the balancer has loaded the file.
     pub(super) loaded: Option<LoadedUrl>,
     /// A balancer reads the file, so drains wait for it.
-    #[serde(default = "yes")]
+    #[serde(default = "default_balancer")]
     pub(in crate::agent) balancer: bool,
     /// The commands' working directory: that of the configuration file.
     #[serde(skip)]
@@ -69,39 +69,42 @@ impl TryFrom<String> for LoadedUrl {
     type Error = &'static str;
 
     fn try_from(url: String) -> Result<Self, Self::Error> {
-        let rest = url
-            .strip_prefix("http://")
-            .filter(|rest| rest.bytes().all(|byte| byte.is_ascii_graphic()));
-        let (server, path) = rest
-            .map(|rest| rest.split_once('/').unwrap_or((rest, "")))
-            .unwrap_or_default();
-        let has_port = server
-            .rsplit_once(':')
-            .is_some_and(|(_, port)| port.parse::<u16>().is_ok())
-            && !server.contains('@');
-        has_port
-            .then(|| Self {
-                server: server.into(),
-                path: format!("/{path}"),
-            })
-            .ok_or("loaded: use http://HOST:PORT/PATH")
+        Self::parse(&url).ok_or("loaded: use http://HOST:PORT/PATH")
     }
 }
 
 impl LoadedUrl {
+    fn parse(url: &str) -> Option<Self> {
+        let rest = url.strip_prefix("http://")?;
+        if !rest.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return None;
+        }
+
+        let (server, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let (_, port) = server.rsplit_once(':')?;
+        if port.parse::<u16>().is_err() || server.contains('@') {
+            return None;
+        }
+
+        Some(Self {
+            server: server.into(),
+            path: format!("/{path}"),
+        })
+    }
+
     pub(super) async fn get(&self) -> Result<String, String> {
-        let answer = http::get(&self.server, &self.path).await;
-        answer
-            .map(|body| String::from_utf8_lossy(&body).into())
-            .map_err(|error| format!("`loaded` at {} fails: {error}", self.server))
+        match http::get(&self.server, &self.path).await {
+            Ok(body) => Ok(String::from_utf8_lossy(&body).into()),
+            Err(error) => Err(format!("`loaded` at {} fails: {error}", self.server)),
+        }
     }
 }
 
-const fn yes() -> bool {
+const fn default_balancer() -> bool {
     true
 }
 
-fn name() -> String {
+fn default_name() -> String {
     "template".into()
 }
 
@@ -120,95 +123,120 @@ impl TemplateSettings {
                 self.source.display()
             ));
         }
+
         Ok(())
     }
 
     pub(super) fn is_nginx(&self) -> bool {
-        let names_nginx = |text: &String| text.contains("nginx") || text.contains("openresty");
-        self.process.as_deref().map_or_else(
-            || self.check.iter().chain(&self.command).any(names_nginx),
-            nginx::is_name,
-        )
+        if let Some(process) = &self.process {
+            return nginx::is_name(process);
+        }
+
+        let mut commands = self.check.iter().chain(&self.command);
+        commands.any(|command| command.contains("nginx") || command.contains("openresty"))
     }
 
-    /// Says that the agent can never know whether the program has loaded a file, if that is so.
+    /// The reason why the agent can never know whether the balancer has loaded a file, if there is
+    /// one.
     pub(super) fn lack_of_evidence(&self) -> Option<String> {
         if self.command.is_some() || self.loaded.is_some() || self.is_nginx() {
             return None;
         }
+
         let process = self.process.as_ref()?;
         Some(format!(
             "nothing tells whether {process} has loaded the file; set `loaded` or `command`"
         ))
     }
 
+    /// An error message if the source and the target are the same file.
     pub(super) fn overwrites_source(&self) -> Option<String> {
-        let is_same = self.source.canonicalize().ok()? == self.target.canonicalize().ok()?;
-        is_same.then(|| {
-            format!(
-                "{}: source and target are one file, so it is not written",
-                self.target.display()
-            )
-        })
+        let source = self.source.canonicalize().ok()?;
+        let target = self.target.canonicalize().ok()?;
+        if source != target {
+            return None;
+        }
+
+        Some(format!(
+            "{}: source and target are one file, so it is not written",
+            self.target.display()
+        ))
     }
 
-    /// Finds each thing that the agent could not do. Runs no command.
+    /// Finds each action that the agent could not perform. Runs no command.
     pub(in crate::agent) async fn examine(&self) -> Examination {
         let mut finder = Finder::new(self);
-        let census = finder.take_census();
-        let process = self.process.as_deref().unwrap_or_default();
-        let source = TemplateSource::read(&self.source);
-        let text = source.clone().unwrap_or_default();
-        let marked = || {
-            format!(
+        let snapshot = finder.take_census();
+
+        let mut diagnosis = Examination::default();
+        let text = match TemplateSource::read(&self.source) {
+            Ok(text) => text,
+            Err(error) => {
+                diagnosis.warnings.push(error);
+                String::new()
+            }
+        };
+
+        self.diagnose_files(&text, &mut diagnosis.warnings);
+        if !self.balancer {
+            return diagnosis;
+        }
+
+        self.diagnose_processes(&finder, &mut diagnosis.warnings);
+        diagnosis.warnings.extend(snapshot.fault);
+        self.diagnose_keywords(&text, &mut diagnosis.warnings);
+
+        if let Some(url) = &self.loaded
+            && let Err(error) = url.get().await
+        {
+            diagnosis.warnings.push(error);
+        }
+
+        if finder.is_target_mounted() {
+            diagnosis.faults.push(mounts::remedy(&self.target));
+        }
+
+        if self.command.is_some() || self.loaded.is_some() {
+            diagnosis.faults.extend(snapshot.unseen);
+        } else {
+            // Perhaps no balancer reads the file.
+            diagnosis.warnings.extend(snapshot.unseen);
+        }
+
+        diagnosis
+    }
+
+    fn diagnose_files(&self, text: &str, warnings: &mut Vec<String>) {
+        if text.starts_with('\u{feff}') {
+            warnings.push(format!(
                 "template {}: its byte order mark may reach the file; save it without one",
                 self.source.display()
-            )
-        };
-        let mut warnings = vec![
-            source.err(),
-            text.starts_with('\u{feff}').then(marked),
-            self.overwrites_source(),
-            unwritable(&self.target),
-        ];
-        if !self.balancer {
-            return Examination {
-                faults: Vec::new(),
-                warnings: warnings.into_iter().flatten().collect(),
-            };
+            ));
         }
-        warnings.extend([
-            self.lack_of_evidence(),
-            finder.check_inclusion().err(),
-            (finder.is_missing() && finder.doubt != Some(SearchDoubt::NotIncluded)).then(|| {
-                format!(
-                    "the agent sees no process {process:?} that reads the file; drains wait until it does"
-                )
-            }),
-            census.fault,
-        ]);
-        let lacking = RELIED_ON
-            .iter()
-            .filter(|(program, word, _)| *program == process && !text.contains(word));
-        warnings.extend(
-            lacking.map(|(_, word, loss)| Some(format!("the template lacks `{word}`, so {loss}"))),
-        );
-        if let Some(url) = &self.loaded {
-            warnings.push(url.get().await.err());
+
+        warnings.extend(self.overwrites_source());
+        warnings.extend(unwritable(&self.target));
+    }
+
+    fn diagnose_processes(&self, finder: &Finder, warnings: &mut Vec<String>) {
+        warnings.extend(self.lack_of_evidence());
+        warnings.extend(finder.check_inclusion().err());
+
+        if finder.is_missing() && finder.doubt != Some(SearchDoubt::NotIncluded) {
+            let process = self.process.as_deref().unwrap_or_default();
+            warnings.push(format!(
+"the agent sees no process {process:?} that reads the file; drains wait until it does"
+));
         }
-        let mut faults = Vec::from_iter(
-            finder
-                .is_target_mounted()
-                .then(|| mounts::remedy(&self.target)),
-        );
-        if self.command.is_some() || self.loaded.is_some() {
-            faults.extend(census.unseen);
-        } else {
-            warnings.push(census.unseen); // perhaps no balancer reads the file
-        }
-        Examination {
-            faults,
-            warnings: warnings.into_iter().flatten().collect(),
+    }
+
+    fn diagnose_keywords(&self, text: &str, warnings: &mut Vec<String>) {
+        let process = self.process.as_deref().unwrap_or_default();
+
+        for (balancer, word, loss) in RELIED_ON {
+            if balancer == process && !text.contains(word) {
+                warnings.push(format!("the template lacks `{word}`, so {loss}"));
+            }
         }
     }
 }

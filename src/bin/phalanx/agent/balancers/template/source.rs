@@ -8,6 +8,7 @@ use std::{
     collections::BTreeSet,
     fs,
     io::Read as _,
+    net::Ipv4Addr,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::Duration,
@@ -18,10 +19,10 @@ use tokio::time::Instant;
 use super::language::{REVISION_MARK, Template, TemplateFacts, TemplateRow};
 use crate::agent::{balancers::target::DesiredBackend, clock, sync::lock};
 
-/// An edited template must stay unchanged for this long: editors and deployment tools write files
-/// in place.
+/// The time for which an edited template must stay unchanged: editors and deployment tools write
+/// files in place.
 const SETTLED: Duration = Duration::from_secs(1);
-/// A template that has reached a limit is not tried again for this long, so that it cannot keep a
+/// The delay before a template that has reached a limit is tried again, so that it cannot keep a
 /// core busy.
 const REST: Duration = Duration::from_secs(15);
 const TEXT_LEN_MAX: usize = 8 << 20;
@@ -33,7 +34,7 @@ pub(super) struct TemplateSource {
     latest: Option<Arc<Version>>,
 }
 
-/// One text of the file.
+/// One version of the file's text.
 struct Version {
     text: String,
     since: Instant,
@@ -49,51 +50,66 @@ impl TemplateSource {
             live: None,
             latest: None,
         };
-        source.live = source
-            .look()
-            .ok()
-            .filter(|version| version.template.is_ok());
+
+        if let Ok(version) = source.look()
+            && version.template.is_ok()
+        {
+            source.live = Some(version);
+        }
+
         source
     }
 
     /// Reads a template, and fails unless it can be parsed.
     pub(super) fn parsed(path: &Path) -> Result<String, String> {
         let text = text_of(path)?;
-        Template::parse(&text)
-            .map(|_| text)
-            .map_err(|fault| format!("template {} {fault}", path.display()))
+
+        match Template::parse(&text) {
+            Ok(_) => Ok(text),
+            Err(error) => Err(format!("template {} {error}", path.display())),
+        }
     }
 
-    /// Reads a template that may go live. An empty one does not keep the agent from starting, but
-    /// is never rendered.
+    /// Reads a template that may go live. An empty template does not keep the agent from starting,
+    /// but is never rendered.
     pub(super) fn read(path: &Path) -> Result<String, String> {
         let text = text_of(path)?;
-        usable(path, &text).map(|_| text)
+        usable(path, &text)?;
+        Ok(text)
     }
 
-    /// Takes over an edit that has settled, and returns whether there was one. After an error the
+    /// Adopts an edit that no longer changes, and returns whether there was one. After an error the
     /// previous text stays in use.
     pub(super) fn refresh(&mut self) -> Result<bool, String> {
         let latest = self.look()?;
         let usage = &latest.template.as_ref()?.facts;
+
         if self.facts().is_some_and(TemplateFacts::uses_backends) && !usage.uses_backends() {
             let display = self.path.display();
             return Err(format!(
                 "template {display}: it no longer uses any backend; restart the agent if that is meant"
             ));
         }
-        let is_edited = latest.since.elapsed() >= SETTLED
-            && self.live.as_ref().is_none_or(|it| it.text != latest.text);
+
+        let is_stable = latest.since.elapsed() >= SETTLED;
+        let is_edited = is_stable && !self.is_live(&latest);
         if is_edited {
             self.live = Some(latest);
         }
+
         Ok(is_edited)
+    }
+
+    fn is_live(&self, version: &Version) -> bool {
+        let live = self.live.as_ref();
+        live.is_some_and(|live| live.text == version.text)
     }
 
     /// Returns the file's contents. Parses them only if they have changed.
     fn look(&mut self) -> Result<Arc<Version>, String> {
         let previous = self.latest.take();
         let text = text_of(&self.path)?;
+
         let latest = match previous {
             Some(previous) if previous.text == text => previous,
             _ => {
@@ -106,6 +122,7 @@ impl TemplateSource {
                 })
             }
         };
+
         self.latest = Some(Arc::clone(&latest));
         Ok(latest)
     }
@@ -121,23 +138,25 @@ impl TemplateSource {
         let Some(live) = &self.live else {
             return Ok(None);
         };
-        if let Some((_, error)) = lock(&live.exhausted)
-            .as_ref()
-            .filter(|(at, _)| at.elapsed() < REST)
+
+        if let Some((failed_at, message)) = &*lock(&live.exhausted)
+            && failed_at.elapsed() < REST
         {
-            return Err(error.clone());
+            return Err(message.clone());
         }
-        let contents =
-            live.template
-                .as_ref()?
-                .render(targets.iter().map(row).collect(), node, zone);
-        let fault = match contents {
+
+        let template = live.template.as_ref()?;
+        let rows = targets.iter().map(row).collect();
+        let error = match template.render(rows, node, zone) {
             Ok(contents) => return Ok(Some(contents)),
-            Err(fault) => fault,
+            Err(error) => error,
         };
-        let error = format!("template {} {}", self.path.display(), fault.text);
-        *lock(&live.exhausted) = fault.is_exhausted.then(|| (clock::now(), error.clone()));
-        Err(error)
+
+        let message = format!("template {} {}", self.path.display(), error.text);
+        let limit_error = error.is_exhausted.then(|| (clock::now(), message.clone()));
+        *lock(&live.exhausted) = limit_error;
+
+        Err(message)
     }
 
     /// The pools that the template takes backends from; `None` unless each of its loops selects by
@@ -157,54 +176,65 @@ impl TemplateSource {
     /// none are.
     pub(super) fn lack(&self, targets: &[DesiredBackend]) -> Option<String> {
         let usage = self.facts().filter(|usage| usage.lists_backends())?;
-        let listed: BTreeSet<_> = targets
+        let listed_pools: BTreeSet<_> = targets
             .iter()
-            .filter(|it| it.address.is_some())
-            .map(|it| it.pool.as_deref())
+            .filter(|target| target.address.is_some())
+            .map(|target| target.pool.as_deref())
             .collect();
-        match usage
-            .compared_pools
-            .iter()
-            .find(|pool| !pool.is_empty() && !listed.contains(&Some(pool.as_str())))
-        {
-            Some(pool) => Some(format!("pool {pool:?} has a backend in the shared list")),
-            None => listed
-                .is_empty()
-                .then(|| "the shared list has a backend".into()),
+
+        for pool in &usage.compared_pools {
+            if !pool.is_empty() && !listed_pools.contains(&Some(pool.as_str())) {
+                return Some(format!("pool {pool:?} has a backend in the shared list"));
+            }
         }
+
+        if listed_pools.is_empty() {
+            return Some("the shared list has a backend".into());
+        }
+
+        None
     }
 
     fn facts(&self) -> Option<&TemplateFacts> {
-        Some(&self.live.as_ref()?.template.as_ref().ok()?.facts)
+        let template = self.live.as_ref()?.template.as_ref().ok()?;
+        Some(&template.facts)
     }
 }
 
 fn text_of(path: &Path) -> Result<String, String> {
     let display = path.display();
+
     let mut bytes = Vec::new();
     fs::File::open(path)
         .and_then(|file| file.take(TEXT_LEN_MAX as u64 + 1).read_to_end(&mut bytes))
         .map_err(|error| format!("template {display}: it cannot be read ({error})"))?;
+
     if bytes.len() > TEXT_LEN_MAX {
         return Err(format!(
             "template {display}: it has more than {} MiB; use loops",
             TEXT_LEN_MAX >> 20
         ));
     }
-    if matches!(
-        bytes[..],
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [_, 0, _, 0, ..] | [0, _, 0, _, ..]
-    ) {
+
+    if is_utf16(&bytes) {
         return Err(format!(
             "template {display}: it is UTF-16; save it as UTF-8"
         ));
     }
+
     String::from_utf8(bytes).map_err(|error| {
-        let line = error.as_bytes()[..error.utf8_error().valid_up_to()]
-            .split(|byte| *byte == b'\n')
-            .count();
+        let valid_prefix = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = valid_prefix.split(|byte| *byte == b'\n').count();
         format!("template {display} line {line}: it has another encoding; save it as UTF-8")
     })
+}
+
+/// Whether a file starts with a byte order mark of UTF-16, or with two ASCII characters in UTF-16.
+const fn is_utf16(bytes: &[u8]) -> bool {
+    matches!(
+        bytes,
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [_, 0, _, 0, ..] | [0, _, 0, _, ..]
+    )
 }
 
 fn usable(path: &Path, text: &str) -> Result<Template, String> {
@@ -214,48 +244,57 @@ fn usable(path: &Path, text: &str) -> Result<Template, String> {
             "template {display}: it is empty; see docs/templates.md"
         ));
     }
+
     Template::parse(text).map_err(|error| format!("template {display} {error}"))
 }
 
-/// The value of `revision` in a rendered file, if it has that.
+/// The value of `revision` in a rendered file, if the file contains it.
 pub(super) fn revision_in(contents: &str) -> Option<&str> {
-    let at = |(start, _)| contents.get(start..start + REVISION_MARK.len() + 16);
-    let is_hash = |revision: &&str| {
-        revision
-            .bytes()
-            .skip(REVISION_MARK.len())
-            .all(|byte| byte.is_ascii_hexdigit())
-    };
+    let revision_len = REVISION_MARK.len() + 16;
+
     contents
         .match_indices(REVISION_MARK)
-        .filter_map(at)
-        .find(is_hash)
+        .filter_map(|(start, _)| contents.get(start..start + revision_len))
+        .find(|revision| ends_in_hash(revision))
 }
 
-/// The words with an address that a backend's drain removes from a file, or else those on the lines
-/// that it changes.
+fn ends_in_hash(revision: &str) -> bool {
+    let mut digits = revision.bytes().skip(REVISION_MARK.len());
+    digits.all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// The addresses that a backend's drain removes from a file. If it removes none, the addresses on
+/// the lines that it changes.
 pub(super) fn addresses_between<'a>(ready: &'a str, drained: &str) -> BTreeSet<&'a str> {
-    fn words<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {
-        let is_part =
-            |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | ':' | '-' | '_' | '[' | ']');
-        let has_port = |word: &&str| {
-            word.rsplit_once(':')
-                .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
-        };
-        let words = lines.flat_map(|line| line.split(|c| !is_part(c)));
-        words
-            .filter(|word| has_port(word) || word.parse::<std::net::Ipv4Addr>().is_ok())
-            .collect()
-    }
-    let kept: BTreeSet<_> = drained.lines().collect();
-    let changed = words(ready.lines().filter(|line| !kept.contains(line)));
-    let left = words(drained.lines());
+    let drained_lines: BTreeSet<_> = drained.lines().collect();
+    let changed_lines = ready.lines().filter(|line| !drained_lines.contains(line));
+    let changed = addresses_in(changed_lines);
+
+    let remaining = addresses_in(drained.lines());
     let removed: BTreeSet<_> = changed
         .iter()
         .copied()
-        .filter(|word| !left.contains(word))
+        .filter(|address| !remaining.contains(address))
         .collect();
+
     if removed.is_empty() { changed } else { removed }
+}
+
+/// The words that have the form `HOST:PORT` or are an IPv4 address.
+fn addresses_in<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {
+    lines
+        .flat_map(|line| line.split(|c| !is_address_char(c)))
+        .filter(|word| has_port(word) || word.parse::<Ipv4Addr>().is_ok())
+        .collect()
+}
+
+const fn is_address_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '.' | ':' | '-' | '_' | '[' | ']')
+}
+
+fn has_port(word: &str) -> bool {
+    word.rsplit_once(':')
+        .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
 }
 
 fn row(target: &DesiredBackend) -> TemplateRow {
@@ -289,13 +328,24 @@ mod tests {
         }
     }
 
+    fn rendered(source: &TemplateSource) -> String {
+        source.render(&[target("web")], "", "").unwrap().unwrap()
+    }
+
+    /// The backends that are missing for a template with this text.
+    fn missing_for(text: &str, targets: &[DesiredBackend]) -> Option<String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, text).unwrap();
+
+        TemplateSource::new(file.path().into()).lack(targets)
+    }
+
     #[tokio::test(start_paused = true)]
     async fn an_edit_goes_live_only_when_it_is_complete_and_has_settled() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, LOOP).unwrap();
         let mut source = TemplateSource::new(file.path().into());
-        let rendered =
-            |source: &TemplateSource| source.render(&[target("web")], "", "").unwrap().unwrap();
+
         for (partial, message) in [
             ("", "it is empty"),
             ("upstream web {\n", "any backend"),
@@ -308,9 +358,11 @@ mod tests {
             }
             assert_eq!(rendered(&source), "80");
         }
+
         fs::write(&file, format!("{LOOP};")).unwrap();
         source.refresh().unwrap();
         assert_eq!(rendered(&source), "80");
+
         tokio::time::advance(SETTLED).await;
         source.refresh().unwrap();
         assert_eq!(rendered(&source), "80;");
@@ -318,29 +370,14 @@ mod tests {
 
     #[test]
     fn a_template_lacks_the_pools_that_it_names() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let source = |text: &str| {
-            fs::write(&file, text).unwrap();
-            TemplateSource::new(file.path().into())
-        };
-        assert!(
-            source("{{ backends | join(' ', 'address') }}")
-                .lack(&[])
-                .is_some()
-        );
-        assert!(
-            source(LOOP)
-                .lack(&[target("web")])
-                .unwrap()
-                .contains("\"api\"")
-        );
-        assert_eq!(source(LOOP).lack(&[target("web"), target("api")]), None);
-        assert!(
-            source("{% for b in backends %}{% endfor %}")
-                .lack(&[])
-                .is_some()
-        );
-        assert_eq!(source("{{ backends[\"db\"].state }}").lack(&[]), None);
+        assert!(missing_for("{{ backends | join(' ', 'address') }}", &[]).is_some());
+
+        let missing = missing_for(LOOP, &[target("web")]).unwrap();
+        assert!(missing.contains("\"api\""));
+        assert_eq!(missing_for(LOOP, &[target("web"), target("api")]), None);
+
+        assert!(missing_for("{% for b in backends %}{% endfor %}", &[]).is_some());
+        assert_eq!(missing_for("{{ backends[\"db\"].state }}", &[]), None);
     }
 
     #[test]
@@ -352,12 +389,9 @@ mod tests {
             (b"\n\xe9", "line 2"),
         ] {
             fs::write(&file, bytes).unwrap();
-            assert!(
-                TemplateSource::parsed(file.path())
-                    .unwrap_err()
-                    .contains(cause),
-                "{bytes:?}"
-            );
+
+            let error = TemplateSource::parsed(file.path()).unwrap_err();
+            assert!(error.contains(cause), "{bytes:?}");
         }
     }
 }

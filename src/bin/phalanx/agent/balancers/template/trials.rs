@@ -1,4 +1,4 @@
-//! Learns from trial renderings what a template does with a backend: whether it heeds a drain, and
+//! Learns from trial renderings what a template does with a backend: whether it obeys a drain, and
 //! which addresses it has.
 //!
 //! If a template names a backend that is not in the shared list, its address is taken from the
@@ -15,17 +15,17 @@ use phalanx::lb::BackendState;
 use super::{Program, source::addresses_between};
 use crate::agent::balancers::{address_ledger::Addresses, target::DesiredBackend};
 
-/// A trial has at most this many other backends, or draining a zone would render the whole list for
-/// each of its backends.
+/// The maximum number of other backends in a trial. Without it, draining a zone would render the
+/// whole list for each of its backends.
 const TRIAL_OTHERS: usize = 32;
 
-/// The results of rendering the template for other states than the current one. They hold until the
-/// template changes.
+/// The results of rendering the template for states other than the current one. They are valid
+/// until the template changes.
 #[derive(Default)]
 pub(super) struct Trials {
     /// The addresses that the template itself has for the backends that it names.
     written: Option<BTreeMap<String, BTreeSet<String>>>,
-    /// Whether each draining backend stands in the file just as if it were ready.
+    /// Whether each draining backend appears in the file exactly as if it were ready.
     is_ignored: BTreeMap<String, bool>,
     /// The backends that neither the list nor the template has an address for.
     pub(super) unaddressed: BTreeSet<String>,
@@ -44,7 +44,7 @@ impl Program {
             .or_else(|| self.render_among(usize::MAX, name, state))
     }
 
-    /// Like `render_with`, with at most that many other backends.
+    /// Like `render_with`, with at most `others_max` other backends.
     fn render_among(
         &self,
         others_max: usize,
@@ -58,18 +58,21 @@ impl Program {
             .take(others_max)
             .cloned()
             .collect();
+
         for membership in all_targets.filter(|target| target.name == name) {
             let normalised = DesiredBackend {
                 weight: Some(1),
                 why: String::new(),
                 ..membership.clone()
             };
+
             if let Some(state) = state {
                 targets.push(DesiredBackend {
                     state,
                     ..normalised.clone()
                 });
             }
+
             // With two more backends in its pool, the file cannot differ by `.only` alone.
             for filler in ["~1", "~2"] {
                 let address = Some((Ipv4Addr::UNSPECIFIED, 0).into());
@@ -81,88 +84,103 @@ impl Program {
                 });
             }
         }
+
         targets.cold_sort_by(|a, b| a.name.cmp(&b.name));
         self.rendered(&targets).ok().flatten()
     }
 
     fn render_ready_and_drained(&self, name: &str) -> [Option<String>; 2] {
-        [BackendState::Ready, BackendState::Draining]
-            .map(|state| self.render_with(name, Some(state)))
+        let ready = self.render_with(name, Some(BackendState::Ready));
+        let drained = self.render_with(name, Some(BackendState::Draining));
+        [ready, drained]
     }
 
     /// The addresses that the template itself has for a backend.
     fn written_addresses(&self, name: &str) -> BTreeSet<String> {
-        let [ready, drained] = self
-            .render_ready_and_drained(name)
-            .map(Option::unwrap_or_default);
-        addresses_between(&ready, &drained)
-            .into_iter()
-            .map(Into::into)
-            .collect()
+        let [ready, drained] = self.render_ready_and_drained(name);
+        let ready = ready.unwrap_or_default();
+        let drained = drained.unwrap_or_default();
+
+        let addresses = addresses_between(&ready, &drained);
+        addresses.into_iter().map(Into::into).collect()
     }
 
-    /// Whether a backend stands in the file just the same when it is drained.
+    /// Whether a backend appears in the file unchanged when it is drained.
     fn ignores_drain_of(&self, name: &str) -> bool {
         let [ready, drained] = self.render_ready_and_drained(name);
-        ready == drained && (ready.is_none() || ready != self.render_with(name, None))
+        if ready != drained {
+            return false;
+        }
+
+        // If the file is also the same without the backend, then the template does not use it.
+        ready.is_none() || ready != self.render_with(name, None)
     }
 
     fn update_trials(&mut self) {
         if self.trials.written.is_none() {
-            let named = self.source.named().into_iter();
-            self.trials.written = Some(
-                named
-                    .map(|name| (name.clone(), self.written_addresses(&name)))
-                    .collect(),
-            );
+            let names = self.source.named().into_iter();
+            let addresses = names
+                .map(|name| (name.clone(), self.written_addresses(&name)))
+                .collect();
+            self.trials.written = Some(addresses);
         }
+
         let previous = std::mem::take(&mut self.trials.is_ignored);
         if self.settings.process.is_none() {
             return;
         }
-        for target in self
-            .targets
-            .iter()
-            .flatten()
-            .filter(|target| target.is_ordered())
-        {
-            let is_ignored = previous
-                .get(&target.name)
-                .copied()
-                .unwrap_or_else(|| self.ignores_drain_of(&target.name));
-            self.trials
-                .is_ignored
-                .insert(target.name.clone(), is_ignored);
+
+        let targets = self.targets.iter().flatten();
+        for target in targets.filter(|target| target.is_ordered()) {
+            let name = &target.name;
+            let is_ignored = match previous.get(name) {
+                Some(is_ignored) => *is_ignored,
+                None => self.ignores_drain_of(name),
+            };
+            self.trials.is_ignored.insert(name.clone(), is_ignored);
         }
     }
 
-    /// Brings the trials up to date, and gives the witness the addresses of all backends of the
-    /// template.
+    /// Brings the trials up to date, and passes the addresses of all the template's backends to the
+    /// drain tracker.
     pub(super) fn list_addresses(&mut self) {
         self.update_trials();
-        let resolved = |word: &String| match word.parse::<IpAddr>() {
-            Ok(ip) => vec![SocketAddr::new(ip, 0)],
-            Err(_) => self.bridge.node.names.lookup(word).unwrap_or_default(),
-        };
-        let mut addresses = Addresses::new();
+
+        let mut listed = Addresses::new();
         self.trials.unaddressed.clear();
-        for DesiredBackend { name, address, .. } in self.targets.iter().flatten() {
-            let written = self
-                .trials
-                .written
-                .iter()
-                .filter_map(|all| all.get(name))
-                .flatten()
-                .flat_map(resolved);
-            let own: Vec<_> = written
-                .chain(*address)
-                .map(|address| (address, name.clone()))
-                .collect();
-            if own.is_empty() {
-                self.trials.unaddressed.insert(name.clone());
+        for target in self.targets.iter().flatten() {
+            let addresses = self.addresses_of(target);
+            if addresses.is_empty() {
+                self.trials.unaddressed.insert(target.name.clone());
             }
-            addresses.extend(own);
+
+            for address in addresses {
+                listed.insert((address, target.name.clone()));
+            }
         }
-        self.bridge.witness.ledger.set_listed(addresses);
+
+        self.bridge.witness.ledger.set_listed(listed);
+    }
+
+    /// The addresses that the template itself has for a backend, and its address in the shared
+    /// list.
+    fn addresses_of(&self, target: &DesiredBackend) -> Vec<SocketAddr> {
+        let by_backend = self.trials.written.as_ref();
+        let literals = by_backend.and_then(|by_backend| by_backend.get(&target.name));
+
+        literals
+            .into_iter()
+            .flatten()
+            .flat_map(|literal| self.resolve(literal))
+            .chain(target.address)
+            .collect()
+    }
+
+    /// Resolves an address from the template. An IP address without a port gets port 0.
+    fn resolve(&self, literal: &str) -> Vec<SocketAddr> {
+        match literal.parse::<IpAddr>() {
+            Ok(ip) => vec![SocketAddr::new(ip, 0)],
+            Err(_) => self.bridge.node.names.lookup(literal).unwrap_or_default(),
+        }
     }
 }

@@ -1,5 +1,5 @@
-//! Reads from a template's tags which backends and pools it uses. Any form that is not plain counts
-//! as unknown.
+//! Reads from a template's tags which backends and pools it uses. Any form that is not recognised
+//! counts as unknown.
 
 use std::collections::BTreeSet;
 
@@ -9,15 +9,16 @@ use super::{
     tokens::{self, Tag, TagToken},
 };
 
-/// The facts that a template's text gives.
+/// A template's use of backends and pools, as far as its text shows it.
 #[derive(Debug, Default)]
 pub(in super::super) struct TemplateFacts {
-    /// The backends that it selects by name.
+    /// The backends that the template selects by name.
     pub(crate) named: BTreeSet<String>,
-    /// The names that it compares a backend's pool with.
+    /// The names that the template compares a backend's pool with.
     pub(crate) compared_pools: BTreeSet<String>,
     /// For each use of `backends` as a list, the pools that it is known to be limited to.
     lists: Vec<Option<BTreeSet<String>>>,
+    /// The template looks up a backend by name.
     looks_up: bool,
     pub(super) reads_revision: bool,
 }
@@ -31,6 +32,7 @@ impl TemplateFacts {
                 usage.read(run, for_tag);
             }
         }
+
         usage
     }
 
@@ -43,21 +45,25 @@ impl TemplateFacts {
     }
 
     /// The pools that the template takes backends from; `None` unless each use of `backends`
-    /// plainly selects by pool.
+    /// explicitly selects by pool.
     pub(crate) fn pools(&self) -> Option<BTreeSet<String>> {
         if self.looks_up {
             return None;
         }
+
         let pools: Option<Vec<_>> = self.lists.iter().map(Option::as_ref).collect();
         Some(pools?.into_iter().flatten().cloned().collect())
     }
 
     fn read(&mut self, run: &[TagToken<'_>], for_tag: Option<&ForTag<'_, '_>>) {
-        let tests = tokens::clauses(run)
-            .into_iter()
-            .filter_map(|(clause, _)| PoolTest::of(clause));
-        self.compared_pools
-            .extend(tests.filter_map(|test| test.literal_pools()).flatten());
+        for (clause, _) in tokens::clauses(run) {
+            if let Some(test) = PoolTest::of(clause)
+                && let Some(pools) = test.literal_pools()
+            {
+                self.compared_pools.extend(pools);
+            }
+        }
+
         for index in 0..run.len() {
             match &run[index..] {
                 [TagToken::Word("revision"), ..] => self.reads_revision = true,
@@ -70,13 +76,16 @@ impl TemplateFacts {
                     self.named.extend(key.field().map(Into::into));
                 }
                 [TagToken::Word("backends"), filters @ ..] => {
-                    let for_tag =
-                        for_tag.filter(|for_tag| for_tag.list.as_ptr() == run[index..].as_ptr());
+                    // The loop's condition applies only if this is the list that it iterates over.
+                    let list_start = run[index..].as_ptr();
+                    let for_tag = for_tag.filter(|for_tag| for_tag.list.as_ptr() == list_start);
                     self.lists.push(limit_of(filters, for_tag));
                 }
-                rest => self
-                    .compared_pools
-                    .extend(selected_pools(rest).into_iter().flatten()),
+                rest => {
+                    if let Some(pools) = selected_pools(rest) {
+                        self.compared_pools.extend(pools);
+                    }
+                }
             }
         }
     }
@@ -84,13 +93,16 @@ impl TemplateFacts {
 
 /// Whether a subscript is a number or a slice, and not a name.
 fn is_position(key: &[TagToken<'_>]) -> bool {
-    let is_number = |word: &str| word.starts_with(|c: char| c.is_ascii_digit());
-    key.contains(&TagToken::Sign(":"))
-        || matches!(key, [TagToken::Word(word)] | [TagToken::Sign("-"), TagToken::Word(word)] if is_number(word))
+    match key {
+        [TagToken::Word(word)] | [TagToken::Sign("-"), TagToken::Word(word)] => {
+            word.starts_with(|c: char| c.is_ascii_digit())
+        }
+        _ => key.contains(&TagToken::Sign(":")),
+    }
 }
 
 /// The pools that `backends` is limited to by the filters after it, and by the condition of the
-/// loop that goes over it.
+/// loop that iterates over it.
 fn limit_of(
     mut filters: &[TagToken<'_>],
     for_tag: Option<&ForTag<'_, '_>>,
@@ -100,38 +112,35 @@ fn limit_of(
         && KEEP_BACKENDS.contains(name)
     {
         limits.extend(selected_pools(filters));
-        filters = if let [TagToken::Group('(', _), rest @ ..] = rest {
-            rest
-        } else {
-            rest
+
+        // Skip the filter's arguments, if it has any.
+        filters = match rest {
+            [TagToken::Group('(', _), after_arguments @ ..] => after_arguments,
+            _ => rest,
         };
     }
+
     if let [TagToken::Word("if"), ..] = filters {
         limits.extend(for_tag.and_then(ForTag::possible_pools));
     }
-    (!limits.is_empty()).then(|| limits.into_iter().flatten().collect())
+
+    if limits.is_empty() {
+        return None;
+    }
+    Some(limits.into_iter().flatten().collect())
 }
 
 /// The pools that a `selectattr` at the start of these tokens names.
 fn selected_pools(tokens: &[TagToken<'_>]) -> Option<BTreeSet<String>> {
-    let [
-        TagToken::Filter("selectattr"),
-        TagToken::Group('(', arguments),
-        ..,
-    ] = tokens
-    else {
+    use TagToken::{Filter, Group, Sign};
+
+    let [Filter("selectattr"), Group('(', arguments), ..] = tokens else {
         return None;
     };
-    let [
-        field,
-        TagToken::Sign(","),
-        test,
-        TagToken::Sign(","),
-        pools @ ..,
-    ] = &arguments[..]
-    else {
+    let [field, Sign(","), test, Sign(","), pools @ ..] = &arguments[..] else {
         return None;
     };
+
     match (field.literal()?, test.literal()?) {
         ("pool", "==" | "eq" | "equalto") | ("pools", "contains") => literal_pools(pools, false),
         ("pool", "in") => literal_pools(pools, true),

@@ -36,7 +36,8 @@ pub(super) const FIELDS: [&str; 14] = [
     "why",
     "zone",
 ];
-/// Stands for every name in a trial rendering, and for the pool. No real name has it.
+/// Replaces every name in a trial rendering, and begins the name of the pool. No real name contains
+/// it.
 pub(super) const SAMPLE: &str = "\0";
 pub(super) const SAMPLE_POOL: &str = "\0pool";
 
@@ -58,11 +59,10 @@ pub(in super::super) struct TemplateRow {
 
 impl TemplateRow {
     pub(super) fn sample() -> Self {
-        let [name, zone, pool] = [SAMPLE, SAMPLE, SAMPLE_POOL].map(String::from);
         Self {
-            name,
-            zone,
-            pool,
+            name: SAMPLE.into(),
+            zone: SAMPLE.into(),
+            pool: SAMPLE_POOL.into(),
             address: Some(([192, 0, 2, 1], 80).into()),
             ..Self::default()
         }
@@ -78,19 +78,19 @@ pub(super) struct RowTable {
     up: BTreeMap<String, usize>,
     /// The fields that the template does not expect to exist.
     optional: BTreeSet<String>,
-    /// The row and the name of the last label that was asked for in vain.
+    /// The row and the name of the last label that was looked up unsuccessfully.
     missed: Mutex<Option<(usize, Value)>>,
 }
 
 impl RowTable {
     pub(super) fn new(mut rows: Vec<TemplateRow>, optional_fields: BTreeSet<String>) -> Self {
         let mut up_counts = BTreeMap::new();
-        for row in rows
-            .iter()
-            .filter(|row| !row.is_down && row.address.is_some())
-        {
-            *up_counts.entry(row.pool.clone()).or_default() += 1;
+        for row in &rows {
+            if !row.is_down && row.address.is_some() {
+                *up_counts.entry(row.pool.clone()).or_default() += 1;
+            }
         }
+
         rows.push(TemplateRow::default());
         Self {
             rows,
@@ -100,7 +100,7 @@ impl RowTable {
         }
     }
 
-    /// Describes the last label that was asked for in vain.
+    /// Describes the last label that was looked up unsuccessfully, and forgets it.
     pub(super) fn missed_label(&self) -> Option<String> {
         let (row, label) = lock(&self.missed).take()?;
         Some(format!(
@@ -111,7 +111,8 @@ impl RowTable {
     }
 }
 
-/// Shared by the parts of a backend in one loop, and set once the loop has taken one of them.
+/// A flag that the parts of a backend share in one loop. It is set once the loop has visited one of
+/// them.
 pub(super) type SplitMark = Arc<AtomicBool>;
 
 /// A backend in some of its pools.
@@ -120,9 +121,9 @@ pub(super) struct BackendItem {
     table: Arc<RowTable>,
     /// The backend's first row, which identifies it.
     backend: usize,
-    /// The rows that this item stands for; never empty.
+    /// The rows that this item represents; never empty.
     rows: Vec<usize>,
-    /// The template has chosen these rows by their pool.
+    /// The template has selected these rows by their pool.
     is_chosen: bool,
     is_taken: Option<SplitMark>,
 }
@@ -162,6 +163,7 @@ impl BackendItem {
         self.is_chosen
     }
 
+    /// Splits the item into one *part* for each of its pools.
     pub(super) fn parts(&self) -> impl Iterator<Item = Self> {
         self.rows.iter().map(|row| Self {
             rows: vec![*row],
@@ -183,20 +185,28 @@ impl BackendItem {
         }
     }
 
-    /// Both as one, if `part` is another part of this backend.
+    /// Combines both items into one, if `part` is another part of this backend.
     pub(super) fn joined(&self, part: &Self) -> Option<Self> {
         let is_other_part = self.backend == part.backend && !self.rows.contains(&part.rows[0]);
-        is_other_part.then(|| Self {
+        if !is_other_part {
+            return None;
+        }
+
+        Some(Self {
             rows: [&self.rows[..], &part.rows].concat(),
             ..self.clone()
         })
     }
 
-    /// Returns true only for the first of a backend's marked parts that it is asked about.
+    /// Marks the backend as visited, and returns whether this is the first visit. An item without a
+    /// flag always returns `true`.
     pub(super) fn take_once(&self) -> bool {
-        self.is_taken
-            .as_ref()
-            .is_none_or(|is_taken| !is_taken.swap(true, Ordering::Relaxed))
+        let Some(visited) = &self.is_taken else {
+            return true;
+        };
+
+        let was_visited = visited.swap(true, Ordering::Relaxed);
+        !was_visited
     }
 
     fn first(&self) -> &TemplateRow {
@@ -205,13 +215,34 @@ impl BackendItem {
 
     /// The row that gives the state. A drain in one pool must not be hidden by the others.
     fn worst(&self) -> &TemplateRow {
-        let down = self
-            .rows
+        self.rows
             .iter()
             .map(|row| &self.table.rows[*row])
-            .filter(|row| row.is_down);
-        down.min_by_key(|row| row.is_unhealthy)
+            .filter(|row| row.is_down)
+            .min_by_key(|row| row.is_unhealthy)
             .unwrap_or_else(|| self.first())
+    }
+
+    /// Whether the backend is the only one that takes requests in one of the item's pools.
+    fn is_only_one_up(&self) -> bool {
+        if self.worst().is_down {
+            return false;
+        }
+
+        let table = &self.table;
+        let mut pools = self.rows.iter().map(|row| &table.rows[*row].pool);
+        pools.any(|pool| table.up.get(pool) == Some(&1))
+    }
+
+    /// The names of all the backend's pools, including those that this item does not represent.
+    fn pool_names(&self) -> Value {
+        let row = &self.table.rows[self.backend];
+
+        std::iter::once(&row.pool)
+            .chain(&row.other_pools)
+            .filter(|pool| !pool.is_empty())
+            .map(String::as_str)
+            .collect()
     }
 }
 
@@ -222,8 +253,8 @@ impl Object for BackendItem {
 
     fn get_value_by_str(self: &Arc<Self>, field: &str) -> Option<Value> {
         let row = self.first();
-        let RowTable { rows, up, .. } = &*self.table;
-        Some(match (field, row.address) {
+
+        let value = match (field, row.address) {
             ("address", Some(address)) => address.to_string().into(),
             ("host", Some(address)) => address.ip().to_string().into(),
             ("port", Some(address)) => address.port().into(),
@@ -231,31 +262,21 @@ impl Object for BackendItem {
             ("name", _) => row.name.as_str().into(),
             ("zone", _) => row.zone.as_str().into(),
             ("pool", _) => row.pool.as_str().into(),
-            ("weight", _) => row.weight.max(1).into(), // nginx rejects 0, which sets `down`
+            // nginx rejects a weight of 0, which sets `down` instead.
+            ("weight", _) => row.weight.max(1).into(),
             ("down", _) => self.worst().is_down.into(),
             ("unhealthy", _) => self.worst().is_unhealthy.into(),
             ("state", _) => self.worst().state.to_string().into(),
             ("why", _) => self.worst().why.as_str().into(),
             ("labels", _) => Value::from_object(LabelsOf(Arc::clone(self))),
-            ("only", _) => {
-                let is_alone = |row: &usize| up.get(&rows[*row].pool) == Some(&1);
-                (!self.worst().is_down && self.rows.iter().any(is_alone)).into()
-            }
-            ("pools", _) => {
-                let TemplateRow {
-                    pool, other_pools, ..
-                } = &rows[self.backend];
-                [pool]
-                    .into_iter()
-                    .chain(other_pools)
-                    .filter(|pool| !pool.is_empty())
-                    .map(String::as_str)
-                    .collect()
-            }
+            ("only", _) => self.is_only_one_up().into(),
+            ("pools", _) => self.pool_names(),
             _ if self.table.optional.contains(field) => return None,
             // Undefined would be false in a condition, and a misspelt `.down` would hide a drain.
             _ => Error::new(ErrorKind::InvalidOperation, unknown_field(field)).into(),
-        })
+        };
+
+        Some(value)
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {
@@ -263,27 +284,26 @@ impl Object for BackendItem {
     }
 }
 
+/// A backend's `labels` as templates see them.
 #[derive(Debug)]
 struct LabelsOf(Arc<BackendItem>);
 
 impl Object for LabelsOf {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
-        let label = self.0.first().labels.get(&plain(key.as_str()?));
-        if label.is_none() {
-            *lock(&self.0.table.missed) = Some((self.0.backend, key.clone()));
-        }
-        label.map(|label| label.as_str().into())
+        let item = &self.0;
+        let name = plain(key.as_str()?);
+
+        let Some(label) = item.first().labels.get(&name) else {
+            *lock(&item.table.missed) = Some((item.backend, key.clone()));
+            return None;
+        };
+
+        Some(label.as_str().into())
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {
-        Enumerator::Values(
-            self.0
-                .first()
-                .labels
-                .keys()
-                .map(|key| key.as_str().into())
-                .collect(),
-        )
+        let names = self.0.first().labels.keys();
+        Enumerator::Values(names.map(|name| name.as_str().into()).collect())
     }
 }
 

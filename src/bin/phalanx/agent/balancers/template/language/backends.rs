@@ -1,5 +1,5 @@
-//! The variable `backends`: a list of those with an address, which also finds any backend by its
-//! name.
+//! The variable `backends`: a list of the backends that have an address, which can also look up any
+//! backend by its name.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,7 +8,7 @@ use std::{
 
 use minijinja::{
     State, Value,
-    value::{Enumerator, Object, ObjectRepr},
+    value::{DynObject, Enumerator, Object, ObjectRepr},
 };
 
 use super::{
@@ -21,13 +21,13 @@ use crate::agent::sync::lock;
 #[derive(Debug)]
 pub(super) struct TemplateBackends {
     pub(super) table: Arc<RowTable>,
-    /// Only those with an address, since a server line without one would be invalid.
+    /// The backends that have an address. A server line without one would be invalid.
     list: Arc<PoolBackends>,
     by_name: BTreeMap<String, Value>,
     asked: Mutex<Asked>,
 }
 
-/// The backends that a template has asked for in vain, and the pools that it has selected.
+/// The backends that a template has looked up unsuccessfully, and the pools that it has selected.
 #[derive(Debug, Default)]
 pub(super) struct Asked {
     pub(super) names: BTreeSet<String>,
@@ -36,21 +36,24 @@ pub(super) struct Asked {
 
 impl TemplateBackends {
     pub(super) fn new(rows: Vec<TemplateRow>, optional_fields: BTreeSet<String>) -> Self {
-        let known = rows.len();
+        let row_count = rows.len();
         let table = Arc::new(RowTable::new(rows, optional_fields));
+
         let mut addressed = Vec::new();
         let mut by_name = BTreeMap::new();
         let mut start = 0;
-        for own in
-            table.rows[..known].chunk_by(|a, b| a.name == b.name && a.other_pools.contains(&b.pool))
-        {
-            let item = Value::from_object(BackendItem::new(&table, start..start + own.len()));
-            start += own.len();
-            if own[0].address.is_some() {
+        for backend_rows in table.rows[..row_count].chunk_by(is_same_backend) {
+            let end = start + backend_rows.len();
+            let item = Value::from_object(BackendItem::new(&table, start..end));
+            start = end;
+
+            let first_row = &backend_rows[0];
+            if first_row.address.is_some() {
                 addressed.push(item.clone());
             }
-            by_name.entry(own[0].name.clone()).or_insert(item);
+            by_name.entry(first_row.name.clone()).or_insert(item);
         }
+
         Self {
             table,
             list: Arc::new(PoolBackends::new(addressed)),
@@ -61,13 +64,13 @@ impl TemplateBackends {
 
     /// The list within `backends`, or any other value as it is.
     pub(super) fn list_of(value: &Value) -> Value {
-        let all = value.downcast_object_ref::<Self>();
-        all.map_or_else(
-            || value.clone(),
-            |all| Value::from_dyn_object(Arc::clone(&all.list)),
-        )
+        match value.downcast_object_ref::<Self>() {
+            Some(backends) => Value::from_dyn_object(Arc::clone(&backends.list)),
+            None => value.clone(),
+        }
     }
 
+    /// The number of rows, without the last one, which represents an unknown backend.
     pub(super) fn rows(&self) -> usize {
         self.table.rows.len() - 1
     }
@@ -79,31 +82,29 @@ impl TemplateBackends {
             .is_some_and(BackendItem::has_address)
     }
 
-    /// Takes note of a name, or a list of names, that the rendering compares pools with.
+    /// Records a name, or a list of names, that the rendering compares pools with.
     pub(super) fn note_pools(state: &State<'_, '_>, pools: &Value) {
-        let Some(all) = state
-            .lookup("backends")
-            .and_then(|all| all.downcast_object::<Self>())
-        else {
+        let variable = state.lookup("backends");
+        let Some(backends) = variable.and_then(|value| value.downcast_object::<Self>()) else {
             return;
         };
-        let listed = pools
-            .as_object()
-            .and_then(minijinja::value::DynObject::try_iter)
+
+        let list_items = pools.as_object().and_then(DynObject::try_iter);
+        let names = list_items
             .into_iter()
-            .flatten();
-        let names = listed
+            .flatten()
             .chain([pools.clone()])
-            .filter_map(|pool| Some(plain(pool.as_str()?).into_owned()));
-        lock(&all.asked).pools.extend(names);
+            .filter_map(|pool| pool.as_str().map(|name| plain(name).into_owned()));
+        lock(&backends.asked).pools.extend(names);
     }
 
-    /// The names that a trial has asked for, without those that it made from the sample.
+    /// The names that a trial has looked up, without those that it derived from the sample.
     pub(super) fn take_asked(&self) -> Asked {
         let mut lookups = std::mem::take(&mut *lock(&self.asked));
         for names in [&mut lookups.names, &mut lookups.pools] {
             names.retain(|name| !name.is_empty() && !name.contains(SAMPLE));
         }
+
         lookups
     }
 
@@ -111,12 +112,16 @@ impl TemplateBackends {
         if let Some(item) = self.by_name.get(name) {
             return item.clone();
         }
+
         lock(&self.asked).names.insert(name.into());
-        Value::from_object(BackendItem::new(
-            &self.table,
-            self.rows()..self.table.rows.len(),
-        ))
+
+        let unknown_row = self.rows()..self.table.rows.len();
+        Value::from_object(BackendItem::new(&self.table, unknown_row))
     }
+}
+
+fn is_same_backend(row: &TemplateRow, next: &TemplateRow) -> bool {
+    row.name == next.name && row.other_pools.contains(&next.pool)
 }
 
 impl Object for TemplateBackends {

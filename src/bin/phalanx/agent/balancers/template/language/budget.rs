@@ -1,8 +1,8 @@
 //! Bounds the time, the memory and the output of one rendering.
 //!
-//! minijinja's fuel pays for an instruction or for 64 bytes. But it charges a list only for its own
-//! slots, so a list that holds another one many times is cheap to build and endless to print. Such
-//! values are charged here for all that they hold.
+//! One unit of minijinja's fuel pays for an instruction or for 64 bytes. But minijinja charges a
+//! list only for its own slots, so a list that contains another one many times is cheap to build
+//! and endless to print. Such values are charged here for all that they contain.
 
 use std::{io, time::Duration};
 
@@ -34,6 +34,7 @@ impl io::Write for BoundedOutput {
         if self.0.len() + bytes.len() > OUTPUT_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
+
         self.0.write(bytes)
     }
 
@@ -46,16 +47,13 @@ pub(super) fn fuel(row_count: usize) -> u64 {
     FUEL + FUEL_PER_ROW * row_count as u64
 }
 
-/// Fails if the time is up.
+/// Fails if the rendering has reached its timeout.
 pub(super) fn check_time(state: &mut State<'_, '_>) -> Result<(), Error> {
-    if state
-        .get_or_insert_extension_with(|| Begun(clock::now()))
-        .0
-        .elapsed()
-        > TIME_MAX
-    {
+    let Begun(started_at) = state.get_or_insert_extension_with(|| Begun(clock::now()));
+    if started_at.elapsed() > TIME_MAX {
         return Err(exhausted(format!("it takes more than {TIME_MAX:?}")));
     }
+
     Ok(())
 }
 
@@ -63,27 +61,29 @@ pub(super) fn charge_bytes(state: &State<'_, '_>, bytes: usize) -> Result<(), Er
     state.consume_fuel(1 + (bytes / BYTES_PER_FUEL) as u64)
 }
 
-/// Charges for a value and all that it holds, apart from the fields of backends.
+/// Charges for a value and all that it contains, except for the fields of backends.
 pub(super) fn charge(state: &State<'_, '_>, value: &Value) -> Result<(), Error> {
     charge_at(state, value, 0)
 }
 
 fn charge_at(state: &State<'_, '_>, value: &Value, depth: usize) -> Result<(), Error> {
     if depth > DEPTH_MAX {
-        return Err(exhausted(format!(
-            "a value has more than {DEPTH_MAX} levels"
-        )));
+        let excess = format!("a value has more than {DEPTH_MAX} levels");
+        return Err(exhausted(excess));
     }
+
     charge_bytes(state, value.as_str().map_or(0, str::len))?;
     if value.as_object().is_none() || BackendItem::of(value).is_some() {
         return Ok(());
     }
+
     for part in value.try_iter().into_iter().flatten() {
         charge_at(state, &part, depth + 1)?;
         if value.kind() == ValueKind::Map {
             charge_at(state, &value.get_item(&part)?, depth + 1)?;
         }
     }
+
     Ok(())
 }
 

@@ -30,6 +30,7 @@ pub(super) fn translate(text: &str) -> Option<String> {
     for line in text.split_inclusive('\n') {
         jinja += &translator.line(line)?;
     }
+
     translator.blocks.is_empty().then_some(jinja)
 }
 
@@ -43,35 +44,47 @@ struct Translator<'a> {
 
 impl<'a> Translator<'a> {
     fn line(&mut self, mut rest: &'a str) -> Option<String> {
-        let mut whole = String::new();
+        let mut translated = String::new();
         let mut tags = String::new();
-        let mut is_bare = true;
-        while let Some(start) = rest
-            .as_bytes()
-            .windows(2)
-            .position(|two| matches!(two, b"{{" | b"{%" | b"{#"))
-        {
+        let mut has_output = false;
+
+        while let Some(start) = find_tag(rest) {
             let before = &rest[..start];
             let open = &rest[start..start + 2];
-            let inner = &rest[start + 2..];
-            let (tag, after) = match open {
-                "{{" => up_to(inner, "}}")
-                    .and_then(|(inner, after)| Some((self.print(inner)?, after)))?,
-                "{%" => {
-                    up_to(inner, "%}").and_then(|(inner, after)| Some((self.tag(inner)?, after)))?
-                }
-                _ => ("{# #}".into(), inner.split_once("#}")?.1),
-            };
-            is_bare &= before.trim().is_empty() && open != "{{";
-            whole.extend([before, &tag]);
+            let (tag, after) = self.translate_tag(open, &rest[start + 2..])?;
+
+            has_output |= !before.trim().is_empty() || open == "{{";
+            translated.extend([before, &tag]);
             tags += &tag;
             rest = after;
         }
-        Some(if is_bare && !tags.is_empty() && rest.trim().is_empty() {
-            tags + "{#\n#}"
-        } else {
-            whole + rest
-        })
+        has_output |= !rest.trim().is_empty();
+
+        // A line with only tags prints nothing. Its line break goes into a comment, which keeps the
+        // line numbers.
+        if !has_output && !tags.is_empty() {
+            return Some(tags + "{#\n#}");
+        }
+
+        Some(translated + rest)
+    }
+
+    /// Translates the tag that `open` begins. Returns the translation, and the text after the tag.
+    fn translate_tag(&mut self, open: &str, text: &'a str) -> Option<(String, &'a str)> {
+        match open {
+            "{{" => {
+                let (inner, after) = up_to(text, "}}")?;
+                Some((self.print(inner)?, after))
+            }
+            "{%" => {
+                let (inner, after) = up_to(text, "%}")?;
+                Some((self.tag(inner)?, after))
+            }
+            _ => {
+                let (_, after) = text.split_once("#}")?;
+                Some(("{# #}".into(), after))
+            }
+        }
     }
 
     fn print(&mut self, text: &'a str) -> Option<String> {
@@ -82,6 +95,7 @@ impl<'a> Translator<'a> {
             ["|", "json"] => "|json",
             _ => return None,
         };
+
         Some(format!("{{{{ ({value}){filter} }}}}"))
     }
 
@@ -95,92 +109,115 @@ impl<'a> Translator<'a> {
             ("elif", condition) if is_in_condition => {
                 format!("elif {}", self.condition(condition)?)
             }
-            ("else", "") if is_in_condition => "elif true".into(), // further branches may follow
+            // Further branches may follow an `else`.
+            ("else", "") if is_in_condition => "elif true".into(),
             ("endif" | "endfor", "") if is_in_condition == (tag == "endif") => {
-                self.blocks.pop().map(|_| tag.into())?
+                self.blocks.pop()?;
+                tag.into()
             }
-            ("for", rest) => {
-                let (variable, source) = rest.split_once(" in ")?;
-                let head = format!("for b{} in backends", self.blocks.len());
-                self.blocks.push(Some(variable.trim()));
-                match source.trim().strip_prefix("backends")?.trim() {
-                    "" => head,
-                    filter => format!("{head} if {}", self.condition(filter.strip_prefix("if ")?)?),
-                }
-            }
+            ("for", rest) => self.translate_loop(rest)?,
             _ => return None,
         };
+
         (self.blocks.len() < DEPTH_MAX).then(|| format!("{{% {jinja} %}}"))
+    }
+
+    /// Translates the text after `for`. The loop's variable is named after its depth.
+    fn translate_loop(&mut self, text: &'a str) -> Option<String> {
+        let (variable, source) = text.split_once(" in ")?;
+        let head = format!("for b{} in backends", self.blocks.len());
+        self.blocks.push(Some(variable.trim()));
+
+        let filter = source.trim().strip_prefix("backends")?.trim();
+        if filter.is_empty() {
+            return Some(head);
+        }
+
+        let condition = filter.strip_prefix("if ")?;
+        Some(format!("{head} if {}", self.condition(condition)?))
     }
 
     fn condition(&mut self, text: &'a str) -> Option<String> {
         self.words = words(text)?;
         let condition = self.expression(0)?;
+
         self.words.is_empty().then_some(condition)
     }
 
     fn expression(&mut self, depth: usize) -> Option<String> {
         let mut jinja = String::new();
         let mut has_operator = false;
+
         loop {
             while self.take(&["not"]).is_some() {
                 jinja += "not ";
             }
+
             jinja += &self.value(depth)?;
             if let Some(operator) = self.take(&["==", "!="]) {
                 jinja.extend([operator, &self.value(depth)?]);
             }
+
             let Some(operator) = self.take(&["and", "or"]) else {
-                return Some(if has_operator {
-                    format!("not not ({jinja})")
-                } else {
-                    jinja
-                });
+                break;
             };
             jinja.extend([" ", operator, " "]);
             has_operator = true;
         }
+
+        // `and` and `or` must give a truth value, and not one of their operands.
+        if has_operator {
+            return Some(format!("not not ({jinja})"));
+        }
+        Some(jinja)
     }
 
     fn value(&mut self, depth: usize) -> Option<String> {
         if depth >= DEPTH_MAX {
             return None;
         }
+
         let word = self.words.pop_front()?;
         if word == "(" {
             let inner = self.expression(depth + 1)?;
-            return self.take(&[")"]).map(|_| format!("({inner})"));
+            self.take(&[")"])?;
+            return Some(format!("({inner})"));
         }
+
+        // A number is a string too.
         if word.starts_with('"') || word.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Some(format!(
-                "\"{}\"",
-                word.trim_matches('"').replace('\\', "\\\\")
-            ));
+            let escaped = word.trim_matches('"').replace('\\', "\\\\");
+            return Some(format!("\"{escaped}\""));
         }
-        let mut backend = match self.blocks.iter().rposition(|block| *block == Some(word)) {
+
+        let loop_depth = self.blocks.iter().rposition(|block| *block == Some(word));
+        let mut backend = match loop_depth {
             Some(block) => format!("b{block}"),
-            None if word == "backends" => {
-                self.take(&["["])?;
-                let name = self.value(depth + 1)?;
-                self.take(&["]"])?;
-                format!(
-                    "backends[{name}{}]",
-                    if name.starts_with('"') { "" } else { " ~ ''" }
-                )
-            }
-            None => return matches!(word, "node" | "zone" | "revision").then(|| word.into()),
+            None if word == "backends" => self.translate_lookup(depth)?,
+            None if matches!(word, "node" | "zone" | "revision") => return Some(word.into()),
+            None => return None,
         };
+
         self.take(&["."])?;
         let field = self.take(&FIELDS)?;
-        // Even port 0 is true.
-        _ = write!(
-            backend,
-            ".{field}{}",
-            if field == "port" { "|string" } else { "" }
-        );
+
+        // As a string, even port 0 is true.
+        let filter = if field == "port" { "|string" } else { "" };
+        _ = write!(backend, ".{field}{filter}");
         Some(backend)
     }
 
+    /// Translates the subscript after `backends`, which is always a name and never a position.
+    fn translate_lookup(&mut self, depth: usize) -> Option<String> {
+        self.take(&["["])?;
+        let name = self.value(depth + 1)?;
+        self.take(&["]"])?;
+
+        let to_string = if name.starts_with('"') { "" } else { " ~ ''" };
+        Some(format!("backends[{name}{to_string}]"))
+    }
+
+    /// Consumes the next word if it is one of the `candidates`.
     fn take(&mut self, candidates: &[&str]) -> Option<&'a str> {
         if candidates.contains(self.words.front()?) {
             self.words.pop_front()
@@ -190,7 +227,13 @@ impl<'a> Translator<'a> {
     }
 }
 
-/// Splits a text at the first `close` outside a string.
+/// The offset of the first opening delimiter.
+fn find_tag(text: &str) -> Option<usize> {
+    let mut pairs = text.as_bytes().windows(2);
+    pairs.position(|pair| matches!(pair, b"{{" | b"{%" | b"{#"))
+}
+
+/// Splits `text` at the first `close` outside a quoted string.
 fn up_to<'a>(text: &'a str, close: &str) -> Option<(&'a str, &'a str)> {
     let mut is_quoted = false;
     for (offset, c) in text.char_indices() {
@@ -199,6 +242,7 @@ fn up_to<'a>(text: &'a str, close: &str) -> Option<(&'a str, &'a str)> {
             return Some((text[..offset].trim(), after));
         }
     }
+
     None
 }
 
@@ -214,8 +258,10 @@ fn words(text: &str) -> Option<VecDeque<&str>> {
             '=' | '!' if rest[1..].starts_with('=') => 2,
             c => c.len_utf8(),
         };
+
         words.push_back(&rest[..end]);
         rest = rest[end..].trim_start();
     }
+
     Some(words)
 }

@@ -1,5 +1,7 @@
-//! Compares values for templates. A missing label equals the empty text, and is neither less nor
+//! Compares values for templates. A missing label equals the empty string, and is neither less nor
 //! more than anything.
+
+use std::cmp::Ordering;
 
 use minijinja::{Environment, Error, State, Value, value::ValueKind};
 
@@ -23,24 +25,30 @@ const TESTS: [(&str, &[&str]); 7] = [
 pub(super) fn add_to(environment: &mut Environment<'static>) {
     for (operator, names) in TESTS {
         for name in names {
-            environment.add_test(
-                *name,
-                move |state: &State<'_, '_>, left: &Value, right: &Value| {
-                    holds(state, left, operator, right)
-                },
-            );
+            add_operator_test(environment, name, operator);
         }
     }
-    environment.add_test(
-        "contains",
-        |state: &State<'_, '_>, container: &Value, item: &Value| is_in(state, item, container),
-    );
+
+    environment.add_test("contains", contains);
     environment.add_test("startingwith", starts_with);
     environment.add_test("endingwith", ends_with);
     environment.add_filter("__compare", compare);
 }
 
-/// Evaluates an operator. A trial takes note of what it compares the sample's pool with.
+fn add_operator_test(
+    environment: &mut Environment<'static>,
+    name: &'static str,
+    operator: &'static str,
+) {
+    environment.add_test(
+        name,
+        move |state: &State<'_, '_>, left: &Value, right: &Value| {
+            holds(state, left, operator, right)
+        },
+    );
+}
+
+/// Evaluates an operator. A trial records the values that the sample's pool is compared with.
 fn compare(
     state: &State<'_, '_>,
     left: &Value,
@@ -49,17 +57,24 @@ fn compare(
 ) -> Result<bool, Error> {
     if matches!(operator, "==" | "in") {
         for (side, other) in [(left, right), (right, left)] {
-            let pool = if side.kind() == ValueKind::Seq {
-                side.get_item_by_index(0)?
-            } else {
-                side.clone()
-            };
-            if pool.as_str() == Some(SAMPLE_POOL) {
+            if is_sample_pool(side)? {
                 TemplateBackends::note_pools(state, other);
             }
         }
     }
+
     holds(state, left, operator, right)
+}
+
+/// Whether a value is the sample's pool, or a list that begins with it.
+fn is_sample_pool(value: &Value) -> Result<bool, Error> {
+    let pool = if value.kind() == ValueKind::Seq {
+        value.get_item_by_index(0)?
+    } else {
+        value.clone()
+    };
+
+    Ok(pool.as_str() == Some(SAMPLE_POOL))
 }
 
 fn holds(
@@ -76,16 +91,18 @@ fn holds(
         _ if left.is_undefined() || right.is_undefined() => return Ok(false),
         _ => {}
     }
-    let order = unescaped(state, left)?.cmp(&unescaped(state, right)?);
-    Ok(if order.is_eq() {
-        operator.ends_with('=')
-    } else {
-        order.is_lt() == operator.starts_with('<')
+
+    let left = unescaped(state, left)?;
+    let right = unescaped(state, right)?;
+    Ok(match left.cmp(&right) {
+        Ordering::Less => operator.starts_with('<'),
+        Ordering::Equal => operator.ends_with('='),
+        Ordering::Greater => !operator.starts_with('<'),
     })
 }
 
-/// Single values of different types are equal if they print alike, so `port == "80"` holds as it
-/// did in 0.1.0.
+/// Single values of different types are equal if they print the same, so `port == "80"` is true as
+/// it was in 0.1.0.
 fn is_equal(state: &State<'_, '_>, left: &Value, right: &Value) -> Result<bool, Error> {
     use ValueKind::{Bool, Number, String, Undefined};
 
@@ -100,13 +117,17 @@ fn is_equal(state: &State<'_, '_>, left: &Value, right: &Value) -> Result<bool, 
     }
 }
 
+fn contains(state: &State<'_, '_>, container: &Value, item: &Value) -> Result<bool, Error> {
+    is_in(state, item, container)
+}
+
 fn is_in(state: &State<'_, '_>, item: &Value, container: &Value) -> Result<bool, Error> {
-    if let Some((backends, name)) = container
-        .downcast_object_ref::<TemplateBackends>()
-        .zip(item.as_str())
+    if let Some(backends) = container.downcast_object_ref::<TemplateBackends>()
+        && let Some(name) = item.as_str()
     {
         return Ok(backends.has(name));
     }
+
     if container.kind() == ValueKind::Seq {
         for element in container.try_iter()? {
             state.consume_fuel(1)?;
@@ -116,9 +137,11 @@ fn is_in(state: &State<'_, '_>, item: &Value, container: &Value) -> Result<bool,
         }
         return Ok(false);
     }
+
     if item.is_undefined() || container.is_undefined() {
         return Ok(false);
     }
+
     let container = if container.kind() == ValueKind::String {
         unescaped(state, container)?
     } else {
@@ -147,7 +170,7 @@ pub(super) fn ends_with(
     })
 }
 
-/// Whether a text has a string, or one of a list of them.
+/// Whether `subject` has a prefix or suffix. `affixes` is one string or a list of them.
 fn has_any(
     state: &State<'_, '_>,
     subject: &Value,
@@ -157,13 +180,20 @@ fn has_any(
     if subject.is_undefined() || affixes.is_undefined() {
         return Ok(false);
     }
+
     let subject = text(state, subject)?;
     if affixes.as_object().is_none() {
         return Ok(has_affix(&subject, &text(state, affixes)?));
     }
-    Ok(unescaped(state, affixes)?.try_iter()?.any(|affix| {
-        affix
-            .as_str()
-            .is_some_and(|affix| has_affix(&subject, affix))
-    }))
+
+    let affixes = unescaped(state, affixes)?;
+    for affix in affixes.try_iter()? {
+        if let Some(affix) = affix.as_str()
+            && has_affix(&subject, affix)
+        {
+            return Ok(true);
+        }
+    }
+
+    Ok(false)
 }

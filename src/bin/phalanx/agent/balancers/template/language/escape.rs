@@ -28,6 +28,7 @@ pub(super) fn print(
     } else {
         text(state, value)?
     };
+
     Ok(out.write_str(&printed)?)
 }
 
@@ -44,7 +45,8 @@ fn printed<'a>(state: &State<'_, '_>, value: &'a Value) -> Result<Cow<'a, str>, 
 pub(super) fn text<'a>(state: &State<'_, '_>, value: &'a Value) -> Result<Cow<'a, str>, Error> {
     Ok(match value.as_str() {
         Some(text) => plain(text),
-        None if value.kind() == ValueKind::Bool => if value.is_true() { "true" } else { "" }.into(),
+        None if value.kind() == ValueKind::Bool && value.is_true() => "true".into(),
+        None if value.kind() == ValueKind::Bool => "".into(),
         None => unescaped(state, value)?.to_string().into(),
     })
 }
@@ -57,8 +59,8 @@ pub(super) fn unescaped(state: &State<'_, '_>, value: &Value) -> Result<Value, E
 
 fn without_marks(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
     match value.kind() {
-        // An `if` without `else` gives an undefined value that counts as empty, and only minijinja
-        // can tell.
+        // An `if` without `else` gives an undefined value that counts as empty. Only minijinja can
+        // distinguish it from other undefined values.
         ValueKind::Undefined => filters::string(state, value),
         ValueKind::String => Ok(plain(value.as_str().unwrap_or_default()).as_ref().into()),
         ValueKind::Seq | ValueKind::Iterable => value
@@ -66,27 +68,23 @@ fn without_marks(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
             .map(|item| without_marks(state, &item))
             .collect(),
         ValueKind::Map if BackendItem::of(value).is_none() => {
-            let pair = |key: Value| {
-                Ok((
-                    without_marks(state, &key)?,
-                    without_marks(state, &value.get_item(&key)?)?,
-                ))
-            };
-            Ok(Value::from_pairs(
-                value
-                    .try_iter()?
-                    .map(pair)
-                    .collect::<Result<Vec<_>, Error>>()?,
-            ))
+            let mut pairs = Vec::new();
+            for key in value.try_iter()? {
+                let plain_key = without_marks(state, &key)?;
+                let plain_value = without_marks(state, &value.get_item(&key)?)?;
+                pairs.push((plain_key, plain_value));
+            }
+            Ok(Value::from_pairs(pairs))
         }
         _ => Ok(value.clone()),
     }
 }
 
-/// Joins values and the template's own strings. Without any of those, the result is a value like
-/// its pieces.
+/// Joins values and the template's own strings. If no piece is such a string, the result is an
+/// unsafe value like its pieces.
 fn joined(state: &State<'_, '_>, pieces: &[Value]) -> Result<Value, Error> {
     let is_safe = pieces.iter().any(Value::is_safe);
+
     let mut result = String::new();
     for piece in pieces {
         let text = if is_safe {
@@ -97,6 +95,7 @@ fn joined(state: &State<'_, '_>, pieces: &[Value]) -> Result<Value, Error> {
         budget::charge_bytes(state, text.len())?;
         result += &text;
     }
+
     Ok(if is_safe {
         Value::from_safe_string(result)
     } else {
@@ -118,18 +117,24 @@ pub(super) fn join(
     let separator = separator.or(kwargs.get("d")?);
     let attribute = attribute.or(kwargs.get("attribute")?);
     kwargs.assert_all_used()?;
+
     let mut pieces = Vec::new();
     for item in items.try_iter()?.checked() {
         if !pieces.is_empty() {
             pieces.extend(separator.clone());
         }
-        let mut path = attribute.iter().flat_map(|path| path.split('.'));
-        pieces.push(path.try_fold(item?, |item, name| item.get_attr(name))?);
+
+        let mut value = item?;
+        for name in attribute.iter().flat_map(|path| path.split('.')) {
+            value = value.get_attr(name)?;
+        }
+        pieces.push(value);
     }
+
     joined(state, &pieces)
 }
 
-/// Matches the plain text, so that escaping neither hides a match nor makes one.
+/// Replaces matches in the plain text, so that escaping neither hides a match nor creates one.
 pub(super) fn replace(
     state: &State<'_, '_>,
     value: &Value,
@@ -139,22 +144,29 @@ pub(super) fn replace(
 ) -> Result<Value, Error> {
     let old = text(state, old)?;
     let subject = text(state, value)?;
+    let pieces_max = count.unwrap_or(usize::MAX).saturating_add(1);
+
+    // `rest` follows the same position in the marked text, from which a safe string's pieces are
+    // taken.
     let mut rest = value.as_str().unwrap_or_default();
     let mut pieces = Vec::new();
-    for piece in subject.splitn(count.unwrap_or(usize::MAX).saturating_add(1), &*old) {
+    for piece in subject.splitn(pieces_max, &*old) {
         budget::charge_bytes(state, piece.len())?;
+
         if !pieces.is_empty() {
             pieces.push(new.clone());
             rest = percent_encoding::split_at_plain(rest, old.len()).1;
         }
+
         let (with_marks, after) = percent_encoding::split_at_plain(rest, piece.len());
         rest = after;
-        pieces.push(if value.is_safe() {
-            Value::from_safe_string(with_marks.into())
+        if value.is_safe() {
+            pieces.push(Value::from_safe_string(with_marks.into()));
         } else {
-            piece.into()
-        });
+            pieces.push(piece.into());
+        }
     }
+
     joined(state, &pieces)
 }
 
@@ -172,9 +184,9 @@ pub(super) fn safe(text: &str) -> Value {
 }
 
 pub(super) fn force(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
-    Ok(Value::from_safe_string(percent_encoding::encoded(&marked(
-        &text(state, value)?,
-    ))))
+    let marked_text = marked(&text(state, value)?);
+    let encoded = percent_encoding::encoded(&marked_text);
+    Ok(Value::from_safe_string(encoded))
 }
 
 /// Quotes a single value for JSON, YAML or JavaScript, also escaping characters that are special to
@@ -183,11 +195,10 @@ pub(super) fn json(state: &mut State<'_, '_>, value: &Value) -> Result<Value, Er
     if value.as_object().is_some() {
         return state.apply_filter("tojson", std::slice::from_ref(value));
     }
-    let is_plain = |c: char| c == ' ' || c.is_ascii_graphic() && !"\"\\$`'<>&".contains(c);
-    Ok(Value::from_safe_string(format!(
-        "\"{}\"",
-        with_unicode_escapes(&text(state, value)?, is_plain)
-    )))
+
+    let is_plain = |c: char| c == ' ' || (c.is_ascii_graphic() && !"\"\\$`'<>&".contains(c));
+    let escaped = with_unicode_escapes(&text(state, value)?, is_plain);
+    Ok(Value::from_safe_string(format!("\"{escaped}\"")))
 }
 
 /// Writes any value as JSON of its own type. minijinja escapes the characters that are special to
@@ -200,15 +211,16 @@ pub(super) fn tojson(
 ) -> Result<Value, Error> {
     let indent = indent.or(kwargs.get("indent")?);
     if indent.as_ref().and_then(Value::as_usize) > Some(INDENT_MAX) {
-        return Err(Error::new(
-            ErrorKind::InvalidOperation,
-            format!("indent by at most {INDENT_MAX}"),
-        ));
+        let message = format!("indent by at most {INDENT_MAX}");
+        return Err(Error::new(ErrorKind::InvalidOperation, message));
     }
-    let json = filters::tojson(&unescaped(state, value)?, indent, kwargs)?.to_string();
-    Ok(Value::from_safe_string(with_unicode_escapes(&json, |c| {
-        c <= '~' && !"$`".contains(c)
-    })))
+
+    let plain_value = unescaped(state, value)?;
+    let json = filters::tojson(&plain_value, indent, kwargs)?.to_string();
+
+    let is_plain = |c: char| c <= '~' && !"$`".contains(c);
+    let escaped = with_unicode_escapes(&json, is_plain);
+    Ok(Value::from_safe_string(escaped))
 }
 
 fn with_unicode_escapes(text: &str, is_plain: impl Fn(char) -> bool) -> String {
@@ -219,5 +231,6 @@ fn with_unicode_escapes(text: &str, is_plain: impl Fn(char) -> bool) -> String {
             _ => _ = write!(escaped, "\\u{unit:04x}"),
         }
     }
+
     escaped
 }

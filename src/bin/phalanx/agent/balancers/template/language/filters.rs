@@ -1,4 +1,4 @@
-//! The filters and methods that templates have besides minijinja's, or in their place.
+//! The filters and methods that templates have besides minijinja's, or instead of them.
 //!
 //! Only `hooks` calls the filters whose names begin with `__`.
 
@@ -37,14 +37,15 @@ pub(super) const METHODS: [&str; 14] = [
 /// Allows some 25 nested calls of macros, which fit the stack of any of the agent's threads.
 const RECURSION_MAX: usize = 160;
 
-/// The texts that `bool` takes for false, in any case. Labels are always texts.
+/// The strings that `bool` treats as false, in upper or lower case. Labels are always strings.
 const FALSE: [&str; 4] = ["false", "no", "off", "0"];
 
 pub(super) fn environment() -> Environment<'static> {
     let syntax = SyntaxConfig::builder().keep_trailing_newline(true).build();
     let mut environment = Environment::new();
     environment.set_syntax(syntax.expect("the delimiters are the default ones"));
-    environment.set_debug(false); // it would quote the hooks
+    // The debug output would quote the hooks.
+    environment.set_debug(false);
     environment.remove_global("debug");
     environment.set_recursion_limit(RECURSION_MAX);
     environment.set_undefined_behavior(UndefinedBehavior::SemiStrict);
@@ -64,18 +65,15 @@ pub(super) fn environment() -> Environment<'static> {
     environment.add_filter("tojson", escape::tojson);
     environment.add_filter("urlencode", escape::force);
 
-    environment.add_filter("__by_pool", |list: &Value| {
-        pools::by_pool(&TemplateBackends::list_of(list))
-    });
+    environment.add_filter("__by_pool", by_pool);
     environment.add_filter("__charged", charged);
     environment.add_filter("__filter", filter);
     environment.add_filter("__in_pool", in_pool);
-    environment.add_filter("__once", |part: &Value| {
-        BackendItem::of(part).is_none_or(BackendItem::take_once)
-    });
+    environment.add_filter("__once", once);
     environment.add_filter("__percent", percent);
     environment.add_filter("__slice_of", escape::slice_of);
     environment.add_filter("__timed", timed);
+
     environment
 }
 
@@ -84,23 +82,32 @@ fn is_true(value: &Value) -> bool {
     value.is_true() && !value.as_str().is_some_and(is_false)
 }
 
-/// Replaces an empty field too, because a backend without a zone or a pool has an empty one.
+/// The `default` filter. It replaces an empty field too, because a backend without a zone or a pool
+/// has an empty one.
 fn default(value: Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error> {
     let arguments = arguments.into_values();
     let (positional, kwargs): (&[Value], Kwargs) = from_args(&arguments)?;
-    let if_false = positional
-        .get(1)
-        .map(Value::is_true)
-        .or(kwargs.get("boolean")?)
-        .unwrap_or_default();
+    let boolean_by_position = positional.get(1).map(Value::is_true);
+    let boolean_by_name = kwargs.get("boolean")?;
+    let replaces_false = boolean_by_position.or(boolean_by_name).unwrap_or_default();
     kwargs.assert_all_used()?;
-    let is_missing = value.is_undefined() || value.as_str() == Some("") && !value.is_safe();
-    let other = || positional.first().cloned().unwrap_or_else(|| "".into());
-    Ok(if is_missing || if_false && !value.is_true() {
-        other()
-    } else {
-        value
-    })
+
+    let is_empty_field = value.as_str() == Some("") && !value.is_safe();
+    let is_missing = value.is_undefined() || is_empty_field;
+    if is_missing || (replaces_false && !value.is_true()) {
+        return Ok(positional.first().cloned().unwrap_or_else(|| "".into()));
+    }
+
+    Ok(value)
+}
+
+fn by_pool(list: &Value) -> Result<Vec<Value>, Error> {
+    pools::by_pool(&TemplateBackends::list_of(list))
+}
+
+/// Lets only the first of a backend's parts pass a loop's condition.
+fn once(part: &Value) -> bool {
+    BackendItem::of(part).is_none_or(BackendItem::take_once)
 }
 
 fn filter(
@@ -123,31 +130,36 @@ fn apply(
     if input.is_undefined() && !matches!(name, "bool" | "d" | "default") {
         return Ok(input.clone());
     }
+
     let len = input.as_str().map_or(0, str::len);
     let input = match (name, arguments) {
         ("selectattr", [field, test, pool]) if selects_one_pool(field, test) => {
             in_pool(state, input, pool)?
         }
         ("lines" | "split", _) => {
-            // The list that it may become.
+            // Charge for the list that the string may become.
             budget::charge_bytes(state, len.saturating_mul(size_of::<Value>()))?;
-            input
-                .as_str()
-                .map_or_else(|| input.clone(), |text| without_marks(text, input))
+            match input.as_str() {
+                Some(text) => without_marks(text, input),
+                None => input.clone(),
+            }
         }
         ("trim", [characters]) => {
-            // Each pair of characters.
-            budget::charge_bytes(state, len.saturating_mul(characters.len().unwrap_or(0)))?;
+            // Charge for each pair of characters that is compared.
+            let pair_count = len.saturating_mul(characters.len().unwrap_or(0));
+            budget::charge_bytes(state, pair_count)?;
             input.clone()
         }
         ("d" | "default", _) => input.clone(),
         _ => TemplateBackends::list_of(input),
     };
+
     let result = pools::apply(state, name, [&[input], arguments].concat())?;
     charged(state, result)
 }
 
-/// A string that has values in it counts as a value as a whole once its marks are undone.
+/// Undoes the marks of a string. If the string contained values, all of it then counts as a value,
+/// and is no longer safe.
 fn without_marks(text: &str, string: &Value) -> Value {
     let plain = plain(text);
     if plain == text {
@@ -164,14 +176,14 @@ fn selects_one_pool(field: &Value, test: &Value) -> bool {
     )
 }
 
-/// Narrows backends to a pool. A trial takes note of it.
+/// Narrows backends to a pool. A trial records the pool.
 fn in_pool(state: &State<'_, '_>, list: &Value, pool: &Value) -> Result<Value, Error> {
-    if state
-        .lookup("revision")
-        .is_some_and(|revision| revision.as_str() == Some(SAMPLE))
-    {
+    let revision = state.lookup("revision");
+    let is_trial = revision.is_some_and(|revision| revision.as_str() == Some(SAMPLE));
+    if is_trial {
         TemplateBackends::note_pools(state, pool);
     }
+
     let list = TemplateBackends::list_of(list);
     match pool.as_str() {
         Some(pool) => pools::in_pool(&list, &plain(pool)),
@@ -179,19 +191,21 @@ fn in_pool(state: &State<'_, '_>, list: &Value, pool: &Value) -> Result<Value, E
     }
 }
 
-/// Evaluates `"…" % values`, which minijinja lacks.
+/// Evaluates `"…" % values`, which minijinja does not support.
 fn percent(state: &mut State<'_, '_>, format: &Value, values: &Value) -> Result<Value, Error> {
     let values = if values.is_tuple() {
         values.try_iter()?.collect()
     } else {
         vec![values.clone()]
     };
+
     apply(state, "format", format, &values)
 }
 
-/// Passes on the list of a loop, unless the time is up.
+/// Returns the list of a loop, unless the rendering has reached its timeout.
 fn timed(state: &mut State<'_, '_>, list: &Value) -> Result<Value, Error> {
     budget::check_time(state)?;
+
     if list.is_undefined() {
         minijinja::filters::string(state, list)
     } else {
@@ -202,6 +216,7 @@ fn timed(state: &mut State<'_, '_>, list: &Value) -> Result<Value, Error> {
 fn charged(state: &mut State<'_, '_>, value: Value) -> Result<Value, Error> {
     budget::check_time(state)?;
     budget::charge(state, &value)?;
+
     // Lazy lists can wrap one another deeply enough to overflow the stack, without showing any
     // depth.
     if value.kind() == ValueKind::Iterable {
@@ -227,8 +242,11 @@ fn method(
         (Map, "keys", []) => Ok(value.try_iter()?.collect()),
         (Map, "values", []) => value.try_iter()?.map(|key| value.get_item(&key)).collect(),
         (Map, "get", [key] | [key, _]) => {
-            let found = Some(value.get_item(key)?).filter(|found| !found.is_undefined());
-            Ok(found.or_else(|| arguments.get(1).cloned()).into())
+            let entry = value.get_item(key)?;
+            if entry.is_undefined() {
+                return Ok(arguments.get(1).cloned().into());
+            }
+            Ok(entry)
         }
         (String, "strip", _) => apply(state, "trim", value, arguments),
         (String, "join", [items]) => apply(state, "join", items, std::slice::from_ref(value)),

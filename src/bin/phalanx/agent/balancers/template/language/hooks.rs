@@ -11,7 +11,7 @@ use super::{
     tokens::{self, Compared, Tag, TagToken},
 };
 
-/// Joins the tags and the texts between them.
+/// Joins the rewritten tags and the text between them.
 pub(super) fn source(
     text: &str,
     tags: &[Tag<'_>],
@@ -19,6 +19,7 @@ pub(super) fn source(
     loops: &Loops<'_, '_>,
 ) -> String {
     let mut out = Source(text[gaps[0].clone()].into());
+
     for (tag_index, (tag, gap)) in tags.iter().zip(&gaps[1..]).enumerate() {
         let start = out.0.len();
         out.put(tag.open).put(" ");
@@ -28,14 +29,17 @@ pub(super) fn source(
             (Some(keyword), _) => out.put(keyword).put(" ").expression(&tag.tokens[1..]),
             (None, _) => out.expression(&tag.tokens),
         };
-        // The tag's own line breaks, and that of a line without output.
-        let breaks = text[tag.span.start..gap.start].matches('\n').count();
-        let written = out.0[start..].matches('\n').count();
-        out.put(&"\n".repeat(breaks.saturating_sub(written)))
-            .put(" ")
-            .put(tag.close)
-            .put(&text[gap.clone()]);
+
+        // Restore the tag's own line breaks, and that of a line without output.
+        let original_breaks = text[tag.span.start..gap.start].matches('\n').count();
+        let written_breaks = out.0[start..].matches('\n').count();
+        let missing_breaks = original_breaks.saturating_sub(written_breaks);
+        out.put(&"\n".repeat(missing_breaks));
+
+        out.put(" ").put(tag.close);
+        out.put(&text[gap.clone()]);
     }
+
     out.0
 }
 
@@ -47,99 +51,94 @@ impl Source {
         self
     }
 
-    /// A loop sees a backend once for each pool if its body reads `.pool`, and otherwise at most
-    /// once.
+    /// Writes a `for` tag. The loop sees a backend once for each pool if its body reads `.pool`,
+    /// and otherwise at most once.
     fn for_tag(&mut self, for_tag: &ForTag<'_, '_>) -> &mut Self {
         let selects_by_pool = for_tag.selects_by_pool();
-        self.put("for ")
-            .operand(for_tag.target)
-            .put(" in (")
-            .expression(for_tag.list)
-            .put(")|__timed");
+
+        self.put("for ").operand(for_tag.target);
+        self.put(" in (").expression(for_tag.list).put(")|__timed");
+
         if let Some(pool) = for_tag.required_pool() {
             self.put("|__in_pool(").operand(pool).put(")");
         }
         if selects_by_pool || for_tag.shows_pool {
             self.put("|__by_pool");
         }
+
         if !for_tag.condition.is_empty() {
             self.put(" if (").expression(for_tag.condition).put(")");
         }
         if selects_by_pool && !for_tag.shows_pool {
             self.put(" and ").operand(for_tag.target).put("|__once");
         }
-        self.put(if for_tag.is_recursive {
-            " recursive"
-        } else {
-            ""
-        })
+
+        if for_tag.is_recursive {
+            self.put(" recursive");
+        }
+        self
     }
 
-    /// Only assignments can build a value step by step, so each is charged for all that the value
-    /// holds.
+    /// Writes a `set` tag. Only assignments can build a value step by step, so each is charged for
+    /// all that the value contains.
     fn set_tag(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
-        let Some(at) = tokens
+        let Some(index) = tokens
             .iter()
             .position(|token| *token == TagToken::Sign("="))
         else {
             return self.put("set ").expression(tokens);
         };
-        let target = &tokens[..at];
-        self.put("set ")
-            .operand(target)
-            .put(" = (")
-            .expression(&tokens[at + 1..])
-            .put(")|__charged");
-        if tokens::runs(target)
-            .into_iter()
-            .flatten()
-            .any(|token| matches!(token, TagToken::Field(_)))
-        {
-            // A namespace may hold itself now, which would overflow the stack later.
-            self.put(" %}{% set __ = [")
-                .operand(target)
-                .put("]|__charged");
+
+        let target = &tokens[..index];
+        let value = &tokens[index + 1..];
+        self.put("set ").operand(target);
+        self.put(" = (").expression(value).put(")|__charged");
+
+        // A namespace may contain itself now, which would overflow the stack later.
+        if has_field(target) {
+            self.put(" %}{% set __ = [").operand(target);
+            self.put("]|__charged");
         }
+
         self
     }
 
     fn expression(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
         for (clause, end) in tokens::clauses(tokens) {
             match Compared::of(clause) {
-                Some(Compared {
-                    left,
-                    operator,
-                    right,
-                }) => {
-                    self.put("(").side(left).put(")");
-                    self.put("|__compare('")
-                        .put(operator)
-                        .put("', ")
-                        .side(right)
-                        .put(") ")
-                }
+                Some(comparison) => self.push_comparison(&comparison),
                 None => self.operand(clause),
             };
-            self.operand(end.map(std::slice::from_ref).unwrap_or_default());
+
+            if let Some(end) = end {
+                self.operand(std::slice::from_ref(end));
+            }
         }
+
         self
     }
 
-    /// A side of a comparison is missing if it calculates with something missing, or takes an item
-    /// of it.
+    fn push_comparison(&mut self, comparison: &Compared<'_, '_>) -> &mut Self {
+        self.put("(").side(comparison.left).put(")");
+        self.put("|__compare('").put(comparison.operator).put("', ");
+        self.side(comparison.right).put(") ")
+    }
+
+    /// Writes one side of a comparison. The side is undefined if it calculates with an undefined
+    /// value, or takes an item of one.
     fn side(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
         self.operand(tokens);
-        let is_index = |token: &TagToken<'_>| {
-            matches!(token, TagToken::Group('[', _)) && token.field().is_none()
-        };
+
         if !tokens.iter().any(|token| is_sign(token) || is_index(token)) {
             return self;
         }
+
         let mut keyword = "if ";
         for input in tokens.split(is_sign).filter_map(input_of) {
             self.put(keyword).operand(input).put("is defined ");
             keyword = "and ";
         }
+
         self
     }
 
@@ -149,6 +148,7 @@ impl Source {
             tokens = self.first_of(tokens);
             self.put(" ");
         }
+
         self
     }
 
@@ -160,34 +160,26 @@ impl Source {
                 slice @ TagToken::Group('[', bounds),
                 rest @ ..,
             ] if bounds.contains(&TagToken::Sign(":")) => {
-                self.put("(")
-                    .token(subject)
-                    .token(slice)
-                    .put("|__slice_of(")
-                    .token(subject)
-                    .put("))");
+                self.put("(").token(subject).token(slice);
+                self.put("|__slice_of(").token(subject).put("))");
                 rest
             }
             [format @ TagToken::Text(_), TagToken::Sign("%"), rest @ ..] => {
-                let len = (1..rest.len())
-                    .find(|at| matches!(rest[*at], TagToken::Sign(_)))
-                    .unwrap_or(rest.len());
-                self.token(format)
-                    .put("|__percent(")
-                    .operand(&rest[..len])
-                    .put(")");
-                &rest[len..]
+                // The operand ends at the next sign. Its first token may itself be a sign.
+                let next_sign = (1..rest.len()).find(|index| is_sign(&rest[*index]));
+                let (values, after) = rest.split_at(next_sign.unwrap_or(rest.len()));
+
+                self.token(format);
+                self.put("|__percent(").operand(values).put(")");
+                after
             }
             [
                 TagToken::Filter(name),
                 TagToken::Group('(', arguments),
                 rest @ ..,
             ] => {
-                self.put("|__filter('")
-                    .put(name)
-                    .put("', ")
-                    .expression(arguments)
-                    .put(")");
+                self.put("|__filter('").put(name).put("', ");
+                self.expression(arguments).put(")");
                 rest
             }
             [token, rest @ ..] => {
@@ -216,14 +208,25 @@ fn is_sign(token: &TagToken<'_>) -> bool {
     matches!(token, TagToken::Sign(_))
 }
 
+/// Whether a token is a subscript that does not name a field.
+fn is_index(token: &TagToken<'_>) -> bool {
+    matches!(token, TagToken::Group('[', _)) && token.field().is_none()
+}
+
+fn has_field(tokens: &[TagToken<'_>]) -> bool {
+    let mut all_tokens = tokens::runs(tokens).into_iter().flatten();
+    all_tokens.any(|token| matches!(token, TagToken::Field(_)))
+}
+
 /// The variable that a term begins with, and its fields. `None` if the term has a default.
 fn input_of<'t, 'a>(term: &'t [TagToken<'a>]) -> Option<&'t [TagToken<'a>]> {
-    if term
+    let has_default = term
         .iter()
-        .any(|token| matches!(token, TagToken::Filter("default" | "d")))
-    {
+        .any(|token| matches!(token, TagToken::Filter("default" | "d")));
+    if has_default {
         return None;
     }
+
     match term {
         [TagToken::Group('(', inner), ..] if tokens::clauses(inner).len() == 1 => input_of(inner),
         [TagToken::Word(_), rest @ ..] => {
@@ -231,6 +234,8 @@ fn input_of<'t, 'a>(term: &'t [TagToken<'a>]) -> Option<&'t [TagToken<'a>]> {
                 .iter()
                 .take_while(|token| token.field().is_some())
                 .count();
+
+            // The name of a called function or method is not part of the variable.
             let is_call = matches!(rest.get(field_count), Some(TagToken::Group('(', _)));
             let len = if is_call {
                 field_count

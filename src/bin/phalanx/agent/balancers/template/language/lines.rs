@@ -9,10 +9,11 @@ use super::tokens::Tag;
 
 /// The line that is being read.
 struct Line {
-    /// The number of the gap in which it starts, and its offset in the template.
+    /// The index of the gap in which the line starts.
     first_gap: usize,
+    /// The line's offset in the template.
     start: usize,
-    /// It has text or a value, or controls its white space itself.
+    /// The line has text or a value, or controls its white space itself.
     is_kept: bool,
 }
 
@@ -31,17 +32,17 @@ pub(super) fn kept_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
         start: 0,
         is_kept: false,
     };
+
     for index in 0..gaps.len() {
-        let gap = trimmed(
-            text,
-            gaps[index].clone(),
-            tags[..index].last(),
-            tags.get(index),
-        );
+        let tag_before = tags[..index].last();
+        let tag_after = tags.get(index);
+        let gap = trimmed(text, gaps[index].clone(), tag_before, tag_after);
         let data = &text[gap.clone()];
+
         if let Some((head, _)) = data.split_once('\n') {
             line.is_kept |= !head.trim().is_empty();
             line.end(&mut gaps[..=index], gap.start + head.len() + 1);
+
             let tail = data.rsplit('\n').next().unwrap_or_default();
             line = Line {
                 first_gap: index,
@@ -51,15 +52,19 @@ pub(super) fn kept_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
         } else {
             line.is_kept |= !data.trim().is_empty();
         }
-        if let Some(tag) = tags.get(index) {
-            line.is_kept |= tag.open.starts_with("{{") || tag.open.len() > 2 || tag.close.len() > 2;
+
+        if let Some(tag) = tag_after {
+            let prints_value = tag.open.starts_with("{{");
+            let controls_white_space = tag.open.len() > 2 || tag.close.len() > 2;
+            line.is_kept |= prints_value || controls_white_space;
         }
     }
+
     line.end(&mut gaps, text.len());
     gaps
 }
 
-/// The part of a gap that the tags beside it leave, given their `-`.
+/// The part of a gap that remains after a `-` in the tags beside it has removed white space.
 fn trimmed(
     text: &str,
     mut gap: Range<usize>,
@@ -72,12 +77,13 @@ fn trimmed(
     if after.is_some_and(|tag| tag.open.ends_with('-')) {
         gap.end = gap.start + text[gap.clone()].trim_end().len();
     }
+
     gap
 }
 
 impl Line {
     /// Ends the line at an offset in the last of these gaps, and cuts it out of them unless it is
-    /// kept or has no tag.
+    /// retained or has no tag.
     fn end(&self, gaps: &mut [Range<usize>], end: usize) {
         if !self.is_kept
             && let [first, between @ .., last] = &mut gaps[self.first_gap..]

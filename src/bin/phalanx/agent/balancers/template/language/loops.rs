@@ -1,57 +1,66 @@
-//! Reads from a loop's own tags how it treats pools: which it selects, and whether its body looks
-//! at them.
+//! Reads from a loop's own tags how it treats pools: which it selects, and whether its body reads
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::tokens::{self, CHAIN_MAX, Compared, NESTING_MAX, Tag, TagToken};
 
-/// The most rounds in search of macros that call others. Deeper calls exceed the limit of
-/// recursion.
+/// The maximum number of rounds in the search for macros that call other macros. Deeper calls
+/// exceed the recursion limit.
 const CALLS_MAX: usize = 32;
 
 /// A `for` tag, in its parts.
 pub(super) struct ForTag<'t, 'a> {
     pub(super) target: &'t [TagToken<'a>],
     pub(super) list: &'t [TagToken<'a>],
-    /// Empty if it has no `if`.
+    /// The condition; empty if the tag has no `if`.
     pub(super) condition: &'t [TagToken<'a>],
     pub(super) is_recursive: bool,
     /// The body reads the `pool` of the loop's variable.
     pub(super) shows_pool: bool,
 }
 
-/// The `for` tags, by their numbers among all tags.
+/// The `for` tags, by their indices among all tags.
 pub(super) type Loops<'t, 'a> = BTreeMap<usize, ForTag<'t, 'a>>;
 
 pub(super) fn loops<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Loops<'t, 'a>, String> {
     let blocks = blocks(tags)?;
     let macros = macros_that_read_pools(&blocks);
+
     let mut loops = Loops::new();
-    for block in blocks
-        .iter()
-        .filter(|block| block.head.keyword() == Some("for"))
-    {
-        if let Some(mut head) = ForTag::of(&block.head.tokens[1..]) {
-            head.shows_pool = head
-                .variable()
-                .is_some_and(|variable| shows_pool(block.body, variable, &macros));
-            loops.insert(block.number, head);
+    for block in &blocks {
+        if block.head.keyword() != Some("for") {
+            continue;
         }
+        let Some(mut for_tag) = ForTag::of(&block.head.tokens[1..]) else {
+            continue;
+        };
+
+        if let Some(variable) = for_tag.variable() {
+            for_tag.shows_pool = shows_pool(block.body, variable, &macros);
+        }
+        loops.insert(block.number, for_tag);
     }
+
     Ok(loops)
 }
 
 impl<'t, 'a> ForTag<'t, 'a> {
     fn of(tokens: &'t [TagToken<'a>]) -> Option<Self> {
         let (target, rest) = split_at_word(tokens, "in")?;
-        let recursive = rest.strip_suffix(&[TagToken::Word("recursive")]);
-        let rest = recursive.unwrap_or(rest);
+        let without_recursive = rest.strip_suffix(&[TagToken::Word("recursive")]);
+        let rest = without_recursive.unwrap_or(rest);
+
         let (list, condition) = split_at_word(rest, "if").unwrap_or((rest, &[]));
-        (!list.is_empty()).then_some(Self {
+        if list.is_empty() {
+            return None;
+        }
+
+        Some(Self {
             target,
             list,
             condition,
-            is_recursive: recursive.is_some(),
+            is_recursive: without_recursive.is_some(),
             shows_pool: false,
         })
     }
@@ -66,15 +75,15 @@ impl<'t, 'a> ForTag<'t, 'a> {
 
     /// Whether the condition reads the `pool` of the loop's variable.
     pub(super) fn selects_by_pool(&self) -> bool {
-        self.variable().is_some_and(|variable| {
-            tokens::runs(self.condition)
-                .iter()
-                .any(|run| reads_pool_of(run, variable))
-        })
+        let Some(variable) = self.variable() else {
+            return false;
+        };
+
+        let runs = tokens::runs(self.condition);
+        runs.iter().any(|run| reads_pool_of(run, variable))
     }
 
-    /// The one pool that the condition demands, if it is a string or a variable's field, known
-    /// before the loop begins.
+    /// The single pool that the condition requires, if it is known before the loop begins.
     pub(super) fn required_pool(&self) -> Option<&'t [TagToken<'a>]> {
         let variable = self.variable()?;
         let field = if self.selects_by_pool() {
@@ -82,26 +91,31 @@ impl<'t, 'a> ForTag<'t, 'a> {
         } else {
             "pools"
         };
-        let is_known = |pool: &[TagToken<'_>]| match pool {
-            [TagToken::Text(_)] => true,
-            [TagToken::Word(name), fields @ ..] => {
-                *name != variable && fields.iter().all(|it| matches!(it, TagToken::Field(_)))
-            }
-            _ => false,
-        };
-        let tests = conjuncts(self.condition)
+
+        conjuncts(self.condition)
             .into_iter()
-            .filter_map(PoolTest::of);
-        let mut pools = tests
+            .filter_map(PoolTest::of)
             .filter(|test| test.is_about(variable) && test.field == field && !test.is_list)
-            .map(|test| test.pools);
-        pools.find(|pool| is_known(pool))
+            .map(|test| test.pools)
+            .find(|pool| is_loop_invariant(pool, variable))
     }
 
-    /// The pools of which a backend must have one to pass the condition; `None` unless that is
-    /// plain.
+    /// The pools of which a backend must have one to pass the condition; `None` unless the
+    /// condition names them explicitly.
     pub(super) fn possible_pools(&self) -> Option<BTreeSet<String>> {
         possible_pools(self.condition, self.variable()?)
+    }
+}
+
+/// Whether an expression is a string, or a variable other than the loop's with any of its fields.
+fn is_loop_invariant(expression: &[TagToken<'_>], loop_variable: &str) -> bool {
+    match expression {
+        [TagToken::Text(_)] => true,
+        [TagToken::Word(name), rest @ ..] => {
+            let has_only_fields = rest.iter().all(|token| matches!(token, TagToken::Field(_)));
+            *name != loop_variable && has_only_fields
+        }
+        _ => false,
     }
 }
 
@@ -121,6 +135,7 @@ impl<'t, 'a> PoolTest<'t, 'a> {
             operator,
             right,
         } = Compared::of(clause)?;
+
         match operator {
             "==" => Self::with(left, "pool", right, false)
                 .or_else(|| Self::with(right, "pool", left, false)),
@@ -137,7 +152,11 @@ impl<'t, 'a> PoolTest<'t, 'a> {
         is_list: bool,
     ) -> Option<Self> {
         let (last, backend) = side.split_last()?;
-        (last.field() == Some(field)).then_some(Self {
+        if last.field() != Some(field) {
+            return None;
+        }
+
+        Some(Self {
             backend,
             field,
             pools,
@@ -161,6 +180,7 @@ pub(super) fn literal_pools(pools: &[TagToken<'_>], is_list: bool) -> Option<BTr
         [_] if !is_list => pools,
         _ => return None,
     };
+
     names
         .iter()
         .filter(|token| **token != TagToken::Sign(","))
@@ -173,34 +193,47 @@ fn possible_pools(condition: &[TagToken<'_>], variable: &str) -> Option<BTreeSet
     if condition.contains(&TagToken::Word("if")) {
         return None;
     }
+
     let mut pools = BTreeSet::new();
     for alternative in condition.split(|token| *token == TagToken::Word("or")) {
-        let limits = alternative
+        let limits: Vec<_> = alternative
             .split(|token| *token == TagToken::Word("and"))
-            .filter_map(|part| match part {
-                [TagToken::Group('(', _)] => possible_pools(part, variable),
-                _ => PoolTest::of(part)
-                    .filter(|test| test.is_about(variable) && is_plain(part))?
-                    .literal_pools(),
-            });
-        let limits: Vec<_> = limits.collect();
+            .filter_map(|conjunct| pools_of_conjunct(conjunct, variable))
+            .collect();
         if limits.is_empty() {
             return None;
         }
+
         pools.extend(limits.into_iter().flatten());
     }
+
     Some(pools)
 }
 
-/// The clauses that must all hold for a condition to hold.
+/// The pools that one operand of an `and` limits the loop's variable to, if it names any.
+fn pools_of_conjunct(conjunct: &[TagToken<'_>], variable: &str) -> Option<BTreeSet<String>> {
+    if let [TagToken::Group('(', _)] = conjunct {
+        return possible_pools(conjunct, variable);
+    }
+
+    let test = PoolTest::of(conjunct)?;
+    if !test.is_about(variable) || !is_plain(conjunct) {
+        return None;
+    }
+
+    test.literal_pools()
+}
+
+/// The clauses that must all be true for a condition to be true.
 fn conjuncts<'t, 'a>(condition: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]> {
     let condition = unwrapped(condition);
-    if condition
+    let has_alternatives = condition
         .iter()
-        .any(|token| matches!(token, TagToken::Word("or" | "if")))
-    {
+        .any(|token| matches!(token, TagToken::Word("or" | "if")));
+    if has_alternatives {
         return Vec::new();
     }
+
     let mut clauses = Vec::new();
     for part in condition.split(|token| *token == TagToken::Word("and")) {
         match part {
@@ -209,6 +242,7 @@ fn conjuncts<'t, 'a>(condition: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]> {
             _ => {}
         }
     }
+
     clauses
 }
 
@@ -218,13 +252,10 @@ fn is_plain(part: &[TagToken<'_>]) -> bool {
 
 /// A condition without outer parentheses, and without the `not not` that makes it a truth value.
 fn unwrapped<'t, 'a>(condition: &'t [TagToken<'a>]) -> &'t [TagToken<'a>] {
+    use TagToken::{Group, Word};
+
     match condition {
-        [TagToken::Group('(', inner)]
-        | [
-            TagToken::Word("not"),
-            TagToken::Word("not"),
-            TagToken::Group('(', inner),
-        ] => unwrapped(inner),
+        [Group('(', inner)] | [Word("not"), Word("not"), Group('(', inner)] => unwrapped(inner),
         _ => condition,
     }
 }
@@ -240,30 +271,40 @@ fn split_at_word<'t, 'a>(
 }
 
 fn reads_pool_of(run: &[TagToken<'_>], variable: &str) -> bool {
-    run.windows(2).any(
-        |pair| matches!(pair, [TagToken::Word(name), field] if *name == variable && field.field() == Some("pool")),
-    )
+    run.windows(2).any(|pair| match pair {
+        [TagToken::Word(name), field] => *name == variable && field.field() == Some("pool"),
+        _ => false,
+    })
 }
 
-/// Whether a body reads the `pool` of `item`, or hands `item` on and reads that of something.
+/// Whether a body reads the `pool` of `variable`, or passes `variable` on and reads the `pool` of
+/// any value.
 fn shows_pool(body: &[Tag<'_>], variable: &str, macros: &BTreeSet<&str>) -> bool {
-    let is_handed_on = |run: &[TagToken<'_>]| {
-        let is_item = |at: &usize| matches!(run[*at], TagToken::Word(name) if name == variable);
-        (0..run.len())
-            .filter(is_item)
-            .any(|at| matches!(run.get(at + 1), None | Some(TagToken::Sign(","))))
-    };
     let runs = || body.iter().flat_map(Tag::runs);
-    runs().any(|run| reads_pool_of(run, variable))
-        || runs().any(is_handed_on) && reads_any_pool(body, macros)
+    if runs().any(|run| reads_pool_of(run, variable)) {
+        return true;
+    }
+
+    let is_passed_on = runs().any(|run| passes_on(run, variable));
+    is_passed_on && reads_any_pool(body, macros)
+}
+
+/// Whether `variable` is used as a value by itself: before a comma, or at the end of the run.
+fn passes_on(run: &[TagToken<'_>], variable: &str) -> bool {
+    (0..run.len()).any(|index| match &run[index..] {
+        [TagToken::Word(name)] | [TagToken::Word(name), TagToken::Sign(","), ..] => {
+            *name == variable
+        }
+        _ => false,
+    })
 }
 
 /// Whether a body reads a `pool`, itself or through one of these macros.
 fn reads_any_pool(body: &[Tag<'_>], macros: &BTreeSet<&str>) -> bool {
     let mut tokens = body.iter().flat_map(Tag::runs).flatten();
     tokens.any(|token| {
-        token.field() == Some("pool")
-            || matches!(token, TagToken::Word(name) if macros.contains(name))
+        let is_macro = matches!(token, TagToken::Word(name) if macros.contains(name));
+        is_macro || token.field() == Some("pool")
     })
 }
 
@@ -278,10 +319,12 @@ fn macros_that_read_pools<'a>(blocks: &[Block<'_, 'a>]) -> BTreeSet<&'a str> {
                 macros.insert(name);
             }
         }
+
         if macros.len() == previous_count {
             break;
         }
     }
+
     macros
 }
 
@@ -294,41 +337,47 @@ struct Block<'t, 'a> {
 
 fn blocks<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Vec<Block<'t, 'a>>, String> {
     let mut blocks = Vec::new();
-    // Each with the number of its tag, and the branches before it.
-    let mut open = Vec::new();
-    let mut branches = 0;
-    let mut is_nested_well = true;
-    for (at, tag) in tags.iter().enumerate() {
+    // Each open block has the index of its first tag, and the number of branches before it.
+    let mut open_blocks = Vec::<(usize, usize)>::new();
+    let mut branch_count = 0;
+    let mut is_well_nested = true;
+
+    for (index, tag) in tags.iter().enumerate() {
         match tag.keyword() {
-            Some("if" | "for" | "macro") => open.push((at, branches)),
-            Some("elif") => branches += 1,
+            Some("if" | "for" | "macro") => open_blocks.push((index, branch_count)),
+            Some("elif") => branch_count += 1,
             Some(end @ ("endif" | "endfor" | "endmacro")) => {
-                match open.pop_if(|(number, _)| tags[*number].keyword() == end.strip_prefix("end"))
-                {
-                    Some((number, before)) => {
-                        blocks.push(Block {
-                            number,
-                            head: &tags[number],
-                            body: &tags[number + 1..at],
-                        });
-                        branches = before;
-                    }
-                    None => is_nested_well = false,
+                let keyword = end.strip_prefix("end");
+                let closed = open_blocks.pop_if(|(start, _)| tags[*start].keyword() == keyword);
+
+                if let Some((start, earlier_branch_count)) = closed {
+                    blocks.push(Block {
+                        number: start,
+                        head: &tags[start],
+                        body: &tags[start + 1..index],
+                    });
+                    branch_count = earlier_branch_count;
+                } else {
+                    is_well_nested = false;
                 }
             }
             _ => {}
         }
-        if branches > CHAIN_MAX || open.len() > NESTING_MAX {
+
+        if branch_count > CHAIN_MAX || open_blocks.len() > NESTING_MAX {
             return Err(format!("line {}: {}", tag.line, tokens::too_many_parts()));
         }
     }
-    // minijinja names a wrong end, but for a missing one only the end of the file.
-    if is_nested_well && let Some((number, _)) = open.pop() {
-        let block = tags[number].keyword().unwrap_or_default();
+
+    // minijinja reports the line of a wrong end tag. For a missing one, it reports only the end of
+    // the file.
+    if is_well_nested && let Some(&(start, _)) = open_blocks.last() {
+        let block = tags[start].keyword().unwrap_or_default();
         return Err(format!(
             "line {}: {{% {block} %}} has no {{% end{block} %}}",
-            tags[number].line
+            tags[start].line
         ));
     }
+
     Ok(blocks)
 }

@@ -1,7 +1,7 @@
 //! Compiles and renders templates with minijinja. Every value is escaped, so none can end a line, a
 //! word or a string of the generated file.
 //!
-//! - `classic` translates a text that has only the syntax of 0.1.0.
+//! - `classic` translates a template that has only the syntax of 0.1.0.
 //! - `tokens` finds the tags. `loops`, `backend_usage` and `unknown_names` read them, and
 //!   `lines` leaves out lines without output.
 //! - `hooks` adds the calls of `filters`, `compare` and `pools`.
@@ -41,22 +41,22 @@ use self::{
     unknown_names::OwnWords,
 };
 
-/// The beginning of the value of `revision`.
+/// The prefix of the value of `revision`.
 pub(super) const REVISION_MARK: &str = "rev";
 const NAME: &str = "template";
-/// minijinja's compiler recurses once for each operator of a chain and for each `elif`, up to the
-/// bounds in `tokens`.
+/// The stack size of the compiler's thread. minijinja's compiler recurses once for each operator of
+/// a chain and for each `elif`, up to the bounds in `tokens`.
 const COMPILER_STACK: usize = 256 << 20;
 
 pub(super) struct Template {
     environment: Environment<'static>,
     is_classic: bool,
-    /// The fields that it does not expect to exist.
+    /// The fields that the template does not expect to exist.
     optional: BTreeSet<String>,
     pub(super) facts: TemplateFacts,
 }
 
-/// The reason why a template gave no file.
+/// The reason why a template produced no file.
 #[derive(Debug)]
 pub(super) struct RenderFault {
     pub(super) text: String,
@@ -68,21 +68,25 @@ impl Template {
     /// Parses a template. Errors name the line.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         thread::scope(|scope| {
-            let compiler = thread::Builder::new().stack_size(COMPILER_STACK);
-            let compiling = compiler.spawn_scoped(scope, || Self::compile(text));
-            let compiling = compiling.map_err(|error| format!("cannot be compiled ({error})"))?;
-            compiling
-                .join()
-                .map_err(|_| "cannot be compiled; please report this bug")?
+            let compiler = thread::Builder::new()
+                .stack_size(COMPILER_STACK)
+                .spawn_scoped(scope, || Self::compile(text))
+                .map_err(|error| format!("cannot be compiled ({error})"))?;
+
+            match compiler.join() {
+                Ok(result) => result,
+                Err(_) => Err("cannot be compiled; please report this bug".into()),
+            }
         })
     }
 
     fn compile(text: &str) -> Result<Self, String> {
-        let mut environment = filters::environment();
         let classic = classic::translate(text);
-        let text = classic
-            .as_deref()
-            .unwrap_or_else(|| text.trim_start_matches('\u{feff}'));
+        let text = match &classic {
+            Some(translation) => translation.as_str(),
+            None => text.trim_start_matches('\u{feff}'),
+        };
+
         let tags = tokens::tags(text)?;
         let loops = loops::loops(&tags)?;
         let gaps = if classic.is_some() {
@@ -91,47 +95,52 @@ impl Template {
             lines::kept_gaps(text, &tags)
         };
         let source = hooks::source(text, &tags, &gaps, &loops);
-        let words = OwnWords::of(&tags);
-        words.check_tags(&tags, &environment)?;
-        environment
-            .add_template_owned(NAME, source)
-            .map_err(|error| located(&error))?;
-        let undeclared = environment
+
+        let mut environment = filters::environment();
+        let declared = OwnWords::of(&tags);
+        declared.check_tags(&tags, &environment)?;
+
+        let added = environment.add_template_owned(NAME, source);
+        added.map_err(|error| located(&error))?;
+
+        let compiled = environment
             .get_template(NAME)
-            .map_err(|error| located(&error))?
-            .undeclared_variables(false);
-        words.check_names(&tags, &undeclared.into_iter().collect())?;
-        let optional = words.optional.into_iter().map(Into::into).collect();
-        let facts = TemplateFacts::of(&tags, &loops);
+            .map_err(|error| located(&error))?;
+        let undeclared = compiled.undeclared_variables(false).into_iter().collect();
+        declared.check_names(&tags, &undeclared)?;
+
         let mut template = Self {
             environment,
             is_classic: classic.is_some(),
-            optional,
-            facts,
+            optional: declared.optional.into_iter().map(Into::into).collect(),
+            facts: TemplateFacts::of(&tags, &loops),
         };
         if !template.is_classic {
             template.try_out()?;
         }
+
         Ok(template)
     }
 
-    /// Renders no backend and a sample one. That finds endless work, and the pools and names that
-    /// the template computes.
+    /// Renders the template without backends, and with a sample backend. These trials find endless
+    /// work, and the pools and names that the template computes.
     fn try_out(&mut self) -> Result<(), String> {
         for rows in [Vec::new(), vec![TemplateRow::sample()]] {
             let backends = Arc::new(TemplateBackends::new(rows, self.optional.clone()));
-            // Any other fault may be due to the sample, which has no labels, for example.
-            if let Err(RenderFault {
-                text,
-                is_exhausted: true,
-            }) = self.run(&backends, [SAMPLE; 3])
+
+            // Any error other than a limit may be due to the sample, which has no labels, for
+            // example.
+            if let Err(error) = self.run(&backends, [SAMPLE; 3])
+                && error.is_exhausted
             {
-                return Err(text);
+                return Err(error.text);
             }
+
             let lookups = backends.take_asked();
             self.facts.named.extend(lookups.names);
             self.facts.compared_pools.extend(lookups.pools);
         }
+
         Ok(())
     }
 
@@ -142,30 +151,29 @@ impl Template {
         node: &str,
         zone: &str,
     ) -> Result<String, RenderFault> {
-        // A backend that the template names has that name, listed or not.
+        // A backend that the template names gets a row with that name, even if it is not listed.
         let mut unlisted = self.facts.named.clone();
         for row in &rows {
             unlisted.remove(&row.name);
         }
-        rows.extend(unlisted.into_iter().map(|name| TemplateRow {
-            name,
-            ..TemplateRow::default()
-        }));
+        for name in unlisted {
+            rows.push(TemplateRow {
+                name,
+                ..TemplateRow::default()
+            });
+        }
+
         let backends = Arc::new(TemplateBackends::new(rows, self.optional.clone()));
         let contents = self.run(&backends, [node, zone, ""])?;
         if !self.facts.reads_revision {
             return Ok(contents);
         }
+
+        // The revision is the hash of the contents that were rendered without it.
         let mut hasher = DefaultHasher::new();
         contents.hash(&mut hasher);
-        self.run(
-            &backends,
-            [
-                node,
-                zone,
-                &format!("{REVISION_MARK}{:016x}", hasher.finish()),
-            ],
-        )
+        let revision = format!("{REVISION_MARK}{:016x}", hasher.finish());
+        self.run(&backends, [node, zone, &revision])
     }
 
     fn run(
@@ -173,22 +181,26 @@ impl Template {
         backends: &Arc<TemplateBackends>,
         [node, zone, revision]: [&str; 3],
     ) -> Result<String, RenderFault> {
-        let mut environment = self.environment.clone();
-        environment.set_fuel(Some(if self.is_classic {
+        let fuel = if self.is_classic {
             budget::CLASSIC_FUEL
         } else {
             budget::fuel(backends.rows())
-        }));
+        };
+        let mut environment = self.environment.clone();
+        environment.set_fuel(Some(fuel));
+
         let list = Value::from_dyn_object(Arc::clone(backends));
         let context = minijinja::context! { backends => list, node, zone, revision };
+
+        let explain = |error: Error| explained(&error, backends);
+        let template = environment.get_template(NAME).map_err(explain)?;
         let mut output = BoundedOutput::default();
-        let template = environment.get_template(NAME);
-        let rendered = template
-            .and_then(|template| template.render_captured_to(context, &mut output).map(drop));
-        rendered.map_err(|error| explained(&error, backends))?;
-        Ok(percent_encoding::encoded(&String::from_utf8_lossy(
-            &output.0,
-        )))
+        template
+            .render_captured_to(context, &mut output)
+            .map_err(explain)?;
+
+        let marked = String::from_utf8_lossy(&output.0);
+        Ok(percent_encoding::encoded(&marked))
     }
 }
 
@@ -209,26 +221,28 @@ impl RenderCause {
             ErrorKind::WriteFailure => Self::OutputTooLong,
             ErrorKind::UndefinedError => Self::UndefinedValue,
             // minijinja has no kind of its own for arithmetic with an undefined value.
-            _ if error
-                .detail()
-                .is_some_and(|detail| detail.contains("undefined")) =>
-            {
-                Self::UndefinedOperand
-            }
+            _ if mentions_undefined(error) => Self::UndefinedOperand,
             _ => Self::Other,
         }
     }
 }
 
+fn mentions_undefined(error: &Error) -> bool {
+    error
+        .detail()
+        .is_some_and(|detail| detail.contains("undefined"))
+}
+
 fn explained(error: &Error, backends: &TemplateBackends) -> RenderFault {
     let kind = RenderCause::of(error);
     let has_reached_limit = matches!(kind, RenderCause::OutOfFuel | RenderCause::OutputTooLong);
+
     let line = error.line().unwrap_or(1);
-    let label = backends
-        .table
-        .missed_label()
-        .map(|missed| format!(" ({missed})"))
-        .unwrap_or_default();
+    let label = match backends.table.missed_label() {
+        Some(missing) => format!(" ({missing})"),
+        None => String::new(),
+    };
+
     let message = match kind {
         RenderCause::OutOfFuel => {
             let excess = error
@@ -250,6 +264,7 @@ fn explained(error: &Error, backends: &TemplateBackends) -> RenderFault {
         RenderCause::UndefinedOperand => located(error) + &label,
         RenderCause::Other => located(error),
     };
+
     RenderFault {
         text: message,
         is_exhausted: has_reached_limit,
@@ -257,10 +272,11 @@ fn explained(error: &Error, backends: &TemplateBackends) -> RenderFault {
 }
 
 fn located(error: &Error) -> String {
-    let detail = error
-        .detail()
-        .map(|detail| format!(": {detail}"))
-        .unwrap_or_default();
+    let detail = match error.detail() {
+        Some(detail) => format!(": {detail}"),
+        None => String::new(),
+    };
+
     format!(
         "line {}: {}{detail}",
         error.line().unwrap_or(1),

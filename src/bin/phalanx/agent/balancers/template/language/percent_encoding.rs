@@ -3,15 +3,15 @@
 //!
 //! Jinja escapes a value as soon as it is joined with one of the template's strings. Marks can be
 //! undone, so the result still serves for comparisons and for JSON. A mark is a private-use
-//! character that stands for one byte.
+//! character that represents one byte.
 
 use std::{borrow::Cow, fmt::Write as _};
 
 /// The mark of the byte 0.
 const FIRST: u32 = 0x0010_fe00;
 
-/// Marks all that could keep a value from being a single word, inert in a configuration file, shell
-/// command or path.
+/// Marks each byte that could keep a value from being a single word that is inert in a
+/// configuration file, shell command or path.
 pub(super) fn marked(value: &str) -> String {
     let mut word = String::with_capacity(value.len());
     for byte in value.bytes() {
@@ -23,14 +23,16 @@ pub(super) fn marked(value: &str) -> String {
             _ => word.extend(char::from_u32(FIRST + u32::from(byte))),
         }
     }
+
     word
 }
 
-/// A text with its marks undone.
+/// Replaces each mark with its byte.
 pub(super) fn plain(text: &str) -> Cow<'_, str> {
     if text.is_ascii() {
         return text.into();
     }
+
     let mut bytes = Vec::with_capacity(text.len());
     for c in text.chars() {
         match byte_of(c) {
@@ -38,38 +40,48 @@ pub(super) fn plain(text: &str) -> Cow<'_, str> {
             None => bytes.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
         }
     }
+
     String::from_utf8_lossy(&bytes).into_owned().into()
 }
 
-/// Splits a marked text after that many bytes of its plain form.
+/// Splits a marked string after `len` bytes of its plain form.
 pub(super) fn split_at_plain(text: &str, mut len: usize) -> (&str, &str) {
     for (offset, c) in text.char_indices() {
         if len == 0 {
             return text.split_at(offset);
         }
-        len = len.saturating_sub(byte_of(c).map_or(c.len_utf8(), |_| 1));
+
+        let plain_len = if byte_of(c).is_some() {
+            1
+        } else {
+            c.len_utf8()
+        };
+        len = len.saturating_sub(plain_len);
     }
+
     (text, "")
 }
 
-/// A text with its marks percent-encoded. A dot or a dash that continues a word needs no encoding
+/// Percent-encodes the marks of a string. A dot or a dash that continues a word needs no encoding
 /// after all.
 pub(super) fn encoded(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match byte_of(c) {
             None => out.push(c),
-            Some(byte @ (b'.' | b'-'))
-                if out.ends_with(|c: char| c.is_ascii_alphanumeric() || c == '_') =>
-            {
-                out.push(byte.into());
-            }
+            Some(byte @ (b'.' | b'-')) if ends_in_word(&out) => out.push(byte.into()),
             Some(byte) => _ = write!(out, "%{byte:02X}"),
         }
     }
+
     out
 }
 
+fn ends_in_word(text: &str) -> bool {
+    text.ends_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
+}
+
 fn byte_of(mark: char) -> Option<u8> {
-    u8::try_from(u32::from(mark).checked_sub(FIRST)?).ok()
+    let offset = u32::from(mark).checked_sub(FIRST)?;
+    u8::try_from(offset).ok()
 }

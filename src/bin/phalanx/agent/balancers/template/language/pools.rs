@@ -1,4 +1,4 @@
-//! Splits backends into their pools where a filter or a loop looks at pools.
+//! Splits backends into their pools where a filter or a loop reads pools.
 //!
 //! A list has two views: its backends, and their *parts*, one for each pool. `rejectattr('down')`
 //! filters both, so that a backend that is drained in one pool leaves the list, and is still found
@@ -33,7 +33,7 @@ pub(super) const KEEP_BACKENDS: [&str; 8] = [
 pub(super) struct PoolBackends {
     whole: Vec<Value>,
     parts: Vec<Value>,
-    /// Keeps a loop for each pool linear.
+    /// The parts of each pool. This index keeps a loop over all pools linear.
     by_pool: OnceLock<BTreeMap<String, Value>>,
 }
 
@@ -51,23 +51,25 @@ impl PoolBackends {
     }
 
     fn pool(&self, pool: &str) -> Value {
-        let index = self.by_pool.get_or_init(|| {
-            let mut pools = BTreeMap::<_, Vec<_>>::new();
-            for part in self.parts.iter().filter_map(BackendItem::of) {
-                pools
-                    .entry(part.pool().to_owned())
-                    .or_default()
-                    .push(Value::from_object(part.chosen()));
-            }
-            pools
-                .into_iter()
-                .map(|(pool, members)| (pool, members.into()))
-                .collect()
-        });
-        index
-            .get(pool)
-            .cloned()
-            .unwrap_or_else(|| Vec::<Value>::new().into())
+        let index = self.by_pool.get_or_init(|| self.index_by_pool());
+
+        match index.get(pool) {
+            Some(members) => members.clone(),
+            None => Vec::<Value>::new().into(),
+        }
+    }
+
+    fn index_by_pool(&self) -> BTreeMap<String, Value> {
+        let mut pools = BTreeMap::<_, Vec<_>>::new();
+        for part in self.parts.iter().filter_map(BackendItem::of) {
+            let members = pools.entry(part.pool().to_owned()).or_default();
+            members.push(Value::from_object(part.chosen()));
+        }
+
+        pools
+            .into_iter()
+            .map(|(pool, members)| (pool, members.into()))
+            .collect()
     }
 }
 
@@ -94,20 +96,25 @@ pub(super) fn apply(
     if goes_by_pool(filter, &arguments) {
         return apply_by_pool(state, filter, arguments);
     }
+
     let result = state.apply_filter(filter, &arguments)?;
     if !KEEP_BACKENDS.contains(&filter) || arguments[0].as_object().is_none() {
         return Ok(result);
     }
+
     let parts = parts(&arguments[0])?;
-    if !parts
+    let has_split_backend = parts
         .iter()
         .filter_map(BackendItem::of)
-        .any(BackendItem::has_several_pools)
-    {
+        .any(BackendItem::has_several_pools);
+    if !has_split_backend {
         return Ok(result);
     }
+
+    // Apply the filter to the parts too, so that a later selection by pool can use them.
     arguments[0] = parts.into();
-    let parts = items(&state.apply_filter(filter, &arguments)?)?;
+    let filtered_parts = state.apply_filter(filter, &arguments)?;
+    let parts = items(&filtered_parts)?;
     Ok(Value::from_object(PoolBackends {
         whole: items(&result)?,
         parts,
@@ -120,20 +127,25 @@ fn apply_by_pool(
     filter: &str,
     mut arguments: Vec<Value>,
 ) -> Result<Value, Error> {
-    let chosen = |part: Value| {
-        BackendItem::of(&part)
-            .map(BackendItem::chosen)
-            .map_or(part, Value::from_object)
-    };
-    arguments[0] = parts(&arguments[0])?.into_iter().map(chosen).collect();
+    let input_parts = parts(&arguments[0])?;
+    arguments[0] = input_parts.into_iter().map(mark_selected).collect();
     if filter == "groupby" {
         set_case_sensitive(&mut arguments)?;
     }
+
     let result = state.apply_filter(filter, &arguments)?;
     if matches!(filter, "selectattr" | "rejectattr") {
         Ok(merge(items(&result)?).into())
     } else {
         Ok(result)
+    }
+}
+
+/// Marks a part as selected by its pool. Any other value is returned as it is.
+fn mark_selected(part: Value) -> Value {
+    match BackendItem::of(&part) {
+        Some(item) => Value::from_object(item.chosen()),
+        None => part,
     }
 }
 
@@ -144,25 +156,26 @@ fn goes_by_pool(filter: &str, arguments: &[Value]) -> bool {
         "join" => arguments.get(2),
         _ => None,
     };
-    let named = arguments
-        .last()
-        .filter(|last| last.is_kwargs())
-        .and_then(|named| named.get_attr("attribute").ok());
-    let mut paths = positional
+    let kwargs = arguments.last().filter(|last| last.is_kwargs());
+    let by_name = kwargs.and_then(|kwargs| kwargs.get_attr("attribute").ok());
+
+    positional
         .into_iter()
-        .chain(&named)
+        .chain(&by_name)
         .filter_map(Value::as_str)
-        .flat_map(|paths| paths.split(','));
-    paths.any(|path| path.trim() == "pool")
+        .flat_map(|paths| paths.split(','))
+        .any(|path| path.trim() == "pool")
 }
 
-/// `Web` and `web` are two pools, unless the template says otherwise.
+/// Makes a filter case-sensitive, unless the template says otherwise: `Web` and `web` are two
+/// pools.
 fn set_case_sensitive(arguments: &mut Vec<Value>) -> Result<(), Error> {
     let (positional, kwargs): (&[Value], Kwargs) = from_args(arguments)?;
     let mut pairs = vec![("case_sensitive", Value::from(true))];
     for name in kwargs.args() {
         pairs.push((name, kwargs.peek(name)?));
     }
+
     let len = positional.len();
     let kwargs = Value::from(pairs.into_iter().collect::<Kwargs>());
     arguments.truncate(len);
@@ -172,31 +185,53 @@ fn set_case_sensitive(arguments: &mut Vec<Value>) -> Result<(), Error> {
 
 /// Narrows backends to their parts in a pool, ahead of a test for that pool.
 pub(super) fn in_pool(list: &Value, pool: &str) -> Result<Value, Error> {
-    let is_chosen = |value: &Value| BackendItem::of(value).is_some_and(BackendItem::is_chosen);
     if let Some(list) = list.downcast_object_ref::<PoolBackends>()
-        && !list.parts.first().is_some_and(is_chosen)
+        && !list.parts.first().is_some_and(is_selected_part)
     {
         return Ok(list.pool(pool));
     }
-    let narrowed = |part: Value| match BackendItem::of(&part) {
-        Some(item) if !item.is_chosen() => {
-            (item.pool() == pool).then(|| Value::from_object(item.chosen()))
-        }
-        _ => Some(part),
-    };
-    Ok(merge(parts(list)?.into_iter().filter_map(narrowed).collect()).into())
+
+    let narrowed = parts(list)?
+        .into_iter()
+        .filter_map(|part| narrow(part, pool))
+        .collect();
+    Ok(merge(narrowed).into())
 }
 
-/// Lists each backend once for each of its pools, for a loop. The parts of one backend share a mark
+fn is_selected_part(value: &Value) -> bool {
+    BackendItem::of(value).is_some_and(BackendItem::is_chosen)
+}
+
+/// Selects a part if it is in `pool`, and otherwise drops it. A part that is already selected, and
+/// any other value, is returned as it is.
+fn narrow(part: Value, pool: &str) -> Option<Value> {
+    let Some(item) = BackendItem::of(&part) else {
+        return Some(part);
+    };
+
+    if item.is_chosen() {
+        Some(part)
+    } else if item.pool() == pool {
+        Some(Value::from_object(item.chosen()))
+    } else {
+        None
+    }
+}
+
+/// Lists each backend once for each of its pools, for a loop. The parts of one backend share a flag
 /// for `BackendItem::take_once`.
 pub(super) fn by_pool(list: &Value) -> Result<Vec<Value>, Error> {
     let mut flags = BTreeMap::<usize, SplitMark>::new();
     let mut parts = parts(list)?;
     for part in &mut parts {
-        if let Some(item) = BackendItem::of(part).filter(|item| item.has_several_pools()) {
-            *part = Value::from_object(item.marked(flags.entry(item.backend()).or_default()));
+        if let Some(item) = BackendItem::of(part)
+            && item.has_several_pools()
+        {
+            let flag = flags.entry(item.backend()).or_default();
+            *part = Value::from_object(item.marked(flag));
         }
     }
+
     Ok(parts)
 }
 
@@ -219,6 +254,7 @@ fn split(items: &[Value]) -> Vec<Value> {
             None => parts.push(value.clone()),
         }
     }
+
     parts
 }
 
@@ -227,14 +263,15 @@ fn merge(parts: Vec<Value>) -> Vec<Value> {
     let mut items = Vec::<Value>::new();
     for part in parts {
         if let Some(last) = items.last_mut()
-            && let Some(joined) = BackendItem::of(last)
-                .zip(BackendItem::of(&part))
-                .and_then(|(last, part)| last.joined(part))
+            && let Some(last_item) = BackendItem::of(last)
+            && let Some(item) = BackendItem::of(&part)
+            && let Some(joined) = last_item.joined(item)
         {
             *last = Value::from_object(joined);
         } else {
             items.push(part);
         }
     }
+
     items
 }

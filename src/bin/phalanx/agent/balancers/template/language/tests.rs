@@ -1,4 +1,4 @@
-//! Tables of templates and what they render.
+//! Tables of templates and their expected output.
 
 use phalanx::lb::BackendState;
 
@@ -39,8 +39,23 @@ fn fleet() -> Vec<TemplateRow> {
     ]
 }
 
+/// Backend a is in the pools web and api, and drained in api. Backend b is only in api.
+fn fleet_with_shared_backend() -> [TemplateRow; 3] {
+    let in_web = TemplateRow {
+        other_pools: vec!["api".into()],
+        ..row("a", "web", 1)
+    };
+    let in_api = TemplateRow {
+        other_pools: vec!["web".into()],
+        ..row("a", "api", 1)
+    };
+
+    [in_web, drained(in_api), row("b", "api", 2)]
+}
+
 fn render(text: &str, rows: Vec<TemplateRow>) -> Result<String, String> {
-    Template::parse(text)?
+    let template = Template::parse(text)?;
+    template
         .render(rows, "lb-1", "fra")
         .map_err(|error| error.text)
 }
@@ -48,12 +63,14 @@ fn render(text: &str, rows: Vec<TemplateRow>) -> Result<String, String> {
 #[track_caller]
 fn assert_all(rows: &[TemplateRow], cases: &[(&str, &str)]) {
     for (text, expected) in cases {
-        assert_eq!(
-            render(text, rows.into()).as_deref(),
-            Ok(*expected),
-            "{text}"
-        );
+        assert_renders(rows, text, expected);
     }
+}
+
+#[track_caller]
+fn assert_renders(rows: &[TemplateRow], text: &str, expected: &str) {
+    let output = render(text, rows.into());
+    assert_eq!(output.as_deref(), Ok(expected), "{text}");
 }
 
 /// Templates and their output in 0.1.0. Newer syntax elsewhere in a file does not change them.
@@ -97,7 +114,7 @@ const UNCHANGED: &[(&str, &str)] = &[
     ),
 ];
 
-/// Templates and their output in 0.1.0, which Jinja would refuse or render otherwise.
+/// Templates and their output in 0.1.0, which Jinja would refuse or render differently.
 const CLASSIC: &[(&str, &str)] = &[
     (
         r#"{{ "%}} \n\" }} {{ "-rf ../é" }} {{ ".." }} { } {"#,
@@ -127,11 +144,10 @@ const CLASSIC: &[(&str, &str)] = &[
 fn templates_of_the_first_release_render_as_they_did() {
     assert_all(&fleet(), UNCHANGED);
     assert_all(&fleet(), CLASSIC);
+
     for (text, expected) in UNCHANGED {
-        assert_all(
-            &fleet(),
-            &[(&format!("{{% set newer = 1 %}}\n{text}"), expected)],
-        );
+        let with_newer_syntax = format!("{{% set newer = 1 %}}\n{text}");
+        assert_renders(&fleet(), &with_newer_syntax, expected);
     }
 }
 
@@ -246,27 +262,15 @@ fn values_are_escaped_and_literals_are_not() {
             r#"{"a": ["x;\n\u0024", false]}"#,
         ),
     ] {
-        assert_all(
-            &fleet(),
-            &[(
-                &format!("{{% set v = backends['w'].labels.path %}}{text}"),
-                expected,
-            )],
-        );
+        let text = format!("{{% set v = backends['w'].labels.path %}}{text}");
+        assert_renders(&fleet(), &text, expected);
     }
 }
 
 #[test]
 fn a_backend_appears_for_each_pool_only_where_the_template_looks_at_pools() {
-    let both = |pool, other: &str| TemplateRow {
-        other_pools: vec![other.into()],
-        ..row("a", pool, 1)
-    };
-    let rows = [
-        both("web", "api"),
-        drained(both("api", "web")),
-        row("b", "api", 2),
-    ];
+    let rows = fleet_with_shared_backend();
+
     for (list, expected) in [
         ("backends", "a-b+"),
         ("backends if b.pool == 'web'", "a+"),
@@ -283,11 +287,10 @@ fn a_backend_appears_for_each_pool_only_where_the_template_looks_at_pools() {
         ("backends | selectattr('pool', 'ne', 'db')", "a-b+"),
     ] {
         let body = "{{ b.name }}{% if b.down %}-{% else %}+{% endif %}{% endfor %}";
-        assert_all(
-            &rows,
-            &[(&format!("{{% for b in {list} %}}{body}"), expected)],
-        );
+        let text = format!("{{% for b in {list} %}}{body}");
+        assert_renders(&rows, &text, expected);
     }
+
     assert_all(
         &rows,
         &[
@@ -313,15 +316,8 @@ fn a_backend_appears_for_each_pool_only_where_the_template_looks_at_pools() {
 
 #[test]
 fn a_line_elsewhere_does_not_change_what_an_expression_means() {
-    let both = |pool, other: &str| TemplateRow {
-        other_pools: vec![other.into()],
-        ..row("a", pool, 1)
-    };
-    let rows = [
-        both("web", "api"),
-        drained(both("api", "web")),
-        row("b", "api", 2),
-    ];
+    let rows = fleet_with_shared_backend();
+
     for (text, expected) in [
         ("{{ up | join(',', 'name') }} {{ up | length }}", "b 1"),
         (
@@ -338,11 +334,10 @@ fn a_line_elsewhere_does_not_change_what_an_expression_means() {
         ),
     ] {
         let text = format!("{{% set up = backends | rejectattr('down') | list %}}{text}");
+        assert_renders(&rows, &text, expected);
+
         let with_pool = format!("{text}{{{{ backends['b'].pool }}}}");
-        assert_all(
-            &rows,
-            &[(&text, expected), (&with_pool, &format!("{expected}api"))],
-        );
+        assert_renders(&rows, &with_pool, &format!("{expected}api"));
     }
 }
 
@@ -367,7 +362,7 @@ fn a_missing_label_is_false_in_any_condition() {
         let text = format!(
             "{{% for b in backends %}}{{% set path = b.labels.path %}}{{{{ b.name if {condition} }}}}{{% endfor %}}"
         );
-        assert_all(&fleet(), &[(&text, "w")]);
+        assert_renders(&fleet(), &text, "w");
     }
 }
 
@@ -386,18 +381,14 @@ fn a_label_that_says_false_is_false_through_bool() {
             zone: label.into(),
             ..row("a", "", 1)
         }];
-        assert_all(
-            &rows,
-            &[(
-                "{{ backends[0].labels.on | bool }}{{ backends[0].labels.no | bool }}",
-                expected,
-            )],
-        );
-        let of_first_release = "{{ backends[\"a\"].zone or backends[\"a\"].why }}";
-        assert_all(
-            &rows,
-            &[(of_first_release, if label.is_empty() { "" } else { "true" })],
-        );
+
+        let text = "{{ backends[0].labels.on | bool }}{{ backends[0].labels.no | bool }}";
+        assert_renders(&rows, text, expected);
+
+        // In the syntax of 0.1.0, only the empty string is false.
+        let classic_text = "{{ backends[\"a\"].zone or backends[\"a\"].why }}";
+        let classic_expected = if label.is_empty() { "" } else { "true" };
+        assert_renders(&rows, classic_text, classic_expected);
     }
 }
 
@@ -448,12 +439,10 @@ fn the_hooks_leave_the_rest_of_jinja_alone() {
             ),
         ],
     );
+
     let misspelt = "{% set l = backends[0].labels %}\n{{ 1 if backends[0].dwn }}";
-    assert!(
-        render(misspelt, fleet())
-            .unwrap_err()
-            .starts_with("line 2: invalid operation: the field \"dwn\"")
-    );
+    let error = render(misspelt, fleet()).unwrap_err();
+    assert!(error.starts_with("line 2: invalid operation: the field \"dwn\""));
 }
 
 #[test]
@@ -497,13 +486,11 @@ fn a_mistake_is_found_with_its_line_before_its_code_runs() {
         ("{{ (1 }}", ") is missing"),
         ("{{ 'a }}", "a string has no end"),
     ] {
-        let error = Template::parse(&format!("{{% if false %}}\n\n{text}\n{{% endif %}}"))
-            .err()
-            .unwrap();
-        assert!(
-            error.starts_with("line 3: ") && error.contains(message),
-            "{text}: {error}"
-        );
+        let in_dead_branch = format!("{{% if false %}}\n\n{text}\n{{% endif %}}");
+        let error = Template::parse(&in_dead_branch).err().unwrap();
+
+        assert!(error.starts_with("line 3: "), "{text}: {error}");
+        assert!(error.contains(message), "{text}: {error}");
     }
 }
 
@@ -521,20 +508,21 @@ fn printing_a_missing_label_names_the_line_and_the_backend() {
     ] {
         let text = format!("{{% set v = backends['m'].labels.path %}}\n\n{{{{ {value} }}}}\n");
         let error = render(&text, fleet()).unwrap_err();
-        assert!(
-            error.starts_with("line 3: ") && error.contains("\"m\" has no label \"path\""),
-            "{error}"
-        );
+
+        assert!(error.starts_with("line 3: "), "{error}");
+        assert!(error.contains("\"m\" has no label \"path\""), "{error}");
     }
+}
+
+/// A template that repeats `step` many times, with a long string in `n.v`.
+fn repeated(step: &str) -> String {
+    format!(
+        "{{% set n = namespace(v='x' * 9999) %}}{{% for i in range(99999) %}}{step}{{% endfor %}}"
+    )
 }
 
 #[test]
 fn endless_work_is_refused() {
-    let repeated = |step: &str| {
-        format!(
-            "{{% set n = namespace(v='x' * 9999) %}}{{% for i in range(99999) %}}{step}{{% endfor %}}"
-        )
-    };
     for (text, message) in [
         (
             repeated("{% for j in range(99999) %}{% endfor %}"),
@@ -561,6 +549,7 @@ async fn a_rendering_ends_when_its_time_is_up() {
     let environment = filters::environment();
     let mut state = environment.empty_state();
     assert!(budget::check_time(&mut state).is_ok());
+
     tokio::time::advance(std::time::Duration::from_secs(6)).await;
     assert!(budget::check_time(&mut state).is_err());
 }
@@ -572,6 +561,7 @@ async fn ten_thousand_backends_in_a_thousand_pools_are_within_the_limits() {
         .collect();
     let text = "{% for p in backends | map(attribute='pool') | unique %}\n\
         {% for b in backends if b.pool == p %}\nserver {{ b.address }};\n{% endfor %}\n{% endfor %}";
+
     assert_eq!(render(text, rows).unwrap().lines().count(), 10_000);
 }
 
@@ -600,14 +590,16 @@ fn the_pools_of_a_template_are_unknown_unless_it_plainly_selects_them() {
         ("backends | rejectattr('pool', 'eq', 'a')", None, ""),
         ("backends | groupby('pool')", None, ""),
     ] {
-        let usage = Template::parse(&format!("{{% for b in {list} %}}{{% endfor %}}"))
-            .unwrap()
-            .facts;
+        let text = format!("{{% for b in {list} %}}{{% endfor %}}");
+        let usage = Template::parse(&text).unwrap().facts;
+
         assert_eq!(usage.pools().map(joined).as_deref(), pools, "{list}");
         assert_eq!(joined(usage.compared_pools), compared, "{list}");
     }
+
     let text = "{% set all = backends %}{{ all | selectattr('pool', 'eq', 'a') }}{{ all }}";
     assert_eq!(Template::parse(text).unwrap().facts.pools(), None);
+
     let text = "{{ backends[ 'a' ].down }}{% for n in ['b', node] %}{{ backends[n].down }}{% endfor %}{# backends[\"c\"] #}";
     assert_eq!(joined(Template::parse(text).unwrap().facts.named), "ab");
 }

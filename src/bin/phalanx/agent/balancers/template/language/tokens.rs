@@ -1,12 +1,12 @@
-//! Finds a template's tags, and splits each into tokens. It knows brackets and strings, and leaves
-//! the grammar to minijinja.
+//! Finds a template's tags, and splits each into tokens. The scanner knows brackets and strings,
+//! and leaves the grammar to minijinja.
 
 use std::ops::Range;
 
-/// The most tokens of a tag, and the most branches of the open conditions. minijinja's compiler
-/// recurses on both.
+/// The maximum number of tokens in a tag, and of branches in the open conditions. minijinja's
+/// compiler recurses on both.
 pub(super) const CHAIN_MAX: usize = 10_000;
-/// The most open brackets or blocks. minijinja refuses more anyway.
+/// The maximum number of open brackets or blocks. minijinja refuses more anyway.
 pub(super) const NESTING_MAX: usize = 150;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +19,7 @@ pub(super) enum TagToken<'a> {
     Field(&'a str),
     /// A name after a bar.
     Filter(&'a str),
+    /// An operator or a punctuation mark.
     Sign(&'a str),
     /// An opening bracket, and the tokens up to its closing one.
     Group(char, Vec<TagToken<'a>>),
@@ -41,8 +42,10 @@ impl<'a> TagToken<'a> {
         let Self::Text(quoted) = self else {
             return None;
         };
+
         let text = &quoted[1..quoted.len() - 1];
-        (!text.contains(['\\', '"', '\''])).then_some(text)
+        let is_simple = !text.contains(['\\', '"', '\'']);
+        is_simple.then_some(text)
     }
 
     /// The name in `.name` or `["name"]`.
@@ -64,13 +67,13 @@ impl<'a> Tag<'a> {
         }
     }
 
-    /// The tag's tokens, and those within each of its brackets.
+    /// The tag's *runs*: the sequence of its tokens, and the sequence within each of its brackets.
     pub(super) fn runs(&self) -> Vec<&[TagToken<'a>]> {
         runs(&self.tokens)
     }
 }
 
-/// These tokens, and those within each of their brackets.
+/// The sequence of these tokens, and the sequence within each of their brackets.
 pub(super) fn runs<'t, 'a>(tokens: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]> {
     let mut runs = vec![tokens];
     let mut next = 0;
@@ -82,6 +85,7 @@ pub(super) fn runs<'t, 'a>(tokens: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]
             }
         }
     }
+
     runs
 }
 
@@ -94,7 +98,8 @@ pub(super) fn clauses<'t, 'a>(
     let mut start = 0;
     for (index, token) in tokens.iter().enumerate() {
         let ends_clause = match token {
-            TagToken::Word("not") => index == start, // any other belongs to `is not` or `not in`
+            // Any other `not` belongs to `is not` or `not in`.
+            TagToken::Word("not") => index == start,
             TagToken::Word("and" | "or" | "if" | "else") | TagToken::Sign("," | ":" | "=") => true,
             _ => false,
         };
@@ -103,11 +108,12 @@ pub(super) fn clauses<'t, 'a>(
             start = index + 1;
         }
     }
+
     clauses.push((&tokens[start..], None));
     clauses
 }
 
-/// A clause with exactly one operator of comparison.
+/// A clause with exactly one comparison operator.
 pub(super) struct Compared<'t, 'a> {
     pub(super) left: &'t [TagToken<'a>],
     pub(super) operator: &'a str,
@@ -116,25 +122,34 @@ pub(super) struct Compared<'t, 'a> {
 
 impl<'t, 'a> Compared<'t, 'a> {
     pub(super) fn of(clause: &'t [TagToken<'a>]) -> Option<Self> {
+        let mut comparisons = (0..clause.len()).filter_map(|index| Self::split_at(clause, index));
+        let first = comparisons.next()?;
+
+        let has_both_sides = !first.left.is_empty() && !first.right.is_empty();
+        if !has_both_sides || comparisons.next().is_some() {
+            return None;
+        }
+
+        Some(first)
+    }
+
+    /// Splits a clause at the token with this index, if that is a comparison operator.
+    fn split_at(clause: &'t [TagToken<'a>], index: usize) -> Option<Self> {
         use TagToken::{Sign, Word};
 
-        let mut found = (0..clause.len()).filter_map(|at| {
-            let (left, operator) = match (&clause[..at], &clause[at]) {
-                ([.., Word("is")] | [.., Word("is"), Word("not")], _) => return None,
-                (left, Sign(sign @ ("==" | "!=" | "<" | "<=" | ">" | ">="))) => (left, *sign),
-                ([left @ .., Word("not")], Word("in")) => (left, "not in"),
-                (left, Word("in")) => (left, "in"),
-                _ => return None,
-            };
-            Some(Self {
-                left,
-                operator,
-                right: &clause[at + 1..],
-            })
-        });
-        let first = found.next()?;
-        let is_whole = !first.left.is_empty() && !first.right.is_empty();
-        (is_whole && found.next().is_none()).then_some(first)
+        let (left, operator) = match (&clause[..index], &clause[index]) {
+            ([.., Word("is")] | [.., Word("is"), Word("not")], _) => return None,
+            (left, Sign(sign @ ("==" | "!=" | "<" | "<=" | ">" | ">="))) => (left, *sign),
+            ([left @ .., Word("not")], Word("in")) => (left, "not in"),
+            (left, Word("in")) => (left, "in"),
+            _ => return None,
+        };
+
+        Some(Self {
+            left,
+            operator,
+            right: &clause[index + 1..],
+        })
     }
 }
 
@@ -155,27 +170,28 @@ pub(super) fn tags(text: &str) -> Result<Vec<Tag<'_>>, String> {
     };
     let mut tags = Vec::<Tag<'_>>::new();
     let mut line = 1;
+
     loop {
         let last = tags.last();
         let is_raw = last.and_then(Tag::keyword) == Some("raw");
         let Some(start) = scanner.next_tag(is_raw) else {
             return Ok(tags);
         };
-        line += text[last.map_or(0, |last| last.span.start)..start]
-            .matches('\n')
-            .count();
-        tags.push(
-            scanner
-                .tag(start, line)
-                .map_err(|fault| format!("line {line}: {fault}"))?,
-        );
+
+        let previous_start = last.map_or(0, |last| last.span.start);
+        line += text[previous_start..start].matches('\n').count();
+
+        match scanner.tag(start, line) {
+            Ok(tag) => tags.push(tag),
+            Err(error) => return Err(format!("line {line}: {error}")),
+        }
     }
 }
 
 struct Scanner<'a> {
     text: &'a str,
     at: usize,
-    /// The tokens of the current tag so far.
+    /// The number of tokens in the current tag so far.
     tokens: usize,
 }
 
@@ -192,39 +208,32 @@ impl<'a> Scanner<'a> {
 
     fn take_while(&mut self, predicate: impl Fn(char) -> bool) -> &'a str {
         let rest = self.rest();
-        self.take(rest.find(|c| !predicate(c)).unwrap_or(rest.len()))
+        let len = rest.find(|c| !predicate(c)).unwrap_or(rest.len());
+        self.take(len)
     }
 
-    /// The start of the next tag. Within `raw`, only its end is one.
+    /// The start of the next tag. Within `raw`, only `endraw` is a tag.
     fn next_tag(&self, is_raw: bool) -> Option<usize> {
         let rest = self.rest();
-        let is_tag = |start: &usize| match rest[start + 1..].split_at_checked(1) {
-            Some(("%", inner)) if is_raw => inner
-                .trim_start_matches(['-', '+'])
-                .trim_start()
-                .starts_with("endraw"),
-            Some(("{" | "%" | "#", _)) => !is_raw,
-            _ => false,
-        };
-        rest.match_indices('{')
-            .map(|(start, _)| start)
-            .find(is_tag)
-            .map(|start| self.at + start)
+        let (start, _) = rest
+            .match_indices('{')
+            .find(|(start, _)| opens_tag(&rest[start + 1..], is_raw))?;
+        Some(self.at + start)
     }
 
     fn tag(&mut self, start: usize, line: usize) -> Result<Tag<'a>, String> {
         self.at = start;
         self.tokens = 0;
-        let open = self.take(if self.rest()[2..].starts_with(['-', '+']) {
-            3
-        } else {
-            2
-        });
+
+        let has_control = self.rest()[2..].starts_with(['-', '+']);
+        let open = self.take(if has_control { 3 } else { 2 });
+
         let (tokens, close) = match &open[..2] {
             "{{" => self.tokens_up_to("}}", 0)?,
             "{%" => self.tokens_up_to("%}", 0)?,
             _ => (Vec::new(), self.end_comment()?),
         };
+
         Ok(Tag {
             open,
             close,
@@ -235,10 +244,10 @@ impl<'a> Scanner<'a> {
     }
 
     fn end_comment(&mut self) -> Result<&'a str, String> {
-        let (comment, _) = self
-            .rest()
-            .split_once("#}")
-            .ok_or("syntax error: #} is missing")?;
+        let Some((comment, _)) = self.rest().split_once("#}") else {
+            return Err("syntax error: #} is missing".into());
+        };
+
         let control_len = usize::from(comment.ends_with(['-', '+']));
         self.at += comment.len() - control_len;
         Ok(self.take(control_len + 2))
@@ -254,14 +263,18 @@ impl<'a> Scanner<'a> {
         let mut tokens = Vec::new();
         loop {
             self.take_while(char::is_whitespace);
-            let control_len = usize::from(depth == 0 && self.rest().starts_with(['-', '+']));
+
+            let has_control = depth == 0 && self.rest().starts_with(['-', '+']);
+            let control_len = usize::from(has_control);
             if self.rest()[control_len..].starts_with(close) {
                 return Ok((tokens, self.take(control_len + close.len())));
             }
+
             self.tokens += 1;
             if self.tokens > CHAIN_MAX || depth > NESTING_MAX {
                 return Err(too_many_parts());
             }
+
             match self.rest().chars().next() {
                 None | Some(')' | ']' | '}') => {
                     return Err(format!("syntax error: {close} is missing"));
@@ -273,14 +286,16 @@ impl<'a> Scanner<'a> {
 
     fn token(&mut self, first: char, depth: usize) -> Result<TagToken<'a>, String> {
         let rest = self.rest();
-        Ok(match first {
+        let token = match first {
             '(' | '[' | '{' => {
                 self.at += 1;
-                TagToken::Group(first, self.tokens_up_to(closing(first), depth + 1)?.0)
+                let (inner, _) = self.tokens_up_to(closing(first), depth + 1)?;
+                TagToken::Group(first, inner)
             }
-            '"' | '\'' => TagToken::Text(
-                self.take(strings_len(rest).ok_or("syntax error: a string has no end")?),
-            ),
+            '"' | '\'' => {
+                let len = strings_len(rest).ok_or("syntax error: a string has no end")?;
+                TagToken::Text(self.take(len))
+            }
             '.' => TagToken::Field(self.name_after_sign()),
             '|' => TagToken::Filter(self.name_after_sign()),
             '0'..='9' => TagToken::Word(self.take(number_len(rest))),
@@ -289,13 +304,27 @@ impl<'a> Scanner<'a> {
                 TagToken::Sign(self.take(2))
             }
             _ => TagToken::Sign(self.take(first.len_utf8())),
-        })
+        };
+
+        Ok(token)
     }
 
     fn name_after_sign(&mut self) -> &'a str {
         self.at += 1;
         self.take_while(char::is_whitespace);
         self.take_while(is_name)
+    }
+}
+
+/// Whether a `{` that is followed by this text opens a tag.
+fn opens_tag(after_brace: &str, is_raw: bool) -> bool {
+    match after_brace.split_at_checked(1) {
+        Some(("%", inner)) if is_raw => {
+            let statement = inner.trim_start_matches(['-', '+']).trim_start();
+            statement.starts_with("endraw")
+        }
+        Some(("{" | "%" | "#", _)) => !is_raw,
+        _ => false,
     }
 }
 
@@ -310,18 +339,22 @@ fn is_name(c: char) -> bool {
 /// The length of a number such as `0x1f` or `1.5e-3`.
 fn number_len(text: &str) -> usize {
     let bytes = text.as_bytes();
-    let ends = |at: &usize| {
-        let precedes_digit = bytes.get(at + 1).is_some_and(u8::is_ascii_digit);
-        match bytes[*at] {
-            b'.' => !precedes_digit,
-            b'-' | b'+' => !precedes_digit || !matches!(bytes[at - 1], b'e' | b'E'),
-            byte => !byte.is_ascii_alphanumeric() && byte != b'_',
-        }
-    };
-    (1..bytes.len()).find(ends).unwrap_or(bytes.len())
+    let end = (1..bytes.len()).find(|index| ends_number(bytes, *index));
+    end.unwrap_or(bytes.len())
 }
 
-/// The length of the strings at the start of a text; `None` if one has no end.
+/// Whether the byte at `index` no longer belongs to the number before it.
+fn ends_number(bytes: &[u8], index: usize) -> bool {
+    let precedes_digit = bytes.get(index + 1).is_some_and(u8::is_ascii_digit);
+
+    match bytes[index] {
+        b'.' => !precedes_digit,
+        b'-' | b'+' => !precedes_digit || !matches!(bytes[index - 1], b'e' | b'E'),
+        byte => !byte.is_ascii_alphanumeric() && byte != b'_',
+    }
+}
+
+/// The length of the adjacent quoted strings at the start of `text`; `None` if one has no end.
 fn strings_len(text: &str) -> Option<usize> {
     let mut end = 0;
     let mut quote = None;
@@ -338,5 +371,6 @@ fn strings_len(text: &str) -> Option<usize> {
             _ => {}
         }
     }
+
     quote.is_none().then_some(end)
 }

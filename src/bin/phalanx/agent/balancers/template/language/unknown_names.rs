@@ -1,7 +1,7 @@
-//! Finds misspelt names also in branches that do not run, or a drain would be the first to reach
-//! them.
+//! Finds misspelt names, even in branches that do not run. Otherwise a drain would be the first to
+//! reach them.
 //!
-//! It knows no types. A field is wrong only if nothing in the template could have it.
+//! The check knows no types. A field is wrong only if nothing in the template could have it.
 
 use std::collections::BTreeSet;
 
@@ -18,6 +18,8 @@ use super::{
 
 const VARIABLES: [&str; 4] = ["node", "revision", "zone", "backends"];
 const FUNCTIONS: [&str; 4] = ["caller", "dict", "namespace", "range"];
+/// The filters whose first argument is the path of a field.
+const ATTRIBUTE_FILTERS: [&str; 3] = ["selectattr", "rejectattr", "groupby"];
 /// The fields of `loop`, and of the result of `groupby`.
 const OTHER_FIELDS: [&str; 13] = [
     "depth",
@@ -35,16 +37,16 @@ const OTHER_FIELDS: [&str; 13] = [
     "revindex0",
 ];
 
-/// The words that a template introduces itself.
+/// The names that a template introduces itself.
 #[derive(Default)]
 pub(super) struct OwnWords<'a> {
-    /// The names and fields that it tests with `is defined`, or gives a `default`.
+    /// The names and fields that the template tests with `is defined`, or gives a `default`.
     pub(super) optional: BTreeSet<&'a str>,
-    /// Its variables and macros, which it may define further down than their use.
+    /// The template's variables and macros, which it may define further down than their use.
     names: BTreeSet<&'a str>,
-    /// The keys of its maps and namespaces.
+    /// The keys of the template's maps and namespaces.
     keys: BTreeSet<&'a str>,
-    /// It hands on labels as a whole or calls `dict`, so that any field may exist.
+    /// The template passes on all labels as one value or calls `dict`, so any field may exist.
     has_any_key: bool,
 }
 
@@ -53,18 +55,18 @@ impl<'a> OwnWords<'a> {
         let mut declared = Self::default();
         for tag in tags {
             if let Some("set" | "macro") = tag.keyword() {
-                let target = tag.tokens[1..]
-                    .split(|token| *token == TagToken::Sign("="))
-                    .next()
-                    .unwrap_or_default();
+                let mut sides = tag.tokens[1..].split(|token| *token == TagToken::Sign("="));
+                let target = sides.next().unwrap_or_default();
                 declared.names.extend(target.iter().filter_map(word_of));
             }
+
             for run in tag.runs() {
                 for index in 0..run.len() {
                     declared.read(&run[index], &run[index + 1..]);
                 }
             }
         }
+
         declared
     }
 
@@ -74,21 +76,21 @@ impl<'a> OwnWords<'a> {
         let Some(word) = word_of(token).or(token.field()).or(token.literal()) else {
             return;
         };
+
         match rest {
             [Sign("=" | ":"), ..] => _ = self.keys.insert(word),
             [Word("is"), Word("defined" | "undefined"), ..]
             | [Word("is"), Word("not"), Word("defined" | "undefined"), ..]
             | [Filter("default" | "d"), ..] => _ = self.optional.insert(word),
-            [Sign(","), test, ..]
-                if matches!(test.literal(), Some("defined" | "undefined"))
-                    || *test == Word("default") =>
-            {
+            [Sign(","), argument, ..] if marks_optional(argument) => {
                 self.optional.insert(word);
             }
             _ => {}
         }
-        let is_whole = !matches!(rest.first(), Some(TagToken::Field(_) | Group('[', _)));
-        self.has_any_key |= word == "dict" || word == "labels" && is_whole;
+
+        let is_indexed = matches!(rest.first(), Some(TagToken::Field(_) | Group('[', _)));
+        let passes_all_labels = word == "labels" && !is_indexed;
+        self.has_any_key |= word == "dict" || passes_all_labels;
     }
 
     /// Fails at the first filter, test, method or field that does not exist.
@@ -104,50 +106,35 @@ impl<'a> OwnWords<'a> {
                     tag.line
                 ));
             }
-            let mut places = tag
-                .runs()
-                .into_iter()
-                .flat_map(|run| (0..run.len()).map(move |at| run.split_at(at)));
-            if let Some(fault) =
-                places.find_map(|(before, rest)| self.fault(before, rest, environment))
-            {
-                return Err(format!("line {}: {fault}", tag.line));
+
+            for run in tag.runs() {
+                for index in 0..run.len() {
+                    let (before, rest) = run.split_at(index);
+                    if let Some(error) = self.fault(before, rest, environment) {
+                        return Err(format!("line {}: {error}", tag.line));
+                    }
+                }
             }
         }
+
         Ok(())
     }
 
-    /// The mistake in the first of `rest`, given the tokens before it.
+    /// The error in the first token of `rest`, given the tokens before it.
     fn fault(
         &self,
         before: &[TagToken<'_>],
         rest: &[TagToken<'_>],
         environment: &Environment<'_>,
     ) -> Option<String> {
-        use TagToken::{Field, Filter, Group, Word};
+        use TagToken::{Field, Filter, Group, Sign, Word};
 
         match (before, rest) {
-            (_, [Word(name), ..]) if name.starts_with("__") => Some(format!(
-                "names that begin with __ are reserved; rename {name}"
+            (_, [Word(name), ..]) => word_error(before, name, environment),
+            (_, [Filter(name), ..]) if !is_public_filter(name, environment) => Some(format!(
+                "there is no filter {name:?}; see docs/template-language.md"
             )),
-            (_, [Filter(name), ..])
-                if name.starts_with("__") || !is_filter(&environment.empty_state(), name) =>
-            {
-                Some(format!(
-                    "there is no filter {name:?}; see docs/template-language.md"
-                ))
-            }
-            ([.., Word("is")] | [.., Word("is"), Word("not")], [Word(name), ..]) => {
-                let is_known = *name == "not" || is_test(&environment.empty_state(), name);
-                (!is_known)
-                    .then(|| format!("there is no test {name:?}; see docs/template-language.md"))
-            }
-            (_, [Field(name), Group('(', _), ..]) => (!METHODS.contains(name)).then(|| {
-                format!(
-                    "there is no method {name:?}; use a filter, or one of {}",
-                    METHODS.join(", ")
-                )
-            }),
+            (_, [Field(name), Group('(', _), ..]) => method_error(name),
             ([.., labels], [Field(_), ..]) if labels.field() == Some("labels") => None,
             ([.., Word("backends")], [Field(name), ..])
                 if !self.optional.contains(name) && !is_index(name) =>
@@ -157,16 +144,14 @@ impl<'a> OwnWords<'a> {
                 ))
             }
             (_, [Field(name), ..]) => self.field_fault(name),
-            (
-                _,
-                [
-                    Filter("selectattr" | "rejectattr" | "groupby"),
-                    Group('(', path),
-                    ..,
-                ],
-            ) => self.field_fault(path.first()?.literal()?.split('.').next()?),
-            ([.., Word("attribute"), TagToken::Sign("=")], [path, ..]) => {
-                self.field_fault(path.literal()?.split(['.', ',']).next()?.trim())
+            (_, [Filter(name), Group('(', arguments), ..]) if ATTRIBUTE_FILTERS.contains(name) => {
+                let path = arguments.first()?.literal()?;
+                let field = path.split('.').next()?;
+                self.field_fault(field)
+            }
+            ([.., Word("attribute"), Sign("=")], [paths, ..]) => {
+                let field = paths.literal()?.split(['.', ',']).next()?;
+                self.field_fault(field.trim())
             }
             _ => None,
         }
@@ -176,58 +161,102 @@ impl<'a> OwnWords<'a> {
         let is_built_in = FIELDS.contains(&name) || OTHER_FIELDS.contains(&name) || is_index(name);
         let is_declared =
             self.has_any_key || self.keys.contains(name) || self.optional.contains(name);
-        (!is_built_in && !is_declared).then(|| unknown_field(name))
+        if is_built_in || is_declared {
+            return None;
+        }
+
+        Some(unknown_field(name))
     }
 
-    /// Fails at the first use of a name that minijinja finds undeclared, unless it is ours or the
-    /// template's.
+    /// Fails at the first use of a name that minijinja finds undeclared, unless phalanx or the
+    /// template defines it.
     pub(super) fn check_names(
         &self,
         tags: &[Tag<'_>],
         undeclared: &BTreeSet<String>,
     ) -> Result<(), String> {
-        let is_unknown = |name: &&str| {
-            let is_known =
-                VARIABLES.contains(name) || FUNCTIONS.contains(name) || self.names.contains(name);
-            undeclared.contains(*name) && !is_known && !self.optional.contains(name)
-        };
-        let mut loop_names = Vec::new();
+        // The tokens before the `in` of each open loop.
+        let mut loop_targets = Vec::new();
         for tag in tags {
             match tag.keyword() {
                 Some("for") => {
-                    loop_names.push(
-                        tag.tokens
-                            .split(|token| *token == TagToken::Word("in"))
-                            .next(),
-                    );
+                    let mut sides = tag.tokens.split(|token| *token == TagToken::Word("in"));
+                    loop_targets.push(sides.next().unwrap_or_default());
                 }
-                Some("endfor") => _ = loop_names.pop(),
+                Some("endfor") => _ = loop_targets.pop(),
                 _ => {}
             }
-            let is_of_loop = |name: &&str| {
-                loop_names
-                    .iter()
-                    .flatten()
-                    .copied()
-                    .flatten()
-                    .any(|it| word_of(it) == Some(name))
-            };
-            let mut words = tag
-                .runs()
-                .into_iter()
-                .flatten()
-                .filter_map(word_of)
-                .filter(is_unknown);
-            if let Some(name) = words.find(|name| !is_of_loop(name)) {
-                let line = tag.line;
-                let known = VARIABLES.join(", ");
-                return Err(format!(
-                    "line {line}: {name:?} where a \"text\", a number or one of {known} should be; it is undefined"
-                ));
+
+            for name in tag.runs().into_iter().flatten().filter_map(word_of) {
+                let is_unknown = undeclared.contains(name) && !self.is_defined(name);
+                if is_unknown && !is_loop_variable(name, &loop_targets) {
+                    let line = tag.line;
+                    let variables = VARIABLES.join(", ");
+                    return Err(format!(
+                        "line {line}: {name:?} where a \"text\", a number or one of {variables} should be; it is undefined"
+                    ));
+                }
             }
         }
+
         Ok(())
     }
+
+    /// Whether phalanx or the template defines a name, or the template treats it as optional.
+    fn is_defined(&self, name: &str) -> bool {
+        let is_built_in = VARIABLES.contains(&name) || FUNCTIONS.contains(&name);
+        is_built_in || self.names.contains(name) || self.optional.contains(name)
+    }
+}
+
+/// Whether an argument makes the field before it optional, as in `selectattr("x", "defined")`.
+fn marks_optional(argument: &TagToken<'_>) -> bool {
+    matches!(argument.literal(), Some("defined" | "undefined"))
+        || *argument == TagToken::Word("default")
+}
+
+/// The error in a word that is reserved, or that follows `is` and is not a test.
+fn word_error(
+    before: &[TagToken<'_>],
+    name: &str,
+    environment: &Environment<'_>,
+) -> Option<String> {
+    use TagToken::Word;
+
+    if name.starts_with("__") {
+        return Some(format!(
+            "names that begin with __ are reserved; rename {name}"
+        ));
+    }
+
+    let follows_is = matches!(before, [.., Word("is")] | [.., Word("is"), Word("not")]);
+    if follows_is && name != "not" && !is_test(&environment.empty_state(), name) {
+        return Some(format!(
+            "there is no test {name:?}; see docs/template-language.md"
+        ));
+    }
+
+    None
+}
+
+fn is_public_filter(name: &str, environment: &Environment<'_>) -> bool {
+    !name.starts_with("__") && is_filter(&environment.empty_state(), name)
+}
+
+fn method_error(name: &str) -> Option<String> {
+    if METHODS.contains(&name) {
+        return None;
+    }
+
+    Some(format!(
+        "there is no method {name:?}; use a filter, or one of {}",
+        METHODS.join(", ")
+    ))
+}
+
+fn is_loop_variable(name: &str, loop_targets: &[&[TagToken<'_>]]) -> bool {
+    let mut tokens = loop_targets.iter().copied().flatten();
+    tokens.any(|token| word_of(token) == Some(name))
 }
 
 fn word_of<'a>(token: &TagToken<'a>) -> Option<&'a str> {

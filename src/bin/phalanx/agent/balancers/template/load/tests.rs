@@ -1,4 +1,4 @@
-//! Tests of a file's way from its write until it is loaded.
+//! Tests of a file's stages from its write until it is loaded.
 
 use super::*;
 
@@ -8,16 +8,20 @@ fn names(names: &[&str]) -> BTreeSet<String> {
     names.iter().map(|name| (*name).into()).collect()
 }
 
-/// A program that has loaded a file with the backends a and b, and the time.
+/// The state of a balancer that has loaded a file with the backends a and b, and the current time.
 fn loaded() -> (FileLoad, Instant) {
     let mut load = FileLoad::default();
     let now = crate::agent::clock::now();
-    assert!(load.is_fresh() && load.is_live("any"));
+    assert!(load.is_fresh());
+    assert!(load.is_live("any"));
+
     load.offer("ab".into(), BTreeSet::new(), Duration::ZERO, now);
     load.look(Ok(()), now);
     load.look(Ok(()), now);
     load.set_file(Some(names(&["a", "b"])));
-    assert!(load.is_loaded() && !load.is_live("any"));
+    assert!(load.is_loaded());
+    assert!(!load.is_live("any"));
+
     (load, now)
 }
 
@@ -26,39 +30,52 @@ fn a_backend_is_live_until_a_look_after_the_evidence_and_the_grace() {
     let (mut load, now) = loaded();
     load.may_use(names(&["b", "c"]));
     load.offer("bc".into(), [7].into(), SECOND, now);
+
     for (evidence, inspected_at) in [
         (Err(String::new()), now),
         (Ok(()), now),
         (Ok(()), now + SECOND / 2),
         (Ok(()), now + SECOND),
     ] {
-        assert!(load.is_under_way() && load.is_live("a") && load.is_live("c"));
+        assert!(load.is_under_way());
+        assert!(load.is_live("a"));
+        assert!(load.is_live("c"));
+
         load.look(evidence, inspected_at);
         load.set_file(Some(names(&["b", "c"])));
     }
-    assert!(load.is_loaded() && !load.is_live("a"));
+
+    assert!(load.is_loaded());
+    assert!(!load.is_live("a"));
 }
 
 #[test]
 fn no_second_reload_begins_while_nginx_replaces_its_workers() {
     let (mut load, now) = loaded();
     load.offer("b".into(), [7].into(), SECOND, now);
-    assert!(!load.is_due("c", true, now) && !load.needs_no_reload());
+    assert!(!load.is_due("c", true, now));
+    assert!(!load.needs_no_reload());
+
     load.look(Ok(()), now);
-    assert!(load.is_due("c", true, now) && load.needs_no_reload());
+    assert!(load.is_due("c", true, now));
+    assert!(load.needs_no_reload());
 }
 
 #[test]
 fn a_rejected_file_is_offered_again_and_stays_a_fault_until_it_is_loaded() {
     let (mut load, mut now) = loaded();
+
     for backoff_secs in [1, 2, 4] {
         load.offer("b".into(), [7].into(), SECOND, now);
         now += LOADS_WITHIN;
         load.look(Err("rejected".into()), now);
         assert_eq!(load.fault().unwrap(), "rejected");
+
         now += SECOND * backoff_secs;
-        assert!(!load.is_due("b", false, now - SECOND / 2) && load.is_due("b", false, now));
+        assert!(!load.is_due("b", false, now - SECOND / 2));
+        assert!(load.is_due("b", false, now));
     }
+
     load.look(Ok(()), now);
     assert!(load.fault().is_none(), "late evidence counts");
 }
@@ -66,14 +83,20 @@ fn a_rejected_file_is_offered_again_and_stays_a_fault_until_it_is_loaded() {
 #[test]
 fn other_contents_do_not_wait_for_the_backoff_of_a_failed_command() {
     let (mut load, now) = loaded();
+
     load.fail("b", "the check failed".into(), now);
-    assert!(!load.is_due("b", true, now) && load.is_due("ab", false, now));
-    assert!(!load.is_fresh() && !load.needs_no_reload());
+
+    assert!(!load.is_due("b", true, now));
+    assert!(load.is_due("ab", false, now));
+    assert!(!load.is_fresh());
+    assert!(!load.needs_no_reload());
 }
 
 #[test]
 fn a_file_that_was_edited_by_hand_may_use_any_backend() {
     let (mut load, _) = loaded();
+
     load.set_file(None);
+
     assert!(load.is_live("any"));
 }
