@@ -70,9 +70,9 @@ impl<H: TableLogic> AttachedTable<H> {
     }
 
     /// Reads the logic under the host's lock, so `look` must use no table.
-    pub(super) fn look<R>(&self, look: impl FnOnce(&H) -> R) -> R {
+    pub(super) fn look<R>(&self, reader: impl FnOnce(&H) -> R) -> R {
         self.host.catch_up();
-        self.host.look(|state| look(state.table()))
+        self.host.look(|state| reader(state.table()))
     }
 
     /// The views by key, for the path of requests: a reader does not wait for the host's lock.

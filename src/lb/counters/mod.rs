@@ -123,12 +123,12 @@ impl CounterLogic {
     pub(crate) fn add(
         &mut self,
         key: &str,
-        by: u64,
+        amount: u64,
         span: Duration,
         now: Moment,
         changes: &mut Changes<CounterView>,
     ) {
-        self.windows.add(key, by, span, now);
+        self.windows.add(key, amount, span, now);
         self.share_new(now, changes);
     }
 
@@ -154,8 +154,8 @@ impl CounterLogic {
             self.sums
                 .report(&key, part, part.window.map(|span| now + span), changes);
         }
-        if let Some(due) = update.due {
-            self.due.insert((due, key));
+        if let Some(next_update_at) = update.due {
+            self.due.insert((next_update_at, key));
         } else {
             self.sums.withdraw(&key, changes);
         }
@@ -174,7 +174,11 @@ impl CounterLogic {
             self.due.pop_first();
             self.share(key, now, changes);
         }
-        if self.windows.batch_due().is_some_and(|due| due <= now) {
+        if self
+            .windows
+            .batch_due()
+            .is_some_and(|deadline| deadline <= now)
+        {
             self.share_new(now, changes);
         }
     }
@@ -197,11 +201,15 @@ impl TableLogic for CounterLogic {
     }
 
     fn next_timeout(&self) -> Option<Moment> {
-        let due = self.due.first().map(|(at, _)| *at);
-        [due, self.windows.batch_due(), self.sums.next_timeout()]
-            .into_iter()
-            .flatten()
-            .min()
+        let next_update_at = self.due.first().map(|(deadline, _)| *deadline);
+        [
+            next_update_at,
+            self.windows.batch_due(),
+            self.sums.next_timeout(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     fn has_writes(&self) -> bool {
@@ -305,13 +313,13 @@ impl Counters {
     /// # Errors
     /// [`Error::InvalidKey`] unless the name has 1 to 512 bytes; [`Error::InvalidReport`] unless
     /// the window has 1 ms to 366 days.
-    pub fn add(&self, name: impl AsRef<str>, by: u64, window: Duration) -> Result<(), Error> {
+    pub fn add(&self, name: impl AsRef<str>, amount: u64, window: Duration) -> Result<(), Error> {
         validate::key(name.as_ref())?;
         validate::period("the window", window)?;
         if self
             .0
             .windows
-            .add(name.as_ref(), by, window, self.0.table.host.link.now())
+            .add(name.as_ref(), amount, window, self.0.table.host.link.now())
         {
             self.0.table.host.link.wake();
         }
@@ -345,8 +353,8 @@ impl Counters {
             .table
             .views()
             .look(name.as_ref(), |view| view.cloned().unwrap_or_default());
-        if let Some(own) = self.0.windows.part(name.as_ref()) {
-            view.insert(self.0.table.node(), own);
+        if let Some(local_part) = self.0.windows.part(name.as_ref()) {
+            view.insert(self.0.table.node(), local_part);
         }
         view
     }
@@ -354,13 +362,14 @@ impl Counters {
     /// Every counter of which a live node has a part.
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, CounterView> {
-        let mut all = self.0.table.views().all_cloned();
-        for (name, own) in self.0.windows.parts() {
-            all.entry(name)
+        let mut views = self.0.table.views().all_cloned();
+        for (name, local_part) in self.0.windows.parts() {
+            views
+                .entry(name)
                 .or_default()
-                .insert(self.0.table.node(), own);
+                .insert(self.0.table.node(), local_part);
         }
-        all
+        views
     }
 
     /// Calls `callback` with every change of a counter, in order, on a dedicated thread.
@@ -387,22 +396,22 @@ impl Counters {
     fn fold(&self, name: &str, combine: fn(u64, u64) -> u64) -> u64 {
         let views = self.0.table.views();
         let me = self.0.table.node();
-        let own = self.0.windows.part(name).map(|part| part.value);
+        let local_value = self.0.windows.part(name).map(|part| part.value);
         views.look(name, |view| {
             let parts = view.into_iter().flat_map(|view| &view.parts);
-            let shared = parts.filter(|(node, _)| own.is_none() || *node != me);
-            shared
+            let shared_parts = parts.filter(|(node, _)| local_value.is_none() || *node != me);
+            shared_parts
                 .map(|(_, part)| part.value)
-                .fold(own.unwrap_or(0), combine)
+                .fold(local_value.unwrap_or(0), combine)
         })
     }
 }
 
 /// Refuses a local write that the table could not read.
-fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected = r#"{"value":12}, as phalanx::lb::CounterPart has it"#;
     record_check::reads::<CounterPart>(value)
-        .map_err(|cause| record_check::refusal(of, key, &cause, expected))
+        .map_err(|cause| record_check::refusal(state_type, key, &cause, expected))
 }
 
 #[cfg(test)]
@@ -414,15 +423,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_count_is_read_here_at_once_and_shared_in_a_batch_or_when_the_table_is_dropped() {
         let fleet = TestCluster::start(2).await.unwrap();
-        let [here, there] = [0, 1].map(|node| Counters::attach(&fleet[node]).unwrap());
+        let [local, remote] = [0, 1].map(|node| Counters::attach(&fleet[node]).unwrap());
         let window = Duration::from_secs(10);
-        (0..100).for_each(|_| here.add("a", 1, window).unwrap());
+        (0..100).for_each(|_| local.add("a", 1, window).unwrap());
         assert_eq!(
             [
-                here.sum("a"),
-                here.max("a"),
-                here.view("a").sum,
-                here.all()["a"].max
+                local.sum("a"),
+                local.max("a"),
+                local.view("a").sum,
+                local.all()["a"].max
             ],
             [100; 4]
         );
@@ -430,21 +439,21 @@ mod tests {
             fleet[0].states(&StateType::COUNTER).is_empty(),
             "a request writes no record"
         );
-        there.add("a", 5, window).unwrap();
+        remote.add("a", 5, window).unwrap();
         let lag = fleet
             .until("both have the sum", |_| {
-                here.sum("a") == 105 && there.sum("a") == 105
+                local.sum("a") == 105 && remote.sum("a") == 105
             })
             .await;
         assert!(lag < window / 10);
 
-        here.add("b", 1, window).unwrap();
-        assert!(here.withdraw("b") && here.sum("b") == 0);
-        here.add("c", 7, window).unwrap();
-        drop(here);
+        local.add("b", 1, window).unwrap();
+        assert!(local.withdraw("b") && local.sum("b") == 0);
+        local.add("c", 7, window).unwrap();
+        drop(local);
         fleet
-            .until("the last count arrives", |_| there.sum("c") == 7)
+            .until("the last count arrives", |_| remote.sum("c") == 7)
             .await;
-        assert_eq!(there.sum("b"), 0);
+        assert_eq!(remote.sum("b"), 0);
     }
 }

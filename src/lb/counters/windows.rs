@@ -40,20 +40,23 @@ impl Window {
         }
     }
 
-    fn add(&mut self, by: u64, now: Moment) {
-        let step = self.step();
+    fn add(&mut self, amount: u64, now: Moment) {
+        let bucket_span = self.step();
         match self.buckets.back_mut() {
-            Some((begun, count)) if now < *begun + step => *count = count.saturating_add(by),
+            Some((started_at, count)) if now < *started_at + bucket_span => {
+                *count = count.saturating_add(amount)
+            }
             _ => {
                 self.slide(now);
-                self.buckets.push_back((now, by));
+                self.buckets.push_back((now, amount));
             }
         }
-        self.sum = self.sum.saturating_add(by);
+        self.sum = self.sum.saturating_add(amount);
     }
 
     fn slide(&mut self, now: Moment) {
-        self.buckets.retain(|(begun, _)| now < *begun + self.span);
+        self.buckets
+            .retain(|(started_at, _)| now < *started_at + self.span);
         self.sum = self
             .buckets
             .iter()
@@ -79,10 +82,10 @@ pub(super) struct Windows {
 impl Windows {
     /// Counts in a window, which begins again if its span differs. Returns whether that started a
     /// batch.
-    pub(super) fn add(&self, key: &str, by: u64, span: Duration, now: Moment) -> bool {
+    pub(super) fn add(&self, key: &str, amount: u64, span: Duration, now: Moment) -> bool {
         let mut shard = lock(self.shards.of(key));
         if let Some(window) = shard.get_mut(key).filter(|window| window.span == span) {
-            window.add(by, now);
+            window.add(amount, now);
             return false;
         }
         let key: Arc<str> = key.into();
@@ -93,7 +96,7 @@ impl Windows {
             due: window.due,
             ..Window::default()
         };
-        window.add(by, now);
+        window.add(amount, now);
         if is_in_batch {
             return false;
         }
@@ -136,27 +139,29 @@ impl Windows {
     ) -> Option<WindowUpdate> {
         let mut shard = lock(self.shards.of(key));
         let window = shard.get_mut(key)?;
-        let was_due = window.due;
+        let previous_deadline = window.due;
         window.slide(now);
         if window.buckets.is_empty() {
             shard.remove(key);
             return Some(WindowUpdate {
                 report: None,
-                was_due,
+                was_due: previous_deadline,
                 due: None,
             });
         }
         // The record expires after one window, so an unchanged sum is refreshed.
-        let is_old = window.shared.is_none_or(|at| now >= at + window.span / 2);
+        let needs_refresh = window
+            .shared
+            .is_none_or(|shared_at| now >= shared_at + window.span / 2);
         let part = window.part();
-        let is_due = is_old || reported != Some(&part);
-        if is_due {
+        let must_share = needs_refresh || reported != Some(&part);
+        if must_share {
             window.shared = Some(now);
         }
         window.due = now + window.step();
         Some(WindowUpdate {
-            report: is_due.then_some(part),
-            was_due,
+            report: must_share.then_some(part),
+            was_due: previous_deadline,
             due: Some(window.due),
         })
     }

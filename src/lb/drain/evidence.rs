@@ -51,14 +51,14 @@ impl DrainAnswer {
         match (self, other) {
             (Self::Drained, answer) | (answer, Self::Drained) => answer,
             (
-                Self::Open { count, why },
+                Self::Open { count, why: reason },
                 Self::Open {
-                    count: more,
-                    why: other,
+                    count: other_count,
+                    why: other_reason,
                 },
             ) => Self::Open {
-                count: count.saturating_add(more),
-                why: why.or(other),
+                count: count.saturating_add(other_count),
+                why: reason.or(other_reason),
             },
             (unknown @ Self::Unknown { .. }, _) | (_, unknown) => unknown,
         }
@@ -72,8 +72,8 @@ impl fmt::Display for DrainAnswer {
             Self::Open { count, why: None } => write!(f, "{count} open"),
             Self::Open {
                 count,
-                why: Some(why),
-            } => write!(f, "{count} open; {why}"),
+                why: Some(reason),
+            } => write!(f, "{count} open; {reason}"),
             Self::Unknown { because } => write!(f, "unknown, because {because}"),
         }
     }
@@ -129,10 +129,10 @@ pub struct BalancerStatus {
 impl BalancerStatus {
     /// Creates a status.
     #[must_use]
-    pub fn new(condition: BalancerCondition, why: impl Into<String>) -> Self {
+    pub fn new(condition: BalancerCondition, reason: impl Into<String>) -> Self {
         Self {
             condition,
-            why: why.into(),
+            why: reason.into(),
         }
     }
 }
@@ -242,11 +242,11 @@ pub struct Unused {
 impl Unused {
     /// Creates a reason for a backend that is used in no other pool.
     #[must_use]
-    pub fn new(pool: impl Into<String>, cause: UnusedCause, why: impl Into<String>) -> Self {
+    pub fn new(pool: impl Into<String>, cause: UnusedCause, reason: impl Into<String>) -> Self {
         Self {
             pool: pool.into(),
             cause,
-            why: why.into(),
+            why: reason.into(),
             is_used_elsewhere: false,
         }
     }
@@ -430,8 +430,8 @@ impl BalancerView {
 }
 
 /// Whether a backend's `pools` are known to be none of those that a balancer `serves`.
-pub(crate) fn are_apart(pools: &BTreeSet<String>, serves: Option<&BTreeSet<String>>) -> bool {
+pub(crate) fn are_apart(pools: &BTreeSet<String>, served_pools: Option<&BTreeSet<String>>) -> bool {
     // A backend without a pool may be in any.
     let is_known = !pools.is_empty() && !pools.contains("");
-    is_known && serves.is_some_and(|serves| serves.is_disjoint(pools))
+    is_known && served_pools.is_some_and(|served_pools| served_pools.is_disjoint(pools))
 }

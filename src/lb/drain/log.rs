@@ -43,8 +43,8 @@ impl DrainWaits {
             && let Some(order) = view.orders.last()
         {
             for (balancer, report) in &locals.balancers {
-                if let Some(why) = report.answer_on(target, order).and_then(why_at_balancer) {
-                    waits.insert(format!("{me}/{balancer}"), why);
+                if let Some(reason) = report.answer_on(target, order).and_then(why_at_balancer) {
+                    waits.insert(format!("{me}/{balancer}"), reason);
                 }
             }
             if locals.answer_of_disk(&order.id) != DrainAnswer::Drained {
@@ -105,7 +105,9 @@ fn why_at_balancer(answer: DrainAnswer) -> Option<String> {
     match answer {
         DrainAnswer::Drained => None,
         DrainAnswer::Unknown { .. } => Some(answer.to_string()),
-        DrainAnswer::Open { why: Some(why), .. } => Some(why),
+        DrainAnswer::Open {
+            why: Some(reason), ..
+        } => Some(reason),
         DrainAnswer::Open { count: 0, .. } => {
             Some("the balancer has not shown that it obeys the order".into())
         }

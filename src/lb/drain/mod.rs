@@ -148,12 +148,12 @@ impl Drain {
     pub fn new(
         proxy_name: impl Into<String>,
         who: impl Into<String>,
-        why: impl Into<String>,
+        reason: impl Into<String>,
     ) -> Self {
         Self {
             proxy_name: proxy_name.into(),
             who: who.into(),
-            why: why.into(),
+            why: reason.into(),
             ..Self::default()
         }
     }
@@ -166,12 +166,14 @@ impl Drain {
     /// The time until the deadline, which for a repeated order counts from the first one.
     fn time_left(&self) -> Option<Duration> {
         let deadline = self.deadline?;
-        let Some(first) = self.first_given() else {
+        let Some(first_order_time) = self.first_given() else {
             return Some(deadline);
         };
-        let passed = clock::wall_now().duration_since(first).unwrap_or_default();
+        let elapsed = clock::wall_now()
+            .duration_since(first_order_time)
+            .unwrap_or_default();
         // A clock that runs ahead must not end a repeated order at once.
-        Some(deadline.saturating_sub(passed).max(deadline.min(REST_MIN)))
+        Some(deadline.saturating_sub(elapsed).max(deadline.min(REST_MIN)))
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {
@@ -387,7 +389,7 @@ impl Drains {
         &self,
         target: &str,
         drain: Drain,
-        old: &[String],
+        old_keys: &[String],
     ) -> Result<Order, Error> {
         validate::key_within(target, TARGET_LEN_MAX)?;
         drain.check()?;
@@ -405,13 +407,14 @@ impl Drains {
             timestamp,
             ..
         } = self.0.table.attachment.without_feed(|| {
-            let written = driver.replace_records(&StateType::DRAIN, old, (&key, value), options);
+            let written =
+                driver.replace_records(&StateType::DRAIN, old_keys, (&key, value), options);
             let written = written.ok_or(Error::NotRunning)??;
             // Add before removing, so that the target is never active in between.
             self.0
                 .table
                 .act(|logic, now, changes| logic.put_order(&written, now, changes));
-            for key in old {
+            for key in old_keys {
                 self.0
                     .table
                     .act(|logic, _, changes| logic.take_back(key, changes));
@@ -542,9 +545,9 @@ impl Drains {
     /// Notes a question about a drained target. A program that keeps asking has the target, and may
     /// have connections to it.
     pub(super) fn note_interest(&self, target: &str) {
-        self.0.asked.look(target, |asked| {
-            if let Some(asked) = asked {
-                asked.store(true, SeqCst);
+        self.0.asked.look(target, |flag| {
+            if let Some(flag) = flag {
+                flag.store(true, SeqCst);
             }
         });
     }
@@ -616,7 +619,7 @@ impl Drains {
             }
         };
         match driver.within(limit, waiting).await? {
-            Some(drained) => drained,
+            Some(result) => result,
             None => Err(self.too_late(&target, limit)),
         }
     }
@@ -677,14 +680,14 @@ impl Drains {
 }
 
 /// Refuses a local write that the table could not read.
-pub(super) fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
-    if *of == StateType::DRAIN_PROGRESS {
+pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+    if *state_type == StateType::DRAIN_PROGRESS {
         let expected = "what phalanx::lb::Drains writes";
         return record_check::reads::<Progress>(value)
-            .map_err(|cause| record_check::refusal(of, key, &cause, expected));
+            .map_err(|cause| record_check::refusal(state_type, key, &cause, expected));
     }
     let expected =
         r#"{"proxy_name":"web","who":"alice","why":"update"}, as phalanx::lb::Drain has it"#;
     record_check::reads::<Drain>(value)
-        .map_err(|cause| record_check::refusal(of, key, &cause, expected))
+        .map_err(|cause| record_check::refusal(state_type, key, &cause, expected))
 }

@@ -66,20 +66,20 @@ impl Locals {
 
     /// Registers a balancer and returns its name, numbered if the name was taken.
     pub(crate) fn add(&mut self, name: &str) -> String {
-        let mut unique = name.to_owned();
+        let mut unique_name = name.to_owned();
         let mut number = 1_u64;
-        while unique == PROGRAM || self.balancers.contains_key(&unique) {
+        while unique_name == PROGRAM || self.balancers.contains_key(&unique_name) {
             number += 1;
-            unique = format!("{name}-{number}");
+            unique_name = format!("{name}-{number}");
         }
         self.balancers.insert(
-            unique.clone(),
+            unique_name.clone(),
             Arc::new(BalancerView {
                 is_silent: true,
                 ..BalancerView::default()
             }),
         );
-        unique
+        unique_name
     }
 
     /// The servers that these selectors mean, with all others of the same names.
@@ -121,11 +121,11 @@ impl Locals {
     fn note_on(
         &self,
         target: &str,
-        notes: fn(&BalancerView) -> &BTreeMap<String, String>,
+        remarks: fn(&BalancerView) -> &BTreeMap<String, String>,
     ) -> Option<String> {
         self.balancers
             .iter()
-            .find_map(|(name, view)| Some(format!("{name}: {}", notes(view).get(target)?)))
+            .find_map(|(name, view)| Some(format!("{name}: {}", remarks(view).get(target)?)))
     }
 
     /// The answer on an order by the disk alone. After a power cut, an order that is not there
@@ -136,8 +136,8 @@ impl Locals {
                 count: 0,
                 why: None,
             },
-            Some(Err(fault)) => DrainAnswer::Unknown {
-                because: fault.clone(),
+            Some(Err(reason)) => DrainAnswer::Unknown {
+                because: reason.clone(),
             },
             _ => DrainAnswer::Drained,
         }

@@ -80,9 +80,9 @@ impl ProgramLoad {
         if self.is_counting() || self.may_use(target) {
             return;
         }
-        let mut seen = lock(&self.seen);
-        if seen.len() < SEEN_MAX {
-            seen.insert(target.into());
+        let mut seen_targets = lock(&self.seen);
+        if seen_targets.len() < SEEN_MAX {
+            seen_targets.insert(target.into());
         } else {
             self.note_asked();
         }

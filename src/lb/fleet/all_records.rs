@@ -71,17 +71,17 @@ impl BalancerRecords {
             }
         }
         records.insert(cluster.node_id(), fleet.record(cluster));
-        let mut all = SmallMap::new();
+        let mut members = SmallMap::new();
         for (node, info) in cluster.all_nodes() {
             let member = MemberRecord {
                 info,
                 last: records.remove(&node),
             };
             if member.current().is_some() || has_tables(&member.info.tags) {
-                all.insert(node, member);
+                members.insert(node, member);
             }
         }
-        Self(all)
+        Self(members)
     }
 
     pub(crate) fn live(&self) -> impl Iterator<Item = &MemberRecord> {
@@ -96,12 +96,13 @@ impl BalancerRecords {
 
     /// Whether the fleet has balancers, and all are known to lack the pool.
     pub(crate) fn lack(&self, pool: &str) -> bool {
-        let mut serving = self
+        let mut serving_members = self
             .0
             .values()
             .filter(|member| member.may_serve())
             .peekable();
-        serving.peek().is_some() && serving.all(|member| member.is_known_to_lack(pool))
+        serving_members.peek().is_some()
+            && serving_members.all(|member| member.is_known_to_lack(pool))
     }
 
     /// Says why a node's balancers obey no order, if the node observes or is frozen.
@@ -119,13 +120,13 @@ impl BalancerRecords {
 
     /// The backends that get no requests at some node, each with those nodes and their reasons.
     pub(crate) fn unused(&self) -> BTreeMap<&String, Vec<(&NodeId, &Unused)>> {
-        let mut all = BTreeMap::<_, Vec<_>>::new();
+        let mut by_backend = BTreeMap::<_, Vec<_>>::new();
         for (node, record) in self.current() {
             for (name, unused) in &record.unused {
-                all.entry(name).or_default().push((node, unused));
+                by_backend.entry(name).or_default().push((node, unused));
             }
         }
-        all
+        by_backend
     }
 
     /// Whether every live node with a balancer reports a backend as failing, even if its floor

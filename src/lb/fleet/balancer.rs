@@ -49,9 +49,9 @@ impl Balancer {
     }
 
     /// Reports the balancer's current load on all its backends, replacing the previous report.
-    pub fn report(&self, carried: BTreeMap<String, Carried>) {
+    pub fn report(&self, load: BTreeMap<String, Carried>) {
         self.update(|balancer| {
-            balancer.carried = carried;
+            balancer.carried = load;
             if balancer.is_silent {
                 balancer.fault = None; // it was the reason for the silence
             }
@@ -85,10 +85,10 @@ impl Balancer {
 
     /// Reports that the load on the balancer's backends is unknown, and why. Their drains wait for
     /// the next report.
-    pub fn report_silence(&self, fault: BalancerStatus) {
+    pub fn report_silence(&self, status: BalancerStatus) {
         self.update(|balancer| {
             balancer.is_silent = true;
-            balancer.fault = Some(fault);
+            balancer.fault = Some(status);
         });
     }
 
@@ -149,8 +149,8 @@ impl Balancer {
 
     /// An earlier name of [`report`](Self::report).
     #[doc(hidden)]
-    pub fn tell(&self, carried: BTreeMap<String, Carried>) {
-        self.report(carried);
+    pub fn tell(&self, load: BTreeMap<String, Carried>) {
+        self.report(load);
     }
 
     /// An earlier name of [`report_unreachable`](Self::report_unreachable).

@@ -14,19 +14,19 @@ impl CustomVerdicts {
             return Ok(()); // no time passes while the rule runs in line
         }
         let fleet = Arc::downgrade(host);
-        let turn = Mutex::default();
-        let judge = Arc::new(move || run_rule(&fleet, &turn));
-        let (thread, wakes) = mpsc::sync_channel(1);
+        let rule_lock = Mutex::default();
+        let evaluate = Arc::new(move || run_rule(&fleet, &rule_lock));
+        let (wake_sender, wake_receiver) = mpsc::sync_channel(1);
         host.act(|fleet, _, _| {
             fleet.state.health.observations.defer_views();
             fleet.custom_rule = Some(Self {
-                judge: judge.clone(),
-                thread,
+                judge: evaluate.clone(),
+                thread: wake_sender,
             });
         });
         let serve = move || {
-            for () in wakes {
-                judge();
+            for () in wake_receiver {
+                evaluate();
             }
         };
         driver
@@ -39,26 +39,26 @@ impl CustomVerdicts {
 
 impl RunningFleet {
     /// Judges on the caller's thread, so that it reads the verdict on its own report.
-    pub(super) fn judge_after_unlock(&self, lines: &mut DeferredLogs<'static>) {
+    pub(super) fn judge_after_unlock(&self, after_unlock: &mut DeferredLogs<'static>) {
         if let Some(rule) = &self.custom_rule
             && !self.is_settled()
         {
-            let judge = Arc::clone(&rule.judge);
-            lines.push_first(move || judge());
+            let evaluate = Arc::clone(&rule.judge);
+            after_unlock.push_first(move || evaluate());
         }
     }
 }
 
 /// `turn` is locked from the reading of the reports until their verdicts are published, so that
 /// verdicts keep their order.
-fn run_rule(host: &Weak<TableHost<RunningFleet>>, turn: &Mutex<()>) {
+fn run_rule(host: &Weak<TableHost<RunningFleet>>, rule_lock: &Mutex<()>) {
     let Some(host) = host.upgrade() else { return };
-    let mut lines = DeferredLogs::default();
-    let _turn = lock(turn);
-    let compute = host.act(|fleet, _, _| fleet.state.health.observations.take_deferred());
-    let views = compute(&mut lines);
+    let mut after_unlock = DeferredLogs::default();
+    let _guard = lock(rule_lock);
+    let compute_views = host.act(|fleet, _, _| fleet.state.health.observations.take_deferred());
+    let views = compute_views(&mut after_unlock);
     host.act(|fleet, now, _| {
-        fleet.step(now, &mut lines, |state, effects| {
+        fleet.step(now, &mut after_unlock, |state, effects| {
             state
                 .health
                 .observations

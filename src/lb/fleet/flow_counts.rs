@@ -87,27 +87,27 @@ impl FlowCounter {
             ..BalancerView::default()
         };
 
-        let mut earlier = std::mem::take(&mut self.addresses);
+        let mut previous_addresses = std::mem::take(&mut self.addresses);
         for (name, view) in self.fleet.look_at_all() {
             // A backend that was just picked has no flow yet.
-            let picked = self.fleet.0.requests.program.counted(&name).unwrap_or(0);
+            let pick_count = self.fleet.0.requests.program.counted(&name).unwrap_or(0);
 
-            let mut addresses = earlier.remove(&name).unwrap_or_default();
+            let mut addresses = previous_addresses.remove(&name).unwrap_or_default();
             addresses.retain(|address| self.flows.count(*address) > 0);
             addresses.extend(self.listed_addresses(&view));
             if addresses.is_empty() {
                 continue;
             }
 
-            let flows: usize = addresses
+            let flow_count: usize = addresses
                 .iter()
                 .map(|address| self.flows.count(*address))
                 .sum();
-            let carried = Carried {
-                open: (flows as u64).max(picked.min(1)),
+            let load = Carried {
+                open: (flow_count as u64).max(pick_count.min(1)),
                 obeys: view.drain.is_some() && view.state != BackendState::Ready,
             };
-            report.carried.insert(name.clone(), carried);
+            report.carried.insert(name.clone(), load);
             self.addresses.insert(name, addresses);
         }
 
@@ -116,7 +116,7 @@ impl FlowCounter {
 
     fn listed_addresses(&self, view: &BackendView) -> Vec<SocketAddr> {
         let text = view.entry.address.as_ref();
-        let found = text.and_then(|text| Names::new(&self.fleet).lookup(text));
-        found.unwrap_or_default()
+        let addresses = text.and_then(|text| Names::new(&self.fleet).lookup(text));
+        addresses.unwrap_or_default()
     }
 }

@@ -45,10 +45,10 @@ impl RequestGate {
     }
 
     #[cfg(unix)]
-    pub(super) fn all(&self, wanted: BackendState) -> std::collections::BTreeSet<Arc<str>> {
+    pub(super) fn all(&self, reason: BackendState) -> std::collections::BTreeSet<Arc<str>> {
         let shards: Vec<_> = self.0.all().iter().map(ArcSwap::load_full).collect();
         let all = shards.iter().flat_map(|shard| shard.iter());
-        all.filter(|(_, exclusion)| *exclusion == wanted)
+        all.filter(|(_, exclusion)| *exclusion == reason)
             .map(|(name, _)| Arc::clone(name))
             .collect()
     }

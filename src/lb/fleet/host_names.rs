@@ -74,9 +74,9 @@ impl Names {
             lock(&self.known).chosen.remove(&view.name);
             return (None, false);
         };
-        let found = self.lookup(text);
-        let allowed = self.choose(view, text, found.as_deref().unwrap_or_default());
-        (allowed.first().copied(), found.is_none())
+        let resolved = self.lookup(text);
+        let allowed = self.choose(view, text, resolved.as_deref().unwrap_or_default());
+        (allowed.first().copied(), resolved.is_none())
     }
 
     /// Returns the allowed addresses of a listed backend, beginning with the one in use. Waits for
@@ -85,21 +85,21 @@ impl Names {
         if let Ok(address) = text.parse() {
             return vec![address];
         }
-        let found = self.resolve(text).await;
+        let resolved = self.resolve(text).await;
         let Some(fleet) = self.fleet() else {
             return Vec::new();
         };
-        self.choose(&fleet.look(backend), text, &found)
+        self.choose(&fleet.look(backend), text, &resolved)
     }
 
     /// Returns the addresses of `HOST:PORT`. Waits for the first lookup.
     pub async fn resolve(&self, text: &str) -> Vec<SocketAddr> {
-        let mut ended = self.changes();
+        let mut changes = self.changes();
         loop {
-            if let Some(found) = self.lookup(text) {
-                return found;
+            if let Some(resolved) = self.lookup(text) {
+                return resolved;
             }
-            let _ = ended.changed().await; // `self` has the sender
+            let _ = changes.changed().await; // `self` has the sender
         }
     }
 
@@ -111,10 +111,10 @@ impl Names {
         address: SocketAddr,
     ) -> Option<(SocketAddr, bool)> {
         let text = view.entry.address.as_ref()?;
-        let found = lock(&self.known).lookups.get(text)?.found.clone();
+        let resolved = lock(&self.known).lookups.get(text)?.found.clone();
         self.note_failed(&view.name, text, address);
         let next = *self
-            .choose(view, text, &found)
+            .choose(view, text, &resolved)
             .first()
             .filter(|next| **next != address)?;
         let has_failed = lock(&self.known)
@@ -147,16 +147,16 @@ impl Names {
         self.fleet.upgrade().map(Fleet)
     }
 
-    fn choose(&self, view: &BackendView, text: &str, found: &[SocketAddr]) -> Vec<SocketAddr> {
+    fn choose(&self, view: &BackendView, text: &str, resolved: &[SocketAddr]) -> Vec<SocketAddr> {
         // The fleet has tested a literal address already.
         let is_literal = text.parse::<SocketAddr>().is_ok();
         let Some(fleet) = self.fleet() else {
             return Vec::new();
         };
         let mut allowed = if is_literal {
-            found.into()
+            resolved.into()
         } else {
-            fleet.allowed_addresses(&view.name, found)
+            fleet.allowed_addresses(&view.name, resolved)
         };
         let passed = view.health.opinions.iter().map(|opinion| &opinion.health);
         let passed: BTreeSet<_> = passed
@@ -217,27 +217,27 @@ impl Names {
     }
 
     async fn look_up(self, text: String) {
-        let found: BTreeSet<_> = tokio::net::lookup_host(&text)
+        let resolved: BTreeSet<_> = tokio::net::lookup_host(&text)
             .await
             .into_iter()
             .flatten()
             .collect();
-        let found = Vec::from_iter(found);
+        let resolved = Vec::from_iter(resolved);
         let lookups = &mut lock(&self.known).lookups;
         let Some(lookup) = lookups.get_mut(&text) else {
             return;
         };
-        if !lookup.has_ended || (!found.is_empty() && found != lookup.found) {
-            lookup.found = found;
+        if !lookup.has_ended || (!resolved.is_empty() && resolved != lookup.found) {
+            lookup.found = resolved;
             lookup.has_ended = true;
             self.ended.send_replace(());
         }
     }
 
     pub(in crate::lb) fn forget(&self, backend: &str) {
-        let mut known = lock(&self.known);
-        known.chosen.remove(backend);
-        known.failed.remove(backend);
+        let mut cache = lock(&self.known);
+        cache.chosen.remove(backend);
+        cache.failed.remove(backend);
     }
 
     /// Forgets the addresses of the backends that are not listed, and the names that are no longer

@@ -77,25 +77,25 @@ impl Fleet {
     #[must_use]
     pub fn margins_of(
         &self,
-        taken: &[(String, Option<String>)],
+        excluded: &[(String, Option<String>)],
         removed: &[(String, Option<String>)],
     ) -> Vec<PoolMargin> {
         self.0
-            .steering(|steering| steering.margins_of(taken, removed))
+            .steering(|steering| steering.margins_of(excluded, removed))
     }
 
     /// The margins of those pools that a balancer of this node has.
     pub(super) fn margins_at_balancers(
         &self,
-        taken: &[Taken],
+        excluded: &[Taken],
         removed: &[Taken],
     ) -> Vec<PoolMargin> {
         if self.0.local.has_no_balancer {
             return Vec::new();
         }
-        let lacking = self.lacking_pools();
-        let mut margins = self.margins_of(taken, removed);
-        margins.retain(|margin| !lacking.contains(&margin.pool));
+        let missing_pools = self.lacking_pools();
+        let mut margins = self.margins_of(excluded, removed);
+        margins.retain(|margin| !missing_pools.contains(&margin.pool));
         margins
     }
 
@@ -131,18 +131,18 @@ impl Fleet {
     #[must_use]
     pub fn balancers(&self) -> BTreeMap<String, BalancerView> {
         let reports = self.0.reports().into_iter();
-        let mut all: BTreeMap<_, _> = reports
+        let mut views: BTreeMap<_, _> = reports
             .map(|(name, report)| (name, Arc::unwrap_or_clone(report)))
             .collect();
         if self.0.requests.program.is_counting() {
-            all.insert(PROGRAM.into(), self.report_of_program());
+            views.insert(PROGRAM.into(), self.report_of_program());
         }
-        for view in all.values_mut() {
+        for view in views.values_mut() {
             if view.fault.is_none() {
                 view.fault = self.own_status();
             }
         }
-        all
+        views
     }
 
     pub(super) fn own_status(&self) -> Option<BalancerStatus> {
@@ -203,8 +203,8 @@ impl Fleet {
             ttl: Some(WAIVER_LASTS),
             urgent: true,
         };
-        let written = driver.write_record(&Steering::WAIVERS, name, value, options);
-        written.ok_or(Error::NotRunning)??;
+        let result = driver.write_record(&Steering::WAIVERS, name, value, options);
+        result.ok_or(Error::NotRunning)??;
         self.0
             .step(|state, now| state.steering.learn(&name.into(), Fact::Waived(true), now));
         Ok(())
@@ -222,7 +222,7 @@ impl Fleet {
         let allowed: Vec<_> = resolved
             .iter()
             .copied()
-            .filter(|at| network::allows(networks, at.ip()))
+            .filter(|address| network::allows(networks, address.ip()))
             .collect();
         if !networks.is_empty() {
             let name = Arc::from(name.as_ref());
@@ -246,7 +246,11 @@ impl Fleet {
             return Some(true);
         }
         let resolved = super::Names::new(self).lookup(text)?;
-        Some(resolved.iter().any(|at| network::allows(networks, at.ip())))
+        Some(
+            resolved
+                .iter()
+                .any(|address| network::allows(networks, address.ip())),
+        )
     }
 
     /// Makes this node ignore the fleet until [`thaw`](Self::thaw). It keeps the entries and drains
@@ -300,10 +304,10 @@ impl Inner {
     }
 
     fn set_frozen(&self, is_frozen: bool) -> Result<bool, Error> {
-        let is_change = self.step(|state, now| state.steering.set_frozen(is_frozen, now));
+        let has_changed = self.step(|state, now| state.steering.set_frozen(is_frozen, now));
         if let Some(file) = &self.memory {
             file.save()?;
         }
-        Ok(is_change)
+        Ok(has_changed)
     }
 }

@@ -10,7 +10,7 @@ pub(super) fn note(
     name: &str,
     old: &FleetRow,
     new: &FleetRow,
-    lines: &mut DeferredLogs<'_>,
+    after_unlock: &mut DeferredLogs<'_>,
 ) {
     if !debug_log::is_on() {
         return;
@@ -24,7 +24,7 @@ pub(super) fn note(
     }
     let me = state.me.clone();
     let observes = state.steering.rules.observe;
-    lines.push(move || log_changes(&me, observes, &views[0], &views[1]));
+    after_unlock.push(move || log_changes(&me, observes, &views[0], &views[1]));
 }
 
 /// A changed reason makes no line, since it has counts.

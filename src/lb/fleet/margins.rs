@@ -49,14 +49,14 @@ impl PoolChange {
                 change.taken.push((name.clone(), None));
                 continue;
             }
-            let mut kept = &old.served() & &new.served();
+            let mut retained_pools = &old.served() & &new.served();
             if is_replaced && old.entry.address != new.entry.address {
-                kept.clear();
+                retained_pools.clear();
             }
-            for pool in old.served().difference(&kept) {
+            for pool in old.served().difference(&retained_pools) {
                 change.removed.push((name.clone(), Some((*pool).into())));
             }
-            for pool in new.served().difference(&kept) {
+            for pool in new.served().difference(&retained_pools) {
                 change.added.push((name.clone(), (*pool).into()));
             }
         }
@@ -80,11 +80,11 @@ pub(crate) struct FloorAnswers {
 impl FloorAnswers {
     /// Drops the answers if they are on another change.
     fn keep_for(&mut self, change: &PoolChange) {
-        let taken = change.taken.iter().cloned().collect();
+        let excluded = change.taken.iter().cloned().collect();
         let removed = change.removed.iter().cloned().collect();
-        if self.taken != taken || self.removed != removed {
+        if self.taken != excluded || self.removed != removed {
             *self = Self {
-                taken,
+                taken: excluded,
                 removed,
                 by_node: SmallMap::new(),
             };
@@ -107,30 +107,31 @@ impl Fleet {
             return Default::default();
         }
         let mut by_node = self.ask_floors(cluster, change, &mut answers).await;
-        let (answers, mut silent) = answered(answers.by_node);
-        silent.retain(|node| !by_node.contains_key(node));
+        let (answers, mut silent_nodes) = answered(answers.by_node);
+        silent_nodes.retain(|node| !by_node.contains_key(node));
         by_node.extend(answers);
 
-        let mut all: Vec<PoolMargin> = by_node.into_values().flatten().collect();
+        let mut margins: Vec<PoolMargin> = by_node.into_values().flatten().collect();
         if self.has_no_balancer() {
             // The floor of this node's settings stands in only for a pool that no balancer has.
             let mut own = self.margins_of(&change.taken, &change.removed);
-            own.retain(|own| all.iter().all(|margin| margin.pool != own.pool));
-            all.extend(own);
+            own.retain(|own| margins.iter().all(|margin| margin.pool != own.pool));
+            margins.extend(own);
         } else {
-            all.extend(self.margins_at_balancers(&change.taken, &change.removed));
+            margins.extend(self.margins_at_balancers(&change.taken, &change.removed));
         }
-        let gained = self.gained(change);
-        for margin in &mut all {
+        let gains = self.gained(change);
+        for margin in &mut margins {
             margin.raise_floor(change.floors.for_orders(&margin.pool));
         }
         (
             tightest(
-                all.into_iter()
-                    .map(|margin| with_gains(margin, &gained))
+                margins
+                    .into_iter()
+                    .map(|margin| with_gains(margin, &gains))
                     .collect(),
             ),
-            silent,
+            silent_nodes,
         )
     }
 
@@ -144,8 +145,8 @@ impl Fleet {
     ) -> SmallMap<NodeId, Vec<PoolMargin>> {
         answers.keep_for(change);
         let records = BalancerRecords::of(cluster, self);
-        let listed = self.listed_pools(change);
-        let gained = self.gained(change);
+        let listed_pools = self.listed_pools(change);
+        let gains = self.gained(change);
         let mut by_node = SmallMap::new();
         for (node, record) in records
             .current()
@@ -157,10 +158,10 @@ impl Fleet {
                 .losses()
                 .all(|(name, _)| self.is_listed(name) && record.covers(name))
             {
-                by_node.insert(node.clone(), record.margins(&listed));
+                by_node.insert(node.clone(), record.margins(&listed_pools));
             }
         }
-        let crosses = |margin: &PoolMargin| with_gains(margin.clone(), &gained).crosses_floor;
+        let crosses = |margin: &PoolMargin| with_gains(margin.clone(), &gains).crosses_floor;
         let is_asked = |peer: &MemberRecord| {
             let node = &peer.info.node_id;
             *node != cluster.node_id()
@@ -192,9 +193,9 @@ impl Fleet {
         let records = BalancerRecords::of(cluster, self);
         let are_listed = selectors.iter().all(|selector| self.is_listed(selector));
         let asked = self.asked_for_servers(cluster, &records, selectors);
-        let (answers, mut silent) =
+        let (answers, mut silent_nodes) =
             answered::<Vec<PoolServer>>(self.ask_each(SERVERS, &selectors, asked).await);
-        silent.retain(|node| {
+        silent_nodes.retain(|node| {
             let member = &records.0[node];
             let may_differ = member.current().is_none_or(|record| record.has_own_servers);
             !are_listed
@@ -202,14 +203,17 @@ impl Fleet {
                 && member.info.reached_through.is_none()
                 && cluster.is_alive(node)
         });
-        let own = self.own_servers(selectors);
+        let local_servers = self.own_servers(selectors);
         // Servers that differ only in their weight are one machine.
         let servers = answers
             .into_values()
             .flatten()
-            .chain(own)
-            .map(|it| PoolServer { weight: None, ..it });
-        (servers.collect(), silent)
+            .chain(local_servers)
+            .map(|server| PoolServer {
+                weight: None,
+                ..server
+            });
+        (servers.collect(), silent_nodes)
     }
 
     /// Whether the search for these selectors' servers takes a question to another node.
@@ -251,7 +255,7 @@ impl Fleet {
                 pools_of(&entry).filter(|pool| only.as_ref().is_none_or(|only| only == pool));
             losses.extend(pools.map(|pool| (pool.to_owned(), name.clone())));
         }
-        let mut listed: ListedPools = losses
+        let mut listed_pools: ListedPools = losses
             .iter()
             .map(|(pool, _)| (pool.clone(), BTreeMap::new()))
             .collect();
@@ -263,7 +267,7 @@ impl Fleet {
                 .filter(|(_, listing)| listing.entry.address.is_some())
             {
                 for pool in pools_of(&listing.entry) {
-                    let Some(members) = listed.get_mut(pool) else {
+                    let Some(members) = listed_pools.get_mut(pool) else {
                         continue;
                     };
                     let row = fleet.row(name);
@@ -274,13 +278,13 @@ impl Fleet {
                     } else {
                         StateInPool::Working
                     };
-                    let is_taken = state != StateInPool::Ordered
+                    let is_excluded = state != StateInPool::Ordered
                         && losses.contains(&(pool.into(), name.into()));
-                    members.insert(name.into(), (state, is_taken));
+                    members.insert(name.into(), (state, is_excluded));
                 }
             }
         });
-        listed
+        listed_pools
     }
 
     /// The number of backends that each pool gains and that work at once. Where somebody checks, a
@@ -291,7 +295,7 @@ impl Fleet {
             .iter()
             .map(|(name, pool)| (name, pool.as_ref()))
             .collect();
-        let mut gained = SmallMap::new();
+        let mut gains = SmallMap::new();
         for (name, pool) in &change.added {
             let view = self.look(name);
             let is_moved = removed.contains(&(name, Some(pool)));
@@ -301,37 +305,37 @@ impl Fleet {
                 && view.drain.is_none()
                 && matches!(view.state, BackendState::Ready | BackendState::Disabled)
             {
-                *gained.entry(pool.as_str()).or_default() += 1;
+                *gains.entry(pool.as_str()).or_default() += 1;
             }
         }
-        gained
+        gains
     }
 }
 
 impl BalancerRecord {
-    fn margins(&self, listed: &ListedPools) -> Vec<PoolMargin> {
+    fn margins(&self, listed_pools: &ListedPools) -> Vec<PoolMargin> {
         let Some(exceptions) = &self.exceptions else {
             return Vec::new();
         };
         let mut margins = Vec::new();
-        for (pool, members) in listed
+        for (pool, members) in listed_pools
             .iter()
             .filter(|(pool, _)| !self.lacks.contains(*pool))
         {
-            let idle = exceptions.idle.get(pool);
-            let mut all = exceptions.unlisted.get(pool).copied().unwrap_or_default();
-            let mut taken = BackendCounts::default();
-            for (name, (state, is_taken)) in members {
-                let is_idle =
-                    *state == StateInPool::Working && idle.is_some_and(|idle| idle.contains(name));
+            let idle_backends = exceptions.idle.get(pool);
+            let mut pool_counts = exceptions.unlisted.get(pool).copied().unwrap_or_default();
+            let mut excluded = BackendCounts::default();
+            for (name, (state, is_excluded)) in members {
+                let is_idle = *state == StateInPool::Working
+                    && idle_backends.is_some_and(|idle_backends| idle_backends.contains(name));
                 let state = if is_idle { StateInPool::Idle } else { *state };
-                all.count(state, 1);
-                if *is_taken {
-                    taken.count(state, 1);
+                pool_counts.count(state, 1);
+                if *is_excluded {
+                    excluded.count(state, 1);
                 }
             }
-            if taken != BackendCounts::default() {
-                margins.push(all.margin(pool, self.floor_of(pool), taken));
+            if excluded != BackendCounts::default() {
+                margins.push(pool_counts.margin(pool, self.floor_of(pool), excluded));
             }
         }
         margins
@@ -340,8 +344,8 @@ impl BalancerRecord {
 
 impl BalancerRecords {
     /// The time that each of some nodes gets for its answer.
-    fn waits(&self, is_asked: impl Fn(&MemberRecord) -> bool) -> Vec<(NodeId, Duration)> {
-        let longest = self
+    fn waits(&self, must_query: impl Fn(&MemberRecord) -> bool) -> Vec<(NodeId, Duration)> {
+        let max_rtt = self
             .live()
             .filter_map(|peer| peer.info.rtt)
             .max()
@@ -352,10 +356,10 @@ impl BalancerRecords {
             } else {
                 SUSPECT_WITHIN
             };
-            (info.node_id.clone(), base + longest * ROUND_TRIPS)
+            (info.node_id.clone(), base + max_rtt * ROUND_TRIPS)
         };
         self.live()
-            .filter(|peer| is_asked(peer))
+            .filter(|peer| must_query(peer))
             .map(wait)
             .collect()
     }
@@ -366,7 +370,7 @@ fn answered<A>(
     results: impl IntoIterator<Item = (NodeId, Result<A, Error>)>,
 ) -> (BTreeMap<NodeId, A>, BTreeSet<NodeId>) {
     let mut answers = BTreeMap::new();
-    let mut silent = BTreeSet::new();
+    let mut silent_nodes = BTreeSet::new();
     for (node, result) in results {
         match result {
             Ok(answer) => _ = answers.insert(node, answer),
@@ -375,23 +379,23 @@ fn answered<A>(
                 fault: DirectFault::NoHandler,
                 ..
             }) => {}
-            Err(_) => _ = silent.insert(node),
+            Err(_) => _ = silent_nodes.insert(node),
         }
     }
-    (answers, silent)
+    (answers, silent_nodes)
 }
 
-fn with_gains(mut margin: PoolMargin, gained: &SmallMap<&str, usize>) -> PoolMargin {
-    if let Some(gained) = gained.get(margin.pool.as_str()) {
-        margin.remaining = margin.remaining.saturating_add(*gained);
+fn with_gains(mut margin: PoolMargin, gain: &SmallMap<&str, usize>) -> PoolMargin {
+    if let Some(gain) = gain.get(margin.pool.as_str()) {
+        margin.remaining = margin.remaining.saturating_add(*gain);
         margin.crosses_floor &= margin.remaining < margin.floor;
         margin.is_last = false;
     }
     margin
 }
 
-fn tightest(mut all: Vec<PoolMargin>) -> Vec<PoolMargin> {
-    all.cold_sort_by_key(|it| {
+fn tightest(mut margins: Vec<PoolMargin>) -> Vec<PoolMargin> {
+    margins.cold_sort_by_key(|it| {
         (
             it.crosses_floor,
             it.is_last,
@@ -399,7 +403,7 @@ fn tightest(mut all: Vec<PoolMargin>) -> Vec<PoolMargin> {
             std::cmp::Reverse(it.remaining),
         )
     });
-    let by_pool: SmallMap<_, _> = all
+    let by_pool: SmallMap<_, _> = margins
         .into_iter()
         .map(|margin| (margin.pool.clone(), margin))
         .collect();

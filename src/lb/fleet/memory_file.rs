@@ -44,27 +44,27 @@ pub(super) fn read(path: &Path) -> Result<Option<Memory>, Error> {
 async fn keep_saving(
     file: Weak<MemoryFile>,
     mut revisions: watch::Receiver<Option<u64>>,
-    mut saved: Option<u64>,
+    mut saved_revision: Option<u64>,
 ) {
     let mut has_failed = false;
     loop {
         let changed = async {
             revisions
-                .wait_for(|revision| *revision != saved)
+                .wait_for(|revision| *revision != saved_revision)
                 .await
                 .map(|revision| *revision)
         };
         let next = if has_failed {
-            timeout(RETRY, changed).await.unwrap_or(Ok(saved))
+            timeout(RETRY, changed).await.unwrap_or(Ok(saved_revision))
         } else {
             changed.await
         };
         let (Ok(next), Some(file)) = (next, file.upgrade()) else {
             return;
         };
-        saved = next;
-        let fault = Threads::unblock(move || file.save().err()).await.flatten();
-        if let Some(error) = &fault
+        saved_revision = next;
+        let save_error = Threads::unblock(move || file.save().err()).await.flatten();
+        if let Some(error) = &save_error
             && !has_failed
         {
             tracing::warn!(
@@ -73,7 +73,7 @@ async fn keep_saving(
                 "the obeyed and held orders cannot be saved"
             );
         }
-        has_failed = fault.is_some();
+        has_failed = save_error.is_some();
     }
 }
 
@@ -85,13 +85,13 @@ impl MemoryFile {
     ) -> Result<Arc<Self>, Error> {
         let revisions = host.look(|fleet| fleet.revisions.subscribe());
         // A restored memory has the revision 0.
-        let saved = path.exists().then_some(0);
+        let saved_revision = path.exists().then_some(0);
         let file = Arc::new(Self {
             path,
             host: Arc::clone(host),
             saved: Mutex::default(),
         });
-        let saving = keep_saving(Arc::downgrade(&file), revisions, saved);
+        let saving = keep_saving(Arc::downgrade(&file), revisions, saved_revision);
         threads
             .run_task(Box::pin(saving))
             .map_err(|source| Error::NoThread { source })?;
@@ -100,23 +100,23 @@ impl MemoryFile {
 
     /// Writes the memory if it has changed, or removes the file if there is nothing to remember.
     pub(super) fn save(&self) -> Result<(), Error> {
-        let mut saved = lock(&self.saved);
+        let mut saved_revision = lock(&self.saved);
         let (revision, memory) = self.host.look(|fleet| {
             (
                 fleet.state.steering.revision(),
                 fleet.state.steering.memory(),
             )
         });
-        if revision.is_some() && revision == *saved {
+        if revision.is_some() && revision == *saved_revision {
             return Ok(());
         }
-        let written = match memory {
+        let result = match memory {
             Some(memory) => self.write(&memory.encode()),
             None if self.path.exists() => files::remove(&self.path),
             None => Ok(()),
         };
-        *saved = if written.is_ok() { revision } else { None };
-        written.map_err(|error| {
+        *saved_revision = if result.is_ok() { revision } else { None };
+        result.map_err(|error| {
             Error::file(
                 "write",
                 &self.path,
@@ -130,7 +130,7 @@ impl MemoryFile {
         if let Some(dir) = self.path.parent() {
             files::create_dir(dir)?;
         }
-        let replaced = files::replace(&self.path, bytes)?;
-        files::sync_name(&replaced)
+        let replaced_file = files::replace(&self.path, bytes)?;
+        files::sync_name(&replaced_file)
     }
 }

@@ -280,10 +280,10 @@ impl Fleet {
                     fleet.on_transition(transition);
                 }
             });
-        let is_announced = has_tables(&cluster.local_node().tags);
+        let reports_on_itself = has_tables(&cluster.local_node().tags);
         inner.change_locals(|locals| {
             locals.is_fleet = true;
-            locals.is_announced = is_announced;
+            locals.is_announced = reports_on_itself;
         });
         let fleet = Self(inner);
         #[cfg(feature = "metrics")]
@@ -401,8 +401,8 @@ impl FleetRules {
     /// Validates the local rules, and resumes from the memory file.
     fn steering(&self) -> Result<Steering, Error> {
         validate::period("the time for which a circuit opens", self.open_for)?;
-        if let Some(wait) = self.first_check {
-            validate::period("the wait for a first check", wait)?;
+        if let Some(timeout) = self.first_check {
+            validate::period("the wait for a first check", timeout)?;
         }
         let mut steering = Steering::new(SteeringRules {
             floors: self.min_ready.clone(),
@@ -425,9 +425,9 @@ impl Inner {
     fn attach(cluster: &Cluster, rules: FleetRules) -> Result<Self, Error> {
         let driver = cluster.driver();
         let steering = rules.steering()?;
-        let local = steering.rules.clone();
+        let local_rules = steering.rules.clone();
         let has_custom_rule = matches!(rules.health.rule, HealthRule::Custom(_));
-        let (health, health_table) = HealthTable::prepare(cluster, rules.health)?;
+        let (health, into_health_table) = HealthTable::prepare(cluster, rules.health)?;
         rules.circuits.check()?;
         let drains = Drains::prepare(cluster, rules.drains)?;
         let state = FleetState::new(cluster.node_id(), health, rules.circuits, drains, steering);
@@ -452,7 +452,7 @@ impl Inner {
         }
         Ok(Self {
             threads: Arc::clone(driver.threads()),
-            health: health_table(health),
+            health: into_health_table(health),
             circuits: CircuitBreakers(Arc::new(circuits)),
             drains: Drains::new(drains, Arc::clone(&requests.program)),
             backends: Backends(Arc::new(list)),
@@ -465,7 +465,7 @@ impl Inner {
             requests,
             subscribers,
             open_for: rules.open_for,
-            local,
+            local: local_rules,
             on_demand: OnDemand::default(),
             names: OnceLock::new(),
             resolver: Mutex::default(),
@@ -481,13 +481,13 @@ impl Inner {
 
     /// Reads the state between two steps. `look` runs under the fleet's lock, and must not use the
     /// fleet.
-    fn look<R>(&self, look: impl FnOnce(&FleetState) -> R) -> R {
+    fn look<R>(&self, reader: impl FnOnce(&FleetState) -> R) -> R {
         self.host.catch_up();
-        self.host.look(|fleet| look(&fleet.state))
+        self.host.look(|fleet| reader(&fleet.state))
     }
 
-    fn steering<R>(&self, look: impl FnOnce(&Steering) -> R) -> R {
-        self.look(|state| look(&state.steering))
+    fn steering<R>(&self, reader: impl FnOnce(&Steering) -> R) -> R {
+        self.look(|state| reader(&state.steering))
     }
 
     fn reports(&self) -> BTreeMap<String, Arc<BalancerView>> {
@@ -496,8 +496,9 @@ impl Inner {
 
     /// Passes a local input, as one step.
     fn step<R>(&self, input: impl FnOnce(&mut FleetState, Moment) -> R) -> R {
-        self.host
-            .act(|fleet, now, lines| fleet.step(now, lines, |state, _| input(state, now)))
+        self.host.act(|fleet, now, after_unlock| {
+            fleet.step(now, after_unlock, |state, _| input(state, now))
+        })
     }
 
     fn change_locals<R>(&self, change: impl FnOnce(&mut drain::Locals) -> R) -> R {

@@ -83,14 +83,14 @@ impl Exceptions {
         if steering.exceptions().nth(EXCEPTIONS_MAX).is_some() {
             return None;
         }
-        let mut found = Self::default();
+        let mut exceptions = Self::default();
         for (name, pool_entries) in steering.exceptions() {
             for pool_entry in pool_entries {
                 if !pool_entry.is_listed || pool_entry.state == StateInPool::Backup {
-                    found.special.insert(name.to_string());
+                    exceptions.special.insert(name.to_string());
                 }
                 if pool_entry.is_listed && pool_entry.state != StateInPool::Working {
-                    found
+                    exceptions
                         .idle
                         .entry(pool_entry.pool.clone())
                         .or_default()
@@ -100,10 +100,10 @@ impl Exceptions {
         }
         for (name, pool) in &steering.pools {
             if pool.unlisted != pool.all && pool.unlisted != BackendCounts::default() {
-                found.unlisted.insert(name.clone(), pool.unlisted);
+                exceptions.unlisted.insert(name.clone(), pool.unlisted);
             }
         }
-        Some(found)
+        Some(exceptions)
     }
 }
 
@@ -141,21 +141,21 @@ impl Fleet {
     /// call.
     #[doc(hidden)]
     pub fn share_record(&self, cluster: &Cluster) {
-        let of = BuiltIn::Balancers.state_type();
-        let mut own = self.record(cluster);
-        let stored = cluster.get(&of, KEY);
+        let state_type = BuiltIn::Balancers.state_type();
+        let mut record = self.record(cluster);
+        let stored = cluster.get(&state_type, KEY);
         if !has_tables(&cluster.local_node().tags)
-            && own.balancers.is_empty()
-            && own.save_fault.is_none()
+            && record.balancers.is_empty()
+            && record.save_fault.is_none()
         {
             if stored.is_some() {
-                let _ = cluster.remove(&of, KEY);
+                let _ = cluster.remove(&state_type, KEY);
             }
             return;
         }
-        if Value::encode(&own).is_err() {
-            own.exceptions = None;
-            own.lacks.clear();
+        if Value::encode(&record).is_err() {
+            record.exceptions = None;
+            record.lacks.clear();
         }
         // The record lasts for as long as a dead node is remembered, and expires soon after.
         let remembered = cluster.driver().dead_node_reclaim();
@@ -168,73 +168,74 @@ impl Fleet {
         let stored = stored
             .filter(is_fresh)
             .and_then(|record| record.value.decode_compact::<BalancerRecord>().ok());
-        if stored.as_ref() != Some(&own) {
+        if stored.as_ref() != Some(&record) {
             let options = Options {
                 ttl: Some(remembered.saturating_add(2 * refresh)),
                 urgent: false,
             };
-            let _ = cluster.broadcast_with(&of, KEY, &own, options);
+            let _ = cluster.broadcast_with(&state_type, KEY, &record, options);
         }
     }
 
     pub(super) fn record(&self, cluster: &Cluster) -> BalancerRecord {
         let NodeInfo { epoch, tags, .. } = cluster.local_node();
-        let mut own = BalancerRecord {
+        let mut record = BalancerRecord {
             epoch,
             save_fault: cluster.driver().save_fault(),
             ..BalancerRecord::default()
         };
-        own.has_balancer = !self.has_no_balancer() && has_tables(&tags);
-        if !own.has_balancer {
-            return own;
+        record.has_balancer = !self.has_no_balancer() && has_tables(&tags);
+        if !record.has_balancer {
+            return record;
         }
-        own.floor = self.0.local.floors.orders;
-        own.pool_floors.clone_from(&self.0.local.floors.pools);
-        own.lacks = self.lacking_pools();
-        self.add_balancers(&mut own);
+        record.floor = self.0.local.floors.orders;
+        record.pool_floors.clone_from(&self.0.local.floors.pools);
+        record.lacks = self.lacking_pools();
+        self.add_balancers(&mut record);
         self.0.steering(|steering| {
-            own.exceptions = Exceptions::of(steering);
-            own.has_own_servers = steering
+            record.exceptions = Exceptions::of(steering);
+            record.has_own_servers = steering
                 .pools
                 .values()
                 .any(|pool| pool.unlisted != BackendCounts::default());
         });
         let mut unused = Vec::from_iter(self.unused());
         unused.cold_sort_by_key(|(_, unused)| unused.cause);
-        own.omits_failing = unused
+        record.omits_failing = unused
             .get(UNUSED_MAX)
             .is_some_and(|(_, it)| it.cause == UnusedCause::Failing);
-        own.unused = unused.into_iter().take(UNUSED_MAX).collect_map();
-        own.kept = self.kept(&own);
-        own
+        record.unused = unused.into_iter().take(UNUSED_MAX).collect_map();
+        record.kept = self.kept(&record);
+        record
     }
 
-    fn add_balancers(&self, own: &mut BalancerRecord) {
+    fn add_balancers(&self, record: &mut BalancerRecord) {
         let mut pools = Some(BTreeSet::new());
         for (name, report) in self.0.reports() {
             let fault = report.fault.clone().or_else(|| self.own_status());
-            own.balancers
+            record
+                .balancers
                 .insert(name, fault.unwrap_or_else(|| report.status()));
             pools = pools
                 .zip(report.pools.as_ref())
                 .map(|(all, more)| &all | more);
         }
-        if own.balancers.is_empty() {
+        if record.balancers.is_empty() {
             return;
         }
-        own.pools = pools.filter(|pools| pools.len() <= POOLS_MAX);
+        record.pools = pools.filter(|pools| pools.len() <= POOLS_MAX);
         let empty = self
             .empty_pools()
             .into_iter()
-            .filter(|pool| !own.lacks.contains(pool));
-        own.empty = empty.take(POOLS_MAX).collect();
+            .filter(|pool| !record.lacks.contains(pool));
+        record.empty = empty.take(POOLS_MAX).collect();
     }
 
     /// The backends that a balancer of this node uses in none of its pools, although no order says
     /// so.
     pub(super) fn unused(&self) -> BTreeMap<String, Unused> {
         let program = &self.0.requests.program;
-        let mut all = Vec::new();
+        let mut entries = Vec::new();
         for (name, reasons) in self
             .0
             .reports()
@@ -242,33 +243,35 @@ impl Fleet {
             .flat_map(|view| view.unused.clone())
         {
             if let Some(unused) = reasons.into_iter().min_by_key(|unused| unused.cause) {
-                all.push((name, unused));
+                entries.push((name, unused));
             }
         }
         if program.is_counting() {
-            let mut failing = self.0.requests.gate.all(BackendState::Down);
-            failing.extend(self.0.requests.gate.all(BackendState::Broken));
-            for name in failing {
+            let mut failing_backends = self.0.requests.gate.all(BackendState::Down);
+            failing_backends.extend(self.0.requests.gate.all(BackendState::Broken));
+            for name in failing_backends {
                 if program.counted(&name).is_some()
                     && let Some(unused) = self.unused_by_program(&name)
                 {
-                    all.push((name.to_string(), unused));
+                    entries.push((name.to_string(), unused));
                 }
             }
         }
-        all.retain(|(_, unused)| !unused.is_used_elsewhere && unused.cause != UnusedCause::Pending);
-        all.into_iter().collect_map()
+        entries.retain(|(_, unused)| {
+            !unused.is_used_elsewhere && unused.cause != UnusedCause::Pending
+        });
+        entries.into_iter().collect_map()
     }
 
-    fn kept(&self, own: &BalancerRecord) -> BTreeSet<String> {
-        let idle = own
+    fn kept(&self, record: &BalancerRecord) -> BTreeSet<String> {
+        let idle = record
             .exceptions
             .iter()
             .flat_map(|exceptions| &exceptions.idle);
         let names = idle
-            .filter(|(pool, _)| !own.lacks.contains(*pool))
+            .filter(|(pool, _)| !record.lacks.contains(*pool))
             .flat_map(|(_, names)| names);
-        let kept = names.filter(|name| !own.unused.contains_key(*name) && self.is_kept(name));
+        let kept = names.filter(|name| !record.unused.contains_key(*name) && self.is_kept(name));
         kept.take(UNUSED_MAX).cloned().collect()
     }
 

@@ -41,15 +41,16 @@ fn encode_load(
     {
         view.servers.clear();
     }
-    let whole = rmp_serde::to_vec_named(&balancers)?;
-    if whole.len() <= DIRECT_LEN_MAX {
-        return Ok(whole);
+    let encoded = rmp_serde::to_vec_named(&balancers)?;
+    if encoded.len() <= DIRECT_LEN_MAX {
+        return Ok(encoded);
     }
     for view in balancers.values_mut() {
         view.members.clear();
         view.servers.clear();
-        view.unused.retain(|_, all| {
-            all.iter()
+        view.unused.retain(|_, reasons| {
+            reasons
+                .iter()
                 .any(|unused| unused.cause == UnusedCause::Pending)
         });
     }
@@ -66,14 +67,14 @@ impl Inner {
     /// Registers the handlers for other nodes' queries.
     pub(super) fn answer_queries(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
         self.answer_load(cluster)?;
-        self.answer(cluster, MARGINS, |fleet, taken: Vec<Taken>| {
-            fleet.margins_at_balancers(&taken, &[])
+        self.answer(cluster, MARGINS, |fleet, excluded: Vec<Taken>| {
+            fleet.margins_at_balancers(&excluded, &[])
         })?;
         self.answer(
             cluster,
             FLOOR,
-            |fleet, (taken, removed): (Vec<Taken>, Vec<Taken>)| {
-                fleet.margins_at_balancers(&taken, &removed)
+            |fleet, (excluded, removed): (Vec<Taken>, Vec<Taken>)| {
+                fleet.margins_at_balancers(&excluded, &removed)
             },
         )?;
         self.answer(cluster, SERVERS, |fleet, selectors: Vec<String>| {
@@ -188,23 +189,22 @@ impl Fleet {
     pub(super) async fn ask_each<A: DeserializeOwned + Send + 'static>(
         &self,
         channel: &'static str,
-        question: &impl Serialize,
+        query: &impl Serialize,
         nodes: Vec<(NodeId, Duration)>,
     ) -> BTreeMap<NodeId, Result<A, Error>> {
-        let Some(longest) = nodes.iter().map(|(_, limit)| *limit).max() else {
+        let Some(max_limit) = nodes.iter().map(|(_, limit)| *limit).max() else {
             return BTreeMap::new();
         };
         let Some(driver) = self.0.driver() else {
             return BTreeMap::new();
         };
-        let question =
-            Bytes::from(rmp_serde::to_vec_named(question).expect("names can be encoded"));
+        let query = Bytes::from(rmp_serde::to_vec_named(query).expect("names can be encoded"));
         let asked = Arc::clone(&driver);
         let asking = async move {
             let mut asking = JoinSet::new();
             for (node, limit) in nodes {
                 let driver = Arc::clone(&asked);
-                let question = question.clone();
+                let question = query.clone();
                 asking.spawn(async move {
                     let answer = match driver.why_unreachable(&node) {
                         // Every order would otherwise wait the whole limit for an answer that
@@ -226,7 +226,7 @@ impl Fleet {
         };
         // Each request has its own limit; this one is a backstop.
         driver
-            .within(longest.saturating_add(GRACE), asking)
+            .within(max_limit.saturating_add(GRACE), asking)
             .await
             .ok()
             .flatten()

@@ -38,13 +38,13 @@ impl Drop for HostResolver {
 impl Fleet {
     /// The roster of a pool, which is created if the program has none.
     pub(in crate::lb) fn roster(&self, pool: &str) -> Arc<PoolRoster> {
-        if let Some(roster) = self.0.requests.rosters.get(pool) {
-            return roster;
+        if let Some(backend_set) = self.0.requests.rosters.get(pool) {
+            return backend_set;
         }
         self.0.begin_counting();
-        let roster = self.0.create_roster(pool);
+        let backend_set = self.0.create_roster(pool);
         self.keep_resolving();
-        roster
+        backend_set
     }
 
     /// The future changes of [`Self::entries`].
@@ -57,12 +57,12 @@ impl Fleet {
         &self,
         pool: &str,
         name: &Arc<str>,
-        found: Option<&Health>,
+        health: Option<&Health>,
     ) {
         self.0.step(|state, now| {
             state
                 .steering
-                .learn(name, Fact::of_pool_check(pool, found), now);
+                .learn(name, Fact::of_pool_check(pool, health), now);
         });
     }
 
@@ -76,8 +76,8 @@ impl Fleet {
     fn note_unreachable(&self, count: &Count, address: SocketAddr) {
         let view = self.look(&count.target);
         if let Some((next, has_failed)) = Names::new(self).after_failure(&view, address) {
-            for roster in self.0.requests.rosters.all() {
-                roster.resolve(&count.target, view.entry.address.as_deref(), Some(next));
+            for backend_set in self.0.requests.rosters.all() {
+                backend_set.resolve(&count.target, view.entry.address.as_deref(), Some(next));
             }
             if !has_failed {
                 return;
@@ -97,12 +97,12 @@ impl Fleet {
             return;
         }
         // A task that has finished has lost the node's runtime.
-        let of_node = if resolver.task.is_none() {
+        let node_runtime = if resolver.task.is_none() {
             resolver.runtime.clone()
         } else {
             None
         };
-        if let Some(runtime) = of_node.or_else(|| Handle::try_current().ok()) {
+        if let Some(runtime) = node_runtime.or_else(|| Handle::try_current().ok()) {
             let resolving = resolve(Arc::downgrade(&self.0), Names::new(self));
             resolver.task = Some(runtime.spawn(boxed(resolving)).abort_handle());
         }
@@ -112,20 +112,20 @@ impl Fleet {
 impl Inner {
     fn create_roster(self: &Arc<Self>, pool: &str) -> Arc<PoolRoster> {
         let zone = self.driver().and_then(|driver| driver.local_node().zone);
-        let rosters = &self.requests.rosters;
+        let backend_sets = &self.requests.rosters;
         // Under the fleet's lock, so that no change falls between the members that are read here
         // and the next update.
-        self.host.act(|fleet, now, lines| {
-            if let Some(roster) = rosters.get(pool) {
-                return roster;
+        self.host.act(|fleet, now, after_unlock| {
+            if let Some(backend_set) = backend_sets.get(pool) {
+                return backend_set;
             }
-            fleet.step(now, lines, |state, _| {
-                for unused in rosters.drop_unused() {
-                    state.steering.set_picked(&unused, false, now);
+            fleet.step(now, after_unlock, |state, _| {
+                for unused_pool in backend_sets.drop_unused() {
+                    state.steering.set_picked(&unused_pool, false, now);
                 }
                 state.steering.set_picked(pool, true, now);
             });
-            let roster = Arc::new(PoolRoster::new(RosterTerms {
+            let backend_set = Arc::new(PoolRoster::new(RosterTerms {
                 name: pool.into(),
                 zone,
                 may_be_emptied: fleet.state.steering.has_no_floor(pool),
@@ -134,26 +134,28 @@ impl Inner {
             }));
             for name in fleet.state.steering.members_of(pool) {
                 let row = fleet.state.row(name);
-                roster.update(
+                backend_set.update(
                     name,
                     row.decision.entry.as_ref(),
                     row.in_pool(pool, self.local.observe),
                 );
             }
-            rosters.add(&roster);
-            roster
+            backend_sets.add(&backend_set);
+            backend_set
         })
     }
 
     fn reporter(self: &Arc<Self>) -> Arc<EndReporter> {
         let fleet = Arc::downgrade(self);
-        Arc::new(move |count, ending| match (fleet.upgrade(), ending) {
-            (Some(fleet), RequestEnd::Last) => fleet.note_count(count),
-            (Some(fleet), RequestEnd::Unreachable(address)) => {
-                Fleet(fleet).note_unreachable(count, address);
-            }
-            (None, _) => {}
-        })
+        Arc::new(
+            move |count, request_end| match (fleet.upgrade(), request_end) {
+                (Some(fleet), RequestEnd::Last) => fleet.note_count(count),
+                (Some(fleet), RequestEnd::Unreachable(address)) => {
+                    Fleet(fleet).note_unreachable(count, address);
+                }
+                (None, _) => {}
+            },
+        )
     }
 
     /// Moves the resolver to the runtime on which the node starts.
@@ -199,13 +201,13 @@ async fn resolve(fleet: Weak<Inner>, names: Names) {
 /// backend.
 fn review(fleet: &Fleet, names: &Names) -> bool {
     let mut has_hosts = false;
-    for roster in fleet.0.requests.rosters.all() {
-        for name in roster.with_host_names() {
+    for backend_set in fleet.0.requests.rosters.all() {
+        for name in backend_set.with_host_names() {
             has_hosts = true;
             let view = fleet.look(&name);
             let (address, is_pending) = names.of(&view);
             if !is_pending {
-                roster.resolve(&name, view.entry.address.as_deref(), address);
+                backend_set.resolve(&name, view.entry.address.as_deref(), address);
             }
         }
     }

@@ -39,9 +39,9 @@ pub(super) struct OnDemand(Mutex<Vec<mpsc::Sender<LoadQuery>>>);
 impl OnDemand {
     pub(super) fn add(&self) -> LoadQueries {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
-        let mut all = lock(&self.0);
-        all.retain(|sender| !sender.is_closed());
-        all.push(sender);
+        let mut senders = lock(&self.0);
+        senders.retain(|sender| !sender.is_closed());
+        senders.push(sender);
         LoadQueries(receiver)
     }
 

@@ -78,10 +78,10 @@ impl Inner {
             .act(|drains, _, changes| drains.note_earlier(load, changes));
     }
 
-    pub(super) fn ask_predecessors(self: &Arc<Self>, upgrade: &Path) {
+    pub(super) fn ask_predecessors(self: &Arc<Self>, upgrade_socket: &Path) {
         *lock(&self.succession) = Succession::default();
         self.step(|state, _| state.relay(None)); // a failed hand-over has returned the node
-        let sockets = old_sockets(upgrade);
+        let sockets = old_sockets(upgrade_socket);
         self.note_earlier((!sockets.is_empty()).then(EarlierLoad::new));
         if sockets.is_empty() {
             return;
@@ -92,10 +92,10 @@ impl Inner {
             alive: Some(keep_alive),
             socket: None,
         };
-        let started = self.threads.run("phalanx-upgrade", move || {
+        let spawned = self.threads.run("phalanx-upgrade", move || {
             keep_asking(&fleet, sockets, &alive);
         });
-        if let Err(error) = started {
+        if let Err(error) = spawned {
             self.note_earlier(None);
             warn_of_uncounted_requests(&error);
         }
@@ -103,15 +103,19 @@ impl Inner {
 }
 
 /// The sockets of replaced processes of this user.
-fn old_sockets(upgrade: &Path) -> Vec<PathBuf> {
+fn old_sockets(upgrade_socket: &Path) -> Vec<PathBuf> {
     let owner = |path: &Path| fs::symlink_metadata(path).ok().map(|file| file.uid());
-    let user = owner(upgrade);
-    let prefix = [upgrade.as_os_str().as_encoded_bytes(), SUFFIX.as_bytes()].concat();
+    let user = owner(upgrade_socket);
+    let prefix = [
+        upgrade_socket.as_os_str().as_encoded_bytes(),
+        SUFFIX.as_bytes(),
+    ]
+    .concat();
     let is_old = |path: &PathBuf| {
         let number = path.as_os_str().as_encoded_bytes().strip_prefix(&*prefix);
         number.is_some_and(|number| number.len() == 6 && number.iter().all(u8::is_ascii_digit))
     };
-    let neighbours = upgrade
+    let neighbours = upgrade_socket
         .parent()
         .and_then(|dir| fs::read_dir(dir).ok())
         .into_iter()
@@ -154,16 +158,16 @@ fn keep_asking(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Rec
 
 /// Sums up the answers, and forgets the sockets whose processes are gone.
 fn ask_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> EarlierLoad {
-    let mut sum: EarlierLoad = drained
+    let mut total_load: EarlierLoad = drained
         .iter()
         .map(|name| (name.to_string(), 0))
         .collect_map();
-    let question = Question {
+    let query = Question {
         format: FORMAT,
         drained,
     };
     for socket in std::mem::take(sockets) {
-        let open = match ask(&socket, &question) {
+        let open = match ask(&socket, &query) {
             Err(error)
                 if matches!(
                     error.kind(),
@@ -177,22 +181,22 @@ fn ask_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> EarlierLo
         };
         sockets.push(socket);
         // A backend that one process has not counted is unknown in the sum.
-        sum.retain(|name, _| open.contains_key(name));
-        for (name, count) in &mut sum {
+        total_load.retain(|name, _| open.contains_key(name));
+        for (name, count) in &mut total_load {
             *count = count.saturating_add(open[name]);
         }
     }
-    sum
+    total_load
 }
 
-fn ask(socket: &Path, question: &Question) -> io::Result<EarlierLoad> {
+fn ask(socket: &Path, query: &Question) -> io::Result<EarlierLoad> {
     let stream = UnixStream::connect(socket)?;
     // Another user can bind the path only after the replaced process has exited.
     if !files::is_trusted_user(fs::symlink_metadata(socket)?.uid()) {
         return Err(ErrorKind::NotFound.into());
     }
     set_timeouts(&stream)?;
-    send(&stream, question)?;
+    send(&stream, query)?;
     let answer: Answer = receive(&stream)?;
     if answer.format == FORMAT {
         Ok(answer.open)
@@ -203,21 +207,21 @@ fn ask(socket: &Path, question: &Question) -> io::Result<EarlierLoad> {
 
 /// The side of the replaced process.
 impl Inner {
-    pub(super) fn answer_successors(self: &Arc<Self>, upgrade: &Path) {
+    pub(super) fn answer_successors(self: &Arc<Self>, upgrade_socket: &Path) {
         *lock(&self.succession) = Succession::default();
-        match self.listen(upgrade) {
-            Ok(succession) => *lock(&self.succession) = succession,
+        match self.listen(upgrade_socket) {
+            Ok(upgrade_state) => *lock(&self.succession) = upgrade_state,
             Err(error) => warn_of_uncounted_requests(&error),
         }
     }
 
-    fn listen(self: &Arc<Self>, upgrade: &Path) -> io::Result<Succession> {
-        let mut path = upgrade.as_os_str().to_owned();
+    fn listen(self: &Arc<Self>, upgrade_socket: &Path) -> io::Result<Succession> {
+        let mut path = upgrade_socket.as_os_str().to_owned();
         path.push(format!("{SUFFIX}{:06}", clock::entropy() % 1_000_000));
         files::check_links(path.as_ref())?;
         let listener = UnixListener::bind(&path)?;
         let (keep_alive, alive) = mpsc::channel();
-        let succession = Succession {
+        let upgrade_state = Succession {
             alive: Some(keep_alive),
             socket: Some(path.clone().into()),
         };
@@ -230,23 +234,23 @@ impl Inner {
         self.threads.run("phalanx-upgrade", move || {
             keep_answering(&fleet, &listener, &alive);
         })?;
-        Ok(succession)
+        Ok(upgrade_state)
     }
 
     fn answer_successor(&self, stream: &UnixStream) -> io::Result<()> {
         set_timeouts(stream)?;
-        let question: Question = receive(stream)?;
-        if question.format != FORMAT {
+        let query: Question = receive(stream)?;
+        if query.format != FORMAT {
             return Err(ErrorKind::InvalidData.into());
         }
         // The gate closes first, so that no request begins after its backend was counted.
-        self.step(|state, _| state.relay(Some(question.drained.clone())));
+        self.step(|state, _| state.relay(Some(query.drained.clone())));
         // A program that does not count shows by `stop` that its requests have ended.
         let has_stopped = self
             .driver()
             .is_none_or(|driver| driver.status() == crate::Status::Stopped);
         let mut open = EarlierLoad::new();
-        for name in &question.drained {
+        for name in &query.drained {
             let count = self.requests.program.open_at(name);
             if count.is_some() || has_stopped {
                 open.insert(name.to_string(), count.unwrap_or(0));
@@ -315,12 +319,12 @@ mod tests {
     #[test]
     fn the_bytes_of_0_1_2_stay() {
         let released = b"\x82\xa6format\x01\xa7drained\x91\xa5web-1";
-        let question: Question = decoder::from_slice(released).unwrap();
+        let query: Question = decoder::from_slice(released).unwrap();
         assert_eq!(
-            (question.format, &question.drained),
+            (query.format, &query.drained),
             (FORMAT, &["web-1".into()].into())
         );
-        assert_eq!(rmp_serde::to_vec_named(&question).unwrap(), released);
+        assert_eq!(rmp_serde::to_vec_named(&query).unwrap(), released);
 
         let released = b"\x82\xa6format\x01\xa4open\x81\xa5web-1\x02";
         let answer: Answer = decoder::from_slice(released).unwrap();
@@ -334,11 +338,11 @@ mod tests {
     #[test]
     fn a_silent_process_is_unknown_and_a_dead_one_is_forgotten() {
         let dir = tempfile::tempdir().unwrap();
-        let [upgrade, silent, foreign] =
+        let [upgrade_socket, silent, foreign] =
             ["lb", "lb.old-000001", "lb.old-notes"].map(|name| dir.path().join(name));
-        let _listeners = [&upgrade, &silent].map(|path| UnixListener::bind(path).unwrap());
+        let _listeners = [&upgrade_socket, &silent].map(|path| UnixListener::bind(path).unwrap());
         fs::write(&foreign, "").unwrap();
-        let mut sockets = old_sockets(&upgrade);
+        let mut sockets = old_sockets(&upgrade_socket);
         assert_eq!(sockets.len(), 1);
         assert_eq!(
             ask_all(&mut sockets, ["web-1".into()].into()),

@@ -11,11 +11,11 @@ impl Fleet {
     pub(super) fn report_with(&self, cluster: &Cluster) {
         let fleet = Arc::downgrade(&self.0);
         let node = cluster.node_id();
-        let recorded = Mutex::new(RecordedSeries::default());
+        let series = Mutex::new(RecordedSeries::default());
         cluster.driver().on_report("fleet", move || {
             // Locked first, so that the later of two reports cannot carry older numbers.
-            let mut recorded = lock(&recorded);
-            recorded.replace(
+            let mut series = lock(&series);
+            series.replace(
                 &node,
                 fleet
                     .upgrade()

@@ -33,11 +33,11 @@ impl Fleet {
             return None;
         }
         let (count, _) = self.0.requests.program.open(name);
-        let open = Open {
+        let guard = Open {
             fleet: Arc::downgrade(&self.0),
             count,
         };
-        self.takes_requests(name).then_some(open)
+        self.takes_requests(name).then_some(guard)
     }
 
     /// Whether this node may send new requests to a backend: it is not disabled, draining or

@@ -70,12 +70,12 @@ impl RunningFleet {
     pub(super) fn step<R>(
         &mut self,
         now: Moment,
-        lines: &mut DeferredLogs<'static>,
+        after_unlock: &mut DeferredLogs<'static>,
         input: impl FnOnce(&mut FleetState, &mut FleetEffects) -> R,
     ) -> R {
         let mut effects = FleetEffects::default();
         let result = input(&mut self.state, &mut effects);
-        self.finish_step(effects, now, lines);
+        self.finish_step(effects, now, after_unlock);
         result
     }
 
@@ -83,17 +83,17 @@ impl RunningFleet {
         &mut self,
         mut effects: FleetEffects,
         now: Moment,
-        lines: &mut DeferredLogs<'static>,
+        after_unlock: &mut DeferredLogs<'static>,
     ) {
         self.state.decide(now, clock::wall_now(), &mut effects);
-        self.steer_requests(&effects, lines);
+        self.steer_requests(&effects, after_unlock);
         self.state
             .confirm(&self.requests.program, now, &mut effects);
         // The log has a cause before its effect.
-        lines.append(std::mem::take(&mut effects.drains.lines));
+        after_unlock.append(std::mem::take(&mut effects.drains.lines));
 
         for (name, old, new) in effects.changed_rows(&self.state) {
-            log::note(&self.state, name, old, &new, lines);
+            log::note(&self.state, name, old, &new, after_unlock);
             self.views.update(&self.state, name, &new);
             let [old, new] = [old, &new].map(|row| row.decision.entry.clone());
             if old != new {
@@ -104,17 +104,17 @@ impl RunningFleet {
                 });
             }
         }
-        effects.health.publish(&self.health, lines);
-        effects.circuits.publish(&self.circuits, lines);
-        effects.drains.publish(&self.drains, lines);
-        effects.list.publish(&self.list, lines);
+        effects.health.publish(&self.health, after_unlock);
+        effects.circuits.publish(&self.circuits, after_unlock);
+        effects.drains.publish(&self.drains, after_unlock);
+        effects.list.publish(&self.list, after_unlock);
         if *self.revisions.borrow() != self.state.steering.revision() {
             self.revisions.send_replace(self.state.steering.revision());
         }
         self.stepped.notify_one();
     }
 
-    fn steer_requests(&self, effects: &FleetEffects, lines: &mut DeferredLogs<'static>) {
+    fn steer_requests(&self, effects: &FleetEffects, after_unlock: &mut DeferredLogs<'static>) {
         let RequestPath {
             gate,
             rosters,
@@ -124,7 +124,13 @@ impl RunningFleet {
         for (name, old, new) in effects.changed_rows(&self.state) {
             gate.set(name, if observes { None } else { new.refusal() });
             let [old, entry] = [old, &new].map(|row| row.decision.entry.as_ref());
-            rosters.update(name, old, entry, |pool| new.in_pool(pool, observes), lines);
+            rosters.update(
+                name,
+                old,
+                entry,
+                |pool| new.in_pool(pool, observes),
+                after_unlock,
+            );
             if old.is_some() && entry.is_none() {
                 program.note_removed(name);
             }
@@ -133,8 +139,13 @@ impl RunningFleet {
 }
 
 impl HostedState for RunningFleet {
-    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, lines: &mut DeferredLogs<'static>) {
-        self.step(now, lines, |state, effects| {
+    fn handle(
+        &mut self,
+        input: &FeedInput<'_>,
+        now: Moment,
+        after_unlock: &mut DeferredLogs<'static>,
+    ) {
+        self.step(now, after_unlock, |state, effects| {
             state.handle(input, now, effects);
         });
         if let Some(rule) = &self.custom_rule

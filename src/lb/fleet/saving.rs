@@ -30,8 +30,8 @@ impl Fleet {
         if !cluster.config().persist_state {
             return;
         }
-        let news = Arc::new(Notify::new());
-        let notifier = Arc::clone(&news);
+        let new_order = Arc::new(Notify::new());
+        let notifier = Arc::clone(&new_order);
         let subscription = follow(self.0.drains.changes(), move |change| {
             if has_new_order(change) {
                 notifier.notify_one();
@@ -47,23 +47,23 @@ impl Fleet {
                 .into_values()
                 .flat_map(|view| view.orders);
             let ids: BTreeSet<_> = orders.map(|order| order.id).collect();
-            let saved = if ids.is_empty() {
+            let result = if ids.is_empty() {
                 Ok(())
             } else {
                 cluster.driver().save().await
             };
-            let has_failed = saved.is_err();
-            self.note_saved(Some(saved.map(|()| ids)));
+            let has_failed = result.is_err();
+            self.note_saved(Some(result.map(|()| ids)));
             if has_failed {
                 sleep(RETRY).await;
             } else {
-                news.notified().await;
+                new_order.notified().await;
             }
         }
     }
 
-    fn note_saved(&self, saved: Option<Result<BTreeSet<String>, String>>) {
-        self.0.change_locals(|locals| locals.saved = saved);
+    fn note_saved(&self, saved_orders: Option<Result<BTreeSet<String>, String>>) {
+        self.0.change_locals(|locals| locals.saved = saved_orders);
     }
 }
 

@@ -47,12 +47,12 @@ impl Fleet {
     /// requests that results.
     fn shares_at(&self, view: &BalancerView, key: &str) -> Vec<(String, u64)> {
         let entry = self.0.backends.get(key).unwrap_or_default();
-        let listed = if view.servers.is_empty() {
+        let listed_servers = if view.servers.is_empty() {
             self.listed_servers_of(view)
         } else {
             Vec::new()
         };
-        let servers = || view.servers.iter().chain(&listed);
+        let servers = || view.servers.iter().chain(&listed_servers);
         let is_meant = |server: &&PoolServer| {
             let applies = entry.pool.is_none() || entry.pools().any(|pool| pool == server.pool);
             (server.name == key && applies) || server.scopes().any(|scope| scope == key)

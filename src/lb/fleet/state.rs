@@ -66,11 +66,11 @@ impl FleetEffects {
         &self,
         state: &FleetState,
     ) -> Vec<(&Arc<str>, &FleetRow, Arc<FleetRow>)> {
-        let all = self
+        let rows = self
             .backends
             .iter()
             .map(|(name, old)| (name, &**old, state.row(name)));
-        let (mut open, closed): (Vec<_>, Vec<_>) = all.partition(|(_, old, new)| {
+        let (mut open, closed): (Vec<_>, Vec<_>) = rows.partition(|(_, old, new)| {
             let is_removed = old.decision.entry.is_some() && new.decision.entry.is_none();
             new.refusal().is_none() && !is_removed
         });
@@ -175,12 +175,12 @@ impl FleetState {
                 self.health.note_unlisted(&name, now);
             }
         }
-        let mut changed = std::mem::take(&mut self.steering.changed);
+        let mut changed_backends = std::mem::take(&mut self.steering.changed);
         if self.fails_open != self.health.judge().fails_open() {
             self.fails_open = !self.fails_open;
-            changed.extend(self.rows.keys().cloned());
+            changed_backends.extend(self.rows.keys().cloned());
         }
-        for name in changed {
+        for name in changed_backends {
             let row = self.current_row(&name, wall);
             self.health.check_here(&name, row.decision.is_checked_here);
             self.drains
@@ -246,7 +246,7 @@ impl FleetState {
         &mut self,
         name: Arc<str>,
         row: FleetRow,
-        before: &mut BTreeMap<Arc<str>, Arc<FleetRow>>,
+        old_rows: &mut BTreeMap<Arc<str>, Arc<FleetRow>>,
     ) {
         let old = self.row(&name);
         if row == *old {
@@ -257,16 +257,16 @@ impl FleetState {
         } else {
             self.rows.insert(Arc::clone(&name), Arc::new(row));
         }
-        before.entry(name).or_insert(old);
+        old_rows.entry(name).or_insert(old);
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Moment> {
-        let tables = [
+        let table_timeouts = [
             self.health.next_timeout(),
             self.circuits.next_timeout(),
             self.drains.next_timeout(),
         ];
-        tables
+        table_timeouts
             .into_iter()
             .flatten()
             .chain(self.steering.next_timeout())
@@ -274,13 +274,13 @@ impl FleetState {
     }
 
     pub(crate) fn tables_with_writes(&self) -> usize {
-        let all = [
+        let has_writes = [
             self.drains.has_writes(),
             self.circuits.has_writes(),
             self.list.has_writes(),
             self.health.has_writes(),
         ];
-        all.into_iter().map(usize::from).sum()
+        has_writes.into_iter().map(usize::from).sum()
     }
 
     pub(crate) fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
@@ -293,9 +293,9 @@ impl FleetState {
 
     pub(crate) fn retry(&mut self, write: &TableWrite) {
         match &write.state_type {
-            of if *of == StateType::HEALTH => self.health.retry(write),
-            of if *of == StateType::CIRCUIT_BREAKER => self.circuits.retry(write),
-            of if *of == StateType::DRAIN_PROGRESS => self.drains.retry(write),
+            state_type if *state_type == StateType::HEALTH => self.health.retry(write),
+            state_type if *state_type == StateType::CIRCUIT_BREAKER => self.circuits.retry(write),
+            state_type if *state_type == StateType::DRAIN_PROGRESS => self.drains.retry(write),
             _ => self.list.retry(write),
         }
     }

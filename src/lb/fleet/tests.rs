@@ -128,8 +128,14 @@ impl ModelFleet {
             now: Moment::ZERO,
         };
         for node in 0..NODES {
-            for of in &TYPES {
-                fleet.feed(node, &FeedInput::BeginReading { of, is_new: true });
+            for state_type in &TYPES {
+                fleet.feed(
+                    node,
+                    &FeedInput::BeginReading {
+                        of: state_type,
+                        is_new: true,
+                    },
+                );
             }
             fleet.tell_members(node, Sight::Joining);
         }
@@ -143,9 +149,9 @@ impl ModelFleet {
         fleet
     }
 
-    fn write(&mut self, source: usize, of: StateType, key: &str, value: Option<Value>) {
+    fn write(&mut self, source: usize, state_type: StateType, key: &str, value: Option<Value>) {
         self.version += 1;
-        let record = |value| SyncableState::new(of, key, value, self.version, id(source));
+        let record = |value| SyncableState::new(state_type, key, value, self.version, id(source));
         let change = match value {
             Some(value) => StateChange::Put {
                 new: record(value),
@@ -175,9 +181,9 @@ impl ModelFleet {
         self.step(node, |state, effects| state.handle(input, now, effects));
     }
 
-    fn tell_members(&mut self, node: usize, sight: Sight) {
+    fn tell_members(&mut self, node: usize, sync_phase: Sight) {
         let mut live = Live {
-            sight,
+            sight: sync_phase,
             ..Live::alone(id(node))
         };
         for (number, other) in self.nodes.iter().enumerate() {
@@ -186,7 +192,7 @@ impl ModelFleet {
             } else {
                 Liveness::Alive
             };
-            if sight == Sight::Whole {
+            if sync_phase == Sight::Whole {
                 live.nodes.insert(
                     id(number),
                     LiveNode {
@@ -197,8 +203,8 @@ impl ModelFleet {
             }
         }
         let live = Arc::new(live);
-        for of in &TYPES {
-            self.feed(node, &FeedInput::Members(of, &live));
+        for state_type in &TYPES {
+            self.feed(node, &FeedInput::Members(state_type, &live));
         }
     }
 

@@ -148,11 +148,11 @@ impl FleetRow {
         }
     }
 
-    pub(super) fn view(&self, name: &str, judge: &Judge) -> BackendView {
+    pub(super) fn view(&self, name: &str, evaluator: &Judge) -> BackendView {
         let view = BackendView {
             name: name.into(),
             entry: self.decision.entry.as_deref().cloned().unwrap_or_default(),
-            health: judge.shown_if(self.fails_open, self.health.as_deref()),
+            health: evaluator.shown_if(self.fails_open, self.health.as_deref()),
             circuit: self.circuits.as_deref().cloned().unwrap_or_default(),
             drain: self.drain.as_deref().cloned(),
             held: self.decision.hold.clone(),

@@ -117,9 +117,9 @@ impl<V> Default for Changes<V> {
 }
 
 impl<V> Changes<V> {
-    pub(crate) fn new(wanted: bool) -> Self {
+    pub(crate) fn new(is_collecting: bool) -> Self {
         Self {
-            wanted,
+            wanted: is_collecting,
             all: Vec::new(),
             lines: DeferredLogs::default(),
         }
@@ -150,14 +150,14 @@ impl<V> Changes<V> {
     pub(in crate::lb) fn publish(
         self,
         subscribers: &TableSubscribers<V>,
-        lines: &mut DeferredLogs<'static>,
+        after_unlock: &mut DeferredLogs<'static>,
     ) where
         V: Clone + Send + Sync + 'static,
     {
         for change in self.all {
             subscribers.publish(change);
         }
-        lines.append(self.lines);
+        after_unlock.append(self.lines);
     }
 
     /// Replaces a key's view and records that, unless the view is unchanged.

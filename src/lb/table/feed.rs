@@ -41,9 +41,9 @@ impl Attachment {
     /// Holds the table's lane, so that no change of the store comes between a direct write and the
     /// logic noting it.
     pub(in crate::lb) fn without_feed<R>(&self, write: impl FnOnce() -> R) -> R {
-        let feeding = lock(&self.feeding);
+        let guard = lock(&self.feeding);
         let result = write();
-        drop(feeding);
+        drop(guard);
         self.host.link.wake();
         result
     }
@@ -52,7 +52,7 @@ impl Attachment {
 impl Drop for Attachment {
     fn drop(&mut self) {
         let mut attached = lock(&self.host.attached); // writes end before another table can attach
-        attached.retain(|of| !self.types.contains(of));
+        attached.retain(|state_type| !self.types.contains(state_type));
         if attached.is_empty() {
             self.host.link.close();
         }
@@ -102,15 +102,15 @@ impl Feed {
         driver.attach(types, check)?;
         let host = self.host();
         lock(&host.attached).extend_from_slice(types);
-        let feeding = Arc::default();
+        let lane_lock = Arc::default();
         let mut lane = Lane {
             types,
             streams: types
                 .iter()
-                .map(|of| driver.watch_for_table(of, ROOM))
+                .map(|state_type| driver.watch_for_table(state_type, ROOM))
                 .collect(),
             absence,
-            feeding: Arc::clone(&feeding),
+            feeding: Arc::clone(&lane_lock),
             live: Arc::new(Live::alone(driver.node_id())),
             progress: LaneProgress::default(),
             marks: Vec::new(),
@@ -120,7 +120,7 @@ impl Feed {
         Ok(Attachment {
             host,
             types,
-            feeding,
+            feeding: lane_lock,
         })
     }
 
@@ -141,12 +141,12 @@ impl Feed {
             host.look(HostedState::begin_callbacks);
         }
         // Checked after the waker is set, so that a later close wakes this thread.
-        let turn = if host.link.is_closed() {
+        let progress = if host.link.is_closed() {
             Turn::Over
         } else {
             self.turn(&host, cx)
         };
-        match turn {
+        match progress {
             Turn::Over => ControlFlow::Break(()),
             Turn::Busy | Turn::Behind => ControlFlow::Continue(Some(Duration::ZERO)),
             Turn::Idle => {
@@ -166,24 +166,24 @@ impl Feed {
         let Some(driver) = host.link.driver() else {
             return Turn::Over;
         };
-        let mut turn = Turn::Idle;
+        let mut progress = Turn::Idle;
         for lane in &mut self.lanes {
-            turn = turn.max(lane.turn(&driver, host, cx));
+            progress = progress.max(lane.turn(&driver, host, cx));
         }
         host.handle(&FeedInput::Timeout);
-        let is_settled = host.look(HostedState::is_settled);
-        if is_settled {
+        let are_views_current = host.look(HostedState::is_settled);
+        if are_views_current {
             self.announce_sync(host);
         }
         if self.write(host) == Flush::More {
-            return turn.max(Turn::Busy);
+            return progress.max(Turn::Busy);
         }
         for lane in &mut self.lanes {
-            if is_settled && lane.progress.is_whole() {
+            if are_views_current && lane.progress.is_whole() {
                 lane.marks.clear();
             }
         }
-        turn
+        progress
     }
 
     fn announce_sync(&self, host: &AnyHost) {
@@ -256,7 +256,7 @@ impl LaneProgress {
     }
 
     fn is_joining(&self, now: Moment) -> bool {
-        self.unsynced > 0 && self.reading_until.is_some_and(|until| now < until)
+        self.unsynced > 0 && self.reading_until.is_some_and(|deadline| now < deadline)
     }
 }
 
@@ -264,8 +264,8 @@ impl Lane {
     /// Reads and applies one slice of changes.
     fn turn(&mut self, driver: &Driver, host: &AnyHost, cx: &mut Context<'_>) -> Turn {
         self.progress.next_timeout = None;
-        let feeding = Arc::clone(&self.feeding);
-        let Some(_feeding) = try_lock(&feeding) else {
+        let lane_lock = Arc::clone(&self.feeding);
+        let Some(_guard) = try_lock(&lane_lock) else {
             return Turn::Idle;
         };
         // Asked first: the restored records are then in the streams already.
@@ -310,9 +310,9 @@ impl Lane {
         let mut slice = Vec::new();
         for stream in &mut self.streams {
             while slice.len() < SLICE
-                && let Poll::Ready(news) = stream.poll_news(cx)
+                && let Poll::Ready(input) = stream.poll_news(cx)
             {
-                slice.push(news?);
+                slice.push(input?);
             }
         }
         Some(slice)
@@ -325,8 +325,8 @@ impl Lane {
             .is_some_and(|until| until <= host.link.now());
         let mut changes = Vec::new();
         let mut has_lagged = false;
-        for news in slice {
-            match news {
+        for input in slice {
+            match input {
                 TableInput::Record(StateChange::Lagged { .. }, _) => has_lagged = true,
                 TableInput::Record(change, epoch) => changes.push((change, epoch)),
                 TableInput::Members => has_member_news = true,
@@ -339,7 +339,7 @@ impl Lane {
                     pass_records(driver, host, std::mem::take(&mut changes));
                     self.start_reading(driver, host, true);
                 }
-                TableInput::Mark(mark) => self.marks.push(mark),
+                TableInput::Mark(barrier) => self.marks.push(barrier),
             }
         }
         if has_lagged {
@@ -355,15 +355,18 @@ impl Lane {
     /// Starts a full read, unless there is no store to read. A store that `is_new` lacks the
     /// table's writes.
     fn start_reading(&mut self, driver: &Driver, host: &AnyHost, is_new: bool) {
-        let of = &self.types[0];
+        let state_type = &self.types[0];
         self.progress = LaneProgress {
             run: driver.run_id().unwrap_or(0),
             ..LaneProgress::default()
         };
         if self.is_switched_off(driver) {
             // Other nodes' records get no more updates, so drop them.
-            host.handle(&FeedInput::BeginReading { of, is_new: false });
-            host.handle(&FeedInput::EndReading(of));
+            host.handle(&FeedInput::BeginReading {
+                of: state_type,
+                is_new: false,
+            });
+            host.handle(&FeedInput::EndReading(state_type));
             self.set_live(host, Live::alone(driver.node_id()));
         } else if self.progress.run == 0 {
             self.set_live(host, self.live.stopped());
@@ -377,13 +380,18 @@ impl Lane {
             for stream in &mut self.streams {
                 stream.read_again();
             }
-            host.handle(&FeedInput::BeginReading { of, is_new });
+            host.handle(&FeedInput::BeginReading {
+                of: state_type,
+                is_new,
+            });
             self.update_members(driver, host);
         }
     }
 
     fn is_switched_off(&self, driver: &Driver) -> bool {
-        self.types.iter().any(|of| driver.switch_off(of).is_some())
+        self.types
+            .iter()
+            .any(|state_type| driver.switch_off(state_type).is_some())
     }
 
     fn update_members(&mut self, driver: &Driver, host: &AnyHost) {
@@ -422,12 +430,12 @@ fn pass_records(driver: &Driver, host: &AnyHost, mut changes: Vec<(StateChange, 
     if changes.is_empty() {
         return;
     }
-    let mut lines = DeferredLogs::default();
+    let mut after_unlock = DeferredLogs::default();
     let _no_writes = lock(&host.attached);
     driver.drop_undone_echoes(&mut changes);
     let mut state = write(&host.state);
     let now = host.link.now();
     for (change, epoch) in &changes {
-        state.handle(&FeedInput::Record(change, *epoch), now, &mut lines);
+        state.handle(&FeedInput::Record(change, *epoch), now, &mut after_unlock);
     }
 }

@@ -13,7 +13,12 @@ use crate::{StateType, driver::Driver, map::link::FeedLink};
 /// A state machine with its subscribers. It publishes its changes under the host's lock, which
 /// keeps them in order.
 pub(in crate::lb) trait HostedState: Send + Sync + 'static {
-    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, lines: &mut DeferredLogs<'static>);
+    fn handle(
+        &mut self,
+        input: &FeedInput<'_>,
+        now: Moment,
+        after_unlock: &mut DeferredLogs<'static>,
+    );
     fn next_timeout(&self) -> Option<Moment>;
     /// Whether the views reflect all inputs. If not, the state wakes the feed once they do.
     fn is_settled(&self) -> bool {
@@ -35,7 +40,7 @@ pub(in crate::lb) trait HasTable<H: TableLogic>: HostedState {
     fn act(
         &mut self,
         now: Moment,
-        lines: &mut DeferredLogs<'static>,
+        after_unlock: &mut DeferredLogs<'static>,
         act: &mut dyn FnMut(&mut H, &mut Changes<H::View>),
     );
 }
@@ -62,20 +67,20 @@ impl<S: HostedState> TableHost<S> {
 }
 
 impl<S: HostedState + ?Sized> TableHost<S> {
-    pub(in crate::lb) fn look<R>(&self, look: impl FnOnce(&S) -> R) -> R {
-        look(&read(&self.state))
+    pub(in crate::lb) fn look<R>(&self, reader: impl FnOnce(&S) -> R) -> R {
+        reader(&read(&self.state))
     }
 
     /// Changes the state, performs the resulting writes, and then writes the log.
     pub(in crate::lb) fn act<R>(
         &self,
-        act: impl FnOnce(&mut S, Moment, &mut DeferredLogs<'static>) -> R,
+        change: impl FnOnce(&mut S, Moment, &mut DeferredLogs<'static>) -> R,
     ) -> R {
-        let mut lines = DeferredLogs::default();
+        let mut after_unlock = DeferredLogs::default();
         let mut state = write(&self.state);
         let before = state.next_timeout();
         let writing = state.tables_with_writes();
-        let result = act(&mut state, self.link.now(), &mut lines);
+        let result = change(&mut state, self.link.now(), &mut after_unlock);
         let is_due_sooner = state
             .next_timeout()
             .is_some_and(|next| before.is_none_or(|before| next < before));
@@ -95,8 +100,8 @@ impl<S: HostedState + ?Sized> TableHost<S> {
 
     /// Passes an input, and leaves its writes and timers to the feed.
     pub(in crate::lb) fn handle(&self, input: &FeedInput<'_>) {
-        let mut lines = DeferredLogs::default();
-        write(&self.state).handle(input, self.link.now(), &mut lines);
+        let mut after_unlock = DeferredLogs::default();
+        write(&self.state).handle(input, self.link.now(), &mut after_unlock);
     }
 
     /// Runs due timers while the feed has no thread yet.
@@ -135,18 +140,23 @@ impl<H: TableLogic> HasTable<H> for LoneTable<H> {
     fn act(
         &mut self,
         _: Moment,
-        lines: &mut DeferredLogs<'static>,
-        act: &mut dyn FnMut(&mut H, &mut Changes<H::View>),
+        after_unlock: &mut DeferredLogs<'static>,
+        change: &mut dyn FnMut(&mut H, &mut Changes<H::View>),
     ) {
         let mut changes = Changes::new(self.subscribers.has_readers());
-        act(&mut self.logic, &mut changes);
-        changes.publish(&self.subscribers, lines);
+        change(&mut self.logic, &mut changes);
+        changes.publish(&self.subscribers, after_unlock);
     }
 }
 
 impl<H: TableLogic> HostedState for LoneTable<H> {
-    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, lines: &mut DeferredLogs<'static>) {
-        self.act(now, lines, &mut |logic, changes| {
+    fn handle(
+        &mut self,
+        input: &FeedInput<'_>,
+        now: Moment,
+        after_unlock: &mut DeferredLogs<'static>,
+    ) {
+        self.act(now, after_unlock, &mut |logic, changes| {
             logic.handle(input, now, changes);
         });
     }

@@ -31,7 +31,7 @@ async fn fleet(size: u8) -> Vec<Cluster> {
     memory::enter(&Network::new(7, Weather::default()));
     let authority = Authority::generate("edge").unwrap();
     let address = |number| SocketAddr::from((Ipv4Addr::new(10, 0, 0, number), PORT));
-    let mut fleet = Vec::new();
+    let mut nodes = Vec::new();
     for number in 1..=size {
         let config = Config {
             enabled: true,
@@ -49,31 +49,31 @@ async fn fleet(size: u8) -> Vec<Cluster> {
         };
         let cluster = Cluster::new(config).unwrap();
         cluster.start().await.unwrap();
-        fleet.push(cluster);
+        nodes.push(cluster);
     }
     until("all see all", || {
-        fleet
+        nodes
             .iter()
             .all(|node| node.cluster_size() == usize::from(size))
     })
     .await;
-    fleet
+    nodes
 }
 
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+async fn until(label: &str, mut condition: impl FnMut() -> bool) {
     for _ in 0..60_000 {
         if condition() {
             return;
         }
         sleep(Duration::from_millis(1)).await;
     }
-    panic!("it does not come to pass: {what}");
+    panic!("it does not come to pass: {label}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_circuit_that_nobody_tries_does_not_stay_half_open() {
-    let fleet = fleet(2).await;
-    let tables: Vec<_> = fleet
+    let nodes = fleet(2).await;
+    let tables: Vec<_> = nodes
         .iter()
         .map(|node| CircuitBreakers::attach(node).unwrap())
         .collect();
@@ -95,14 +95,14 @@ async fn a_circuit_that_nobody_tries_does_not_stay_half_open() {
 #[tokio::test(start_paused = true)]
 async fn a_query_of_all_nodes_accepts_the_longest_time_limit() {
     let nodes = fleet(1).await;
-    let attached = crate::lb::Fleet::attach(&nodes[0]).unwrap();
-    assert!(attached.everywhere(Duration::MAX).await.is_ok());
+    let fleet = crate::lb::Fleet::attach(&nodes[0]).unwrap();
+    assert!(fleet.everywhere(Duration::MAX).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_type_that_is_off_for_a_moment_only_loses_nothing_of_its_node() {
-    let fleet = fleet(2).await;
-    let tables: Vec<_> = fleet
+    let nodes = fleet(2).await;
+    let tables: Vec<_> = nodes
         .iter()
         .map(|node| HealthTable::attach(node).unwrap())
         .collect();
@@ -110,11 +110,11 @@ async fn a_type_that_is_off_for_a_moment_only_loses_nothing_of_its_node() {
     let is_down = || tables[1].status("b").status == HealthStatus::Unhealthy;
     until("shared", is_down).await;
     // The table reads of both at once.
-    fleet[0].set_sync(&StateType::HEALTH, false).unwrap();
-    fleet[0].set_sync(&StateType::HEALTH, true).unwrap();
-    assert!(fleet[0].states(&StateType::HEALTH).is_empty());
+    nodes[0].set_sync(&StateType::HEALTH, false).unwrap();
+    nodes[0].set_sync(&StateType::HEALTH, true).unwrap();
+    assert!(nodes[0].states(&StateType::HEALTH).is_empty());
     until("written again", || {
-        !fleet[0].states(&StateType::HEALTH).is_empty()
+        !nodes[0].states(&StateType::HEALTH).is_empty()
     })
     .await;
     until("shared again", is_down).await;
@@ -168,22 +168,27 @@ async fn a_log_that_nobody_reads_keeps_nobody_from_asking_a_table() {
     let table = Arc::new(AttachedTable::attach(&cluster, checks, ANY_RECORD).unwrap());
     let lines = Arc::default();
     let layer = Asks(Arc::clone(&table), Arc::clone(&lines));
-    let _kept = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
+    let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
     table.act(|logic, _, changes| logic.report("b", Health::healthy(), 1, changes));
     assert_eq!(*lines.lock().unwrap(), [true], "the rule's panic");
     lines.lock().unwrap().clear();
     // As a node of another version may.
-    let odd = Value::encode(&5).unwrap();
+    let unreadable_value = Value::encode(&5).unwrap();
     cluster
         .driver()
-        .write_record(&StateType::HEALTH, "c", odd, Options::default())
+        .write_record(
+            &StateType::HEALTH,
+            "c",
+            unreadable_value,
+            Options::default(),
+        )
         .unwrap()
         .unwrap();
     until("it is told that the value cannot be read", || {
         !lines.lock().unwrap().is_empty()
     })
     .await;
-    assert!(lines.lock().unwrap().iter().all(|could_ask| *could_ask));
+    assert!(lines.lock().unwrap().iter().all(|is_unlocked| *is_unlocked));
 }
 
 /// Notes the target of each line, and whether the table of drains was unlocked.
@@ -202,14 +207,14 @@ impl<S: Subscriber> Layer<S> for AsksDrains {
 #[tokio::test(start_paused = true)]
 async fn a_decision_of_the_fleet_is_logged_after_all_locks() {
     let cluster = fleet(1).await.remove(0);
-    let attached = crate::lb::Fleet::attach(&cluster).unwrap();
+    let fleet = crate::lb::Fleet::attach(&cluster).unwrap();
     let lines = Arc::default();
-    let layer = AsksDrains(attached.drains().clone(), Arc::clone(&lines));
+    let layer = AsksDrains(fleet.drains().clone(), Arc::clone(&lines));
     // With only one subscriber, `tracing` would cache the lack of interest of another test's
     // thread.
     let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
-    let _kept = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
-    attached
+    let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
+    fleet
         .drains()
         .start("b", Drain::new("web", "alice", ""))
         .unwrap();
@@ -254,12 +259,12 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn reports_expire_on_paused_time() {
-        let fleet = fleet(2).await;
-        let circuits: Vec<_> = fleet
+        let nodes = fleet(2).await;
+        let circuits: Vec<_> = nodes
             .iter()
             .map(|node| CircuitBreakers::attach(node).unwrap())
             .collect();
-        let counters: Vec<_> = fleet
+        let counters: Vec<_> = nodes
             .iter()
             .map(|node| Counters::attach(node).unwrap())
             .collect();
@@ -287,11 +292,11 @@ mod slow {
     async fn an_order_to_drain_is_in_the_store_and_in_the_table_or_in_neither() {
         let cluster = fleet(1).await.remove(0);
         let drains = Drains::attach(&cluster).unwrap();
-        let over = AtomicBool::new(false);
+        let is_finished = AtomicBool::new(false);
         let rounds = if crate::dev::cases::all() { 2_000 } else { 250 };
         std::thread::scope(|scope| {
-            let looker = scope.spawn(|| {
-                while !over.load(SeqCst) {
+            let checker = scope.spawn(|| {
+                while !is_finished.load(SeqCst) {
                     drains.table().attachment.without_feed(|| {
                         let stored = cluster
                             .states(&StateType::DRAIN)
@@ -306,8 +311,8 @@ mod slow {
                 drains.start("b", Drain::new("web", "alice", "")).unwrap();
                 drains.cancel("b").unwrap();
             }
-            over.store(true, SeqCst);
-            looker.join().unwrap();
+            is_finished.store(true, SeqCst);
+            checker.join().unwrap();
         });
     }
 }

@@ -28,10 +28,10 @@ impl<S: HostedState + ?Sized> TableHost<S> {
     /// Performs the next batch of pending writes.
     pub(super) fn flush(&self) -> Flush {
         let driver = self.link.driver();
-        let attached = lock(&self.attached);
+        let attached_types = lock(&self.attached);
         let mut writes = write(&self.state).take_writes(self.link.now());
         // Another table may have the type by now.
-        writes.retain(|write| attached.contains(&write.state_type));
+        writes.retain(|write| attached_types.contains(&write.state_type));
         let refused = driver
             .as_ref()
             .map(|driver| perform(driver, &writes))
@@ -53,25 +53,25 @@ impl<S: HostedState + ?Sized> TableHost<S> {
 
 /// Performs writes in one step of the core. Returns those to repeat.
 fn perform<'a>(driver: &Driver, writes: &'a [TableWrite]) -> Vec<&'a TableWrite> {
-    let mut refused = Vec::new();
+    let mut refused_writes = Vec::new();
     driver.edit_records(|editor| {
         for write in writes
             .iter()
             .filter(|write| driver.switch_off(&write.state_type).is_none())
         {
-            let of = &write.state_type;
+            let state_type = &write.state_type;
             let key = write.key.as_str();
-            let written = match write.value.clone() {
-                Some(value) => editor.write(of, key, value, write.version, write.options),
-                None => Ok(editor.remove(of, key)),
+            let result = match write.value.clone() {
+                Some(value) => editor.write(state_type, key, value, write.version, write.options),
+                None => Ok(editor.remove(state_type, key)),
             };
-            match written {
-                Err(Error::Overloaded { .. }) => refused.push(write),
+            match result {
+                Err(Error::Overloaded { .. }) => refused_writes.push(write),
                 // An operator's node repairs the entry.
                 Ok(_) | Err(Error::Forbidden { .. }) => {}
-                Err(error) => debug_assert!(false, "{of}/{key:?} was checked: {error}"),
+                Err(error) => debug_assert!(false, "{state_type}/{key:?} was checked: {error}"),
             }
         }
     });
-    refused
+    refused_writes
 }
