@@ -1,7 +1,7 @@
 //! Attaches a table's logic to a cluster.
 //!
-//! A `host` has the lock around one table, or around all of a fleet. Its `feed` brings the records
-//! and the members, and `writes` takes this node's reports to the store.
+//! A `host` holds the lock around one table, or around all tables of a fleet. Its `feed` delivers
+//! the records and the members, and `writes` stores this node's reports.
 
 pub(crate) mod changes;
 mod feed;
@@ -39,16 +39,16 @@ impl<H: TableLogic> AttachedTable<H> {
     /// Attaches a table alone, and feeds it the cluster's current records.
     pub(super) fn attach(cluster: &Cluster, logic: H, check: RecordCheck) -> Result<Self, Error> {
         let driver = cluster.driver();
-        let host = Arc::new(TableHost::new(
-            driver,
-            LoneTable {
-                logic,
-                subscribers: table_subscribers(driver),
-            },
-        ));
+        let table = LoneTable {
+            logic,
+            subscribers: table_subscribers(driver),
+        };
+        let host = Arc::new(TableHost::new(driver, table));
+
         let mut feed = Feed::new(&host);
         let table = Self::attach_in(driver, host, &mut feed, check)?;
         feed.start(H::THREAD)?;
+
         Ok(table)
     }
 
@@ -69,13 +69,13 @@ impl<H: TableLogic> AttachedTable<H> {
         })
     }
 
-    /// Reads the logic under the host's lock, so `look` must use no table.
+    /// Reads the logic under the host's lock, so `reader` must use no table.
     pub(super) fn look<R>(&self, reader: impl FnOnce(&H) -> R) -> R {
         self.host.catch_up();
         self.host.look(|state| reader(state.table()))
     }
 
-    /// The views by key, for the path of requests: a reader does not wait for the host's lock.
+    /// The views by key, for the request path: a reader does not wait for the host's lock.
     pub(super) fn views(&self) -> &Views<H::View> {
         self.host.catch_up();
         &self.views
@@ -86,14 +86,22 @@ impl<H: TableLogic> AttachedTable<H> {
     }
 
     /// Changes the logic, notifies subscribers and performs the resulting writes.
-    pub(super) fn act<R>(&self, act: impl FnOnce(&mut H, Moment, &mut Changes<H::View>) -> R) -> R {
-        let mut act = Some(act);
+    pub(super) fn act<R>(
+        &self,
+        change: impl FnOnce(&mut H, Moment, &mut Changes<H::View>) -> R,
+    ) -> R {
+        // The state is a trait object, which can neither accept an `FnOnce` nor return its result.
+        let mut change = Some(change);
         let mut result = None;
-        self.host.act(|state, now, lines| {
-            state.act(now, lines, &mut |logic, changes| {
-                result = act.take().map(|act| act(logic, now, changes));
+
+        self.host.act(|state, now, after_unlock| {
+            state.update_table(now, after_unlock, &mut |logic, changes| {
+                if let Some(change) = change.take() {
+                    result = Some(change(logic, now, changes));
+                }
             });
         });
+
         result.expect("a state calls its argument once")
     }
 

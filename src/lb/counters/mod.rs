@@ -74,15 +74,12 @@ impl ViewRule for SumRule {
         live: &Live,
         _: &mut DeferredLogs<'_>,
     ) -> Option<CounterView> {
-        let counts = |node: &NodeId, register: &Register<CounterPart>| {
-            live.get(node)
-                .is_some_and(|peer| peer.may_live() && register.is_of(peer))
-        };
         let parts: BTreeMap<_, _> = reports
             .iter()
-            .filter(|(node, register)| counts(node, register))
+            .filter(|(node, register)| is_from_live_node(node, register, live))
             .map(|(node, register)| (node.clone(), register.value))
             .collect_map();
+
         (!parts.is_empty()).then(|| CounterView::of(parts))
     }
 
@@ -91,10 +88,17 @@ impl ViewRule for SumRule {
     }
 }
 
+/// Whether a part's node may be alive, and wrote the part in its current epoch.
+fn is_from_live_node(node: &NodeId, register: &Register<CounterPart>, live: &Live) -> bool {
+    live.get(node)
+        .is_some_and(|peer| peer.may_live() && register.is_of(peer))
+}
+
 /// Sums of parts, and the schedule on which this node's windows are shared.
 pub(crate) struct CounterLogic {
     sums: Observations<SumRule>,
     windows: Arc<Windows>,
+    /// The next update of each window, in order of time.
     due: BTreeSet<(Moment, Arc<str>)>,
 }
 
@@ -115,10 +119,11 @@ impl CounterLogic {
         if self.sums.own(key) != Some(&part) {
             self.sums.report(key, part, None, changes);
         }
+
         self.forget_window(key);
     }
 
-    /// Counts, and shares a new window at once.
+    /// Adds to a window, and shares a new window immediately.
     #[cfg(test)]
     pub(crate) fn add(
         &mut self,
@@ -149,11 +154,13 @@ impl CounterLogic {
         let Some(update) = self.windows.slide(&key, self.sums.own(&key), now) else {
             return;
         };
+
         self.due.remove(&(update.was_due, Arc::clone(&key)));
         if let Some(part) = update.report {
-            self.sums
-                .report(&key, part, part.window.map(|span| now + span), changes);
+            let expires_at = part.window.map(|span| now + span);
+            self.sums.report(&key, part, expires_at, changes);
         }
+
         if let Some(next_update_at) = update.due {
             self.due.insert((next_update_at, key));
         } else {
@@ -165,15 +172,20 @@ impl CounterLogic {
         let Some(timer) = self.windows.remove(key) else {
             return false;
         };
+
         self.due.remove(&timer);
         true
     }
 
     fn share_due(&mut self, now: Moment, changes: &mut Changes<CounterView>) {
-        while let Some((_, key)) = self.due.first().filter(|(at, _)| *at <= now).cloned() {
+        while let Some((deadline, key)) = self.due.first()
+            && *deadline <= now
+        {
+            let key = Arc::clone(key);
             self.due.pop_first();
             self.share(key, now, changes);
         }
+
         if self
             .windows
             .batch_due()
@@ -234,9 +246,9 @@ impl TableLogic for CounterLogic {
 ///
 /// [`set`](Self::set) stores a level, such as open connections; [`add`](Self::add) counts over a
 /// sliding window. A part stops counting when its node dies or leaves, or when its window passes
-/// without a write. `add` counts in memory, where this node reads it at once. Subscribers and other
-/// nodes lag by up to a tenth of the window plus the network delay, so a limit that must hold needs
-/// [`Limits`](super::Limits).
+/// without a write. `add` counts in memory, where this node reads it immediately. Subscribers and
+/// other nodes lag by up to a tenth of the window plus the network delay, so a limit that must hold
+/// needs [`Limits`](super::Limits).
 ///
 /// Clones are cheap. The table is detached when the last clone is dropped.
 ///
@@ -272,11 +284,9 @@ impl Drop for Attached {
 
 impl fmt::Debug for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let part_count = self.0.table.look(|logic| logic.sums.registers.len());
         f.debug_struct("Counters")
-            .field(
-                "parts",
-                &self.0.table.look(|logic| logic.sums.registers.len()),
-            )
+            .field("parts", &part_count)
             .finish()
     }
 }
@@ -289,10 +299,9 @@ impl Counters {
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         let logic = CounterLogic::new(cluster.node_id());
         let windows = Arc::clone(&logic.windows);
-        Ok(Self(Arc::new(Attached {
-            table: AttachedTable::attach(cluster, logic, check_record)?,
-            windows,
-        })))
+        let table = AttachedTable::attach(cluster, logic, check_record)?;
+
+        Ok(Self(Arc::new(Attached { table, windows })))
     }
 
     /// Sets this node's part of a level.
@@ -301,13 +310,13 @@ impl Counters {
     /// [`Error::InvalidKey`] unless the name has 1 to 512 bytes.
     pub fn set(&self, name: impl AsRef<str>, value: u64) -> Result<(), Error> {
         validate::key(name.as_ref())?;
-        self.0
-            .table
-            .act(|logic, _, changes| logic.set(name.as_ref(), value, changes));
+
+        let table = &self.0.table;
+        table.act(|logic, _, changes| logic.set(name.as_ref(), value, changes));
         Ok(())
     }
 
-    /// Adds `by` to this node's count over a sliding `window`. Changing the window resets the
+    /// Adds `amount` to this node's count over a sliding `window`. Changing the window resets the
     /// count.
     ///
     /// # Errors
@@ -316,21 +325,23 @@ impl Counters {
     pub fn add(&self, name: impl AsRef<str>, amount: u64, window: Duration) -> Result<(), Error> {
         validate::key(name.as_ref())?;
         validate::period("the window", window)?;
-        if self
+
+        let link = &self.0.table.host.link;
+        let has_started_batch = self
             .0
             .windows
-            .add(name.as_ref(), amount, window, self.0.table.host.link.now())
-        {
-            self.0.table.host.link.wake();
+            .add(name.as_ref(), amount, window, link.now());
+        if has_started_batch {
+            link.wake();
         }
+
         Ok(())
     }
 
     /// Withdraws this node's part of a counter. Returns whether there was one.
     pub fn withdraw(&self, name: impl AsRef<str>) -> bool {
-        self.0
-            .table
-            .act(|logic, _, changes| logic.withdraw(name.as_ref(), changes))
+        let table = &self.0.table;
+        table.act(|logic, _, changes| logic.withdraw(name.as_ref(), changes))
     }
 
     /// The sum of the live nodes' parts.
@@ -348,14 +359,13 @@ impl Counters {
     /// Returns a counter with each node's part.
     #[must_use]
     pub fn view(&self, name: impl AsRef<str>) -> CounterView {
-        let mut view = self
-            .0
-            .table
-            .views()
-            .look(name.as_ref(), |view| view.cloned().unwrap_or_default());
+        let views = self.0.table.views();
+        let mut view = views.look(name.as_ref(), |view| view.cloned().unwrap_or_default());
+
         if let Some(local_part) = self.0.windows.part(name.as_ref()) {
             view.insert(self.0.table.node(), local_part);
         }
+
         view
     }
 
@@ -364,11 +374,10 @@ impl Counters {
     pub fn all(&self) -> BTreeMap<String, CounterView> {
         let mut views = self.0.table.views().all_cloned();
         for (name, local_part) in self.0.windows.parts() {
-            views
-                .entry(name)
-                .or_default()
-                .insert(self.0.table.node(), local_part);
+            let view = views.entry(name).or_default();
+            view.insert(self.0.table.node(), local_part);
         }
+
         views
     }
 
@@ -397,6 +406,7 @@ impl Counters {
         let views = self.0.table.views();
         let me = self.0.table.node();
         let local_value = self.0.windows.part(name).map(|part| part.value);
+
         views.look(name, |view| {
             let parts = view.into_iter().flat_map(|view| &view.parts);
             let shared_parts = parts.filter(|(node, _)| local_value.is_none() || *node != me);
@@ -425,7 +435,10 @@ mod tests {
         let fleet = TestCluster::start(2).await.unwrap();
         let [local, remote] = [0, 1].map(|node| Counters::attach(&fleet[node]).unwrap());
         let window = Duration::from_secs(10);
-        (0..100).for_each(|_| local.add("a", 1, window).unwrap());
+
+        for _ in 0..100 {
+            local.add("a", 1, window).unwrap();
+        }
         assert_eq!(
             [
                 local.sum("a"),
@@ -439,6 +452,7 @@ mod tests {
             fleet[0].states(&StateType::COUNTER).is_empty(),
             "a request writes no record"
         );
+
         remote.add("a", 5, window).unwrap();
         let lag = fleet
             .until("both have the sum", |_| {
@@ -449,6 +463,7 @@ mod tests {
 
         local.add("b", 1, window).unwrap();
         assert!(local.withdraw("b") && local.sum("b") == 0);
+
         local.add("c", 7, window).unwrap();
         drop(local);
         fleet

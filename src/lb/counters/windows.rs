@@ -24,6 +24,7 @@ struct Window {
     /// The start and count of each non-empty bucket.
     buckets: VecDeque<(Moment, u64)>,
     sum: u64,
+    /// When the sum was last shared; `None` until the first time.
     shared: Option<Moment>,
     due: Moment,
 }
@@ -44,13 +45,14 @@ impl Window {
         let bucket_span = self.step();
         match self.buckets.back_mut() {
             Some((started_at, count)) if now < *started_at + bucket_span => {
-                *count = count.saturating_add(amount)
+                *count = count.saturating_add(amount);
             }
             _ => {
                 self.slide(now);
                 self.buckets.push_back((now, amount));
             }
         }
+
         self.sum = self.sum.saturating_add(amount);
     }
 
@@ -72,22 +74,30 @@ pub(super) struct WindowUpdate {
     pub(super) due: Option<Moment>,
 }
 
+/// New windows that are shared together.
+struct Batch {
+    deadline: Moment,
+    keys: Vec<Arc<str>>,
+}
+
 #[derive(Default)]
 pub(super) struct Windows {
     shards: Sharded<Mutex<Shard>>,
-    /// The time of the next batch, and the keys that it shares for the first time.
-    new: Mutex<Option<(Moment, Vec<Arc<str>>)>>,
+    /// The next batch, if any window is new.
+    batch: Mutex<Option<Batch>>,
 }
 
 impl Windows {
-    /// Counts in a window, which begins again if its span differs. Returns whether that started a
-    /// batch.
+    /// Adds to a window, which restarts if its span differs. Returns whether that started a batch.
     pub(super) fn add(&self, key: &str, amount: u64, span: Duration, now: Moment) -> bool {
         let mut shard = lock(self.shards.of(key));
-        if let Some(window) = shard.get_mut(key).filter(|window| window.span == span) {
+        if let Some(window) = shard.get_mut(key)
+            && window.span == span
+        {
             window.add(amount, now);
             return false;
         }
+
         let key: Arc<str> = key.into();
         let window = shard.entry(Arc::clone(&key)).or_default();
         let is_in_batch = window.shared.is_none() && !window.buckets.is_empty();
@@ -97,13 +107,18 @@ impl Windows {
             ..Window::default()
         };
         window.add(amount, now);
+
         if is_in_batch {
             return false;
         }
-        let mut new = lock(&self.new);
-        let (_, keys) = new.get_or_insert((now + BATCH.min(span / BUCKETS), Vec::new()));
-        keys.push(key);
-        keys.len() == 1
+
+        let mut batch = lock(&self.batch);
+        let batch = batch.get_or_insert(Batch {
+            deadline: now + BATCH.min(span / BUCKETS),
+            keys: Vec::new(),
+        });
+        batch.keys.push(key);
+        batch.keys.len() == 1
     }
 
     pub(super) fn part(&self, key: &str) -> Option<CounterPart> {
@@ -113,21 +128,23 @@ impl Windows {
     pub(super) fn parts(&self) -> Vec<(String, CounterPart)> {
         let mut parts = Vec::new();
         for shard in self.shards.all() {
-            parts.extend(
-                lock(shard)
-                    .iter()
-                    .map(|(key, window)| (key.to_string(), window.part())),
-            );
+            let shard = lock(shard);
+            let shard_parts = shard
+                .iter()
+                .map(|(key, window)| (key.to_string(), window.part()));
+            parts.extend(shard_parts);
         }
+
         parts
     }
 
     pub(super) fn batch_due(&self) -> Option<Moment> {
-        lock(&self.new).as_ref().map(|(due, _)| *due)
+        lock(&self.batch).as_ref().map(|batch| batch.deadline)
     }
 
     pub(super) fn take_new(&self) -> Vec<Arc<str>> {
-        lock(&self.new).take().unwrap_or_default().1
+        let batch = lock(&self.batch).take();
+        batch.map(|batch| batch.keys).unwrap_or_default()
     }
 
     /// Slides a window. `reported` is the part that the table last shared for it.
@@ -140,6 +157,7 @@ impl Windows {
         let mut shard = lock(self.shards.of(key));
         let window = shard.get_mut(key)?;
         let previous_deadline = window.due;
+
         window.slide(now);
         if window.buckets.is_empty() {
             shard.remove(key);
@@ -149,6 +167,7 @@ impl Windows {
                 due: None,
             });
         }
+
         // The record expires after one window, so an unchanged sum is refreshed.
         let needs_refresh = window
             .shared
@@ -158,6 +177,7 @@ impl Windows {
         if must_share {
             window.shared = Some(now);
         }
+
         window.due = now + window.step();
         Some(WindowUpdate {
             report: must_share.then_some(part),

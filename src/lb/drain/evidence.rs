@@ -40,7 +40,7 @@ pub enum DrainAnswer {
     /// A balancer refuses the order, cannot be reached or cannot be counted.
     #[non_exhaustive]
     Unknown {
-        /// The cause, for people.
+        /// A human-readable cause.
         because: String,
     },
 }
@@ -89,23 +89,23 @@ pub enum BalancerCondition {
     /// The balancer answers, obeys and is up to date.
     #[default]
     Ok,
-    /// Its node has started, and does not have the fleet's state yet.
+    /// The balancer's node has started, and does not have the fleet's state yet.
     Starting,
-    /// Its node only observes.
+    /// The balancer's node only observes.
     Observing,
-    /// Its node is frozen.
+    /// The balancer's node is frozen.
     Frozen,
-    /// It has answered before, and does not run now.
+    /// The balancer has answered before, and does not run now.
     Stopped,
-    /// Its node has left or is dead, and it may still run.
+    /// The balancer's node has left or is dead, and the balancer may still run.
     Unattended,
-    /// It does not answer.
+    /// The balancer does not answer.
     Unreachable,
-    /// It refuses or undoes an order.
+    /// The balancer refuses or undoes an order.
     Refusing,
-    /// It has not loaded the fleet's current state.
+    /// The balancer has not loaded the fleet's current state.
     Outdated,
-    /// It cannot tell whether a draining backend still gets requests.
+    /// The balancer cannot determine whether a draining backend still gets requests.
     #[serde(other)]
     Unsure,
 }
@@ -120,9 +120,9 @@ impl fmt::Display for BalancerCondition {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BalancerStatus {
-    /// The condition, for programs.
+    /// The condition, in machine-readable form.
     pub condition: BalancerCondition,
-    /// The cause, for people; empty if all is well.
+    /// A human-readable cause; empty if all is well.
     pub why: String,
 }
 
@@ -152,46 +152,48 @@ pub struct PoolServer {
     pub host: Option<String>,
     /// DNS decides which machine has this name, so only the address identifies it.
     pub is_dynamic: bool,
-    /// The weight that the balancer uses, if it says so.
+    /// The weight that the balancer uses, if it reports one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
 }
 
 impl PoolServer {
-    /// The targets by which an order can name this server apart from others with its name:
+    /// The targets by which an order can distinguish this server from others with its name:
     /// `pool/name`, and its address.
     pub fn scopes(&self) -> impl Iterator<Item = String> + use<> {
-        let in_pool = (!self.pool.is_empty()).then(|| format!("{}/{}", self.pool, self.name));
-        in_pool
-            .into_iter()
-            .chain(self.address.map(|address| address.to_string()))
+        let pool_scope = (!self.pool.is_empty()).then(|| format!("{}/{}", self.pool, self.name));
+        let address_scope = self.address.map(|address| address.to_string());
+        pool_scope.into_iter().chain(address_scope)
     }
 
     fn has_scope(&self, target: &str) -> bool {
-        target
+        let name_in_pool = target
             .strip_prefix(&self.pool)
-            .and_then(|rest| rest.strip_prefix('/'))
-            == Some(&self.name)
-            || (self.address.is_some() && target.parse().ok() == self.address)
-    }
-
-    /// Whether a selector means this server: its name, a scope, or its host with or without the
-    /// port.
-    pub(crate) fn is_meant_by(&self, selector: &str) -> bool {
-        if selector == self.name
-            || self.has_scope(selector)
-            || self.host.as_deref() == Some(selector)
-        {
+            .and_then(|rest| rest.strip_prefix('/'));
+        if name_in_pool == Some(&self.name) {
             return true;
         }
+
+        self.address.is_some() && target.parse().ok() == self.address
+    }
+
+    /// Whether a selector matches this server: its name, a scope, or its host with or without the
+    /// port.
+    pub(crate) fn is_meant_by(&self, selector: &str) -> bool {
+        let host = self.host.as_deref();
+        if selector == self.name || self.has_scope(selector) || host == Some(selector) {
+            return true;
+        }
+
         let Some(address) = self.address else {
             return false;
         };
-        selector.trim_matches(['[', ']']).parse::<IpAddr>() == Ok(address.ip())
-            || self
-                .host
-                .as_ref()
-                .is_some_and(|host| selector == format!("{host}:{}", address.port()))
+        let selected_ip = selector.trim_matches(['[', ']']).parse::<IpAddr>();
+        if selected_ip == Ok(address.ip()) {
+            return true;
+        }
+
+        host.is_some_and(|host| selector == format!("{host}:{}", address.port()))
     }
 }
 
@@ -200,7 +202,7 @@ impl PoolServer {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum UnusedCause {
-    /// The backend fails its checks, awaits its first, or has no place at the balancer.
+    /// The backend fails its checks, awaits its first, or has no slot at the balancer.
     Failing,
     /// The fleet wants the backend used, and the balancer is about to follow.
     Pending,
@@ -228,9 +230,9 @@ impl fmt::Display for UnusedCause {
 pub struct Unused {
     /// The pool; empty if the backend is in none.
     pub pool: String,
-    /// The cause, for programs.
+    /// The cause, in machine-readable form.
     pub cause: UnusedCause,
-    /// The explanation, for people. It goes to all nodes whenever it changes, so it should have no
+    /// A human-readable explanation. It goes to all nodes whenever it changes, so it should have no
     /// counts or times.
     pub why: String,
     /// The balancer uses the backend in another pool, as with a replica that takes reads and no
@@ -277,8 +279,8 @@ pub struct BalancerView {
     /// not count it there.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unused: BTreeMap<String, Vec<Unused>>,
-    /// The draining backends of which the balancer cannot tell whether they get requests, each with
-    /// the cause.
+    /// The draining backends for which the balancer cannot determine whether they get requests,
+    /// each with the cause.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unknown: BTreeMap<String, String>,
     /// The draining backends to which requests can still begin, each with the reason.
@@ -286,14 +288,14 @@ pub struct BalancerView {
     pub lingering: BTreeMap<String, String>,
     /// The backends whose drain an old worker process does not know of, each with that worker's
     /// description. Such a backend is drained once the worker has not used it for a while, but a
-    /// strict wait goes on until the worker has exited. An agent that cannot see a balancer's
+    /// strict wait continues until the worker has exited. An agent that cannot see a balancer's
     /// processes enters its drained backends here too.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub old_workers: BTreeMap<String, String>,
     /// The drained backends for which the evidence proves less than usual, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub caveats: BTreeMap<String, String>,
-    /// A fault that affects the whole balancer.
+    /// A problem that affects the whole balancer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<BalancerStatus>,
     /// The balancer obeys orders for the [scopes](PoolServer::scopes) of its `servers`, and reports
@@ -326,32 +328,34 @@ impl BalancerView {
     #[must_use]
     pub fn answer(&self, target: &str) -> Option<DrainAnswer> {
         // A scope is reported only once the balancer has seen an order for it.
-        let mut carried = self.carried.get(target).copied();
-        if carried.is_none() && self.has_scope(target) {
-            carried = Some(Carried::default());
+        let mut load = self.carried.get(target).copied();
+        if load.is_none() && self.has_scope(target) {
+            load = Some(Carried::default());
         }
+
         if self.is_silent {
             // A balancer that has never answered may have any target.
-            let may_have = carried.is_some() || self.carried.is_empty();
-            return may_have.then(|| DrainAnswer::Unknown {
-                because: self.status().why,
-            });
+            let may_have_target = load.is_some() || self.carried.is_empty();
+            if !may_have_target {
+                return None;
+            }
+
+            let because = self.status().why;
+            return Some(DrainAnswer::Unknown { because });
         }
-        Some(match (carried?, self.unknown.get(target)) {
-            (_, Some(because)) => DrainAnswer::Unknown {
-                because: because.clone(),
-            },
-            (
-                Carried {
-                    open: 0,
-                    obeys: true,
-                },
-                None,
-            ) => DrainAnswer::Drained,
-            (Carried { open, .. }, None) => DrainAnswer::Open {
-                count: open,
-                why: self.lingering.get(target).cloned(),
-            },
+
+        let load = load?;
+        if let Some(because) = self.unknown.get(target).cloned() {
+            return Some(DrainAnswer::Unknown { because });
+        }
+
+        if load.open == 0 && load.obeys {
+            return Some(DrainAnswer::Drained);
+        }
+
+        Some(DrainAnswer::Open {
+            count: load.open,
+            why: self.lingering.get(target).cloned(),
         })
     }
 
@@ -377,11 +381,12 @@ impl BalancerView {
         if self.is_unconcerned(target, &order.drain) {
             return None;
         }
-        let is_outdated = !self.is_silent
-            && self
-                .read_after
-                .as_ref()
-                .is_some_and(|ids| !ids.contains(&order.id));
+
+        // A report that was read before the order was known cannot confirm it.
+        let known_orders = self.read_after.as_ref();
+        let is_outdated =
+            !self.is_silent && known_orders.is_some_and(|ids| !ids.contains(&order.id));
+
         match self.answer(target) {
             None | Some(DrainAnswer::Drained) if is_outdated => Some(DrainAnswer::Open {
                 count: 0,
@@ -391,21 +396,23 @@ impl BalancerView {
         }
     }
 
-    /// Takes over all that `part` says of the backends in its `carried`.
+    /// Replaces all data on the backends in `part.carried` with that of `part`.
     pub(in crate::lb) fn amend(&mut self, part: Self) {
-        for (notes, mut new) in [
+        let remark_maps = [
             (&mut self.differs, part.differs),
             (&mut self.unusable, part.unusable),
             (&mut self.unknown, part.unknown),
             (&mut self.lingering, part.lingering),
             (&mut self.old_workers, part.old_workers),
             (&mut self.caveats, part.caveats),
-        ] {
+        ];
+        for (remarks, mut new_remarks) in remark_maps {
             for name in part.carried.keys() {
-                notes.remove(name);
-                notes.extend(new.remove_entry(name));
+                remarks.remove(name);
+                remarks.extend(new_remarks.remove_entry(name));
             }
         }
+
         self.unused
             .retain(|name, _| !part.carried.contains_key(name));
         self.unused.extend(part.unused);
@@ -415,21 +422,25 @@ impl BalancerView {
     /// Returns the condition of the balancer as a whole.
     #[must_use]
     pub fn status(&self) -> BalancerStatus {
-        match (&self.fault, self.unknown.first_key_value()) {
-            (Some(fault), _) => fault.clone(),
-            _ if self.is_silent => {
-                BalancerStatus::new(BalancerCondition::Unreachable, "it does not answer")
-            }
-            (None, Some((backend, because))) => BalancerStatus::new(
+        if let Some(status) = &self.fault {
+            return status.clone();
+        }
+
+        if self.is_silent {
+            return BalancerStatus::new(BalancerCondition::Unreachable, "it does not answer");
+        }
+
+        match self.unknown.first_key_value() {
+            Some((backend, because)) => BalancerStatus::new(
                 BalancerCondition::Unsure,
                 format!("the drain of {backend} is unknown, because {because}"),
             ),
-            (None, None) => BalancerStatus::default(),
+            None => BalancerStatus::default(),
         }
     }
 }
 
-/// Whether a backend's `pools` are known to be none of those that a balancer `serves`.
+/// Whether a backend's `pools` are known to be disjoint from those that a balancer serves.
 pub(crate) fn are_apart(pools: &BTreeSet<String>, served_pools: Option<&BTreeSet<String>>) -> bool {
     // A backend without a pool may be in any.
     let is_known = !pools.is_empty() && !pools.contains("");

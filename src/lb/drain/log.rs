@@ -1,5 +1,5 @@
 //! Logs at `debug` where each drain waits, and why. A mere change in the number of connections
-//! makes no line.
+//! is not logged.
 
 use std::collections::BTreeMap;
 
@@ -24,21 +24,20 @@ impl DrainWaits {
             if view.waiting_for.contains(node) {
                 waits.insert(node.to_string(), why_at_node(progress));
             } else if let Some(worker) = &progress.old_worker {
-                waits.insert(
-                    node.to_string(),
-                    format!("only a strict wait goes on: {worker}"),
-                );
+                let reason = format!("only a strict wait goes on: {worker}");
+                waits.insert(node.to_string(), reason);
             }
         }
+
         for node in &view.unconfirmed {
             waits.insert(node.to_string(), LOST.into());
         }
+
         if view.state == DrainState::Draining && view.waiting_for.is_empty() {
-            waits.insert(
-                me.to_string(),
-                "the node has not synced, so it does not know all members".into(),
-            );
+            let reason = "the node has not synced, so it does not know all members";
+            waits.insert(me.to_string(), reason.into());
         }
+
         if view.waiting_for.contains(me)
             && let Some(order) = view.orders.last()
         {
@@ -47,13 +46,13 @@ impl DrainWaits {
                     waits.insert(format!("{me}/{balancer}"), reason);
                 }
             }
+
             if locals.answer_of_disk(&order.id) != DrainAnswer::Drained {
-                waits.insert(
-                    format!("the state file of {me}"),
-                    "the order is not saved yet".into(),
-                );
+                let reason = "the order is not saved yet";
+                waits.insert(format!("the state file of {me}"), reason.into());
             }
         }
+
         Self {
             state: view.state,
             waits,
@@ -62,19 +61,41 @@ impl DrainWaits {
 
     pub(super) fn log_changes(&self, old: &Self, node: &NodeId, backend: &str, open: u64) {
         if self.state == DrainState::Active {
-            tracing::debug!(target: "phalanx::lb::drain", %node, backend, "a drain was cancelled or has expired");
+            tracing::debug!(
+                target: "phalanx::lb::drain",
+                %node,
+                backend,
+                "a drain was cancelled or has expired"
+            );
             return;
         }
-        for at in old.waits.keys().filter(|at| !self.waits.contains_key(*at)) {
-            tracing::debug!(target: "phalanx::lb::drain", %node, backend, at, "a drain no longer waits");
+
+        for location in old.waits.keys() {
+            if !self.waits.contains_key(location) {
+                tracing::debug!(
+                    target: "phalanx::lb::drain",
+                    %node,
+                    backend,
+                    at = location,
+                    "a drain no longer waits"
+                );
+            }
         }
-        for (at, why) in self
-            .waits
-            .iter()
-            .filter(|(at, why)| old.waits.get(*at) != Some(*why))
-        {
-            tracing::debug!(target: "phalanx::lb::drain", %node, backend, at, why, open_in_fleet = open, "a drain waits");
+
+        for (location, reason) in &self.waits {
+            if old.waits.get(location) != Some(reason) {
+                tracing::debug!(
+                    target: "phalanx::lb::drain",
+                    %node,
+                    backend,
+                    at = location,
+                    why = reason,
+                    open_in_fleet = open,
+                    "a drain waits"
+                );
+            }
         }
+
         if self.state == DrainState::Drained && old.state != DrainState::Drained {
             tracing::debug!(target: "phalanx::lb::drain", %node, backend, "a drain is complete");
         }
@@ -82,22 +103,20 @@ impl DrainWaits {
 }
 
 fn why_at_node(progress: &NodeProgress) -> String {
-    match progress {
-        NodeProgress {
-            is_missing: true, ..
-        } => "the node is gone, and its balancers may still serve".into(),
-        NodeProgress {
-            held: Some(why), ..
-        } => why.clone(),
-        NodeProgress {
-            unknown: Some(because),
-            ..
-        } => format!("unknown, because {because}"),
-        NodeProgress { open: None, .. } => "the node has not reported on this order".into(),
-        NodeProgress { open: Some(0), .. } => {
-            "nothing is open, but the node has not confirmed that nothing can begin".into()
-        }
-        NodeProgress { open: Some(_), .. } => OPEN.into(),
+    if progress.is_missing {
+        return "the node is gone, and its balancers may still serve".into();
+    }
+    if let Some(reason) = &progress.held {
+        return reason.clone();
+    }
+    if let Some(because) = &progress.unknown {
+        return format!("unknown, because {because}");
+    }
+
+    match progress.open {
+        None => "the node has not reported on this order".into(),
+        Some(0) => "nothing is open, but the node has not confirmed that nothing can begin".into(),
+        Some(_) => OPEN.into(),
     }
 }
 
@@ -115,12 +134,10 @@ fn why_at_balancer(answer: DrainAnswer) -> Option<String> {
     }
 }
 
-/// Logs why each standing drain waits, after the log level was raised. A held drain may not change
+/// Logs why each active drain waits, after the log level was raised. A held drain may not change
 /// for hours.
 #[cfg(feature = "agent")]
 pub fn log_standing_drains(drains: &super::Drains) {
-    drains
-        .0
-        .table
-        .act(|logic, _, changes| logic.log_all_waits(changes));
+    let table = drains.table();
+    table.act(|logic, _, changes| logic.log_all_waits(changes));
 }

@@ -11,8 +11,8 @@
 //! | put it back | [`Drains::cancel`] |
 //! | obey drains without a fleet | [`Drains::is_active`], then [`Drains::complete`] |
 
-// `orders` has the logic; `open_counts` sums up this node's open requests, `program` counts those
-// of the program, and `evidence` is a balancer's report. `log` explains why a drain waits.
+// `orders` has the logic. `open_counts` sums up this node's open requests, `program` counts those
+// of the application, and `evidence` is a balancer's report. `log` explains why a drain waits.
 
 pub(super) mod evidence;
 pub(crate) mod log;
@@ -44,18 +44,17 @@ use crate::driver::Driver;
 use crate::lb::views::Views;
 use crate::types::drain_key;
 pub(super) use crate::types::drain_key::TARGET_LEN_MAX;
-use crate::{
-    Cluster, Error, NodeId, Options, StateType, Subscription, SyncableState, Value, util::clock,
-};
+use crate::util::{clock, shown::one_line};
+use crate::{Cluster, Error, NodeId, Options, StateType, Subscription, Value};
 
-/// The least time that is left to a repeated order.
+/// The minimum time that a repeated order has left before its deadline.
 const REST_MIN: Duration = Duration::from_secs(1);
 
 /// An order to drain a target.
 ///
 /// An operator can write one by hand: `phalanx --json set drain web-1
 /// '{"proxy_name":"web","who":"alice","why":"kernel update"}'`. `phalanx remove drain
-/// web-1` ends an order, even if a program gave it.
+/// web-1` ends an order, even if an application gave it.
 ///
 /// # Examples
 /// ```
@@ -83,8 +82,8 @@ pub struct Drain {
     /// Balancers obey the order even if that takes a pool below its [floor](super::FloorRules).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub below_floor: bool,
-    /// Agents end the connections that are still open after this time, if their balancer can. A
-    /// program must do so itself.
+    /// Agents end the connections that are still open after this time, if their balancer can. An
+    /// application must do so itself.
     #[serde(
         default,
         rename = "close_after_ms",
@@ -120,11 +119,11 @@ pub struct Drain {
 #[non_exhaustive]
 pub struct DrainRules {
     /// How long a drain waits for a node that may still have connections: one that vanished without
-    /// leaving, or that left while its [`Fleet`](super::Fleet) counted open requests. A program
-    /// also has this long to show that it has the target, by reporting progress or by calling
-    /// [`Drains::is_active`] in the second half of the period. A shorter time risks the connections
-    /// of balancers that come back; a longer one keeps drains waiting for dead nodes. Default:
-    /// 60 s.
+    /// leaving, or that left while its [`Fleet`](super::Fleet) counted open requests. An
+    /// application has the same time to show that it has the target, by reporting progress or by
+    /// calling [`Drains::is_active`] in the second half of the period. A shorter time risks the
+    /// connections of balancers that come back; a longer one keeps drains waiting for dead nodes.
+    /// Default: 60 s.
     pub absence: Duration,
     /// Whether drains also wait for a node that has left without reporting whether its balancers
     /// keep running. They then treat it like a vanished node. A [`Fleet`](super::Fleet) of this
@@ -169,10 +168,12 @@ impl Drain {
         let Some(first_order_time) = self.first_given() else {
             return Some(deadline);
         };
+
         let elapsed = clock::wall_now()
             .duration_since(first_order_time)
             .unwrap_or_default();
-        // A clock that runs ahead must not end a repeated order at once.
+
+        // A clock that runs ahead must not end a repeated order immediately.
         Some(deadline.saturating_sub(elapsed).max(deadline.min(REST_MIN)))
     }
 
@@ -180,9 +181,11 @@ impl Drain {
         validate::text("the proxy's name", &self.proxy_name)?;
         validate::text("who orders it", &self.who)?;
         validate::text("the reason", &self.why)?;
+
         if let Some(deadline) = self.deadline {
             validate::period("the deadline", deadline)?;
         }
+
         Ok(())
     }
 }
@@ -194,7 +197,7 @@ impl Drain {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum DrainState {
-    /// No order is in force; the target takes new connections.
+    /// No order is active; the target takes new connections.
     #[default]
     Active,
     /// The target takes no new connections, and some node has not reported completion.
@@ -203,7 +206,7 @@ pub enum DrainState {
     Drained,
 }
 
-/// An order in force.
+/// An active order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Order {
@@ -240,8 +243,8 @@ pub struct NodeProgress {
     /// frozen or only observes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<String>,
-    /// Set if one of the node's balancers cannot tell whether the target gets requests. The text
-    /// names that balancer and the cause.
+    /// Set if one of the node's balancers cannot determine whether the target gets requests. The
+    /// text names that balancer and the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unknown: Option<String>,
     /// Describes an old worker process of a balancer that could not be given the order. `done`
@@ -251,8 +254,8 @@ pub struct NodeProgress {
     /// The reason why `done` proves less than usual at a balancer of the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caveat: Option<String>,
-    /// The node is `done` by its program's count of requests. The program may keep idle connections
-    /// to the target.
+    /// The node is `done` by its application's count of requests. The application may keep idle
+    /// connections to the target.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub counts_requests: bool,
 }
@@ -263,7 +266,7 @@ pub struct NodeProgress {
 pub struct DrainView {
     /// The overall state.
     pub state: DrainState,
-    /// The orders in force, the latest last. The commands keep one for each author and reason.
+    /// The active orders, the latest last. The commands keep one for each author and reason.
     pub orders: Vec<Order>,
     /// The number of connections that are still open, summed over all nodes.
     pub open: u64,
@@ -286,9 +289,9 @@ pub struct DrainView {
 /// The target is drained once every node that has it has called [`complete`](Self::complete). The
 /// drain does not wait for a node that left, unless its [balancer](super::Fleet::balancer) keeps
 /// running. For such a node, and for one that has vanished, it waits a minute
-/// ([`DrainRules::absence`]) or until the node is [forgotten](crate::Cluster::forget). A program
-/// that neither reports progress nor keeps calling [`is_active`](Self::is_active) for a minute is
-/// assumed not to have the target; [`set_serving`](Self::set_serving) avoids that wait.
+/// ([`DrainRules::absence`]) or until the node is [forgotten](crate::Cluster::forget). An
+/// application that neither reports progress nor keeps calling [`is_active`](Self::is_active) for a
+/// minute is assumed not to have the target; [`set_serving`](Self::set_serving) avoids that wait.
 ///
 /// Clones are cheap. The table is detached when the last clone is dropped.
 ///
@@ -323,7 +326,7 @@ pub struct Drains(Arc<Inner>);
 
 struct Inner {
     table: AttachedTable<DrainLogic>,
-    /// Whether the program has asked for a target that is drained.
+    /// A flag for each draining target, which is set when the application queries that target.
     asked: Arc<Views<AtomicBool>>,
     program: Arc<ProgramLoad>,
 }
@@ -350,7 +353,8 @@ impl Drains {
     /// [`Error::InvalidReport`] unless the absence has 1 ms to 366 days; those of
     /// [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: DrainRules) -> Result<Self, Error> {
-        let table = AttachedTable::attach(cluster, Self::prepare(cluster, rules)?, check_record)?;
+        let logic = Self::prepare(cluster, rules)?;
+        let table = AttachedTable::attach(cluster, logic, check_record)?;
         Ok(Self::new(table, Arc::default()))
     }
 
@@ -373,15 +377,12 @@ impl Drains {
     /// # Errors
     /// [`Error::NotRunning`] or [`Error::TypeDisabled`] if the order cannot be shared;
     /// [`Error::InvalidKey`] unless the target's name has 1 to 479 bytes; [`Error::InvalidReport`]
-    /// if a text has more than 1,024 bytes or the deadline is not between 1 ms and 366 days;
+    /// if a string has more than 1,024 bytes or the deadline is not between 1 ms and 366 days;
     /// [`Error::Forbidden`].
     pub fn start(&self, target: impl AsRef<str>, drain: Drain) -> Result<Order, Error> {
         let target = target.as_ref();
-        self.replace(
-            target,
-            drain,
-            &self.0.table.look(|logic| logic.keys(target)),
-        )
+        let old_keys = self.0.table.look(|logic| logic.keys(target));
+        self.replace(target, drain, &old_keys)
     }
 
     /// Gives an order in place of those with these keys. The target's other orders stay.
@@ -393,38 +394,37 @@ impl Drains {
     ) -> Result<Order, Error> {
         validate::key_within(target, TARGET_LEN_MAX)?;
         drain.check()?;
+
         let value = Value::encode(&drain)?;
         let options = Options {
             ttl: drain.time_left(),
             urgent: true,
         };
+
         let driver = self.sharing_driver()?;
         let id = drain_key::name_of((clock::entropy(), clock::entropy()));
         let key = drain_key::key_of(target, &id);
+
         // Readers stay unblocked, since the core may wait for a signing key.
-        let SyncableState {
-            source_node,
-            timestamp,
-            ..
-        } = self.0.table.attachment.without_feed(|| {
-            let written =
+        let table = &self.0.table;
+        let record = table.attachment.without_feed(|| {
+            let result =
                 driver.replace_records(&StateType::DRAIN, old_keys, (&key, value), options);
-            let written = written.ok_or(Error::NotRunning)??;
+            let record = result.ok_or(Error::NotRunning)??;
+
             // Add before removing, so that the target is never active in between.
-            self.0
-                .table
-                .act(|logic, now, changes| logic.put_order(&written, now, changes));
+            table.act(|logic, now, changes| logic.put_order(&record, now, changes));
             for key in old_keys {
-                self.0
-                    .table
-                    .act(|logic, _, changes| logic.take_back(key, changes));
+                table.act(|logic, _, changes| logic.take_back(key, changes));
             }
-            Ok::<_, Error>(written)
+
+            Ok::<_, Error>(record)
         })?;
+
         Ok(Order {
             id,
-            given_through: source_node,
-            given_at: drain.first_given().unwrap_or(timestamp),
+            given_through: record.source_node,
+            given_at: drain.first_given().unwrap_or(record.timestamp),
             drain,
         })
     }
@@ -446,17 +446,17 @@ impl Drains {
         if keys.is_empty() {
             driver.check_grant(&StateType::DRAIN).transpose()?;
         }
-        self.0.table.attachment.without_feed(|| {
+
+        let table = &self.0.table;
+        table.attachment.without_feed(|| {
             for key in keys {
-                let removed = driver
-                    .remove_record(&StateType::DRAIN, key)
-                    .ok_or(Error::NotRunning)??;
+                let result = driver.remove_record(&StateType::DRAIN, key);
+                let removed = result.ok_or(Error::NotRunning)??;
                 if removed.is_some() {
-                    self.0
-                        .table
-                        .act(|logic, _, changes| logic.take_back(key, changes));
+                    table.act(|logic, _, changes| logic.take_back(key, changes));
                 }
             }
+
             Ok(())
         })
     }
@@ -476,7 +476,7 @@ impl Drains {
     /// Reports how many connections to a target this node has left.
     ///
     /// # Errors
-    /// [`Error::NotDraining`] if no order is in force.
+    /// [`Error::NotDraining`] if no order is active.
     pub fn progress(&self, target: impl AsRef<str>, open: u64) -> Result<(), Error> {
         self.advance(target.as_ref(), open, false)
     }
@@ -487,46 +487,44 @@ impl Drains {
     /// order.
     ///
     /// # Errors
-    /// [`Error::NotDraining`] if no order is in force.
+    /// [`Error::NotDraining`] if no order is active.
     pub fn complete(&self, target: impl AsRef<str>) -> Result<(), Error> {
         self.advance(target.as_ref(), 0, true)
     }
 
     fn advance(&self, target: &str, open: u64, done: bool) -> Result<(), Error> {
-        self.0.program.note_asked(); // this program reports progress itself
-        let is_ordered = self
-            .0
-            .table
-            .act(|logic, _, changes| logic.advance(target, open, done, changes));
-        if is_ordered {
-            Ok(())
-        } else {
-            Err(Error::NotDraining {
+        // An application that reports progress itself may use any target.
+        self.0.program.note_asked();
+
+        let table = &self.0.table;
+        let has_order = table.act(|logic, _, changes| logic.advance(target, open, done, changes));
+        if !has_order {
+            return Err(Error::NotDraining {
                 target: target.into(),
-            })
+            });
         }
+
+        Ok(())
     }
 
     /// Declares whether this node uses a target at all, so that drains need not wait to find out.
-    /// Needs no order in force.
+    /// Needs no active order.
     ///
     /// # Errors
     /// [`Error::InvalidKey`] unless the target's name has 1 to 479 bytes.
     pub fn set_serving(&self, target: impl AsRef<str>, serves: bool) -> Result<(), Error> {
         validate::key_within(target.as_ref(), TARGET_LEN_MAX)?;
-        self.0
-            .table
-            .act(|logic, _, changes| logic.set_apart(target.as_ref(), !serves, changes));
+
+        let table = &self.0.table;
+        table.act(|logic, _, changes| logic.set_apart(target.as_ref(), !serves, changes));
         Ok(())
     }
 
     /// Returns a target's drain state, orders and progress.
     #[must_use]
     pub fn status(&self, target: impl AsRef<str>) -> DrainView {
-        self.0
-            .table
-            .views()
-            .look(target.as_ref(), |view| view.cloned().unwrap_or_default())
+        let views = self.0.table.views();
+        views.look(target.as_ref(), |view| view.cloned().unwrap_or_default())
     }
 
     /// Whether a target takes new connections. This does not take the table's lock, so it can be
@@ -535,15 +533,18 @@ impl Drains {
     pub fn is_active(&self, target: impl AsRef<str>) -> bool {
         let target = target.as_ref();
         self.0.program.note_asked();
-        if self.0.table.views().look(target, |view| view.is_none()) {
+
+        let has_no_order = self.0.table.views().look(target, |view| view.is_none());
+        if has_no_order {
             return true;
         }
+
         self.note_interest(target);
         false
     }
 
-    /// Notes a question about a drained target. A program that keeps asking has the target, and may
-    /// have connections to it.
+    /// Marks a draining target as queried. An application that keeps querying it uses the target,
+    /// and may have connections to it.
     pub(super) fn note_interest(&self, target: &str) {
         self.0.asked.look(target, |flag| {
             if let Some(flag) = flag {
@@ -552,7 +553,7 @@ impl Drains {
         });
     }
 
-    /// Every target for which an order is in force.
+    /// Every target that has an active order.
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, DrainView> {
         self.0.table.views().all_cloned()
@@ -599,25 +600,32 @@ impl Drains {
         limit: Duration,
     ) -> Result<DrainView, Error> {
         let target = target.as_ref().to_owned();
-        let mut changes = self.changes(); // before the first look, so that nothing falls between
+
+        // Subscribe before the first read, so that no change is missed.
+        let mut changes = self.changes();
         let driver = self.0.table.driver().ok_or(Error::NotRunning)?;
-        let table = self.clone();
-        let wanted = target.clone();
+
+        let drains = self.clone();
+        let watched_target = target.clone();
         let waiting = async move {
             let mut was_ordered = false;
             loop {
-                let view = table.status(&wanted);
+                let view = drains.status(&watched_target);
                 match view.state {
                     DrainState::Drained => return Ok(view),
                     DrainState::Draining => was_ordered = true,
                     DrainState::Active if was_ordered => {
-                        return Err(Error::NotDraining { target: wanted });
+                        return Err(Error::NotDraining {
+                            target: watched_target,
+                        });
                     }
                     DrainState::Active => {}
                 }
+
                 changes.0.recv().await.ok_or(Error::NotRunning)?;
             }
         };
+
         match driver.within(limit, waiting).await? {
             Some(result) => result,
             None => Err(self.too_late(&target, limit)),
@@ -626,28 +634,21 @@ impl Drains {
 
     fn too_late(&self, target: &str, limit: Duration) -> Error {
         let view = self.status(target);
-        let mut names = Vec::new();
-        for node in &view.waiting_for {
-            let obstacle = view
-                .nodes
-                .get(node)
-                .and_then(|at| at.held.as_ref().or(at.unknown.as_ref()));
-            match obstacle {
-                Some(obstacle) => names.push(format!(
-                    "{node} ({})",
-                    crate::util::shown::one_line(obstacle)
-                )),
-                None => names.push(node.to_string()),
-            }
-        }
+        let pending_nodes: Vec<_> = view
+            .waiting_for
+            .iter()
+            .map(|node| describe_pending_node(node, &view))
+            .collect();
+
         let remedy = match view.state {
             DrainState::Active => "no order is in force; start one".into(),
             _ => format!(
                 "{} connections are open; waiting for {}",
                 view.open,
-                names.join(", ")
+                pending_nodes.join(", ")
             ),
         };
+
         Error::Timeout {
             what: format!("draining {target:?}"),
             limit,
@@ -679,6 +680,18 @@ impl Drains {
     }
 }
 
+/// Names a node that a drain waits for, with what blocks it if that is known.
+fn describe_pending_node(node: &NodeId, view: &DrainView) -> String {
+    let progress = view.nodes.get(node);
+    let blocker =
+        progress.and_then(|progress| progress.held.as_ref().or(progress.unknown.as_ref()));
+
+    match blocker {
+        Some(blocker) => format!("{node} ({})", one_line(blocker)),
+        None => node.to_string(),
+    }
+}
+
 /// Refuses a local write that the table could not read.
 pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     if *state_type == StateType::DRAIN_PROGRESS {
@@ -686,6 +699,7 @@ pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> 
         return record_check::reads::<Progress>(value)
             .map_err(|cause| record_check::refusal(state_type, key, &cause, expected));
     }
+
     let expected =
         r#"{"proxy_name":"web","who":"alice","why":"update"}, as phalanx::lb::Drain has it"#;
     record_check::reads::<Drain>(value)

@@ -1,5 +1,5 @@
-//! Sums up the requests and connections that this node's program and external balancers have open,
-//! for drain progress.
+//! Sums up the requests and connections that this node's application and external balancers have
+//! open, for drain progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,18 +8,18 @@ use std::sync::Arc;
 use super::evidence::{BalancerCondition, BalancerView, DrainAnswer, PoolServer};
 use super::{Order, ProgramLoad, Progress};
 
-/// The name under which the embedding program is listed among the balancers.
+/// The name under which the embedding application is listed among the balancers.
 pub(in crate::lb) const PROGRAM: &str = "program";
 
-/// The reports of this node's balancers, and the other local facts on which its progress depends.
+/// The reports of this node's balancers, and the other local inputs on which its progress depends.
 #[derive(Default)]
 pub(crate) struct Locals {
-    /// The fleet is attached, and knows whether a replaced process lives. Before, it confirms no
-    /// drain.
+    /// The fleet is attached, and knows whether a replaced process is still running. Until then,
+    /// the node confirms no drain.
     pub(crate) is_fleet: bool,
-    /// The node tells the others whether its load outlasts it. An onlooker need not.
+    /// The node reports to the others whether its load outlasts it. An onlooker need not.
     pub(in crate::lb) is_announced: bool,
-    /// The program had requests open when the node last left.
+    /// The application had requests open when the node last left.
     pub(in crate::lb) left_with_requests: bool,
     /// Shared, so that a reader copies a large report outside the fleet's lock.
     pub(crate) balancers: BTreeMap<String, Arc<BalancerView>>,
@@ -29,21 +29,23 @@ pub(crate) struct Locals {
 }
 
 impl Locals {
-    /// The node's report on itself: whether a balancer or the program would go on serving after it
-    /// has left.
+    /// The node's report on itself: whether a balancer or the application would keep serving after
+    /// it has left.
     pub(super) fn of_node(&self, program: &ProgramLoad) -> Progress {
-        let mut conditions = self
-            .balancers
-            .values()
-            .map(|balancer| balancer.status().condition);
-        let outlasts =
-            self.left_with_requests || conditions.any(|it| it != BalancerCondition::Stopped);
+        let outlasts = self.left_with_requests || self.has_running_balancer();
+
         Progress {
             outlasts,
             apart: !outlasts,
             pools: self.only_pools(program),
             ..Progress::default()
         }
+    }
+
+    fn has_running_balancer(&self) -> bool {
+        self.balancers
+            .values()
+            .any(|balancer| balancer.status().condition != BalancerCondition::Stopped)
     }
 
     /// The only pools to which the node's balancers send requests, if they take all their backends
@@ -54,6 +56,7 @@ impl Locals {
         if self.balancers.is_empty() || program.is_counting() {
             return None;
         }
+
         let mut pools = BTreeSet::new();
         for balancer in self.balancers.values() {
             if !balancer.follows_only_list {
@@ -61,6 +64,7 @@ impl Locals {
             }
             pools.extend(balancer.pools.clone()?);
         }
+
         Some(pools)
     }
 
@@ -72,42 +76,47 @@ impl Locals {
             number += 1;
             unique_name = format!("{name}-{number}");
         }
-        self.balancers.insert(
-            unique_name.clone(),
-            Arc::new(BalancerView {
-                is_silent: true,
-                ..BalancerView::default()
-            }),
-        );
+
+        let report = BalancerView {
+            is_silent: true,
+            ..BalancerView::default()
+        };
+        self.balancers.insert(unique_name.clone(), Arc::new(report));
+
         unique_name
     }
 
-    /// The servers that these selectors mean, with all others of the same names.
+    /// The servers that these selectors match, with all others of the same names.
     pub(in crate::lb) fn servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
-        let all = || {
-            self.balancers
-                .values()
-                .flat_map(|balancer| &balancer.servers)
-        };
         // Most selectors are names, and need not be parsed for each server.
-        let is_name = |selector: &&str| {
-            !selector.contains(['/', ':', '[', ']']) && selector.parse::<IpAddr>().is_err()
-        };
-        let (plain, others): (BTreeSet<_>, _) =
-            selectors.iter().map(String::as_str).partition(is_name);
-        let meant = all().filter(|server| {
-            plain.contains(server.name.as_str())
-                || server
-                    .host
-                    .as_deref()
-                    .is_some_and(|host| plain.contains(host))
-                || others.iter().any(|selector| server.is_meant_by(selector))
-        });
-        let names: BTreeSet<_> = meant.map(|server| &server.name).collect();
-        all()
-            .filter(|server| names.contains(&server.name))
+        let (plain_names, other_selectors): (BTreeSet<_>, _) = selectors
+            .iter()
+            .map(String::as_str)
+            .partition(|selector| is_plain_name(selector));
+
+        let mut matching_names = BTreeSet::new();
+        for server in self.all_servers() {
+            let host = server.host.as_deref();
+            let is_match = plain_names.contains(server.name.as_str())
+                || host.is_some_and(|host| plain_names.contains(host))
+                || other_selectors
+                    .iter()
+                    .any(|selector| server.is_meant_by(selector));
+            if is_match {
+                matching_names.insert(&server.name);
+            }
+        }
+
+        self.all_servers()
+            .filter(|server| matching_names.contains(&server.name))
             .cloned()
             .collect()
+    }
+
+    fn all_servers(&self) -> impl Iterator<Item = &PoolServer> {
+        self.balancers
+            .values()
+            .flat_map(|balancer| &balancer.servers)
     }
 
     pub(in crate::lb) fn has(&self, target: &str) -> bool {
@@ -116,20 +125,21 @@ impl Locals {
             .any(|balancer| balancer.carried.contains_key(target))
     }
 
-    /// The first note on a target in one of the maps of the balancers' reports, with the balancer's
-    /// name.
+    /// The first remark on a target in one of the maps of the balancers' reports, with the
+    /// balancer's name.
     fn note_on(
         &self,
         target: &str,
         remarks: fn(&BalancerView) -> &BTreeMap<String, String>,
     ) -> Option<String> {
-        self.balancers
-            .iter()
-            .find_map(|(name, view)| Some(format!("{name}: {}", remarks(view).get(target)?)))
+        self.balancers.iter().find_map(|(name, view)| {
+            let remark = remarks(view).get(target)?;
+            Some(format!("{name}: {remark}"))
+        })
     }
 
-    /// The answer on an order by the disk alone. After a power cut, an order that is not there
-    /// would be gone.
+    /// The answer on an order according to the disk alone. A power cut would lose an order that is
+    /// not saved.
     pub(super) fn answer_of_disk(&self, order: &str) -> DrainAnswer {
         match &self.saved {
             Some(Ok(saved)) if !saved.contains(order) => DrainAnswer::Open {
@@ -143,7 +153,8 @@ impl Locals {
         }
     }
 
-    /// The progress with an order by the local load; `None` if the program reports that itself.
+    /// The progress with an order according to the local load; `None` if the application reports
+    /// its progress itself.
     pub(super) fn progress(
         &self,
         target: &str,
@@ -151,23 +162,21 @@ impl Locals {
         program: &ProgramLoad,
     ) -> Option<Progress> {
         let requests = program.counted(target);
-        let of_program = requests.map(|count| {
-            if count == 0 {
-                DrainAnswer::Drained
-            } else {
-                DrainAnswer::Open { count, why: None }
-            }
+        let program_answer = requests.map(|count| match count {
+            0 => DrainAnswer::Drained,
+            count => DrainAnswer::Open { count, why: None },
         });
-        let answers = self.balancers.iter().filter_map(|(name, balancer)| {
-            match balancer.answer_on(target, order)? {
-                DrainAnswer::Unknown { because } => Some(DrainAnswer::Unknown {
-                    because: format!("{name}: {because}"),
-                }),
-                answer => Some(answer),
-            }
-        });
-        let answer = match answers.chain(of_program).reduce(DrainAnswer::and) {
+        let balancer_answers = self
+            .balancers
+            .iter()
+            .filter_map(|(name, balancer)| balancer_answer(name, balancer, target, order));
+        let combined_answer = balancer_answers
+            .chain(program_answer)
+            .reduce(DrainAnswer::and);
+
+        let answer = match combined_answer {
             Some(answer) => answer.and(self.answer_of_disk(&order.id)),
+            // The node has balancers, but none of them has the target.
             None if !self.balancers.is_empty() => {
                 return Some(Progress {
                     apart: true,
@@ -177,22 +186,45 @@ impl Locals {
             None if self.is_fleet && program.open_at(target).is_some() => DrainAnswer::Drained,
             None => return None,
         };
-        let counts = self
+
+        let balancer_counts = self
             .balancers
             .values()
             .filter_map(|balancer| Some(balancer.carried.get(target)?.open));
+        let done = answer == DrainAnswer::Drained;
+        let unknown = match answer {
+            DrainAnswer::Unknown { because } => Some(because),
+            _ => None,
+        };
+
         Some(Progress {
-            open: counts.chain(requests).sum(),
-            done: answer == DrainAnswer::Drained,
-            unknown: if let DrainAnswer::Unknown { because } = answer {
-                Some(because)
-            } else {
-                None
-            },
+            open: balancer_counts.chain(requests).sum(),
+            done,
+            unknown,
             old_worker: self.note_on(target, |view| &view.old_workers),
             caveat: self.note_on(target, |view| &view.caveats),
             counts_requests: requests.is_some(),
             ..Progress::default()
         })
+    }
+}
+
+/// Whether a selector is neither a scope nor an address.
+fn is_plain_name(selector: &str) -> bool {
+    !selector.contains(['/', ':', '[', ']']) && selector.parse::<IpAddr>().is_err()
+}
+
+/// A balancer's answer on an order. An unknown answer includes the balancer's name.
+fn balancer_answer(
+    name: &str,
+    balancer: &BalancerView,
+    target: &str,
+    order: &Order,
+) -> Option<DrainAnswer> {
+    match balancer.answer_on(target, order)? {
+        DrainAnswer::Unknown { because } => Some(DrainAnswer::Unknown {
+            because: format!("{name}: {because}"),
+        }),
+        answer => Some(answer),
     }
 }

@@ -1,5 +1,5 @@
-//! Counts the embedding program's open requests, and knows whether it may have some that it does
-//! not count.
+//! Counts the embedding application's open requests, and knows whether it may have some that it
+//! does not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -11,16 +11,17 @@ use crate::lb::{error_streak::Streak, failure_rate::Failures};
 use crate::util::cold::CollectMap as _;
 use crate::util::sync::lock;
 
-/// The most targets that are remembered as seen. A program that has seen more may use any.
+/// The maximum number of targets that are remembered as seen. An application that has seen more may
+/// use any target.
 const SEEN_MAX: usize = 1_024;
 
-/// The program's open requests and recent failures for a target.
+/// The application's open requests and recent failures for a target.
 #[repr(C)] // keeps the fields that a pick reads together, and so mostly in one cache line
 pub(in crate::lb) struct Count {
     pub(in crate::lb) open: AtomicU64,
     pub(in crate::lb) streak: Streak,
     pub(in crate::lb) failures: Failures,
-    /// The backend has left the list, so the counter goes with its last request.
+    /// The backend has left the list, so the counter is removed with its last request.
     is_removed: AtomicBool,
     /// A request was counted since the last sweep.
     was_used: AtomicBool,
@@ -48,14 +49,15 @@ fn set_seldom(flag: &AtomicBool, value: bool) {
     }
 }
 
+/// The load of the application that embeds the node, as opposed to that of external balancers.
 #[derive(Default)]
 pub(crate) struct ProgramLoad {
     counts: Views<Count>,
-    /// The program counts its requests.
+    /// The application counts its requests.
     is_counting: AtomicBool,
-    /// The program has asked which targets take requests, so it may use any.
+    /// The application has queried which targets take requests, so it may use any.
     has_asked: AtomicBool,
-    /// The targets that the program has seen ready in a view.
+    /// The targets that the application has seen ready in a view.
     seen: Mutex<BTreeSet<String>>,
 }
 
@@ -64,11 +66,13 @@ impl ProgramLoad {
         self.is_counting.load(SeqCst)
     }
 
-    /// Notes that the program counts its requests. Returns whether that is news.
+    /// Marks the application as counting its requests. Returns whether it did not count them
+    /// before.
     pub(in crate::lb) fn begin_counting(&self) -> bool {
         if self.is_counting.load(Relaxed) {
             return false; // without a write, since every request comes here
         }
+
         !self.is_counting.swap(true, SeqCst)
     }
 
@@ -80,6 +84,7 @@ impl ProgramLoad {
         if self.is_counting() || self.may_use(target) {
             return;
         }
+
         let mut seen_targets = lock(&self.seen);
         if seen_targets.len() < SEEN_MAX {
             seen_targets.insert(target.into());
@@ -88,7 +93,7 @@ impl ProgramLoad {
         }
     }
 
-    /// Whether the program has had reason to send the target requests.
+    /// Whether the application has had reason to send the target requests.
     pub(in crate::lb) fn may_use(&self, target: &str) -> bool {
         self.has_asked.load(SeqCst) || lock(&self.seen).contains(target)
     }
@@ -100,6 +105,7 @@ impl ProgramLoad {
             was_idle = count.open.fetch_add(1, SeqCst) == 0;
             set_seldom(&count.was_used, true);
         });
+
         (count, was_idle)
     }
 
@@ -117,7 +123,8 @@ impl ProgramLoad {
             .look(target, |count| count.map(|count| count.open.load(SeqCst)))
     }
 
-    /// The number of open requests; `None` if the program may have some and does not count them.
+    /// The number of open requests; `None` if the application may have some and does not count
+    /// them.
     pub(in crate::lb) fn open_at(&self, target: &str) -> Option<u64> {
         let is_known = self.is_counting() || !self.may_use(target);
         is_known.then(|| self.counted(target).unwrap_or(0))
@@ -140,15 +147,17 @@ impl ProgramLoad {
     }
 
     pub(in crate::lb) fn forget_if_removed(&self, count: &Count) {
-        if count.is_removed.load(SeqCst) {
-            let is_over =
-                |count: &Count| count.is_removed.load(SeqCst) && count.open.load(SeqCst) == 0;
-            self.counts.remove_if(&count.target, is_over);
+        if !count.is_removed.load(SeqCst) {
+            return;
         }
+
+        self.counts.remove_if(&count.target, |count| {
+            count.is_removed.load(SeqCst) && count.open.load(SeqCst) == 0
+        });
     }
 
-    /// Forgets the counters that no request or pool has, and that were not used since the last
-    /// call.
+    /// Forgets the counters that no request or pool refers to, and that were not used since the
+    /// last call.
     pub(super) fn sweep(&self) {
         self.counts
             .retain(|count| count.was_used.swap(false, SeqCst) || Arc::strong_count(count) > 1);

@@ -30,6 +30,7 @@ impl MemberRecord {
         let Some(record) = &self.last else {
             return false;
         };
+
         let mut conditions = record.balancers.values().map(|status| status.condition);
 
         self.info.status == NodeStatus::Left
@@ -37,15 +38,15 @@ impl MemberRecord {
             && conditions.all(|condition| condition == BalancerCondition::Stopped)
     }
 
-    /// The whole record of a running process. An earlier release has none, nor has a program
-    /// without a control socket.
+    /// The complete record of a running process. An earlier release has none, nor has an
+    /// application without a control socket.
     pub(super) fn current(&self) -> Option<&BalancerRecord> {
         self.last
             .as_ref()
             .filter(|record| record.epoch == self.info.epoch && !self.is_gone())
     }
 
-    /// Whether the member may send requests. A balancer may go on doing so after its agent is gone.
+    /// Whether the member may send requests. A balancer may keep doing so after its agent is gone.
     fn may_serve(&self) -> bool {
         match &self.last {
             Some(record) if !record.balancers.is_empty() => true,
@@ -59,7 +60,7 @@ impl MemberRecord {
     }
 }
 
-/// The members' records. This node's is computed afresh.
+/// The members' records. This node's record is computed instead of read from the store.
 pub(crate) struct BalancerRecords(pub(crate) SmallMap<NodeId, MemberRecord>);
 
 impl BalancerRecords {
@@ -71,6 +72,7 @@ impl BalancerRecords {
             }
         }
         records.insert(cluster.node_id(), fleet.record(cluster));
+
         let mut members = SmallMap::new();
         for (node, info) in cluster.all_nodes() {
             let member = MemberRecord {
@@ -81,6 +83,7 @@ impl BalancerRecords {
                 members.insert(node, member);
             }
         }
+
         Self(members)
     }
 
@@ -94,7 +97,7 @@ impl BalancerRecords {
             .filter_map(|(node, member)| Some((node, member.current()?)))
     }
 
-    /// Whether the fleet has balancers, and all are known to lack the pool.
+    /// Whether the fleet has balancers, and all are known not to have the pool.
     pub(crate) fn lack(&self, pool: &str) -> bool {
         let mut serving_members = self
             .0
@@ -105,9 +108,10 @@ impl BalancerRecords {
             && serving_members.all(|member| member.is_known_to_lack(pool))
     }
 
-    /// Says why a node's balancers obey no order, if the node observes or is frozen.
+    /// Returns the reason why a node's balancers obey no order, if the node observes or is frozen.
     pub(crate) fn why_ignoring(&self, node: &NodeId) -> Option<String> {
-        let mut statuses = self.0.get(node)?.last.as_ref()?.balancers.values();
+        let record = self.0.get(node)?.last.as_ref()?;
+        let mut statuses = record.balancers.values();
         statuses.find_map(|status| hold_of_all_drains(status.condition))
     }
 
@@ -126,6 +130,7 @@ impl BalancerRecords {
                 by_backend.entry(name).or_default().push((node, unused));
             }
         }
+
         by_backend
     }
 
@@ -135,10 +140,8 @@ impl BalancerRecords {
         self.current()
             .filter(|(_, record)| record.has_balancer)
             .all(|(node, record)| {
-                let is_failing = record
-                    .unused
-                    .get(&view.name)
-                    .is_some_and(|it| it.cause == UnusedCause::Failing);
+                let unused = record.unused.get(&view.name);
+                let is_failing = unused.is_some_and(|unused| unused.cause == UnusedCause::Failing);
                 is_failing || self.is_kept_at(node.as_str(), view)
             })
     }
@@ -149,46 +152,47 @@ impl BalancerRecords {
         let Some(record) = self.0.get(node).and_then(MemberRecord::current) else {
             return false;
         };
-        let is_held = view
-            .held
-            .as_ref()
-            .is_some_and(|held| held.cause == HoldCause::Health);
-        let fails_here = is_held || view.state == BackendState::Down;
+
+        let hold_cause = view.held.as_ref().map(|hold| hold.cause);
+        let fails_here = hold_cause == Some(HoldCause::Health) || view.state == BackendState::Down;
         record.kept.contains(&view.name) || (fails_here && record.may_omit_kept())
     }
 
-    /// Takes this node's own verdict out of a view, and says instead where a floor keeps the
+    /// Removes this node's own verdict from a view, and reports instead where a floor keeps the
     /// backend although it fails.
     pub(crate) fn replace_verdict(&self, view: &mut BackendView) {
-        view.held.take_if(|held| held.cause == HoldCause::Health);
-        if !matches!(
+        view.held.take_if(|hold| hold.cause == HoldCause::Health);
+
+        let depends_on_verdict = matches!(
             view.state,
             BackendState::Ready | BackendState::Down | BackendState::Broken
-        ) {
+        );
+        if !depends_on_verdict {
             return;
         }
-        if let Some((node, _)) = self
+
+        let retaining_node = self
             .current()
-            .find(|(_, record)| record.kept.contains(&view.name))
-        {
-            let why = format!(
+            .find(|(_, record)| record.kept.contains(&view.name));
+        if let Some((node, _)) = retaining_node {
+            let reason = format!(
                 "it fails, but is kept at {node} because too little of its pool would remain"
             );
             view.held = Some(Hold {
                 cause: HoldCause::Health,
-                why,
+                why: reason,
             });
         }
+
         view.state = BackendState::Ready;
-        view.why = view
-            .held
-            .as_ref()
-            .map(|held| held.why.clone())
-            .unwrap_or_default();
+        view.why = match &view.held {
+            Some(hold) => hold.why.clone(),
+            None => String::new(),
+        };
         view.since = None;
     }
 
-    /// Whether the balancers' reports take the place of this node's own verdicts.
+    /// Whether the balancers' reports replace this node's own verdicts.
     pub(crate) fn speak_for(&self, fleet: &Fleet) -> bool {
         fleet.has_no_balancer()
             && self.live().all(|member| member.current().is_some())
@@ -209,15 +213,15 @@ impl Fleet {
                 .map(|(name, unused)| (cluster.node_id(), name, unused))
                 .collect();
         }
-        let mut all = Vec::new();
-        for (name, places) in BalancerRecords::of(cluster, self).unused() {
-            all.extend(
-                places
-                    .into_iter()
-                    .map(|(node, unused)| (node.clone(), name.clone(), unused.clone())),
-            );
+
+        let mut entries = Vec::new();
+        for (name, nodes) in BalancerRecords::of(cluster, self).unused() {
+            for (node, unused) in nodes {
+                entries.push((node.clone(), name.clone(), unused.clone()));
+            }
         }
-        all
+
+        entries
     }
 
     /// For the agent's metrics: whether a restart would lose records in spite of `persist-state`.

@@ -1,4 +1,4 @@
-//! The handle through which a program reports the load of an external balancer.
+//! The handle through which an application reports the load of an external balancer.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -61,18 +61,20 @@ impl Balancer {
 
     /// Replaces the balancer's whole report, except its [pools](Self::report_pools), in one step.
     pub fn report_all(&self, view: BalancerView) {
-        if self
+        let is_unchanged = self
             .fleet
             .reports()
             .get(&self.name)
-            .is_none_or(|last| **last != view)
-        {
-            self.fleet
-                .change_reports(|reports| reports.insert(self.name.clone(), Arc::new(view)));
+            .is_some_and(|last_report| **last_report == view);
+        if is_unchanged {
+            return;
         }
+
+        self.fleet
+            .change_reports(|reports| reports.insert(self.name.clone(), Arc::new(view)));
     }
 
-    /// Replaces the load and the notes of the backends in `part.carried`. The rest of the last
+    /// Replaces the load and the remarks of the backends in `part.carried`. The rest of the last
     /// report stays.
     pub fn report_part(&self, part: BalancerView) {
         self.update(|balancer| balancer.amend(part));
@@ -92,14 +94,12 @@ impl Balancer {
         });
     }
 
-    /// Returns the balancer's answer on a drain, by its last report; `None` if it does not have
-    /// that backend.
+    /// Returns the balancer's answer on a drain, according to its last report; `None` if it does
+    /// not have that backend.
     #[must_use]
     pub fn answer(&self, backend: impl AsRef<str>) -> Option<DrainAnswer> {
-        self.fleet
-            .reports()
-            .get(&self.name)?
-            .answer(backend.as_ref())
+        let reports = self.fleet.reports();
+        reports.get(&self.name)?.answer(backend.as_ref())
     }
 
     /// Makes each node's [`Fleet::everywhere`](super::Fleet::everywhere) wait for a fresh report. A
@@ -136,7 +136,7 @@ impl Balancer {
 
     /// Reports the backends of the balancer's own configuration, by pool and name, so that the
     /// [floor](crate::lb::FloorRules) protects these pools too. Report them before the node starts:
-    /// an order for a backend that is in no pool is obeyed at once.
+    /// an order for a backend that is in no pool is obeyed immediately.
     pub fn report_pools(&self, pools: BTreeMap<String, BTreeMap<String, PoolMember>>) {
         self.fleet.configure(&self.name, pools);
     }
@@ -193,11 +193,11 @@ mod tests {
         let cluster = Cluster::new(Config::default()).unwrap();
         let fleet = Fleet::attach(&cluster).unwrap();
         let balancer = fleet.balancer("haproxy");
-        balancer.report_silence(BalancerStatus::new(
-            BalancerCondition::Unreachable,
-            "no socket",
-        ));
+        let status = BalancerStatus::new(BalancerCondition::Unreachable, "no socket");
+        balancer.report_silence(status);
+
         balancer.report(BTreeMap::new());
+
         assert_eq!(
             balancer.fleet.reports()["haproxy"].status(),
             BalancerStatus::default()

@@ -1,5 +1,5 @@
-//! Runs a program's [`HealthRule::Custom`](crate::lb::HealthRule::Custom) outside the fleet's lock
-//! and thread, where it would delay drains. The verdicts return as an input.
+//! Runs an application's [`HealthRule::Custom`](crate::lb::HealthRule::Custom) outside the fleet's
+//! lock and thread, where it would delay drains. The verdicts return as an input.
 
 use std::sync::{Arc, Mutex, Weak, mpsc};
 
@@ -13,10 +13,12 @@ impl CustomVerdicts {
         if core_clock::paused().is_some() {
             return Ok(()); // no time passes while the rule runs in line
         }
+
         let fleet = Arc::downgrade(host);
         let rule_lock = Mutex::default();
         let evaluate = Arc::new(move || run_rule(&fleet, &rule_lock));
         let (wake_sender, wake_receiver) = mpsc::sync_channel(1);
+
         host.act(|fleet, _, _| {
             fleet.state.health.observations.defer_views();
             fleet.custom_rule = Some(Self {
@@ -24,22 +26,22 @@ impl CustomVerdicts {
                 thread: wake_sender,
             });
         });
-        let serve = move || {
+
+        let spawned = driver.threads().run("phalanx-rule", move || {
             for () in wake_receiver {
                 evaluate();
             }
-        };
-        driver
-            .threads()
-            .run("phalanx-rule", serve)
+        });
+        spawned
             .map(drop)
             .map_err(|source| Error::NoThread { source })
     }
 }
 
 impl RunningFleet {
-    /// Judges on the caller's thread, so that it reads the verdict on its own report.
-    pub(super) fn judge_after_unlock(&self, after_unlock: &mut DeferredLogs<'static>) {
+    /// Runs the rule on the caller's thread, so that the caller can read the verdict on its own
+    /// report.
+    pub(super) fn evaluate_after_unlock(&self, after_unlock: &mut DeferredLogs<'static>) {
         if let Some(rule) = &self.custom_rule
             && !self.is_settled()
         {
@@ -49,21 +51,23 @@ impl RunningFleet {
     }
 }
 
-/// `turn` is locked from the reading of the reports until their verdicts are published, so that
+/// `rule_lock` is held from the reading of the reports until their verdicts are published, so that
 /// verdicts keep their order.
 fn run_rule(host: &Weak<TableHost<RunningFleet>>, rule_lock: &Mutex<()>) {
     let Some(host) = host.upgrade() else { return };
+
     let mut after_unlock = DeferredLogs::default();
     let _guard = lock(rule_lock);
+
     let compute_views = host.act(|fleet, _, _| fleet.state.health.observations.take_deferred());
     let views = compute_views(&mut after_unlock);
+
     host.act(|fleet, now, _| {
         fleet.step(now, &mut after_unlock, |state, effects| {
-            state
-                .health
-                .observations
-                .publish_deferred(views, &mut effects.health);
+            let observations = &mut state.health.observations;
+            observations.publish_deferred(views, &mut effects.health);
         });
     });
+
     host.link.wake();
 }

@@ -76,12 +76,8 @@ impl FlowCounter {
 
     /// Reads the orders, then the states and then the flows. So no flow begins after its count.
     fn count(&mut self) -> BalancerView {
-        let orders = self
-            .fleet
-            .drains()
-            .all()
-            .into_values()
-            .flat_map(|drain| drain.orders);
+        let drains = self.fleet.drains().all();
+        let orders = drains.into_values().flat_map(|drain| drain.orders);
         let mut report = BalancerView {
             read_after: Some(orders.map(|order| order.id).collect()),
             ..BalancerView::default()

@@ -31,24 +31,29 @@ impl RequestGate {
         if self.get(name) == exclusion {
             return;
         }
+
         let (hash, shard) = self.0.place(name);
         let mut excluded = HashTable::clone(&shard.load());
         if let Ok(stored) = excluded.find_entry(hash, |(stored, _)| stored == name) {
             stored.remove();
         }
+
         if let Some(exclusion) = exclusion {
-            excluded.insert_unique(hash, (Arc::clone(name), exclusion), |(stored, _)| {
-                self.0.place(stored).0
-            });
+            let entry = (Arc::clone(name), exclusion);
+            excluded.insert_unique(hash, entry, |(stored, _)| self.0.place(stored).0);
         }
+
         shard.store(Arc::new(excluded));
     }
 
+    /// The backends that are excluded for this reason.
     #[cfg(unix)]
     pub(super) fn all(&self, reason: BackendState) -> std::collections::BTreeSet<Arc<str>> {
         let shards: Vec<_> = self.0.all().iter().map(ArcSwap::load_full).collect();
-        let all = shards.iter().flat_map(|shard| shard.iter());
-        all.filter(|(_, exclusion)| *exclusion == reason)
+        shards
+            .iter()
+            .flat_map(|shard| shard.iter())
+            .filter(|(_, exclusion)| *exclusion == reason)
             .map(|(name, _)| Arc::clone(name))
             .collect()
     }
@@ -64,16 +69,20 @@ mod tests {
         let names: Vec<Arc<str>> = (0..2_000)
             .map(|number| format!("web-{number}").into())
             .collect();
-        for (exclusion, drained) in [
+
+        let cases = [
             (Some(BackendState::Draining), 2_000),
             (Some(BackendState::Down), 0),
             (None, 0),
-        ] {
+        ];
+
+        for (exclusion, drained_count) in cases {
             for name in &names {
                 gate.set(name, exclusion);
             }
+
             assert!(names.iter().all(|name| gate.get(name) == exclusion));
-            assert_eq!(gate.all(BackendState::Draining).len(), drained);
+            assert_eq!(gate.all(BackendState::Draining).len(), drained_count);
             assert_eq!(gate.get("web-2000"), None);
         }
     }

@@ -17,7 +17,7 @@ use crate::util::task::boxed;
 use crate::util::{clock, human::is_mistyped_ip, sync::lock};
 
 const REFRESH: Duration = Duration::from_secs(30);
-/// A name that nobody has asked for during this time is forgotten. The longest interval of checks
+/// A name that nobody has looked up during this time is forgotten. The longest interval of checks
 /// is an hour.
 const UNUSED: Duration = Duration::from_secs(2 * 3_600);
 
@@ -37,15 +37,25 @@ struct Known {
     /// The address in use, by backend. It stays while the backend's name resolves to nothing that
     /// is allowed.
     chosen: BTreeMap<String, SocketAddr>,
-    /// The addresses at which this node's pools have failed, by backend, the latest last. They take
-    /// turns after the others.
+    /// The addresses at which this node's pools have failed, by backend, the latest last. These are
+    /// tried in turn after the others.
     failed: BTreeMap<String, Vec<SocketAddr>>,
+}
+
+impl Known {
+    /// An address's position among a backend's failures, the oldest first; `None` if it has not
+    /// failed.
+    fn failure_rank(&self, backend: &str, address: SocketAddr) -> Option<usize> {
+        let failed_addresses = self.failed.get(backend)?;
+        failed_addresses.iter().position(|other| *other == address)
+    }
 }
 
 struct Lookup {
     /// The last answer that had an address.
     found: Vec<SocketAddr>,
     begun: Instant,
+    /// The first lookup has ended.
     has_ended: bool,
 }
 
@@ -53,12 +63,12 @@ impl Names {
     /// Returns the fleet's cache.
     #[must_use]
     pub fn new(fleet: &Fleet) -> Self {
-        let empty = || Self {
+        let names = fleet.0.names.get_or_init(|| Self {
             fleet: Arc::downgrade(&fleet.0),
             known: Arc::default(),
             ended: Arc::default(),
-        };
-        fleet.0.names.get_or_init(empty).clone()
+        });
+        names.clone()
     }
 
     /// Returns a receiver that is notified when a lookup has a new result.
@@ -74,6 +84,7 @@ impl Names {
             lock(&self.known).chosen.remove(&view.name);
             return (None, false);
         };
+
         let resolved = self.lookup(text);
         let allowed = self.choose(view, text, resolved.as_deref().unwrap_or_default());
         (allowed.first().copied(), resolved.is_none())
@@ -85,6 +96,7 @@ impl Names {
         if let Ok(address) = text.parse() {
             return vec![address];
         }
+
         let resolved = self.resolve(text).await;
         let Some(fleet) = self.fleet() else {
             return Vec::new();
@@ -103,7 +115,7 @@ impl Names {
         }
     }
 
-    /// Notes that a pool could not connect. If the backend's name has other addresses, returns the
+    /// Handles a pool's failure to connect. If the backend's name has other addresses, returns the
     /// one to use now, and whether that has failed too. Needs no runtime.
     pub(super) fn after_failure(
         &self,
@@ -112,11 +124,14 @@ impl Names {
     ) -> Option<(SocketAddr, bool)> {
         let text = view.entry.address.as_ref()?;
         let resolved = lock(&self.known).lookups.get(text)?.found.clone();
+
         self.note_failed(&view.name, text, address);
-        let next = *self
-            .choose(view, text, &resolved)
-            .first()
-            .filter(|next| **next != address)?;
+
+        let next = *self.choose(view, text, &resolved).first()?;
+        if next == address {
+            return None;
+        }
+
         let has_failed = lock(&self.known)
             .failed
             .get(&view.name)
@@ -126,15 +141,14 @@ impl Names {
 
     /// Puts an address of the name `text` behind the others.
     pub(in crate::lb) fn note_failed(&self, backend: &str, text: &str, address: SocketAddr) {
-        let Known {
-            lookups, failed, ..
-        } = &mut *lock(&self.known);
-        let Some(lookup) = lookups.get(text) else {
+        let cache = &mut *lock(&self.known);
+        let Some(lookup) = cache.lookups.get(text) else {
             return;
         };
-        let failed = failed.entry(backend.into()).or_default();
-        failed.retain(|other| *other != address && lookup.found.contains(other));
-        failed.push(address);
+
+        let failed_addresses = cache.failed.entry(backend.into()).or_default();
+        failed_addresses.retain(|other| *other != address && lookup.found.contains(other));
+        failed_addresses.push(address);
     }
 
     pub(in crate::lb) fn note_reached(&self, backend: &str, address: SocketAddr) {
@@ -147,43 +161,40 @@ impl Names {
         self.fleet.upgrade().map(Fleet)
     }
 
+    /// Returns the allowed addresses in order of preference, and stores the first as the one in
+    /// use.
     fn choose(&self, view: &BackendView, text: &str, resolved: &[SocketAddr]) -> Vec<SocketAddr> {
-        // The fleet has tested a literal address already.
-        let is_literal = text.parse::<SocketAddr>().is_ok();
         let Some(fleet) = self.fleet() else {
             return Vec::new();
         };
+
+        // The fleet has tested a literal address already.
+        let is_literal = text.parse::<SocketAddr>().is_ok();
         let mut allowed = if is_literal {
             resolved.into()
         } else {
             fleet.allowed_addresses(&view.name, resolved)
         };
-        let passed = view.health.opinions.iter().map(|opinion| &opinion.health);
-        let passed: BTreeSet<_> = passed
-            .filter(|health| health.status == HealthStatus::Healthy)
-            .filter_map(|health| health.address)
-            .collect();
-        let Known { chosen, failed, .. } = &mut *lock(&self.known);
-        let turn = |address: &SocketAddr| {
-            failed
-                .get(&view.name)?
-                .iter()
-                .position(|other| other == address)
-        };
-        let previous = chosen.get(&view.name).copied();
+        let healthy_addresses = healthy_addresses(view);
+
         // Among equals the previous address stays, so that round-robin DNS causes no reloads.
+        let cache = &mut *lock(&self.known);
+        let previous = cache.chosen.get(&view.name).copied();
         allowed.cold_sort_by_key(|address| {
-            (
-                turn(address),
-                !passed.contains(address),
-                Some(*address) != previous,
-            )
+            let failure_rank = cache.failure_rank(&view.name, *address);
+            let has_passed_check = healthy_addresses.contains(address);
+            let is_previous = Some(*address) == previous;
+            (failure_rank, !has_passed_check, !is_previous)
         });
+
         match allowed.first() {
-            Some(first) if Some(*first) != previous => _ = chosen.insert(view.name.clone(), *first),
+            Some(first) if Some(*first) != previous => {
+                cache.chosen.insert(view.name.clone(), *first);
+            }
             Some(_) => {}
             None => allowed.extend(previous),
         }
+
         allowed
     }
 
@@ -197,19 +208,21 @@ impl Names {
         if is_mistyped_ip(text) {
             return Some(Vec::new()); // the resolver would turn it into another address
         }
+
         let lookups = &mut lock(&self.known).lookups;
-        if lookups
+        let is_due = lookups
             .get(text)
-            .is_none_or(|lookup| lookup.begun.elapsed() >= REFRESH)
-        {
-            let new = || Lookup {
+            .is_none_or(|lookup| lookup.begun.elapsed() >= REFRESH);
+        if is_due {
+            let lookup = lookups.entry(text.into()).or_insert_with(|| Lookup {
                 found: Vec::new(),
                 begun: clock::monotonic(),
                 has_ended: false,
-            };
-            lookups.entry(text.into()).or_insert_with(new).begun = clock::monotonic();
+            });
+            lookup.begun = clock::monotonic();
             tokio::spawn(boxed(self.clone().look_up(text.into())));
         }
+
         lookups
             .get(text)
             .filter(|lookup| lookup.has_ended)
@@ -223,11 +236,15 @@ impl Names {
             .flatten()
             .collect();
         let resolved = Vec::from_iter(resolved);
+
         let lookups = &mut lock(&self.known).lookups;
         let Some(lookup) = lookups.get_mut(&text) else {
             return;
         };
-        if !lookup.has_ended || (!resolved.is_empty() && resolved != lookup.found) {
+
+        // A later lookup that finds nothing keeps the previous addresses.
+        let has_changed = !resolved.is_empty() && resolved != lookup.found;
+        if !lookup.has_ended || has_changed {
             lookup.found = resolved;
             lookup.has_ended = true;
             self.ended.send_replace(());
@@ -241,17 +258,26 @@ impl Names {
     }
 
     /// Forgets the addresses of the backends that are not listed, and the names that are no longer
-    /// asked for.
+    /// looked up.
     pub fn retain(&self, is_listed: impl Fn(&str) -> bool) {
-        let Known {
-            lookups,
-            chosen,
-            failed,
-        } = &mut *lock(&self.known);
-        chosen.retain(|backend, _| is_listed(backend));
-        failed.retain(|backend, _| is_listed(backend));
-        lookups.retain(|_, lookup| lookup.begun.elapsed() < UNUSED);
+        let cache = &mut *lock(&self.known);
+        cache.chosen.retain(|backend, _| is_listed(backend));
+        cache.failed.retain(|backend, _| is_listed(backend));
+        cache
+            .lookups
+            .retain(|_, lookup| lookup.begun.elapsed() < UNUSED);
     }
+}
+
+/// The addresses at which a backend has passed some node's check.
+fn healthy_addresses(view: &BackendView) -> BTreeSet<SocketAddr> {
+    view.health
+        .opinions
+        .iter()
+        .map(|opinion| &opinion.health)
+        .filter(|health| health.status == HealthStatus::Healthy)
+        .filter_map(|health| health.address)
+        .collect()
 }
 
 #[cfg(test)]
@@ -261,14 +287,16 @@ mod tests {
     use crate::{Cluster, Config};
 
     fn names(networks: &[&str]) -> (Fleet, Names) {
-        let (cluster, mut rules) = (
-            Cluster::new(Config::default()).unwrap(),
-            FleetRules::default(),
-        );
-        rules.backend_networks = networks
+        let cluster = Cluster::new(Config::default()).unwrap();
+        let backend_networks = networks
             .iter()
             .map(|network| network.parse().unwrap())
             .collect();
+        let rules = FleetRules {
+            backend_networks,
+            ..FleetRules::default()
+        };
+
         let fleet = Fleet::attach_with(&cluster, rules).unwrap();
         let names = Names::new(&fleet);
         (fleet, names)
@@ -285,18 +313,23 @@ mod tests {
     #[tokio::test]
     async fn a_name_is_resolved_in_the_background() {
         let (_fleet, names) = names(&[]);
-        let (known, unknown) = (listed("a", "localhost:80"), listed("c", "no such name:80"));
-        assert_eq!(names.of(&known), (None, true), "it does not wait");
+        let resolvable = listed("a", "localhost:80");
+        let unresolvable = listed("c", "no such name:80");
+        assert_eq!(names.of(&resolvable), (None, true), "it does not wait");
+
         assert_eq!(names.resolve("no such name:80").await, []);
         names.resolve("localhost:80").await;
-        assert!(matches!(names.of(&known), (Some(address), false) if address.ip().is_loopback()));
-        assert_eq!(names.of(&unknown), (None, false));
+
+        let result = names.of(&resolvable);
+        assert!(matches!(result, (Some(address), false) if address.ip().is_loopback()));
+        assert_eq!(names.of(&unresolvable), (None, false));
     }
 
     #[tokio::test]
     async fn a_name_that_resolves_outside_the_networks_keeps_the_previous_address() {
         let (_fleet, names) = names(&["10.0.0.0/8"]);
         let before = names.of(&listed("a", "10.0.0.1:80"));
+
         assert_eq!(
             names.of_listed("b", "localhost:80").await,
             [],
@@ -311,6 +344,7 @@ mod tests {
         let cluster = Cluster::new(Config::default()).unwrap();
         let fleet = Fleet::attach(&cluster).unwrap();
         let [dead, live] = ["127.0.0.1:1", "127.0.0.1:2"].map(|address| address.parse().unwrap());
+
         let lookup = Lookup {
             found: vec![dead, live],
             begun: clock::monotonic(),
@@ -319,20 +353,21 @@ mod tests {
         lock(&Names::new(&fleet).known)
             .lookups
             .insert("localhost:1".into(), lookup);
-        fleet
-            .backends()
-            .set("a", crate::lb::Backend::at("localhost:1"))
-            .unwrap();
+
+        let entry = crate::lb::Backend::at("localhost:1");
+        fleet.backends().set("a", entry).unwrap();
         let pool = fleet.pool("");
         pool.wait_ready(Duration::from_secs(20)).await.unwrap();
+
         for picked in [(); 10].map(|()| pool.pick().unwrap()) {
             assert_eq!(picked.address(), dead);
             picked.unreachable();
         }
-        assert_eq!(
-            (pool.pick().unwrap().address(), fleet.circuits().all().len()),
-            (live, 0)
-        );
+        let next_pick = pool.pick().unwrap();
+        assert_eq!(next_pick.address(), live);
+        assert_eq!(fleet.circuits().all().len(), 0);
+        drop(next_pick);
+
         for _ in 0..4 {
             pool.pick().unwrap().unreachable();
         }
@@ -345,10 +380,12 @@ mod tests {
         let [dead, live] = ["10.0.0.1:80", "10.0.0.2:80"].map(|address| address.parse().unwrap());
         let choose = || names.choose(&fleet.view("a"), "web.example:80", &[dead, live]);
         assert_eq!(choose(), [dead, live]);
+
         let mut health = Health::healthy();
         health.address = Some(live);
         fleet.health().report("a", health).unwrap();
         assert_eq!(choose(), [live, dead]);
+
         fleet.health().withdraw("a");
         assert_eq!(choose(), [live, dead]);
     }

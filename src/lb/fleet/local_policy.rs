@@ -26,14 +26,16 @@ impl Fleet {
     /// balancer should take its backends from here.
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Backend> {
-        let all = self.0.look(FleetState::snapshot).rows.into_iter();
-        all.filter_map(|(name, row)| {
-            Some((name.to_string(), row.decision.entry.as_deref()?.clone()))
-        })
-        .collect()
+        let rows = self.0.look(FleetState::snapshot).rows;
+        rows.into_iter()
+            .filter_map(|(name, row)| {
+                let entry = row.decision.entry.as_deref()?;
+                Some((name.to_string(), entry.clone()))
+            })
+            .collect()
     }
 
-    /// Declares the pools of the program's own configuration, by name, so that the
+    /// Declares the pools of the application's own configuration, by name, so that the
     /// [floor](crate::lb::FloorRules) protects them too. The pools of the shared list need no
     /// declaration. Call it before the node starts, and whenever they change.
     ///
@@ -53,14 +55,13 @@ impl Fleet {
         >,
     ) {
         let pools = pools.into_iter().map(|(pool, names)| {
-            (
-                pool.into(),
-                names
-                    .into_iter()
-                    .map(|name| (name.into(), PoolMember::Unchecked))
-                    .collect(),
-            )
+            let pool = pool.into();
+            let members = names
+                .into_iter()
+                .map(|name| (name.into(), PoolMember::Unchecked));
+            (pool, members.collect())
         });
+
         self.0.configure(PROGRAM, pools.collect());
     }
 
@@ -71,7 +72,7 @@ impl Fleet {
         self.margins_of(&[(name.as_ref().into(), None)], &[])
     }
 
-    /// The margins after some backends are taken out and others are removed, each from one pool or
+    /// The margins after some backends are excluded and others are removed, each from one pool or
     /// from all.
     #[doc(hidden)]
     #[must_use]
@@ -93,40 +94,41 @@ impl Fleet {
         if self.0.local.has_no_balancer {
             return Vec::new();
         }
+
         let missing_pools = self.lacking_pools();
         let mut margins = self.margins_of(excluded, removed);
         margins.retain(|margin| !missing_pools.contains(&margin.pool));
         margins
     }
 
-    /// The listed pools that no balancer of this node has. A program may use any.
+    /// The listed pools that no balancer of this node has. An application may use any.
     pub(super) fn lacking_pools(&self) -> BTreeSet<String> {
         if self.0.local.is_program {
             return BTreeSet::new();
         }
-        let mut lacking = BTreeSet::new();
+
+        let mut missing_pools = BTreeSet::new();
         self.0.steering(|steering| {
-            let listed = steering
-                .pools
-                .iter()
-                .filter(|(_, pool)| pool.unlisted == BackendCounts::default());
-            lacking.extend(
-                listed
-                    .map(|(name, _)| name.clone())
-                    .filter(|name| !name.is_empty()),
-            );
+            for (name, pool) in &steering.pools {
+                let is_only_listed = pool.unlisted == BackendCounts::default();
+                if is_only_listed && !name.is_empty() {
+                    missing_pools.insert(name.clone());
+                }
+            }
         });
+
         for report in self.0.reports().values() {
             // A balancer whose pools are unknown may have any.
             let Some(pools) = &report.pools else {
                 return BTreeSet::new();
             };
-            lacking.retain(|pool| !pools.contains(pool));
+            missing_pools.retain(|pool| !pools.contains(pool));
         }
-        lacking
+
+        missing_pools
     }
 
-    /// The last report of each balancer of this node, by name. The program's own requests are
+    /// The last report of each balancer of this node, by name. The application's own requests are
     /// listed under `program`.
     #[must_use]
     pub fn balancers(&self) -> BTreeMap<String, BalancerView> {
@@ -137,14 +139,17 @@ impl Fleet {
         if self.0.requests.program.is_counting() {
             views.insert(PROGRAM.into(), self.report_of_program());
         }
+
         for view in views.values_mut() {
             if view.fault.is_none() {
                 view.fault = self.own_status();
             }
         }
+
         views
     }
 
+    /// The status that all balancers have because this node is frozen or only observes.
     pub(super) fn own_status(&self) -> Option<BalancerStatus> {
         if self.is_frozen() {
             Some(BalancerStatus::new(
@@ -185,8 +190,8 @@ impl Fleet {
         })
     }
 
-    /// Removes a backend from the shared list, and tells all nodes to obey that even below their
-    /// floor. Returns whether it was listed.
+    /// Removes a backend from the shared list, and instructs all nodes to obey that even below
+    /// their floor. Returns whether it was listed.
     ///
     /// # Errors
     /// [`Error::NotRunning`]; [`Error::InvalidKey`] unless the name has 1 to 512 bytes.
@@ -203,16 +208,18 @@ impl Fleet {
             ttl: Some(WAIVER_LASTS),
             urgent: true,
         };
+
         let result = driver.write_record(&Steering::WAIVERS, name, value, options);
         result.ok_or(Error::NotRunning)??;
+
+        let input = Fact::Waived(true);
         self.0
-            .step(|state, now| state.steering.learn(&name.into(), Fact::Waived(true), now));
+            .step(|state, now| state.steering.learn(&name.into(), input, now));
         Ok(())
     }
 
-    /// Takes the addresses to which a backend's host name has resolved, and returns those that lie
-    /// in the [allowed networks](super::FleetRules::backend_networks). If none does, the backend's
-    /// view says so.
+    /// Returns those of a backend's `resolved` addresses that lie in the [allowed
+    /// networks](super::FleetRules::backend_networks). If none does, the backend's view shows that.
     pub fn allowed_addresses(
         &self,
         name: impl AsRef<str>,
@@ -224,16 +231,20 @@ impl Fleet {
             .copied()
             .filter(|address| network::allows(networks, address.ip()))
             .collect();
-        if !networks.is_empty() {
-            let name = Arc::from(name.as_ref());
-            let outside = if allowed.is_empty() {
-                resolved.first().copied()
-            } else {
-                None
-            };
-            self.0
-                .step(|state, now| state.steering.learn(&name, Fact::Resolved(outside), now));
+        if networks.is_empty() {
+            return allowed;
         }
+
+        let name = Arc::from(name.as_ref());
+        let rejected_address = if allowed.is_empty() {
+            resolved.first().copied()
+        } else {
+            None
+        };
+        let input = Fact::Resolved(rejected_address);
+        self.0
+            .step(|state, now| state.steering.learn(&name, input, now));
+
         allowed
     }
 
@@ -245,12 +256,10 @@ impl Fleet {
         if networks.is_empty() {
             return Some(true);
         }
+
         let resolved = super::Names::new(self).lookup(text)?;
-        Some(
-            resolved
-                .iter()
-                .any(|address| network::allows(networks, address.ip())),
-        )
+        let mut ips = resolved.iter().map(SocketAddr::ip);
+        Some(ips.any(|ip| network::allows(networks, ip)))
     }
 
     /// Makes this node ignore the fleet until [`thaw`](Self::thaw). It keeps the entries and drains
@@ -308,6 +317,7 @@ impl Inner {
         if let Some(file) = &self.memory {
             file.save()?;
         }
+
         Ok(has_changed)
     }
 }

@@ -1,7 +1,8 @@
 //! Tests an order against the floors of all balancers. Their records suffice for listed backends. A
-//! node is asked only if its record cannot tell, or speaks against the order: it may be half a
-//! second old.
+//! node is queried only if its record is not enough to decide, or would refuse the order: the
+//! record may be half a second old.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use crate::{
 const ALIVE_WITHIN: Duration = Duration::from_secs(2);
 /// The wait for a suspected node, which is unlikely to answer.
 const SUSPECT_WITHIN: Duration = Duration::from_millis(250);
-/// A question to a node without a connection takes a handshake and a greeting first.
+/// A query to a node without a connection takes a handshake and a greeting first.
 const ROUND_TRIPS: u32 = 4;
 
 /// The effect of an order on the pools.
@@ -40,19 +41,22 @@ pub(crate) struct PoolChange {
 }
 
 impl PoolChange {
-    /// The effect of writes to the list. A backend that gets another address `is_replaced`, or else
-    /// stays.
+    /// The effect of writes to the list. With `is_replaced`, a backend that gets another address
+    /// counts as removed and added again; otherwise it remains in its pools.
     pub(crate) fn of(writes: &[EntryWrite], is_replaced: bool) -> Self {
         let mut change = Self::default();
-        for write @ EntryWrite { name, old, new, .. } in writes {
+        for write in writes {
+            let EntryWrite { name, old, new, .. } = write;
             if write.switches_off() {
                 change.taken.push((name.clone(), None));
                 continue;
             }
+
             let mut retained_pools = &old.served() & &new.served();
             if is_replaced && old.entry.address != new.entry.address {
                 retained_pools.clear();
             }
+
             for pool in old.served().difference(&retained_pools) {
                 change.removed.push((name.clone(), Some((*pool).into())));
             }
@@ -60,16 +64,18 @@ impl PoolChange {
                 change.added.push((name.clone(), (*pool).into()));
             }
         }
+
         change
     }
 
+    /// The backends that are excluded or removed.
     pub(crate) fn losses(&self) -> impl Iterator<Item = &Taken> {
         self.taken.iter().chain(&self.removed)
     }
 }
 
-/// The answers of other nodes on the margins after one change. A check of that change does not ask
-/// these nodes again.
+/// The answers of other nodes on the margins after one change. A check of that change does not
+/// query these nodes again.
 #[derive(Default)]
 pub(crate) struct FloorAnswers {
     taken: BTreeSet<Taken>,
@@ -92,7 +98,7 @@ impl FloorAnswers {
     }
 }
 
-/// The listed backends of each pool that an order affects, and whether it takes each of them.
+/// The listed backends of each pool that an order affects, and whether it excludes each of them.
 type ListedPools = BTreeMap<String, BTreeMap<String, (StateInPool, bool)>>;
 
 impl Fleet {
@@ -106,6 +112,7 @@ impl Fleet {
         if change.losses().next().is_none() {
             return Default::default();
         }
+
         let mut by_node = self.ask_floors(cluster, change, &mut answers).await;
         let (answers, mut silent_nodes) = answered(answers.by_node);
         silent_nodes.retain(|node| !by_node.contains_key(node));
@@ -113,29 +120,27 @@ impl Fleet {
 
         let mut margins: Vec<PoolMargin> = by_node.into_values().flatten().collect();
         if self.has_no_balancer() {
-            // The floor of this node's settings stands in only for a pool that no balancer has.
-            let mut own = self.margins_of(&change.taken, &change.removed);
-            own.retain(|own| margins.iter().all(|margin| margin.pool != own.pool));
-            margins.extend(own);
+            // The floor of this node's settings applies only to a pool that no balancer has.
+            let mut local_margins = self.margins_of(&change.taken, &change.removed);
+            local_margins.retain(|local| margins.iter().all(|margin| margin.pool != local.pool));
+            margins.extend(local_margins);
         } else {
             margins.extend(self.margins_at_balancers(&change.taken, &change.removed));
         }
+
         let gains = self.gained(change);
         for margin in &mut margins {
             margin.raise_floor(change.floors.for_orders(&margin.pool));
         }
-        (
-            tightest(
-                margins
-                    .into_iter()
-                    .map(|margin| with_gains(margin, &gains))
-                    .collect(),
-            ),
-            silent_nodes,
-        )
+        let margins = margins
+            .into_iter()
+            .map(|margin| with_gains(margin, &gains))
+            .collect();
+
+        (tightest(margins), silent_nodes)
     }
 
-    /// Returns the margins that the nodes' records give. Asks the nodes whose records do not
+    /// Returns the margins that the nodes' records give. Queries the nodes whose records do not
     /// suffice, unless they are in `answers`, and adds them there.
     pub(crate) async fn ask_floors(
         &self,
@@ -147,44 +152,57 @@ impl Fleet {
         let records = BalancerRecords::of(cluster, self);
         let listed_pools = self.listed_pools(change);
         let gains = self.gained(change);
+
         let mut by_node = SmallMap::new();
-        for (node, record) in records
-            .current()
-            .filter(|(node, _)| **node != cluster.node_id())
-        {
+        for (node, record) in records.current() {
+            if *node == cluster.node_id() {
+                continue;
+            }
+
             if !record.has_balancer {
                 by_node.insert(node.clone(), Vec::new());
-            } else if change
-                .losses()
-                .all(|(name, _)| self.is_listed(name) && record.covers(name))
-            {
+            } else if self.record_suffices(record, change) {
                 by_node.insert(node.clone(), record.margins(&listed_pools));
             }
         }
-        let crosses = |margin: &PoolMargin| with_gains(margin.clone(), &gains).crosses_floor;
-        let is_asked = |peer: &MemberRecord| {
+
+        let must_query = |peer: &MemberRecord| {
             let node = &peer.info.node_id;
-            *node != cluster.node_id()
-                && !answers.by_node.contains_key(node)
-                && by_node.get(node).is_none_or(|all| all.iter().any(crosses))
+            if *node == cluster.node_id() || answers.by_node.contains_key(node) {
+                return false;
+            }
+
+            // A record may be outdated, so its node must confirm a refusal.
+            by_node
+                .get(node)
+                .is_none_or(|margins| crosses_any_floor(margins, &gains))
         };
-        let current = records.waits(|peer| is_asked(peer) && peer.current().is_some());
-        let earlier = records.waits(|peer| is_asked(peer) && peer.current().is_none());
-        let question = (&change.taken, &change.removed);
+        let current_nodes = records.waits(|peer| must_query(peer) && peer.current().is_some());
+        let legacy_nodes = records.waits(|peer| must_query(peer) && peer.current().is_none());
+
+        // A node without a current record may understand only the query of 0.1.1.
+        let query = (&change.taken, &change.removed);
         let losses: Vec<_> = change.losses().collect();
-        let (of_current, of_earlier) = tokio::join!(
-            self.ask_each(FLOOR, &question, current),
-            self.ask_each(MARGINS, &losses, earlier)
+        let (current_answers, legacy_answers) = tokio::join!(
+            self.ask_each(FLOOR, &query, current_nodes),
+            self.ask_each(MARGINS, &losses, legacy_nodes)
         );
-        answers
-            .by_node
-            .extend(of_current.into_iter().chain(of_earlier));
+        let new_answers = current_answers.into_iter().chain(legacy_answers);
+        answers.by_node.extend(new_answers);
+
         by_node
     }
 
-    /// The servers that these selectors mean at any balancer, with all others of the same names.
+    /// Whether a node's record is enough to compute its margins after a change.
+    fn record_suffices(&self, record: &BalancerRecord, change: &PoolChange) -> bool {
+        change
+            .losses()
+            .all(|(name, _)| self.is_listed(name) && record.covers(name))
+    }
+
+    /// The servers that these selectors match at any balancer, with all others of the same names.
     /// Also returns the nodes that may have further ones, and have not answered although they are
-    /// alive and can be asked.
+    /// alive and can be queried.
     pub(crate) async fn servers_everywhere(
         &self,
         cluster: &Cluster,
@@ -192,18 +210,19 @@ impl Fleet {
     ) -> (BTreeSet<PoolServer>, BTreeSet<NodeId>) {
         let records = BalancerRecords::of(cluster, self);
         let are_listed = selectors.iter().all(|selector| self.is_listed(selector));
-        let asked = self.asked_for_servers(cluster, &records, selectors);
-        let (answers, mut silent_nodes) =
-            answered::<Vec<PoolServer>>(self.ask_each(SERVERS, &selectors, asked).await);
+        let nodes = self.asked_for_servers(cluster, &records, selectors);
+
+        let results = self.ask_each(SERVERS, &selectors, nodes).await;
+        let (answers, mut silent_nodes) = answered::<Vec<PoolServer>>(results);
         silent_nodes.retain(|node| {
             let member = &records.0[node];
             let may_differ = member.current().is_none_or(|record| record.has_own_servers);
-            !are_listed
-                && may_differ
-                && member.info.reached_through.is_none()
-                && cluster.is_alive(node)
+            let is_directly_reachable = member.info.reached_through.is_none();
+            !are_listed && may_differ && is_directly_reachable && cluster.is_alive(node)
         });
+
         let local_servers = self.own_servers(selectors);
+
         // Servers that differ only in their weight are one machine.
         let servers = answers
             .into_values()
@@ -216,11 +235,11 @@ impl Fleet {
         (servers.collect(), silent_nodes)
     }
 
-    /// Whether the search for these selectors' servers takes a question to another node.
+    /// Whether the search for these selectors' servers needs a query to another node.
     pub(crate) fn must_ask_for_servers(&self, cluster: &Cluster, selectors: &[String]) -> bool {
-        !self
-            .asked_for_servers(cluster, &BalancerRecords::of(cluster, self), selectors)
-            .is_empty()
+        let records = BalancerRecords::of(cluster, self);
+        let nodes = self.asked_for_servers(cluster, &records, selectors);
+        !nodes.is_empty()
     }
 
     fn asked_for_servers(
@@ -230,12 +249,18 @@ impl Fleet {
         selectors: &[String],
     ) -> Vec<(NodeId, Duration)> {
         let are_listed = selectors.iter().all(|selector| self.is_listed(selector));
-        let is_needless = |record: &BalancerRecord| {
-            !record.has_balancer
-                || (are_listed && selectors.iter().all(|selector| record.covers(selector)))
-        };
+
         records.waits(|peer| {
-            peer.info.node_id != cluster.node_id() && !peer.current().is_some_and(is_needless)
+            if peer.info.node_id == cluster.node_id() {
+                return false;
+            }
+            let Some(record) = peer.current() else {
+                return true;
+            };
+
+            let record_suffices = !record.has_balancer
+                || (are_listed && selectors.iter().all(|selector| record.covers(selector)));
+            !record_suffices
         })
     }
 
@@ -249,27 +274,32 @@ impl Fleet {
     /// Reads the list and the orders at this node, which has those that were just given.
     fn listed_pools(&self, change: &PoolChange) -> ListedPools {
         let mut losses = BTreeSet::new();
-        for (name, only) in change.losses() {
+        for (name, only_pool) in change.losses() {
             let entry = self.0.backends.get(name).unwrap_or_default();
-            let pools =
-                pools_of(&entry).filter(|pool| only.as_ref().is_none_or(|only| only == pool));
-            losses.extend(pools.map(|pool| (pool.to_owned(), name.clone())));
+            for pool in pools_of(&entry) {
+                if only_pool.as_ref().is_none_or(|only_pool| only_pool == pool) {
+                    losses.insert((pool.to_owned(), name.clone()));
+                }
+            }
         }
+
         let mut listed_pools: ListedPools = losses
             .iter()
             .map(|(pool, _)| (pool.clone(), BTreeMap::new()))
             .collect();
+
         self.0.look(|fleet| {
-            // Without an address, no balancer has the backend.
-            for (name, listing) in fleet
-                .list
-                .listings()
-                .filter(|(_, listing)| listing.entry.address.is_some())
-            {
+            for (name, listing) in fleet.list.listings() {
+                // Without an address, no balancer has the backend.
+                if listing.entry.address.is_none() {
+                    continue;
+                }
+
                 for pool in pools_of(&listing.entry) {
                     let Some(members) = listed_pools.get_mut(pool) else {
                         continue;
                     };
+
                     let row = fleet.row(name);
                     let state = if listing.is_off() || row.drain.is_some() {
                         StateInPool::Ordered
@@ -278,53 +308,60 @@ impl Fleet {
                     } else {
                         StateInPool::Working
                     };
+
                     let is_excluded = state != StateInPool::Ordered
                         && losses.contains(&(pool.into(), name.into()));
                     members.insert(name.into(), (state, is_excluded));
                 }
             }
         });
+
         listed_pools
     }
 
-    /// The number of backends that each pool gains and that work at once. Where somebody checks, a
-    /// new one must pass first.
+    /// The number of backends that each pool gains and that work immediately. In a pool with
+    /// checks, a new backend must pass one first.
     fn gained<'a>(&self, change: &'a PoolChange) -> SmallMap<&'a str, usize> {
         let removed: BTreeSet<_> = change
             .removed
             .iter()
             .map(|(name, pool)| (name, pool.as_ref()))
             .collect();
+
         let mut gains = SmallMap::new();
         for (name, pool) in &change.added {
             let view = self.look(name);
             let is_moved = removed.contains(&(name, Some(pool)));
             let has_passed = view.health.verdict == HealthStatus::Healthy && !is_moved;
             let works = has_passed || !self.0.steering(|steering| steering.is_checked(pool));
-            if works
-                && view.drain.is_none()
-                && matches!(view.state, BackendState::Ready | BackendState::Disabled)
-            {
+            let is_usable = matches!(view.state, BackendState::Ready | BackendState::Disabled);
+
+            if works && view.drain.is_none() && is_usable {
                 *gains.entry(pool.as_str()).or_default() += 1;
             }
         }
+
         gains
     }
 }
 
 impl BalancerRecord {
+    /// The margins at this record's node, for each pool that loses backends there.
     fn margins(&self, listed_pools: &ListedPools) -> Vec<PoolMargin> {
         let Some(exceptions) = &self.exceptions else {
             return Vec::new();
         };
+
         let mut margins = Vec::new();
-        for (pool, members) in listed_pools
-            .iter()
-            .filter(|(pool, _)| !self.lacks.contains(*pool))
-        {
+        for (pool, members) in listed_pools {
+            if self.lacks.contains(pool) {
+                continue;
+            }
+
             let idle_backends = exceptions.idle.get(pool);
             let mut pool_counts = exceptions.unlisted.get(pool).copied().unwrap_or_default();
             let mut excluded = BackendCounts::default();
+
             for (name, (state, is_excluded)) in members {
                 let is_idle = *state == StateInPool::Working
                     && idle_backends.is_some_and(|idle_backends| idle_backends.contains(name));
@@ -334,34 +371,37 @@ impl BalancerRecord {
                     excluded.count(state, 1);
                 }
             }
+
             if excluded != BackendCounts::default() {
                 margins.push(pool_counts.margin(pool, self.floor_of(pool), excluded));
             }
         }
+
         margins
     }
 }
 
 impl BalancerRecords {
-    /// The time that each of some nodes gets for its answer.
+    /// The live nodes that `must_query` selects, each with the timeout for its answer.
     fn waits(&self, must_query: impl Fn(&MemberRecord) -> bool) -> Vec<(NodeId, Duration)> {
         let max_rtt = self
             .live()
             .filter_map(|peer| peer.info.rtt)
             .max()
             .unwrap_or_default();
-        let wait = |MemberRecord { info, .. }: &MemberRecord| {
-            let base = if info.status == NodeStatus::Alive {
+
+        let mut nodes = Vec::new();
+        for peer in self.live().filter(|peer| must_query(peer)) {
+            let base_timeout = if peer.info.status == NodeStatus::Alive {
                 ALIVE_WITHIN
             } else {
                 SUSPECT_WITHIN
             };
-            (info.node_id.clone(), base + max_rtt * ROUND_TRIPS)
-        };
-        self.live()
-            .filter(|peer| must_query(peer))
-            .map(wait)
-            .collect()
+            let timeout = base_timeout + max_rtt * ROUND_TRIPS;
+            nodes.push((peer.info.node_id.clone(), timeout));
+        }
+
+        nodes
     }
 }
 
@@ -371,6 +411,7 @@ fn answered<A>(
 ) -> (BTreeMap<NodeId, A>, BTreeSet<NodeId>) {
     let mut answers = BTreeMap::new();
     let mut silent_nodes = BTreeSet::new();
+
     for (node, result) in results {
         match result {
             Ok(answer) => _ = answers.insert(node, answer),
@@ -382,27 +423,35 @@ fn answered<A>(
             Err(_) => _ = silent_nodes.insert(node),
         }
     }
+
     (answers, silent_nodes)
 }
 
+fn crosses_any_floor(margins: &[PoolMargin], gains: &SmallMap<&str, usize>) -> bool {
+    margins
+        .iter()
+        .any(|margin| with_gains(margin.clone(), gains).crosses_floor)
+}
+
+/// Adds the backends that a margin's pool gains.
 fn with_gains(mut margin: PoolMargin, gain: &SmallMap<&str, usize>) -> PoolMargin {
     if let Some(gain) = gain.get(margin.pool.as_str()) {
         margin.remaining = margin.remaining.saturating_add(*gain);
         margin.crosses_floor &= margin.remaining < margin.floor;
         margin.is_last = false;
     }
+
     margin
 }
 
+/// Keeps only the tightest margin of each pool.
 fn tightest(mut margins: Vec<PoolMargin>) -> Vec<PoolMargin> {
-    margins.cold_sort_by_key(|it| {
-        (
-            it.crosses_floor,
-            it.is_last,
-            it.floor,
-            std::cmp::Reverse(it.remaining),
-        )
+    margins.cold_sort_by_key(|margin| {
+        let scarcity = Reverse(margin.remaining);
+        (margin.crosses_floor, margin.is_last, margin.floor, scarcity)
     });
+
+    // The tightest margin of a pool comes last, and replaces the others.
     let by_pool: SmallMap<_, _> = margins
         .into_iter()
         .map(|margin| (margin.pool.clone(), margin))

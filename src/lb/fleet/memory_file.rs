@@ -11,7 +11,7 @@ use crate::lb::{steering::Memory, table::TableHost};
 use crate::util::{files, sync::lock};
 use crate::{Error, driver::Threads, types::error::OneLine};
 
-/// A write that has failed is repeated after this long.
+/// The delay before a failed write is repeated.
 const RETRY: Duration = Duration::from_secs(2);
 
 pub(super) struct MemoryFile {
@@ -22,25 +22,27 @@ pub(super) struct MemoryFile {
 }
 
 pub(super) fn read(path: &Path) -> Result<Option<Memory>, Error> {
-    match files::read(path).and_then(|bytes| Memory::decode(&bytes).map_err(io::Error::other)) {
-        Ok(memory) => Ok(Some(memory)),
-        Err(error)
-            if matches!(
-                error.kind(),
-                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
-            ) =>
-        {
-            Ok(None)
-        }
-        Err(error) => {
-            let remedy = "correct its rights, or remove it: the node then thaws and applies the floor to all orders anew";
-            Err(Error::file("read", path, error, remedy))
-        }
+    let memory =
+        files::read(path).and_then(|bytes| Memory::decode(&bytes).map_err(io::Error::other));
+    let error = match memory {
+        Ok(memory) => return Ok(Some(memory)),
+        Err(error) => error,
+    };
+
+    let is_missing = matches!(
+        error.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+    );
+    if is_missing {
+        return Ok(None);
     }
+
+    let remedy = "correct its rights, or remove it: the node then thaws and applies the floor to all orders anew";
+    Err(Error::file("read", path, error, remedy))
 }
 
-/// Saves after each change, so that no step waits for the disk. `saved` is `None` while there is no
-/// file.
+/// Saves after each change, so that no step waits for the disk. `saved_revision` is `None` while
+/// there is no file.
 async fn keep_saving(
     file: Weak<MemoryFile>,
     mut revisions: watch::Receiver<Option<u64>>,
@@ -48,21 +50,24 @@ async fn keep_saving(
 ) {
     let mut has_failed = false;
     loop {
-        let changed = async {
-            revisions
+        let change = async {
+            let revision = revisions
                 .wait_for(|revision| *revision != saved_revision)
-                .await
-                .map(|revision| *revision)
+                .await;
+            revision.map(|revision| *revision)
         };
-        let next = if has_failed {
-            timeout(RETRY, changed).await.unwrap_or(Ok(saved_revision))
+        let next_revision = if has_failed {
+            timeout(RETRY, change).await.unwrap_or(Ok(saved_revision))
         } else {
-            changed.await
+            change.await
         };
-        let (Ok(next), Some(file)) = (next, file.upgrade()) else {
+
+        // Either fails only once the fleet is gone.
+        let (Ok(next_revision), Some(file)) = (next_revision, file.upgrade()) else {
             return;
         };
-        saved_revision = next;
+        saved_revision = next_revision;
+
         let save_error = Threads::unblock(move || file.save().err()).await.flatten();
         if let Some(error) = &save_error
             && !has_failed
@@ -91,6 +96,7 @@ impl MemoryFile {
             host: Arc::clone(host),
             saved: Mutex::default(),
         });
+
         let saving = keep_saving(Arc::downgrade(&file), revisions, saved_revision);
         threads
             .run_task(Box::pin(saving))
@@ -102,34 +108,29 @@ impl MemoryFile {
     pub(super) fn save(&self) -> Result<(), Error> {
         let mut saved_revision = lock(&self.saved);
         let (revision, memory) = self.host.look(|fleet| {
-            (
-                fleet.state.steering.revision(),
-                fleet.state.steering.memory(),
-            )
+            let steering = &fleet.state.steering;
+            (steering.revision(), steering.memory())
         });
         if revision.is_some() && revision == *saved_revision {
             return Ok(());
         }
+
         let result = match memory {
             Some(memory) => self.write(&memory.encode()),
             None if self.path.exists() => files::remove(&self.path),
             None => Ok(()),
         };
         *saved_revision = if result.is_ok() { revision } else { None };
-        result.map_err(|error| {
-            Error::file(
-                "write",
-                &self.path,
-                error,
-                "check the directory's rights and free space",
-            )
-        })
+
+        let remedy = "check the directory's rights and free space";
+        result.map_err(|error| Error::file("write", &self.path, error, remedy))
     }
 
     fn write(&self, bytes: &[u8]) -> io::Result<()> {
         if let Some(dir) = self.path.parent() {
             files::create_dir(dir)?;
         }
+
         let replaced_file = files::replace(&self.path, bytes)?;
         files::sync_name(&replaced_file)
     }

@@ -1,16 +1,23 @@
 //! One handle for the backend list, health, circuit breakers and drains.
 //!
-//! `state` is the state machine, `running` performs its effects, and `view` and `published` are for
-//! readers. `custom_rule` runs a program's rule of health, and `readiness` says whether the state
-//! can be trusted. `gate` and `requests` serve the request path. `pools` feeds the program's pools,
-//! for which `host_names` resolves host names. `balancer` reports an external balancer's load,
-//! `peer_queries` queries it, and `recount` has balancers count for such a query. `local_policy`
-//! has the floor, freezing and the allowed networks, and `memory_file` saves their state. `unused`
-//! has the backends that get no requests here. `own_record` tells the other nodes of those and of
-//! the floors, `all_records` reads theirs, and `margins` tests an order against all of them.
-//! `shares` says what a weight comes to. `saving` keeps a drain unconfirmed until it is on the
-//! disk, and `replaced_process` keeps drains true through an upgrade. `reporting` has a program's
-//! metrics. `log` explains the decisions on backends.
+//! | module | job |
+//! |---|---|
+//! | `state`, `running` | the state machine, and the execution of its effects |
+//! | `view`, `published` | the views for readers and subscribers |
+//! | `custom_rule` | runs an application's health rule |
+//! | `readiness` | decides whether the state can be trusted |
+//! | `gate`, `requests` | the request path |
+//! | `pools`, `host_names` | feed the application's pools, and resolve host names for them |
+//! | `balancer` | reports an external balancer's load |
+//! | `peer_queries`, `recount` | query that load, and make balancers count for a query |
+//! | `local_policy`, `memory_file` | the floor, freezing, the allowed networks; their saved state |
+//! | `unused` | the backends that get no requests here |
+//! | `own_record`, `all_records` | share those backends and the floors; read all nodes' records |
+//! | `margins` | tests an order against the floors of all nodes |
+//! | `shares` | computes the share of requests that a weight gives |
+//! | `saving` | keeps a drain unconfirmed until it is on the disk |
+//! | `replaced_process` | keeps drains correct during an upgrade |
+//! | `reporting`, `log` | an application's metrics; the log of decisions on backends |
 
 #[cfg(all(feature = "control", unix))]
 mod all_records;
@@ -83,9 +90,9 @@ use super::live_nodes::{ABSENCE, Moment, has_tables};
 use super::steering::{Steering, SteeringRules};
 use super::table::{AttachedTable, Attachment, Feed, TableHost, TableSubscribers};
 use super::{
-    Backends, BalancerView, Change, ChangeStream, CircuitBreakers, CircuitRule, DrainRules,
-    DrainView, Drains, FloorRules, HealthRule, HealthRules, HealthTable, IpNetwork, backends,
-    circuit, drain, health, validate,
+    Backends, BalancerView, Change, ChangeStream, CircuitBreakers, CircuitRule, DrainRules, Drains,
+    FloorRules, HealthRule, HealthRules, HealthTable, IpNetwork, backends, circuit, drain, health,
+    validate,
 };
 use crate::driver::{ANY_RECORD, Driver, Threads, Transition, TransitionListener};
 use crate::{Cluster, Error, Subscription, map::link::FeedThread, util::sync::lock};
@@ -126,13 +133,13 @@ pub struct FleetRules {
     pub backend_networks: Vec<IpNetwork>,
     /// If set, a backend that is newly listed in a checked pool takes requests only after its first
     /// good check, or after this time if nobody checks it: 1 ms to 366 days. Default: `None`, so it
-    /// takes requests at once.
+    /// takes requests immediately.
     pub first_check: Option<Duration>,
     /// Whether this node only observes. Every backend then takes requests, the views show what the
     /// fleet would do, and drains name this node as not obeying. Default: `false`.
     pub observe: bool,
     /// The file in which this node remembers that it is frozen, and which orders it has obeyed and
-    /// held. Without it, a restart thaws the node and applies the floor to all orders anew.
+    /// held. Without it, a restart thaws the node and applies the floor to all orders again.
     /// Default: `None`.
     pub memory_file: Option<PathBuf>,
     /// The node is `phalanx agent`. It reads the views only for its balancers, has exactly the
@@ -165,21 +172,21 @@ impl Default for FleetRules {
 
 /// A balancer's one handle for the shared backend list, health, circuit breakers and drains.
 ///
-/// Let a [`pool`](Self::pool) choose the backend of each request. A program that chooses for itself
-/// calls [`try_open`](Self::try_open), and keeps the guard until the request ends.
+/// Let a [`pool`](Self::pool) choose the backend of each request. An application that chooses for
+/// itself calls [`try_open`](Self::try_open), and keeps the guard until the request ends.
 ///
 /// Clones are cheap. A table is detached when the last clone of both the fleet and the table is
 /// dropped.
 ///
 /// # Drains
 ///
-/// | the program has | a drain |
+/// | the application has | a drain |
 /// |---|---|
 /// | called `pool`, `try_open` or [`opened`](Self::opened) | waits for its open requests. Progress is reported automatically |
-/// | only asked: by [`takes_requests`](Self::takes_requests), [`view`](Self::view), [`all`](Self::all), [`changes`](Self::changes) or [`on_change`](Self::on_change) | waits for [`Drains::complete`]. It stops waiting after a minute, unless the program reports [progress](Drains::progress) or keeps asking for that backend |
+/// | only queried: by [`takes_requests`](Self::takes_requests), [`view`](Self::view), [`all`](Self::all), [`changes`](Self::changes) or [`on_change`](Self::on_change) | waits for [`Drains::complete`]. It stops waiting after a minute, unless the application reports [progress](Drains::progress) or keeps querying that backend |
 /// | done none of that | does not wait for it |
 ///
-/// A program that only displays backends should have the tag [`ONLOOKER`](super::ONLOOKER).
+/// An application that only displays backends should have the tag [`ONLOOKER`](super::ONLOOKER).
 ///
 /// # Examples
 /// ```
@@ -239,6 +246,7 @@ struct Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         self.subscribers.close();
+
         let subscriptions = std::mem::take(&mut *lock(&self.subscriptions));
         for subscription in subscriptions {
             subscription.unsubscribe();
@@ -272,24 +280,27 @@ impl Fleet {
     pub fn attach_with(cluster: &Cluster, rules: FleetRules) -> Result<Self, Error> {
         let inner = Arc::new(Inner::attach(cluster, rules)?);
         inner.answer_queries(cluster)?;
-        let fleet = Arc::downgrade(&inner);
-        cluster
-            .driver()
-            .on_transition(TransitionListener::Fleet, move |transition| {
-                if let Some(fleet) = fleet.upgrade() {
-                    fleet.on_transition(transition);
-                }
-            });
+
+        let weak_fleet = Arc::downgrade(&inner);
+        let driver = cluster.driver();
+        driver.on_transition(TransitionListener::Fleet, move |transition| {
+            if let Some(fleet) = weak_fleet.upgrade() {
+                fleet.on_transition(transition);
+            }
+        });
+
         let reports_on_itself = has_tables(&cluster.local_node().tags);
         inner.change_locals(|locals| {
             locals.is_fleet = true;
             locals.is_announced = reports_on_itself;
         });
+
         let fleet = Self(inner);
         #[cfg(feature = "metrics")]
         if fleet.0.local.is_program {
             fleet.report_with(cluster);
         }
+
         Ok(fleet)
     }
 
@@ -319,20 +330,21 @@ impl Fleet {
 
     /// Returns everything known about a backend. An unknown backend is ready.
     ///
-    /// A program that has seen a backend ready may use it, so its drain
-    /// [waits for the program](Self#drains).
+    /// An application that has seen a backend ready may use it, so its drain
+    /// [waits for the application](Self#drains).
     #[must_use]
     pub fn view(&self, name: impl AsRef<str>) -> BackendView {
         let view = self.look(name);
         if self.0.local.is_program {
             self.0.note_seen(&view);
         }
+
         view
     }
 
     /// Returns the view of every backend that is known from the shared list, a check, a circuit, a
     /// drain or a balancer of this node. From this call on, drains
-    /// [wait for the program](Self#drains).
+    /// [wait for the application](Self#drains).
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, BackendView> {
         self.0.note_steering();
@@ -342,25 +354,25 @@ impl Fleet {
     /// The names of [all](Self::all) backends, without the cost of their views.
     #[must_use]
     pub fn names(&self) -> BTreeSet<String> {
-        self.0
-            .rows(self.0.look(FleetState::snapshot))
-            .into_keys()
-            .collect()
+        let snapshot = self.0.look(FleetState::snapshot);
+        self.0.rows(snapshot).into_keys().collect()
     }
 
     /// Calls `callback` with every change of a backend's view, in order, on a dedicated thread.
-    /// From this call on, drains [wait for the program](Self#drains).
+    /// From this call on, drains [wait for the application](Self#drains).
     pub fn on_change(
         &self,
         callback: impl Fn(&Change<BackendView>) + Send + Sync + 'static,
     ) -> Subscription {
         self.0.note_steering();
-        let _kept = self.look_at_changes(); // keeps the baseline up to date meanwhile
+
+        // This stream keeps the published views up to date until the callback is subscribed.
+        let _stream = self.look_at_changes();
         self.0.subscribers.subscribe(Box::new(callback))
     }
 
     /// Returns a stream of all future changes. From this call on, drains
-    /// [wait for the program](Self#drains).
+    /// [wait for the application](Self#drains).
     pub fn changes(&self) -> ChangeStream<BackendView> {
         self.0.note_steering();
         self.look_at_changes()
@@ -377,9 +389,8 @@ impl Fleet {
 impl Fleet {
     pub(crate) fn look(&self, name: impl AsRef<str>) -> BackendView {
         let name = name.as_ref();
-        self.0
-            .look(|state| state.row(name))
-            .view(name, self.0.health.judge())
+        let row = self.0.look(|state| state.row(name));
+        row.view(name, self.0.health.judge())
     }
 
     pub(crate) fn look_at_all(&self) -> BTreeMap<String, BackendView> {
@@ -388,10 +399,13 @@ impl Fleet {
 
     pub(crate) fn look_at_changes(&self) -> ChangeStream<BackendView> {
         self.0.host.catch_up();
+
         self.0.host.act(|fleet, _, _| {
             if !self.0.subscribers.has_readers() {
-                fleet.views.begin_with(self.0.views(fleet.state.snapshot()));
+                let views = self.0.views(fleet.state.snapshot());
+                fleet.views.begin_with(views);
             }
+
             ChangeStream(self.0.subscribers.stream(|_| true))
         })
     }
@@ -404,6 +418,7 @@ impl FleetRules {
         if let Some(timeout) = self.first_check {
             validate::period("the wait for a first check", timeout)?;
         }
+
         let mut steering = Steering::new(SteeringRules {
             floors: self.min_ready.clone(),
             networks: self.backend_networks.clone(),
@@ -412,11 +427,13 @@ impl FleetRules {
             is_program: !self.is_agent,
             has_no_balancer: self.has_no_balancer,
         });
+
         if let Some(path) = &self.memory_file
             && let Some(memory) = memory_file::read(path)?
         {
             steering.restore(memory, Moment::ZERO);
         }
+
         Ok(steering)
     }
 }
@@ -427,10 +444,12 @@ impl Inner {
         let steering = rules.steering()?;
         let local_rules = steering.rules.clone();
         let has_custom_rule = matches!(rules.health.rule, HealthRule::Custom(_));
+
         let (health, into_health_table) = HealthTable::prepare(cluster, rules.health)?;
         rules.circuits.check()?;
         let drains = Drains::prepare(cluster, rules.drains)?;
         let state = FleetState::new(cluster.node_id(), health, rules.circuits, drains, steering);
+
         let running = RunningFleet::new(driver, state);
         let requests = Arc::clone(&running.requests);
         let subscribers = Arc::clone(&running.views.subscribers);
@@ -447,9 +466,11 @@ impl Inner {
         let list =
             AttachedTable::attach_in(driver, host.clone(), &mut feed, backends::check_record)?;
         feed.start(FeedThread::Shared)?;
+
         if has_custom_rule {
             CustomVerdicts::start(driver, &host)?;
         }
+
         Ok(Self {
             threads: Arc::clone(driver.threads()),
             health: into_health_table(health),
@@ -457,10 +478,10 @@ impl Inner {
             drains: Drains::new(drains, Arc::clone(&requests.program)),
             backends: Backends(Arc::new(list)),
             _waivers: waivers,
-            memory: rules
-                .memory_file
-                .map(|path| MemoryFile::start(path, &host, driver.threads()))
-                .transpose()?,
+            memory: match rules.memory_file {
+                Some(path) => Some(MemoryFile::start(path, &host, driver.threads())?),
+                None => None,
+            },
             host,
             requests,
             subscribers,
@@ -479,8 +500,8 @@ impl Inner {
         self.host.link.driver()
     }
 
-    /// Reads the state between two steps. `look` runs under the fleet's lock, and must not use the
-    /// fleet.
+    /// Reads the state between two steps. `reader` runs under the fleet's lock, and must not use
+    /// the fleet.
     fn look<R>(&self, reader: impl FnOnce(&FleetState) -> R) -> R {
         self.host.catch_up();
         self.host.look(|fleet| reader(&fleet.state))
@@ -508,29 +529,27 @@ impl Inner {
         })
     }
 
-    /// The rows of all backends that a table, the program or a balancer has.
-    fn rows(
-        &self,
-        FleetSnapshot { rows, reports }: FleetSnapshot,
-    ) -> BTreeMap<String, Arc<FleetRow>> {
-        let known = rows.iter().filter(|(_, row)| row.is_known());
-        let mut all: BTreeMap<_, _> = known
+    /// The rows of all backends that a table, the application or a balancer has.
+    fn rows(&self, snapshot: FleetSnapshot) -> BTreeMap<String, Arc<FleetRow>> {
+        let FleetSnapshot { rows, reports } = snapshot;
+        let mut all_rows: BTreeMap<_, _> = rows
+            .iter()
+            .filter(|(_, row)| row.is_known())
             .map(|(name, row)| (name.to_string(), Arc::clone(row)))
             .collect();
-        let counted = self.requests.program.all();
-        let nothing = Arc::default();
-        for name in counted
-            .keys()
-            .chain(reports.iter().flat_map(|report| report.carried.keys()))
-        {
-            if !all.contains_key(name) {
-                all.insert(
-                    name.clone(),
-                    Arc::clone(rows.get(name.as_str()).unwrap_or(&nothing)),
-                );
+
+        // Add the backends that only the application or a balancer uses.
+        let open_counts = self.requests.program.all();
+        let balancer_backends = reports.iter().flat_map(|report| report.carried.keys());
+        let empty_row = Arc::default();
+        for name in open_counts.keys().chain(balancer_backends) {
+            if !all_rows.contains_key(name) {
+                let row = rows.get(name.as_str()).unwrap_or(&empty_row);
+                all_rows.insert(name.clone(), Arc::clone(row));
             }
         }
-        all
+
+        all_rows
     }
 
     fn views(&self, snapshot: FleetSnapshot) -> BTreeMap<String, BackendView> {
@@ -539,26 +558,30 @@ impl Inner {
             .collect()
     }
 
-    /// Notes that the program may steer by the views of all backends.
+    /// Records that the application may steer by the views of all backends.
     fn note_steering(&self) {
         if self.local.is_program {
             self.requests.program.note_asked();
         }
     }
 
-    /// Notes that the program may steer by this view.
+    /// Records that the application may steer by this view.
     fn note_seen(&self, view: &BackendView) {
         let program = &self.requests.program;
-        // A program that has given the order asks in order to follow it, and would otherwise wait
-        // for itself for ever.
-        let me = self.drains.table().node();
-        let is_ordered_elsewhere =
-            |drain: &DrainView| drain.orders.iter().all(|order| order.given_through != *me);
         if view.state == BackendState::Ready {
             program.note_seen(&view.name);
-        } else if view.drain.as_ref().is_some_and(is_ordered_elsewhere)
-            && program.may_use(&view.name)
-        {
+            return;
+        }
+
+        let Some(drain) = &view.drain else {
+            return;
+        };
+
+        // An application that has given the order reads the view to follow its progress. If that
+        // counted as use, the application would wait for itself indefinitely.
+        let me = self.drains.table().node();
+        let is_ordered_here = drain.orders.iter().any(|order| order.given_through == *me);
+        if !is_ordered_here && program.may_use(&view.name) {
             self.drains.note_interest(&view.name);
         }
     }
@@ -569,7 +592,7 @@ impl Inner {
             Transition::Leave => {
                 let has_requests = self.requests.program.all().values().any(|open| *open > 0);
                 self.change_locals(|locals| locals.left_with_requests = has_requests);
-                self.host.flush_all(); // also if another thread has begun that
+                self.host.flush_all(); // even if another thread has begun a flush
             }
             #[cfg(unix)]
             Transition::TakeOver(socket) => self.ask_predecessors(socket),

@@ -1,12 +1,13 @@
 //! A node's record: the condition of its balancers, its floors, and its exceptions to the shared
-//! list. Backends that are well take no room in it.
+//! list. Healthy backends take no space in it.
 //!
-//! These are a record, and not the answer to a query. So a command tests an order without a
-//! question, every summary line has them without waiting, and they outlast an agent whose balancer
-//! goes on serving.
+//! This data is a record, and not the answer to a query. So a command tests an order without a
+//! query, every summary line has the data without waiting, and the data outlasts an agent whose
+//! balancer keeps serving.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -29,9 +30,10 @@ use crate::{
 const REFRESH_MIN: Duration = Duration::from_secs(5);
 const REFRESH_MAX: Duration = Duration::from_secs(3_600);
 const KEY: &str = "all";
-/// With more exceptions, a command asks the node. Each change sends the whole record to all nodes.
+/// With more exceptions, a command queries the node. Each change sends the whole record to all
+/// nodes.
 const EXCEPTIONS_MAX: usize = 1_000;
-/// The unused backends that a record names, the failing ones first.
+/// The maximum number of unused backends that a record names. The failing ones come first.
 const UNUSED_MAX: usize = 100;
 
 /// 0.1.1 writes and reads only the first three fields.
@@ -46,9 +48,9 @@ pub(crate) struct BalancerRecord {
     /// The node's epoch. A later process may be of an earlier release, and leave the fields below
     /// as they are.
     pub(super) epoch: u64,
-    /// The node has balancers, or is a program that may send requests.
+    /// The node has balancers, or is an application that may send requests.
     pub(crate) has_balancer: bool,
-    /// A balancer has servers that the shared list lacks.
+    /// A balancer has servers that are not on the shared list.
     pub(super) has_own_servers: bool,
     floor: MinReady,
     pool_floors: BTreeMap<String, MinReady>,
@@ -74,15 +76,17 @@ pub(super) struct Exceptions {
     /// The servers that a balancer's configuration adds to each listed pool.
     pub(super) unlisted: BTreeMap<String, BackendCounts>,
     /// The listed backends that are backups, or that a balancer also has in another pool. An order
-    /// on one needs a question.
+    /// on one needs a query.
     pub(super) special: BTreeSet<String>,
 }
 
 impl Exceptions {
+    /// Collects the steering's exceptions; `None` if there are too many.
     fn of(steering: &Steering) -> Option<Self> {
         if steering.exceptions().nth(EXCEPTIONS_MAX).is_some() {
             return None;
         }
+
         let mut exceptions = Self::default();
         for (name, pool_entries) in steering.exceptions() {
             for pool_entry in pool_entries {
@@ -90,19 +94,18 @@ impl Exceptions {
                     exceptions.special.insert(name.to_string());
                 }
                 if pool_entry.is_listed && pool_entry.state != StateInPool::Working {
-                    exceptions
-                        .idle
-                        .entry(pool_entry.pool.clone())
-                        .or_default()
-                        .insert(name.to_string());
+                    let idle_backends = exceptions.idle.entry(pool_entry.pool.clone()).or_default();
+                    idle_backends.insert(name.to_string());
                 }
             }
         }
+
         for (name, pool) in &steering.pools {
             if pool.unlisted != pool.all && pool.unlisted != BackendCounts::default() {
                 exceptions.unlisted.insert(name.clone(), pool.unlisted);
             }
         }
+
         Some(exceptions)
     }
 }
@@ -112,29 +115,27 @@ impl BalancerRecord {
         self.pool_floors.get(pool).copied().unwrap_or(self.floor)
     }
 
-    /// Whether the floor may keep backends that `kept` has no room for.
+    /// Whether the floor may keep backends that `kept` has no space for.
     pub(super) fn may_omit_kept(&self) -> bool {
         self.has_balancer && (self.exceptions.is_none() || self.kept.len() >= UNUSED_MAX)
     }
 
-    /// Whether the record says all that the node knows of a listed backend.
+    /// Whether the record contains all that the node knows of a listed backend.
     pub(super) fn covers(&self, name: &str) -> bool {
-        !self.has_balancer
-            || self
-                .exceptions
-                .as_ref()
-                .is_some_and(|it| !it.special.contains(name))
+        if !self.has_balancer {
+            return true;
+        }
+
+        let exceptions = self.exceptions.as_ref();
+        exceptions.is_some_and(|exceptions| !exceptions.special.contains(name))
     }
 }
 
 impl Fleet {
     /// Waits until the fleet has taken a step since the last call.
     pub(crate) async fn next_step(&self) {
-        self.0
-            .host
-            .look(|fleet| std::sync::Arc::clone(&fleet.stepped))
-            .notified()
-            .await;
+        let stepped = self.0.host.look(|fleet| Arc::clone(&fleet.stepped));
+        stepped.notified().await;
     }
 
     /// Writes this node's record, unless it is up to date. A failed write is repeated with the next
@@ -144,33 +145,33 @@ impl Fleet {
         let state_type = BuiltIn::Balancers.state_type();
         let mut record = self.record(cluster);
         let stored = cluster.get(&state_type, KEY);
-        if !has_tables(&cluster.local_node().tags)
-            && record.balancers.is_empty()
-            && record.save_fault.is_none()
-        {
+
+        let needs_record = has_tables(&cluster.local_node().tags)
+            || !record.balancers.is_empty()
+            || record.save_fault.is_some();
+        if !needs_record {
             if stored.is_some() {
                 let _ = cluster.remove(&state_type, KEY);
             }
             return;
         }
+
+        // A record that is too large for a value omits its longest fields.
         if Value::encode(&record).is_err() {
             record.exceptions = None;
             record.lacks.clear();
         }
+
         // The record lasts for as long as a dead node is remembered, and expires soon after.
-        let remembered = cluster.driver().dead_node_reclaim();
-        let refresh = remembered.clamp(REFRESH_MIN, REFRESH_MAX);
-        let is_fresh = |record: &SyncableState| {
-            clock::wall_now()
-                .duration_since(record.timestamp)
-                .is_ok_and(|age| age < refresh)
-        };
+        let dead_node_ttl = cluster.driver().dead_node_reclaim();
+        let refresh_interval = dead_node_ttl.clamp(REFRESH_MIN, REFRESH_MAX);
         let stored = stored
-            .filter(is_fresh)
-            .and_then(|record| record.value.decode_compact::<BalancerRecord>().ok());
+            .filter(|stored| is_younger_than(stored, refresh_interval))
+            .and_then(|stored| stored.value.decode_compact::<BalancerRecord>().ok());
+
         if stored.as_ref() != Some(&record) {
             let options = Options {
-                ttl: Some(remembered.saturating_add(2 * refresh)),
+                ttl: Some(dead_node_ttl.saturating_add(2 * refresh_interval)),
                 urgent: false,
             };
             let _ = cluster.broadcast_with(&state_type, KEY, &record, options);
@@ -188,10 +189,12 @@ impl Fleet {
         if !record.has_balancer {
             return record;
         }
+
         record.floor = self.0.local.floors.orders;
         record.pool_floors.clone_from(&self.0.local.floors.pools);
         record.lacks = self.lacking_pools();
         self.add_balancers(&mut record);
+
         self.0.steering(|steering| {
             record.exceptions = Exceptions::of(steering);
             record.has_own_servers = steering
@@ -199,36 +202,46 @@ impl Fleet {
                 .values()
                 .any(|pool| pool.unlisted != BackendCounts::default());
         });
+
         let mut unused = Vec::from_iter(self.unused());
         unused.cold_sort_by_key(|(_, unused)| unused.cause);
-        record.omits_failing = unused
-            .get(UNUSED_MAX)
-            .is_some_and(|(_, it)| it.cause == UnusedCause::Failing);
+        let first_omitted = unused.get(UNUSED_MAX);
+        record.omits_failing =
+            first_omitted.is_some_and(|(_, unused)| unused.cause == UnusedCause::Failing);
         record.unused = unused.into_iter().take(UNUSED_MAX).collect_map();
         record.kept = self.kept(&record);
+
         record
     }
 
     fn add_balancers(&self, record: &mut BalancerRecord) {
         let mut pools = Some(BTreeSet::new());
         for (name, report) in self.0.reports() {
-            let fault = report.fault.clone().or_else(|| self.own_status());
-            record
-                .balancers
-                .insert(name, fault.unwrap_or_else(|| report.status()));
-            pools = pools
-                .zip(report.pools.as_ref())
-                .map(|(all, more)| &all | more);
+            let status = report
+                .fault
+                .clone()
+                .or_else(|| self.own_status())
+                .unwrap_or_else(|| report.status());
+            record.balancers.insert(name, status);
+
+            // The node's pools are unknown if those of any balancer are.
+            pools = match (&pools, &report.pools) {
+                (Some(pools), Some(balancer_pools)) => Some(pools | balancer_pools),
+                _ => None,
+            };
         }
+
         if record.balancers.is_empty() {
             return;
         }
+
         record.pools = pools.filter(|pools| pools.len() <= POOLS_MAX);
-        let empty = self
+        record.empty = self
             .empty_pools()
             .into_iter()
-            .filter(|pool| !record.lacks.contains(pool));
-        record.empty = empty.take(POOLS_MAX).collect();
+            .filter(|pool| !record.lacks.contains(pool))
+            .take(POOLS_MAX)
+            .collect();
     }
 
     /// The backends that a balancer of this node uses in none of its pools, although no order says
@@ -236,16 +249,15 @@ impl Fleet {
     pub(super) fn unused(&self) -> BTreeMap<String, Unused> {
         let program = &self.0.requests.program;
         let mut entries = Vec::new();
-        for (name, reasons) in self
-            .0
-            .reports()
-            .values()
-            .flat_map(|view| view.unused.clone())
-        {
-            if let Some(unused) = reasons.into_iter().min_by_key(|unused| unused.cause) {
-                entries.push((name, unused));
+
+        for report in self.0.reports().values() {
+            for (name, reasons) in report.unused.clone() {
+                if let Some(unused) = reasons.into_iter().min_by_key(|unused| unused.cause) {
+                    entries.push((name, unused));
+                }
             }
         }
+
         if program.is_counting() {
             let mut failing_backends = self.0.requests.gate.all(BackendState::Down);
             failing_backends.extend(self.0.requests.gate.all(BackendState::Broken));
@@ -257,30 +269,39 @@ impl Fleet {
                 }
             }
         }
+
         entries.retain(|(_, unused)| {
             !unused.is_used_elsewhere && unused.cause != UnusedCause::Pending
         });
         entries.into_iter().collect_map()
     }
 
+    /// The failing backends that the floor keeps in use, up to the record's limit.
     fn kept(&self, record: &BalancerRecord) -> BTreeSet<String> {
-        let idle = record
-            .exceptions
+        let Some(exceptions) = &record.exceptions else {
+            return BTreeSet::new();
+        };
+
+        exceptions
+            .idle
             .iter()
-            .flat_map(|exceptions| &exceptions.idle);
-        let names = idle
             .filter(|(pool, _)| !record.lacks.contains(*pool))
-            .flat_map(|(_, names)| names);
-        let kept = names.filter(|name| !record.unused.contains_key(*name) && self.is_kept(name));
-        kept.take(UNUSED_MAX).cloned().collect()
+            .flat_map(|(_, names)| names)
+            .filter(|name| !record.unused.contains_key(*name) && self.is_kept(name))
+            .take(UNUSED_MAX)
+            .cloned()
+            .collect()
     }
 
     /// Whether the floor keeps a backend in use although it fails.
     fn is_kept(&self, name: &str) -> bool {
         let row = self.0.look(|state| state.row(name));
-        row.decision
-            .hold
-            .as_ref()
-            .is_some_and(|hold| hold.cause == HoldCause::Health)
+        let hold = row.decision.hold.as_ref();
+        hold.is_some_and(|hold| hold.cause == HoldCause::Health)
     }
+}
+
+fn is_younger_than(record: &SyncableState, max_age: Duration) -> bool {
+    let age = clock::wall_now().duration_since(record.timestamp);
+    age.is_ok_and(|age| age < max_age)
 }

@@ -2,7 +2,8 @@
 //! the margins of their pools.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::{sync::Arc, time::Duration};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
@@ -14,20 +15,21 @@ use crate::lb::{
 };
 use crate::{
     Cluster, DirectFault, Error, NodeId, NodeStatus, Status,
-    driver::{Threads, Work},
+    driver::{Driver, Threads, Work},
     util::sync::lock,
     wire::{decoder, limits::DIRECT_LEN_MAX},
 };
 
 const LOAD: &str = "phalanx.backends";
-/// The question for margins that 0.1.1 asks and answers. It cannot tell a removal from a drain.
+/// The query for margins that 0.1.1 sends and answers. It cannot distinguish a removal from a
+/// drain.
 pub(super) const MARGINS: &str = "phalanx.margins";
 pub(super) const FLOOR: &str = "phalanx.floor";
 pub(super) const SERVERS: &str = "phalanx.servers";
 /// Extra time beyond the limit, for a loaded machine.
 const GRACE: Duration = Duration::from_secs(1);
-/// A balancer's servers are sent up to this number. They are for people, who see a few hundred at
-/// once.
+/// The maximum number of a balancer's servers that are sent. The servers are for people, who see a
+/// few hundred at a time.
 const SERVERS_MAX: usize = 2_000;
 
 /// Encodes the reports as one message, without their details if it is too long. A
@@ -35,16 +37,17 @@ const SERVERS_MAX: usize = 2_000;
 fn encode_load(
     mut balancers: BTreeMap<String, BalancerView>,
 ) -> Result<Vec<u8>, rmp_serde::encode::Error> {
-    for view in balancers
-        .values_mut()
-        .filter(|view| view.servers.len() > SERVERS_MAX)
-    {
-        view.servers.clear();
+    for view in balancers.values_mut() {
+        if view.servers.len() > SERVERS_MAX {
+            view.servers.clear();
+        }
     }
+
     let encoded = rmp_serde::to_vec_named(&balancers)?;
     if encoded.len() <= DIRECT_LEN_MAX {
         return Ok(encoded);
     }
+
     for view in balancers.values_mut() {
         view.members.clear();
         view.servers.clear();
@@ -54,6 +57,7 @@ fn encode_load(
                 .any(|unused| unused.cause == UnusedCause::Pending)
         });
     }
+
     rmp_serde::to_vec_named(&balancers)
 }
 
@@ -70,13 +74,10 @@ impl Inner {
         self.answer(cluster, MARGINS, |fleet, excluded: Vec<Taken>| {
             fleet.margins_at_balancers(&excluded, &[])
         })?;
-        self.answer(
-            cluster,
-            FLOOR,
-            |fleet, (excluded, removed): (Vec<Taken>, Vec<Taken>)| {
-                fleet.margins_at_balancers(&excluded, &removed)
-            },
-        )?;
+        self.answer(cluster, FLOOR, |fleet, query: (Vec<Taken>, Vec<Taken>)| {
+            let (excluded, removed) = query;
+            fleet.margins_at_balancers(&excluded, &removed)
+        })?;
         self.answer(cluster, SERVERS, |fleet, selectors: Vec<String>| {
             fleet.own_servers(&selectors)
         })
@@ -84,33 +85,9 @@ impl Inner {
 
     fn answer_load(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
         let fleet = Arc::downgrade(self);
-        let handler = move |_, _| -> Work {
-            let counting = fleet
-                .upgrade()
-                .and_then(|fleet| fleet.driver().zip(fleet.on_demand.ask()));
-            let fleet = fleet.clone();
-            Box::pin(async move {
-                if let Some((driver, counted)) = counting {
-                    // A late balancer has its last report.
-                    let _ = driver.within(COUNTS_WITHIN, counted).await;
-                }
-                let encode = move || {
-                    encode_load(
-                        fleet
-                            .upgrade()
-                            .map(|it| Fleet(it).balancers())
-                            .unwrap_or_default(),
-                    )
-                };
-                Ok(Threads::unblock(encode)
-                    .await
-                    .ok_or("the node is stopping")??
-                    .into())
-            })
-        };
-        let subscription = cluster
-            .driver()
-            .handle_own_channel(LOAD, Box::new(handler))?;
+        let handler = Box::new(move |_, _| load_answer(&fleet));
+
+        let subscription = cluster.driver().handle_own_channel(LOAD, handler)?;
         lock(&self.subscriptions).push(subscription);
         Ok(())
     }
@@ -122,24 +99,49 @@ impl Inner {
         answer: fn(Fleet, Q) -> A,
     ) -> Result<(), Error> {
         let fleet = Arc::downgrade(self);
-        let handler = move |_, query: Bytes| -> Work {
-            let answered = decode(&query)
-                .map(|query| fleet.upgrade().map(|fleet| answer(Fleet(fleet), query)));
-            Box::pin(
-                async move { Ok(rmp_serde::to_vec_named(&answered?.unwrap_or_default())?.into()) },
-            )
-        };
-        let subscription = cluster
-            .driver()
-            .handle_own_channel(channel, Box::new(handler))?;
+        let handler = Box::new(move |_, query: Bytes| -> Work {
+            let result = decode(&query).map(|query| {
+                let fleet = fleet.upgrade()?;
+                Some(answer(Fleet(fleet), query))
+            });
+
+            Box::pin(async move {
+                let response = result?.unwrap_or_default();
+                Ok(rmp_serde::to_vec_named(&response)?.into())
+            })
+        });
+
+        let subscription = cluster.driver().handle_own_channel(channel, handler)?;
         lock(&self.subscriptions).push(subscription);
         Ok(())
     }
 }
 
+/// Requests fresh counts from the balancers, and returns a future that encodes their reports.
+fn load_answer(fleet: &Weak<Inner>) -> Work {
+    let recount = fleet
+        .upgrade()
+        .and_then(|fleet| fleet.driver().zip(fleet.on_demand.ask()));
+    let fleet = fleet.clone();
+
+    Box::pin(async move {
+        if let Some((driver, fresh_reports)) = recount {
+            // A balancer that is late contributes its last report.
+            let _ = driver.within(COUNTS_WITHIN, fresh_reports).await;
+        }
+
+        let encoding = Threads::unblock(move || {
+            let balancers = fleet.upgrade().map(|fleet| Fleet(fleet).balancers());
+            encode_load(balancers.unwrap_or_default())
+        });
+        let encoded = encoding.await.ok_or("the node is stopping")??;
+        Ok(encoded.into())
+    })
+}
+
 impl Fleet {
-    /// Asks every node that has tables for the load of each of its balancers, and waits at most
-    /// `limit`. A program's own requests are listed under `program`.
+    /// Queries every node that has tables for the load of each of its balancers, and waits at most
+    /// `limit`. An application's own requests are listed under `program`.
     ///
     /// # Errors
     /// [`Error::NotRunning`]. A node that does not answer has an error as its entry.
@@ -165,27 +167,23 @@ impl Fleet {
         nodes.retain(|(_, presence, _)| {
             !matches!(presence.status, NodeStatus::Dead | NodeStatus::Left)
         });
-        let answers = self
-            .ask_each(
-                LOAD,
-                &(),
-                nodes.into_iter().map(|(node, ..)| (node, limit)).collect(),
-            )
-            .await;
+
+        let nodes = nodes.into_iter().map(|(node, ..)| (node, limit)).collect();
+        let answers = self.ask_each(LOAD, &(), nodes).await;
         if answers.is_empty() && driver.status() != Status::Running {
-            Err(Error::NotRunning)
-        } else {
-            Ok(answers)
+            return Err(Error::NotRunning);
         }
+
+        Ok(answers)
     }
 
-    /// The servers that these selectors mean at this node's balancers, with all others of the same
+    /// The servers that these selectors match at this node's balancers, with all others of the same
     /// names.
     pub(crate) fn own_servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
         self.0.look(|state| state.drains.locals.servers(selectors))
     }
 
-    /// Asks some nodes, each with its time limit. Has no entries once the node has stopped.
+    /// Queries some nodes, each with its time limit. The result is empty once the node has stopped.
     pub(super) async fn ask_each<A: DeserializeOwned + Send + 'static>(
         &self,
         channel: &'static str,
@@ -198,40 +196,50 @@ impl Fleet {
         let Some(driver) = self.0.driver() else {
             return BTreeMap::new();
         };
+
         let query = Bytes::from(rmp_serde::to_vec_named(query).expect("names can be encoded"));
-        let asked = Arc::clone(&driver);
-        let asking = async move {
-            let mut asking = JoinSet::new();
+        let task_driver = Arc::clone(&driver);
+        let all_answers = async move {
+            let mut tasks = JoinSet::new();
             for (node, limit) in nodes {
-                let driver = Arc::clone(&asked);
-                let question = query.clone();
-                asking.spawn(async move {
-                    let answer = match driver.why_unreachable(&node) {
-                        // Every order would otherwise wait the whole limit for an answer that
-                        // cannot come.
-                        Some(reason) => {
-                            let fault = DirectFault::Unreachable { reason };
-                            Err(Error::Direct {
-                                node_id: node.clone(),
-                                channel: channel.into(),
-                                fault,
-                            })
-                        }
-                        None => driver.request(&node, channel, question, limit).await,
-                    };
-                    (node, answer.and_then(|answer| decode(&answer)))
+                let driver = Arc::clone(&task_driver);
+                let query = query.clone();
+                tasks.spawn(async move {
+                    let answer = query_node(&driver, &node, channel, query, limit).await;
+                    (node, answer)
                 });
             }
-            asking.join_all().await.into_iter().collect()
+
+            tasks.join_all().await.into_iter().collect()
         };
+
         // Each request has its own limit; this one is a backstop.
-        driver
-            .within(max_limit.saturating_add(GRACE), asking)
-            .await
-            .ok()
-            .flatten()
-            .unwrap_or_default()
+        let backstop = max_limit.saturating_add(GRACE);
+        match driver.within(backstop, all_answers).await {
+            Ok(Some(answers)) => answers,
+            Ok(None) | Err(_) => BTreeMap::new(),
+        }
     }
+}
+
+async fn query_node<A: DeserializeOwned>(
+    driver: &Arc<Driver>,
+    node: &NodeId,
+    channel: &'static str,
+    query: Bytes,
+    limit: Duration,
+) -> Result<A, Error> {
+    // Every order would otherwise wait the whole limit for an answer that cannot come.
+    if let Some(reason) = driver.why_unreachable(node) {
+        return Err(Error::Direct {
+            node_id: node.clone(),
+            channel: channel.into(),
+            fault: DirectFault::Unreachable { reason },
+        });
+    }
+
+    let answer = driver.request(node, channel, query, limit).await?;
+    decode(&answer)
 }
 
 #[cfg(test)]
@@ -240,8 +248,15 @@ mod tests {
 
     #[test]
     fn a_deeply_nested_answer_is_refused() {
-        let nested =
-            |depth| decode::<serde::de::IgnoredAny>(&[vec![0x91; depth], vec![0xc0]].concat());
-        assert!(nested(31).is_ok() && nested(33).is_err() && nested(500_000).is_err());
+        assert!(decode_nested(31).is_ok());
+        assert!(decode_nested(33).is_err());
+        assert!(decode_nested(500_000).is_err());
+    }
+
+    /// Decodes a nil inside `depth` arrays of one element.
+    fn decode_nested(depth: usize) -> Result<serde::de::IgnoredAny, Error> {
+        let mut bytes = vec![0x91; depth];
+        bytes.push(0xc0);
+        decode(&bytes)
     }
 }

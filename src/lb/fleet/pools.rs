@@ -1,5 +1,5 @@
-//! Creates the rosters of the program's pools, and keeps the addresses of their host names up to
-//! date.
+//! Creates the backend sets of the application's pools, and keeps the addresses of their host names
+//! up to date.
 
 use std::sync::{Arc, Weak};
 use std::{net::SocketAddr, time::Duration};
@@ -13,10 +13,10 @@ use crate::lb::{Backend, Change, Health, drain::Count, steering::Fact};
 use crate::util::task::boxed;
 use crate::{driver::Listening, util::sync::lock};
 
-/// The interval at which host names are looked at. A lookup is repeated far less often, but a check
+/// The interval at which host names are reviewed. A lookup is repeated far less often, but a check
 /// may have found that another address of the name works.
 const REVIEW: Duration = Duration::from_secs(2);
-/// The least pause between two reviews, so that the lookups of a long list end in few of them.
+/// The minimum time between two reviews, so that the lookups of a long list cause few reviews.
 const REST: Duration = Duration::from_millis(5);
 
 /// The task that resolves the pools' host names.
@@ -36,11 +36,12 @@ impl Drop for HostResolver {
 }
 
 impl Fleet {
-    /// The roster of a pool, which is created if the program has none.
+    /// The backend set of a pool, which is created if the application has none.
     pub(in crate::lb) fn roster(&self, pool: &str) -> Arc<PoolRoster> {
         if let Some(backend_set) = self.0.requests.rosters.get(pool) {
             return backend_set;
         }
+
         self.0.begin_counting();
         let backend_set = self.0.create_roster(pool);
         self.keep_resolving();
@@ -60,9 +61,8 @@ impl Fleet {
         health: Option<&Health>,
     ) {
         self.0.step(|state, now| {
-            state
-                .steering
-                .learn(name, Fact::of_pool_check(pool, health), now);
+            let input = Fact::of_pool_check(pool, health);
+            state.steering.learn(name, input, now);
         });
     }
 
@@ -71,37 +71,40 @@ impl Fleet {
             .steering(|steering| steering.passes_other_pool(pool, name))
     }
 
-    /// Turns to another address of the backend's host name. Once all have failed, the failure
+    /// Fails over to another address of the backend's host name. Once all have failed, the failure
     /// counts for its circuit.
     fn note_unreachable(&self, count: &Count, address: SocketAddr) {
         let view = self.look(&count.target);
-        if let Some((next, has_failed)) = Names::new(self).after_failure(&view, address) {
+        let failover = Names::new(self).after_failure(&view, address);
+        if let Some((next_address, has_failed)) = failover {
+            let listed_address = view.entry.address.as_deref();
             for backend_set in self.0.requests.rosters.all() {
-                backend_set.resolve(&count.target, view.entry.address.as_deref(), Some(next));
+                backend_set.resolve(&count.target, listed_address, Some(next_address));
             }
+
             if !has_failed {
                 return;
             }
         }
+
         self.0.note_failure(count);
     }
 
     /// Starts the resolver unless it runs: on the node's runtime, or else on the caller's.
     pub(in crate::lb) fn keep_resolving(&self) {
         let mut resolver = lock(&self.0.resolver);
-        if resolver
-            .task
-            .as_ref()
-            .is_some_and(|task| !task.is_finished())
-        {
+        let task = resolver.task.as_ref();
+        if task.is_some_and(|task| !task.is_finished()) {
             return;
         }
+
         // A task that has finished has lost the node's runtime.
         let node_runtime = if resolver.task.is_none() {
             resolver.runtime.clone()
         } else {
             None
         };
+
         if let Some(runtime) = node_runtime.or_else(|| Handle::try_current().ok()) {
             let resolving = resolve(Arc::downgrade(&self.0), Names::new(self));
             resolver.task = Some(runtime.spawn(boxed(resolving)).abort_handle());
@@ -113,18 +116,21 @@ impl Inner {
     fn create_roster(self: &Arc<Self>, pool: &str) -> Arc<PoolRoster> {
         let zone = self.driver().and_then(|driver| driver.local_node().zone);
         let backend_sets = &self.requests.rosters;
+
         // Under the fleet's lock, so that no change falls between the members that are read here
         // and the next update.
         self.host.act(|fleet, now, after_unlock| {
             if let Some(backend_set) = backend_sets.get(pool) {
                 return backend_set;
             }
+
             fleet.step(now, after_unlock, |state, _| {
                 for unused_pool in backend_sets.drop_unused() {
                     state.steering.set_picked(&unused_pool, false, now);
                 }
                 state.steering.set_picked(pool, true, now);
             });
+
             let backend_set = Arc::new(PoolRoster::new(RosterTerms {
                 name: pool.into(),
                 zone,
@@ -132,14 +138,13 @@ impl Inner {
                 program: Arc::clone(&self.requests.program),
                 reporter: self.reporter(),
             }));
+
             for name in fleet.state.steering.members_of(pool) {
                 let row = fleet.state.row(name);
-                backend_set.update(
-                    name,
-                    row.decision.entry.as_ref(),
-                    row.in_pool(pool, self.local.observe),
-                );
+                let status = row.in_pool(pool, self.local.observe);
+                backend_set.update(name, row.decision.entry.as_ref(), status);
             }
+
             backend_sets.add(&backend_set);
             backend_set
         })
@@ -147,15 +152,17 @@ impl Inner {
 
     fn reporter(self: &Arc<Self>) -> Arc<EndReporter> {
         let fleet = Arc::downgrade(self);
-        Arc::new(
-            move |count, request_end| match (fleet.upgrade(), request_end) {
-                (Some(fleet), RequestEnd::Last) => fleet.note_count(count),
-                (Some(fleet), RequestEnd::Unreachable(address)) => {
-                    Fleet(fleet).note_unreachable(count, address);
-                }
-                (None, _) => {}
-            },
-        )
+
+        Arc::new(move |count, request_end| {
+            let Some(fleet) = fleet.upgrade() else {
+                return;
+            };
+
+            match request_end {
+                RequestEnd::Last => fleet.note_count(count),
+                RequestEnd::Unreachable(address) => Fleet(fleet).note_unreachable(count, address),
+            }
+        })
     }
 
     /// Moves the resolver to the runtime on which the node starts.
@@ -164,6 +171,7 @@ impl Inner {
             runtime: runtime.cloned(),
             task: None,
         };
+
         if !self.requests.rosters.all().is_empty() {
             Fleet(Arc::clone(self)).keep_resolving();
         }
@@ -171,13 +179,12 @@ impl Inner {
 }
 
 async fn resolve(fleet: Weak<Inner>, names: Names) {
-    let Some(new_host) = fleet
-        .upgrade()
-        .map(|fleet| fleet.requests.rosters.new_host())
-    else {
-        return;
+    let new_host = match fleet.upgrade() {
+        Some(fleet) => fleet.requests.rosters.new_host(),
+        None => return,
     };
     let mut lookups = names.changes();
+
     loop {
         // The task must not keep the fleet alive while it waits.
         let has_hosts = match fleet.upgrade() {
@@ -188,6 +195,7 @@ async fn resolve(fleet: Weak<Inner>, names: Names) {
             new_host.notified().await;
             continue;
         }
+
         sleep(REST).await;
         tokio::select! {
             () = new_host.notified() => {}
@@ -204,6 +212,7 @@ fn review(fleet: &Fleet, names: &Names) -> bool {
     for backend_set in fleet.0.requests.rosters.all() {
         for name in backend_set.with_host_names() {
             has_hosts = true;
+
             let view = fleet.look(&name);
             let (address, is_pending) = names.of(&view);
             if !is_pending {
@@ -211,10 +220,12 @@ fn review(fleet: &Fleet, names: &Names) -> bool {
             }
         }
     }
+
     names.retain(|name| {
         fleet
             .0
             .look(|state| state.row(name).decision.entry.is_some())
     });
+
     has_hosts
 }

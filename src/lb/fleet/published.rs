@@ -37,29 +37,31 @@ impl PublishedViews {
         if !self.subscribers.has_readers() {
             return;
         }
+
         let old = self.views.remove(name);
         let had_address = old.as_ref().is_some_and(|old| old.entry.address.is_some());
+
         // After the last order on a balancer's own server, that server is ready, not gone.
-        let is_known =
-            row.is_known() || (old.is_some() && !had_address && state.drains.locals.has(name));
+        let is_balancer_server = || old.is_some() && !had_address && state.drains.locals.has(name);
+        let is_known = row.is_known() || is_balancer_server();
         let mut new = is_known.then(|| Arc::new(row.view(name, state.health.judge())));
-        // A backend without an entry counts as ready. A reader must not take the removal of a
+
+        // A backend without an entry counts as ready. A reader must not mistake the removal of a
         // disabled one for its return.
         let was_removed = self.removed.remove(name);
-        let was_disabled = had_address
-            && old
-                .as_ref()
-                .is_some_and(|old| old.state == BackendState::Disabled);
-        let is_ready = new
-            .as_ref()
-            .is_some_and(|new| new.state == BackendState::Ready);
+        let old_state = old.as_ref().map(|view| view.state);
+        let new_state = new.as_ref().map(|view| view.state);
+        let was_disabled = had_address && old_state == Some(BackendState::Disabled);
+        let is_ready = new_state == Some(BackendState::Ready);
         if (was_removed || was_disabled) && is_ready && row.decision.entry.is_none() {
             self.removed.insert(Arc::clone(name));
             new = None;
         }
+
         if let Some(new) = &new {
             self.views.insert(Arc::clone(name), Arc::clone(new));
         }
+
         if old != new {
             self.subscribers.publish(Change::Changed {
                 key: name.to_string(),

@@ -1,4 +1,4 @@
-//! Says whether a fleet's tables are up to date, or at least fit to steer by.
+//! Decides whether a fleet's tables are up to date, or at least fit to steer by.
 
 use super::Fleet;
 use crate::driver::{Driver, Fallback};
@@ -9,7 +9,7 @@ impl Fleet {
     /// Whether this node knows enough of the backends and their drains to send requests. A starting
     /// balancer should wait for this before it takes requests.
     ///
-    /// The node must be running, and must have received the cluster's whole state. A frozen node
+    /// The node must be running, and must have received the cluster's complete state. A frozen node
     /// must have had that state when it was frozen. If no peer answers for 2 s,
     /// [saved](crate::Config::persist_state) or [inherited](crate::Cluster::take_over) state is
     /// enough. Unlike [`is_current`](Self::is_current), this stays true while the node is cut off.
@@ -19,6 +19,7 @@ impl Fleet {
         let Some(driver) = self.0.driver() else {
             return false;
         };
+
         !driver.is_enabled() || self.has_synced() || self.fallback(&driver).is_some()
     }
 
@@ -36,20 +37,25 @@ impl Fleet {
         if !driver.is_enabled() {
             return true;
         }
+
         if driver.status() != Status::Running || driver.is_stalled() {
             return false;
         }
+
         if !driver.is_synced() {
             return driver.is_alone() && self.fallback(&driver) == Some(Fallback::Latest);
         }
+
         driver.cluster_view() == Some(ClusterView::Connected) && self.0.host.is_current()
     }
 
-    /// Whether the node runs, and has had the whole state from its cluster or was frozen with it.
+    /// Whether the node runs, and has had the complete state from its cluster or was frozen with
+    /// it.
     pub(crate) fn has_synced(&self) -> bool {
         let Some(driver) = self.0.driver() else {
             return false;
         };
+
         driver.status() == Status::Running
             && self.0.steering(Steering::is_whole)
             && (self.is_frozen() || driver.is_synced())

@@ -1,4 +1,4 @@
-//! Lets a balancer count its connections only when someone asks for them.
+//! Lets a balancer count its connections only when someone queries them.
 
 use std::{sync::Mutex, time::Duration};
 
@@ -6,10 +6,11 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::util::sync::lock;
 
-/// A query waits this long for the counts, and then gets the last reports. Agents wait a second for
-/// the answer.
+/// The time that a query waits for the counts before it gets the last reports. Agents wait a second
+/// for the answer.
 pub(super) const COUNTS_WITHIN: Duration = Duration::from_millis(600);
-/// The most queries that wait for one balancer. Further ones get its last report at once.
+/// The maximum number of queries that wait for one balancer. Further ones get its last report
+/// immediately.
 const WAITING_MAX: usize = 256;
 
 /// The queries for a balancer's load: see
@@ -39,25 +40,30 @@ pub(super) struct OnDemand(Mutex<Vec<mpsc::Sender<LoadQuery>>>);
 impl OnDemand {
     pub(super) fn add(&self) -> LoadQueries {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
+
         let mut senders = lock(&self.0);
         senders.retain(|sender| !sender.is_closed());
         senders.push(sender);
+
         LoadQueries(receiver)
     }
 
-    /// Asks each balancer, and returns the wait for their reports; `None` if there is none to wait
-    /// for.
+    /// Queries each balancer, and returns a future that waits for their reports; `None` if there is
+    /// no report to wait for.
     pub(super) fn ask(&self) -> Option<impl Future<Output = ()> + use<>> {
         let mut answers = Vec::new();
         for balancer in &*lock(&self.0) {
             let (sender, answer) = oneshot::channel();
-            if balancer.try_send(LoadQuery { _answered: sender }).is_ok() {
+            let result = balancer.try_send(LoadQuery { _answered: sender });
+            if result.is_ok() {
                 answers.push(answer);
             }
         }
+
         if answers.is_empty() {
             return None;
         }
+
         Some(async move {
             for answer in answers {
                 let _ = answer.await; // the sender is only ever dropped

@@ -1,12 +1,12 @@
-//! Keeps drains true while a replaced process finishes its requests.
+//! Keeps drains correct while a replaced process finishes its requests.
 //!
-//! That process is no node any more, so it hears of no order and reports no progress. It listens
+//! That process is no longer a node, so it receives no order and reports no progress. It listens
 //! beside the upgrade socket instead. The process that has the node finds all such sockets at its
-//! start, so two upgrades in a row or a crash in between lose none. It tells each the drained
+//! start, so two upgrades in a row or a crash in between lose none. It sends each the drained
 //! backends, and adds the answer to the node's progress.
 //!
-//! One connection carries one question and one answer, each a MessagePack map. The sender then
-//! shuts its half down.
+//! One connection carries one query and one answer, each a MessagePack map. The sender then shuts
+//! its half down.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -26,14 +26,15 @@ use crate::util::{clock, files, sync::lock};
 use crate::wire::decoder;
 
 const FORMAT: u32 = 1;
-/// Follows the upgrade socket's name, and is followed by six digits.
+/// In a replaced process's socket name, this text stands between the upgrade socket's name and six
+/// digits.
 const SUFFIX: &str = ".old-";
-/// The pause between two questions. It delays the confirmation of a drain, while an earlier process
-/// lives.
+/// The interval between two queries. It delays the confirmation of a drain while an earlier process
+/// is running.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The time limit of each read and write. The load of a process that misses it is unknown.
 const IO_TIMEOUT: Duration = Duration::from_secs(2);
-/// Room for the longest names of 20,000 backends.
+/// Enough for the longest names of 20,000 backends.
 const MESSAGE_LEN_MAX: u64 = 16 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -45,13 +46,14 @@ struct Question {
 #[derive(Serialize, Deserialize)]
 struct Answer {
     format: u32,
-    /// A backend is missing if the program may use it, and does not count its requests.
+    /// A backend is missing if the application may use it, and does not count its requests.
     open: EarlierLoad,
 }
 
 /// This process's part in an upgrade. Dropping it ends its thread.
 #[derive(Default)]
 pub(super) struct Succession {
+    /// Dropping this sender signals the thread to end.
     alive: Option<mpsc::Sender<()>>,
     /// The socket on which this process answers, if it was replaced.
     socket: Option<PathBuf>,
@@ -60,6 +62,7 @@ pub(super) struct Succession {
 impl Drop for Succession {
     fn drop(&mut self) {
         self.alive = None;
+
         let Some(socket) = &self.socket else { return };
         let _ = UnixStream::connect(socket); // wakes the thread
         let _ = files::remove(socket); // otherwise the next process does
@@ -73,25 +76,30 @@ fn has_ended(alive: &mpsc::Receiver<()>) -> bool {
 /// The side of the process that has the node.
 impl Inner {
     fn note_earlier(&self, load: Option<EarlierLoad>) {
-        self.drains
-            .table()
-            .act(|drains, _, changes| drains.note_earlier(load, changes));
+        let table = self.drains.table();
+        table.act(|drains, _, changes| drains.note_earlier(load, changes));
     }
 
     pub(super) fn ask_predecessors(self: &Arc<Self>, upgrade_socket: &Path) {
         *lock(&self.succession) = Succession::default();
         self.step(|state, _| state.relay(None)); // a failed hand-over has returned the node
+
         let sockets = old_sockets(upgrade_socket);
-        self.note_earlier((!sockets.is_empty()).then(EarlierLoad::new));
         if sockets.is_empty() {
+            self.note_earlier(None);
             return;
         }
+
+        // The load on every target is unknown until the replaced processes answer.
+        self.note_earlier(Some(EarlierLoad::new()));
+
         let (keep_alive, alive) = mpsc::channel();
         let fleet = Arc::downgrade(self);
         *lock(&self.succession) = Succession {
             alive: Some(keep_alive),
             socket: None,
         };
+
         let spawned = self.threads.run("phalanx-upgrade", move || {
             keep_asking(&fleet, sockets, &alive);
         });
@@ -104,41 +112,45 @@ impl Inner {
 
 /// The sockets of replaced processes of this user.
 fn old_sockets(upgrade_socket: &Path) -> Vec<PathBuf> {
-    let owner = |path: &Path| fs::symlink_metadata(path).ok().map(|file| file.uid());
     let user = owner(upgrade_socket);
-    let prefix = [
-        upgrade_socket.as_os_str().as_encoded_bytes(),
-        SUFFIX.as_bytes(),
-    ]
-    .concat();
-    let is_old = |path: &PathBuf| {
-        let number = path.as_os_str().as_encoded_bytes().strip_prefix(&*prefix);
-        number.is_some_and(|number| number.len() == 6 && number.iter().all(u8::is_ascii_digit))
+    let socket_path = upgrade_socket.as_os_str().as_encoded_bytes();
+    let prefix = [socket_path, SUFFIX.as_bytes()].concat();
+
+    let Some(Ok(entries)) = upgrade_socket.parent().map(fs::read_dir) else {
+        return Vec::new();
     };
-    let neighbours = upgrade_socket
-        .parent()
-        .and_then(|dir| fs::read_dir(dir).ok())
-        .into_iter()
+
+    entries
         .flatten()
-        .flatten();
-    neighbours
         .map(|entry| entry.path())
-        .filter(|path| is_old(path) && owner(path) == user)
+        .filter(|path| is_numbered_socket(path, &prefix) && owner(path) == user)
         .collect()
 }
 
-/// Asks the replaced processes until all are gone.
+fn owner(path: &Path) -> Option<u32> {
+    fs::symlink_metadata(path).ok().map(|file| file.uid())
+}
+
+/// Whether a path consists of `prefix` and six digits.
+fn is_numbered_socket(path: &Path, prefix: &[u8]) -> bool {
+    let number = path.as_os_str().as_encoded_bytes().strip_prefix(prefix);
+    number.is_some_and(|number| number.len() == 6 && number.iter().all(u8::is_ascii_digit))
+}
+
+/// Queries the replaced processes until all are gone.
 fn keep_asking(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Receiver<()>) {
     let mut load = EarlierLoad::new();
     while let Some(fleet) = fleet.upgrade() {
-        // Before the sync, the question would lack some drains, and the old process would use those
+        // Before the sync, the query would omit some drains, and the old process would use those
         // backends again.
         if fleet.steering(Steering::has_synced) {
             let drained = fleet.look(|_| fleet.requests.gate.all(BackendState::Draining));
-            // This question opens the backends that it does not name, so their earlier counts prove
-            // nothing any more.
+
+            // This query reopens the backends that it does not name, so their earlier counts no
+            // longer prove anything.
             load.retain(|name, _| drained.contains(name.as_str()));
             fleet.note_earlier(Some(load));
+
             load = ask_all(&mut sockets, drained);
             if has_ended(alive) {
                 return;
@@ -147,10 +159,13 @@ fn keep_asking(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Rec
                 fleet.note_earlier(None);
                 return;
             }
+
             fleet.note_earlier(Some(load.clone()));
         }
+
         drop(fleet);
-        if alive.recv_timeout(PAUSE) == Err(mpsc::RecvTimeoutError::Disconnected) {
+        let wait_result = alive.recv_timeout(PAUSE);
+        if wait_result == Err(mpsc::RecvTimeoutError::Disconnected) {
             return;
         }
     }
@@ -166,27 +181,32 @@ fn ask_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> EarlierLo
         format: FORMAT,
         drained,
     };
+
     for socket in std::mem::take(sockets) {
         let open = match ask(&socket, &query) {
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    ErrorKind::NotFound | ErrorKind::ConnectionRefused
-                ) =>
-            {
+            Err(error) if has_process_exited(&error) => {
                 let _ = files::remove(&socket); // its process may have removed it
                 continue;
             }
             answer => answer.unwrap_or_default(),
         };
         sockets.push(socket);
+
         // A backend that one process has not counted is unknown in the sum.
         total_load.retain(|name, _| open.contains_key(name));
         for (name, count) in &mut total_load {
             *count = count.saturating_add(open[name]);
         }
     }
+
     total_load
+}
+
+fn has_process_exited(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::NotFound | ErrorKind::ConnectionRefused
+    )
 }
 
 fn ask(socket: &Path, query: &Question) -> io::Result<EarlierLoad> {
@@ -195,14 +215,16 @@ fn ask(socket: &Path, query: &Question) -> io::Result<EarlierLoad> {
     if !files::is_trusted_user(fs::symlink_metadata(socket)?.uid()) {
         return Err(ErrorKind::NotFound.into());
     }
+
     set_timeouts(&stream)?;
     send(&stream, query)?;
+
     let answer: Answer = receive(&stream)?;
-    if answer.format == FORMAT {
-        Ok(answer.open)
-    } else {
-        Err(ErrorKind::InvalidData.into())
+    if answer.format != FORMAT {
+        return Err(ErrorKind::InvalidData.into());
     }
+
+    Ok(answer.open)
 }
 
 /// The side of the replaced process.
@@ -220,16 +242,19 @@ impl Inner {
         path.push(format!("{SUFFIX}{:06}", clock::entropy() % 1_000_000));
         files::check_links(path.as_ref())?;
         let listener = UnixListener::bind(&path)?;
+
         let (keep_alive, alive) = mpsc::channel();
         let upgrade_state = Succession {
             alive: Some(keep_alive),
             socket: Some(path.clone().into()),
         };
         files::set_mode(Path::new(&path), 0o600)?;
+
         // Until now, the umask may have let other users connect.
         listener.set_nonblocking(true)?;
         while listener.accept().is_ok() {}
         listener.set_nonblocking(false)?;
+
         let fleet = Arc::downgrade(self);
         self.threads.run("phalanx-upgrade", move || {
             keep_answering(&fleet, &listener, &alive);
@@ -243,12 +268,15 @@ impl Inner {
         if query.format != FORMAT {
             return Err(ErrorKind::InvalidData.into());
         }
+
         // The gate closes first, so that no request begins after its backend was counted.
         self.step(|state, _| state.relay(Some(query.drained.clone())));
-        // A program that does not count shows by `stop` that its requests have ended.
+
+        // An application that does not count shows by `stop` that its requests have ended.
         let has_stopped = self
             .driver()
             .is_none_or(|driver| driver.status() == crate::Status::Stopped);
+
         let mut open = EarlierLoad::new();
         for name in &query.drained {
             let count = self.requests.program.open_at(name);
@@ -256,13 +284,12 @@ impl Inner {
                 open.insert(name.to_string(), count.unwrap_or(0));
             }
         }
-        send(
-            stream,
-            &Answer {
-                format: FORMAT,
-                open,
-            },
-        )
+
+        let answer = Answer {
+            format: FORMAT,
+            open,
+        };
+        send(stream, &answer)
     }
 }
 
@@ -272,8 +299,11 @@ fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, alive: &mpsc::Re
         if has_ended(alive) {
             return;
         }
+
         let Some(fleet) = fleet.upgrade() else { return };
-        if let Err(error) = accepted.and_then(|(stream, _)| fleet.answer_successor(&stream)) {
+
+        let result = accepted.and_then(|(stream, _)| fleet.answer_successor(&stream));
+        if let Err(error) = result {
             tracing::debug!(
                 target: "phalanx::lb::fleet::succession",
                 error = %OneLine(&error),
@@ -292,7 +322,8 @@ fn set_timeouts(stream: &UnixStream) -> io::Result<()> {
 }
 
 fn send(mut stream: &UnixStream, message: &impl Serialize) -> io::Result<()> {
-    stream.write_all(&rmp_serde::to_vec_named(message).map_err(io::Error::other)?)?;
+    let bytes = rmp_serde::to_vec_named(message).map_err(io::Error::other)?;
+    stream.write_all(&bytes)?;
     stream.shutdown(Shutdown::Write)
 }
 
@@ -320,18 +351,14 @@ mod tests {
     fn the_bytes_of_0_1_2_stay() {
         let released = b"\x82\xa6format\x01\xa7drained\x91\xa5web-1";
         let query: Question = decoder::from_slice(released).unwrap();
-        assert_eq!(
-            (query.format, &query.drained),
-            (FORMAT, &["web-1".into()].into())
-        );
+        assert_eq!(query.format, FORMAT);
+        assert_eq!(query.drained, ["web-1".into()].into());
         assert_eq!(rmp_serde::to_vec_named(&query).unwrap(), released);
 
         let released = b"\x82\xa6format\x01\xa4open\x81\xa5web-1\x02";
         let answer: Answer = decoder::from_slice(released).unwrap();
-        assert_eq!(
-            (answer.format, &answer.open),
-            (FORMAT, &[("web-1".into(), 2)].into())
-        );
+        assert_eq!(answer.format, FORMAT);
+        assert_eq!(answer.open, [("web-1".into(), 2)].into());
         assert_eq!(rmp_serde::to_vec_named(&answer).unwrap(), released);
     }
 
@@ -342,18 +369,17 @@ mod tests {
             ["lb", "lb.old-000001", "lb.old-notes"].map(|name| dir.path().join(name));
         let _listeners = [&upgrade_socket, &silent].map(|path| UnixListener::bind(path).unwrap());
         fs::write(&foreign, "").unwrap();
+
         let mut sockets = old_sockets(&upgrade_socket);
         assert_eq!(sockets.len(), 1);
-        assert_eq!(
-            ask_all(&mut sockets, ["web-1".into()].into()),
-            EarlierLoad::new()
-        );
+
+        let load = ask_all(&mut sockets, ["web-1".into()].into());
+        assert_eq!(load, EarlierLoad::new());
         assert_eq!(sockets, [silent]);
+
         let mut sockets = vec![dir.path().join("lb.old-000003")];
-        assert_eq!(
-            ask_all(&mut sockets, ["web-1".into()].into()),
-            [("web-1".into(), 0)].into()
-        );
+        let load = ask_all(&mut sockets, ["web-1".into()].into());
+        assert_eq!(load, [("web-1".into(), 0)].into());
         assert!(sockets.is_empty());
     }
 }

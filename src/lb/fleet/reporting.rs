@@ -1,4 +1,5 @@
-//! Passes a program's gauges of backends, pools, drains and limit rules to its metrics recorder.
+//! Passes an application's gauges of backends, pools, drains and limit rules to its metrics
+//! recorder.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,33 +13,31 @@ impl Fleet {
         let fleet = Arc::downgrade(&self.0);
         let node = cluster.node_id();
         let series = Mutex::new(RecordedSeries::default());
+
         cluster.driver().on_report("fleet", move || {
             // Locked first, so that the later of two reports cannot carry older numbers.
             let mut series = lock(&series);
-            series.replace(
-                &node,
-                fleet
-                    .upgrade()
-                    .map(|fleet| Self(fleet).gauges(&node))
-                    .unwrap_or_default(),
-            );
+            let gauges = match fleet.upgrade() {
+                Some(fleet) => Self(fleet).gauges(&node),
+                None => Vec::new(),
+            };
+            series.replace(&node, gauges);
         });
     }
 
     fn gauges(&self, node: &NodeId) -> Vec<FleetGauge> {
         let mut gauges = gauges::of_fleet(self);
-        gauges.push(gauges::of_set_aside(
-            node,
-            &self.0.requests.rosters.set_aside(),
-        ));
-        if let Some(types) = self.0.driver().and_then(|driver| driver.record_counts()) {
-            let rules = types.get(&rules::TYPE).copied().unwrap_or(0);
-            gauges.push(FleetGauge::single(
-                "phalanx_limit_rules",
-                "Rules of rate limits",
-                rules,
-            ));
+
+        let ejected = self.0.requests.rosters.set_aside();
+        gauges.push(gauges::of_set_aside(node, &ejected));
+
+        if let Some(record_counts) = self.0.driver().and_then(|driver| driver.record_counts()) {
+            let rule_count = record_counts.get(&rules::TYPE).copied().unwrap_or(0);
+            let gauge =
+                FleetGauge::single("phalanx_limit_rules", "Rules of rate limits", rule_count);
+            gauges.push(gauge);
         }
+
         gauges
     }
 }

@@ -1,12 +1,12 @@
-//! The request path of a program that chooses its backends itself: the gate, and the guard that
-//! counts a request.
+//! The request path of an application that chooses its backends itself: the gate, and the guard
+//! that counts a request.
 
 use std::fmt;
 use std::sync::{Arc, Weak, atomic::Ordering::SeqCst};
 
 use super::{BackendState, Fleet, Inner};
+use crate::lb::CircuitState;
 use crate::lb::drain::Count;
-use crate::lb::{Breaker, CircuitState};
 
 impl Fleet {
     /// Counts a request until the guard is dropped, if the backend
@@ -27,16 +27,20 @@ impl Fleet {
     pub fn try_open(&self, name: impl AsRef<str>) -> Option<Open> {
         let name = name.as_ref();
         self.0.begin_counting();
+
         // Without this first test, every refused request would show in the drain's count for a
         // moment.
         if !self.takes_requests(name) {
             return None;
         }
+
         let (count, _) = self.0.requests.program.open(name);
         let guard = Open {
             fleet: Arc::downgrade(&self.0),
             count,
         };
+
+        // Test again after counting, so that a drain that began meanwhile cannot miss the request.
         self.takes_requests(name).then_some(guard)
     }
 
@@ -50,6 +54,7 @@ impl Fleet {
         let fleet = &self.0;
         fleet.requests.program.note_asked();
         fleet.host.catch_up();
+
         let exclusion = fleet.requests.gate.get(name);
         if exclusion == Some(BackendState::Draining) {
             fleet.drains.note_interest(name);
@@ -65,6 +70,7 @@ impl Fleet {
         if was_idle {
             self.0.note_count(&count);
         }
+
         Open {
             fleet: Arc::downgrade(&self.0),
             count,
@@ -73,10 +79,11 @@ impl Fleet {
 }
 
 impl Inner {
-    /// Tells the drains that the program counts its requests, so that they need not wait for its
-    /// reports.
+    /// Notifies the drains that the application counts its requests, so that they need not wait for
+    /// its reports.
     pub(super) fn begin_counting(&self) {
-        if self.requests.program.begin_counting() {
+        let has_changed = self.requests.program.begin_counting();
+        if has_changed {
             self.step(|state, _| state.drains.note_locals(None));
         }
     }
@@ -86,6 +93,7 @@ impl Inner {
         if self.requests.gate.get(&count.target) == Some(BackendState::Draining) {
             self.step(|state, _| state.drains.note_locals(Some(&count.target)));
         }
+
         self.requests.program.forget_if_removed(count);
     }
 
@@ -94,12 +102,13 @@ impl Inner {
         let Some(error_rate) = count.failures.note_failure() else {
             return;
         };
-        let is_open = |breaker: Breaker| breaker.state == CircuitState::Open;
-        if !self.circuits.own(&*count.target).is_some_and(is_open) {
+
+        let target = &*count.target;
+        let breaker = self.circuits.own(target);
+        let is_open = breaker.is_some_and(|breaker| breaker.state == CircuitState::Open);
+        if !is_open {
             // A name that no record can have has no circuit.
-            let _ = self
-                .circuits
-                .open(&*count.target, error_rate, self.open_for);
+            let _ = self.circuits.open(target, error_rate, self.open_for);
         }
     }
 }
@@ -134,9 +143,8 @@ impl Open {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        if self.count.open.fetch_sub(1, SeqCst) == 1
-            && let Some(fleet) = self.fleet.upgrade()
-        {
+        let was_last = self.count.open.fetch_sub(1, SeqCst) == 1;
+        if was_last && let Some(fleet) = self.fleet.upgrade() {
             fleet.note_count(&self.count);
         }
     }

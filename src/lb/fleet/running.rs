@@ -43,7 +43,7 @@ pub(super) struct RunningFleet {
     list: TableSubscribers<Backend>,
 }
 
-/// The two ways to run a program's own health rule.
+/// The two ways to run an application's health rule: on the caller's thread, or on its own.
 pub(super) struct CustomVerdicts {
     pub(super) judge: Arc<dyn Fn() + Send + Sync>,
     /// Wakes the rule's thread, and ends it when dropped.
@@ -87,52 +87,58 @@ impl RunningFleet {
     ) {
         self.state.decide(now, clock::wall_now(), &mut effects);
         self.steer_requests(&effects, after_unlock);
-        self.state
-            .confirm(&self.requests.program, now, &mut effects);
-        // The log has a cause before its effect.
+        let program = &self.requests.program;
+        self.state.confirm(program, now, &mut effects);
+
+        // The drains' lines come first, so that the log has a cause before its effect.
         after_unlock.append(std::mem::take(&mut effects.drains.lines));
 
         for (name, old, new) in effects.changed_rows(&self.state) {
             log::note(&self.state, name, old, &new, after_unlock);
             self.views.update(&self.state, name, &new);
-            let [old, new] = [old, &new].map(|row| row.decision.entry.clone());
-            if old != new {
+
+            let old_entry = old.decision.entry.clone();
+            let new_entry = new.decision.entry.clone();
+            if old_entry != new_entry {
                 self.entries.publish(Change::Changed {
                     key: name.to_string(),
-                    old,
-                    new,
+                    old: old_entry,
+                    new: new_entry,
                 });
             }
         }
+
         effects.health.publish(&self.health, after_unlock);
         effects.circuits.publish(&self.circuits, after_unlock);
         effects.drains.publish(&self.drains, after_unlock);
         effects.list.publish(&self.list, after_unlock);
-        if *self.revisions.borrow() != self.state.steering.revision() {
-            self.revisions.send_replace(self.state.steering.revision());
+
+        let revision = self.state.steering.revision();
+        if *self.revisions.borrow() != revision {
+            self.revisions.send_replace(revision);
         }
+
         self.stepped.notify_one();
     }
 
+    /// Applies the changed rows to the gate and to the pools.
     fn steer_requests(&self, effects: &FleetEffects, after_unlock: &mut DeferredLogs<'static>) {
-        let RequestPath {
-            gate,
-            rosters,
-            program,
-        } = &*self.requests;
+        let requests = &*self.requests;
         let observes = self.state.steering.rules.observe;
+
         for (name, old, new) in effects.changed_rows(&self.state) {
-            gate.set(name, if observes { None } else { new.refusal() });
-            let [old, entry] = [old, &new].map(|row| row.decision.entry.as_ref());
-            rosters.update(
-                name,
-                old,
-                entry,
-                |pool| new.in_pool(pool, observes),
-                after_unlock,
-            );
-            if old.is_some() && entry.is_none() {
-                program.note_removed(name);
+            let exclusion = if observes { None } else { new.refusal() };
+            requests.gate.set(name, exclusion);
+
+            let old_entry = old.decision.entry.as_ref();
+            let new_entry = new.decision.entry.as_ref();
+            let status_in = |pool: &str| new.in_pool(pool, observes);
+            requests
+                .rosters
+                .update(name, old_entry, new_entry, status_in, after_unlock);
+
+            if old_entry.is_some() && new_entry.is_none() {
+                requests.program.note_removed(name);
             }
         }
     }
@@ -148,6 +154,7 @@ impl HostedState for RunningFleet {
         self.step(now, after_unlock, |state, effects| {
             state.handle(input, now, effects);
         });
+
         if let Some(rule) = &self.custom_rule
             && !self.is_settled()
         {
@@ -197,20 +204,22 @@ macro_rules! has_table {
                 &self.$name
             }
 
-            fn act(
+            fn update_table(
                 &mut self,
                 now: Moment,
-                lines: &mut DeferredLogs<'static>,
-                act: &mut dyn FnMut(&mut $logic, &mut Changes<$view>),
+                after_unlock: &mut DeferredLogs<'static>,
+                change: &mut dyn FnMut(&mut $logic, &mut Changes<$view>),
             ) {
-                self.step(now, lines, |state, effects| act(&mut state.$name, &mut effects.$name));
-                $(self.$afterwards(lines);)?
+                self.step(now, after_unlock, |state, effects| {
+                    change(&mut state.$name, &mut effects.$name);
+                });
+                $(self.$afterwards(after_unlock);)?
             }
         }
     };
 }
 
-has_table!(health, HealthLogic, HealthView, judge_after_unlock);
+has_table!(health, HealthLogic, HealthView, evaluate_after_unlock);
 has_table!(circuits, Observations<Circuits>, CircuitView);
 has_table!(drains, DrainLogic, DrainView);
 has_table!(list, SharedList<Backend>, Backend);

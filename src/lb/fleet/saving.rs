@@ -9,18 +9,21 @@ use super::Fleet;
 use crate::lb::{Change, DrainView, table::changes::follow};
 use crate::{Cluster, Subscription};
 
-/// A write that has failed is repeated after this long.
+/// The delay before a failed write is repeated.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// Lets the node confirm drains again without a look at the disk.
-struct SavingEnd<'a>(&'a Fleet, Option<Subscription>);
+/// When dropped, lets the node confirm drains again without waiting for the disk.
+struct SavingGuard<'a> {
+    fleet: &'a Fleet,
+    subscription: Option<Subscription>,
+}
 
-impl Drop for SavingEnd<'_> {
+impl Drop for SavingGuard<'_> {
     fn drop(&mut self) {
-        if let Some(subscription) = self.1.take() {
+        if let Some(subscription) = self.subscription.take() {
             subscription.unsubscribe();
         }
-        self.0.note_saved(None);
+        self.fleet.note_saved(None);
     }
 }
 
@@ -30,6 +33,7 @@ impl Fleet {
         if !cluster.config().persist_state {
             return;
         }
+
         let new_order = Arc::new(Notify::new());
         let notifier = Arc::clone(&new_order);
         let subscription = follow(self.0.drains.changes(), move |change| {
@@ -37,29 +41,35 @@ impl Fleet {
                 notifier.notify_one();
             }
         });
-        let _end = SavingEnd(self, Some(subscription));
+        let _guard = SavingGuard {
+            fleet: self,
+            subscription: Some(subscription),
+        };
         self.note_saved(Some(Ok(BTreeSet::new())));
+
         loop {
-            let orders = self
-                .0
-                .drains
-                .all()
-                .into_values()
-                .flat_map(|view| view.orders);
-            let ids: BTreeSet<_> = orders.map(|order| order.id).collect();
+            let ids = self.active_order_ids();
             let result = if ids.is_empty() {
                 Ok(())
             } else {
                 cluster.driver().save().await
             };
+
             let has_failed = result.is_err();
             self.note_saved(Some(result.map(|()| ids)));
+
             if has_failed {
                 sleep(RETRY).await;
             } else {
                 new_order.notified().await;
             }
         }
+    }
+
+    fn active_order_ids(&self) -> BTreeSet<String> {
+        let drains = self.0.drains.all();
+        let orders = drains.into_values().flat_map(|view| view.orders);
+        orders.map(|order| order.id).collect()
     }
 
     fn note_saved(&self, saved_orders: Option<Result<BTreeSet<String>, String>>) {

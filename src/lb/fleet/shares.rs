@@ -3,33 +3,32 @@
 use std::collections::BTreeMap;
 
 use super::Fleet;
-use crate::lb::{BalancerView, PoolServer, external::UnusedCause};
+use crate::lb::{Backend, BalancerView, PoolServer, external::UnusedCause};
 use crate::{
     NodeId,
     util::{shown, small_map::SmallMap},
 };
 
 impl Fleet {
-    /// Says what the weight of the entry `key` comes to: one line for each pool and share, with its
-    /// balancers.
+    /// Describes the share of requests that the weight of the entry `key` gives: one line for each
+    /// pool and share, with its balancers.
     pub(crate) fn shares(
         &self,
         nodes: &BTreeMap<NodeId, BTreeMap<String, BalancerView>>,
         key: &str,
     ) -> Vec<String> {
-        let mut places = SmallMap::<_, Vec<_>>::new();
+        let mut balancers_by_share = SmallMap::<_, Vec<_>>::new();
         for (node, balancers) in nodes {
             for (balancer, view) in balancers {
                 for share in self.shares_at(view, key) {
-                    places
-                        .entry(share)
-                        .or_default()
-                        .push(format!("{node}/{balancer}"));
+                    let labels = balancers_by_share.entry(share).or_default();
+                    labels.push(format!("{node}/{balancer}"));
                 }
             }
         }
+
         let mut lines = Vec::new();
-        for ((pool, percent), places) in places {
+        for ((pool, percent), labels) in balancers_by_share {
             let pool = if pool.is_empty() {
                 pool
             } else {
@@ -37,9 +36,10 @@ impl Fleet {
             };
             lines.push(format!(
                 "it gets {percent} % of the requests{pool} at {}",
-                shown::listed(places)
+                shown::listed(labels)
             ));
         }
+
         lines
     }
 
@@ -53,52 +53,70 @@ impl Fleet {
             Vec::new()
         };
         let servers = || view.servers.iter().chain(&listed_servers);
-        let is_meant = |server: &&PoolServer| {
-            let applies = entry.pool.is_none() || entry.pools().any(|pool| pool == server.pool);
-            (server.name == key && applies) || server.scopes().any(|scope| scope == key)
-        };
         let weight = u64::from(entry.weight.unwrap_or_default());
+
         let mut shares = Vec::new();
-        for own in servers().filter(is_meant) {
-            let others = servers().filter(|other| other.pool == own.pool && other.name != own.name);
-            let total = weight
-                + others
-                    .map(|other| self.weight_in_use(view, other))
-                    .sum::<u64>();
+        for server in servers() {
+            let matches_name = server.name == key && applies_in_pool(&entry, &server.pool);
+            if !matches_name && !server.scopes().any(|scope| scope == key) {
+                continue;
+            }
+
+            let other_weights: u64 = servers()
+                .filter(|other| other.pool == server.pool && other.name != server.name)
+                .map(|other| self.weight_in_use(view, other))
+                .sum();
+            let total = weight + other_weights;
+
+            // Rounds to the nearest percent.
             if let Some(percent) = (weight * 100 + total / 2).checked_div(total) {
-                shares.push((own.pool.clone(), percent));
+                shares.push((server.pool.clone(), percent));
             }
         }
+
         shares
     }
 
-    /// The listed backends of a balancer that names no servers, such as a program.
+    /// The listed backends of a balancer that names no servers, such as an application.
     fn listed_servers_of(&self, view: &BalancerView) -> Vec<PoolServer> {
         let mut servers = Vec::new();
         for name in view.carried.keys() {
-            // Nothing is known of the weight of a server of its own.
+            // The weight of a server that is not listed is unknown.
             let Some(entry) = self.0.backends.get(name) else {
                 return Vec::new();
             };
             servers.extend(entry.servers(name));
         }
+
         servers
     }
 
     /// A server's weight, or 0 while it gets no requests. The list is ahead of the balancer's
     /// report.
     fn weight_in_use(&self, view: &BalancerView, server: &PoolServer) -> u64 {
-        let mut unused = view.unused.get(&server.name).into_iter().flatten();
-        let is_unused = unused.any(|it| it.pool == server.pool && it.cause != UnusedCause::Pending);
+        let mut reasons = view.unused.get(&server.name).into_iter().flatten();
+        let is_unused = reasons
+            .any(|unused| unused.pool == server.pool && unused.cause != UnusedCause::Pending);
         let entry = self.0.backends.get(&server.name).unwrap_or_default();
-        if is_unused
-            || entry.off().is_some()
-            || !self.0.drains.status(&server.name).orders.is_empty()
-        {
+        if is_unused || entry.off().is_some() {
             return 0;
         }
-        let applies = entry.pool.is_none() || entry.pools().any(|pool| pool == server.pool);
-        let listed = if applies { entry.weight } else { None };
-        listed.or(server.weight).unwrap_or(1).into()
+
+        let is_draining = !self.0.drains.status(&server.name).orders.is_empty();
+        if is_draining {
+            return 0;
+        }
+
+        let listed_weight = if applies_in_pool(&entry, &server.pool) {
+            entry.weight
+        } else {
+            None
+        };
+        listed_weight.or(server.weight).unwrap_or(1).into()
     }
+}
+
+/// Whether an entry applies in a pool. An entry that names no pool applies in all.
+fn applies_in_pool(entry: &Backend, pool: &str) -> bool {
+    entry.pool.is_none() || entry.pools().any(|other| other == pool)
 }

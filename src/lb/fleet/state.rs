@@ -37,8 +37,8 @@ pub(crate) struct FleetState {
     fails_open: bool,
     /// The pools in which a balancer does not use each backend, as the steering knows them.
     pub(super) unused: BTreeMap<Arc<str>, Vec<(String, StateInPool)>>,
-    /// After a hand-over: the backends that the new process knows as drained, in place of this
-    /// one's last state.
+    /// After a hand-over: the backends that the new process knows as drained. They replace this
+    /// process's last state.
     relayed: Option<BTreeSet<Arc<str>>>,
 }
 
@@ -70,12 +70,14 @@ impl FleetEffects {
             .backends
             .iter()
             .map(|(name, old)| (name, &**old, state.row(name)));
-        let (mut open, closed): (Vec<_>, Vec<_>) = rows.partition(|(_, old, new)| {
+
+        let (mut open_rows, closed_rows): (Vec<_>, Vec<_>) = rows.partition(|(_, old, new)| {
             let is_removed = old.decision.entry.is_some() && new.decision.entry.is_none();
             new.refusal().is_none() && !is_removed
         });
-        open.extend(closed);
-        open
+
+        open_rows.extend(closed_rows);
+        open_rows
     }
 }
 
@@ -119,6 +121,7 @@ impl FleetState {
         if input.is_for(SharedList::<Backend>::TYPES) {
             self.list.handle(input, now, &mut effects.list);
         }
+
         match input {
             FeedInput::Timeout => self.steering.handle_timeout(now),
             FeedInput::Synced => self.steering.on_synced(now),
@@ -128,8 +131,8 @@ impl FleetState {
             FeedInput::Record(change, _) if input.is_for(&[Steering::WAIVERS]) => {
                 if let Some(record) = change.record() {
                     let is_waived = matches!(change, StateChange::Put { .. });
-                    self.steering
-                        .learn(&record.key.as_str().into(), Fact::Waived(is_waived), now);
+                    let name = record.key.as_str().into();
+                    self.steering.learn(&name, Fact::Waived(is_waived), now);
                 }
             }
             _ => {}
@@ -140,55 +143,62 @@ impl FleetState {
     /// state again.
     #[cfg(unix)]
     pub(super) fn relay(&mut self, drained: Option<BTreeSet<Arc<str>>>) {
-        if drained != self.relayed {
-            self.steering
-                .changed
-                .extend(self.rows.keys().chain(drained.iter().flatten()).cloned());
-            self.relayed = drained;
+        if drained == self.relayed {
+            return;
         }
+
+        let affected_backends = self.rows.keys().chain(drained.iter().flatten());
+        self.steering.changed.extend(affected_backends.cloned());
+        self.relayed = drained;
     }
 
+    /// Passes the tables' changes to the steering, and updates the rows of the affected backends.
     pub(crate) fn decide(&mut self, now: Moment, wall: SystemTime, effects: &mut FleetEffects) {
-        for (name, view) in effects
-            .health
-            .new_views()
-            .filter(|(name, _)| !is_service(name))
-        {
-            self.steering
-                .learn(&name, Fact::of_health(view.map(Arc::as_ref), &self.me), now);
-        }
-        for (name, view) in effects.circuits.new_views() {
-            self.steering.learn(
-                &name,
-                Fact::of_circuit(view.map(Arc::as_ref), &self.me),
-                now,
-            );
-        }
-        for (name, view) in effects.drains.new_views() {
-            self.steering
-                .learn(&name, Fact::of_drain(view.map(Arc::as_ref)), now);
-        }
-        for (name, entry) in effects.list.new_views() {
-            self.steering
-                .learn(&name, Fact::Listed(entry.cloned(), wall), now);
-            if entry.is_none() {
-                self.health.note_unlisted(&name, now);
-            }
-        }
+        self.update_steering(now, wall, effects);
+
         let mut changed_backends = std::mem::take(&mut self.steering.changed);
         if self.fails_open != self.health.judge().fails_open() {
             self.fails_open = !self.fails_open;
             changed_backends.extend(self.rows.keys().cloned());
         }
+
         for name in changed_backends {
             let row = self.current_row(&name, wall);
             self.health.check_here(&name, row.decision.is_checked_here);
-            self.drains
-                .set_hold(&name, row.decision.drain_hold.as_deref());
+            let hold_reason = row.decision.drain_hold.as_deref();
+            self.drains.set_hold(&name, hold_reason);
             self.set_row(name, row, &mut effects.backends);
         }
     }
 
+    fn update_steering(&mut self, now: Moment, wall: SystemTime, effects: &FleetEffects) {
+        for (name, view) in effects.health.new_views() {
+            if !is_service(&name) {
+                let input = Fact::of_health(view.map(Arc::as_ref), &self.me);
+                self.steering.learn(&name, input, now);
+            }
+        }
+
+        for (name, view) in effects.circuits.new_views() {
+            let input = Fact::of_circuit(view.map(Arc::as_ref), &self.me);
+            self.steering.learn(&name, input, now);
+        }
+
+        for (name, view) in effects.drains.new_views() {
+            let input = Fact::of_drain(view.map(Arc::as_ref));
+            self.steering.learn(&name, input, now);
+        }
+
+        for (name, entry) in effects.list.new_views() {
+            let input = Fact::Listed(entry.cloned(), wall);
+            self.steering.learn(&name, input, now);
+            if entry.is_none() {
+                self.health.note_unlisted(&name, now);
+            }
+        }
+    }
+
+    /// Reports on the drains from the open requests, and copies their new views into the rows.
     pub(crate) fn confirm(
         &mut self,
         program: &ProgramLoad,
@@ -196,6 +206,7 @@ impl FleetState {
         effects: &mut FleetEffects,
     ) {
         self.drains.report_loads(program, now, &mut effects.drains);
+
         for (name, _) in effects.drains.new_views() {
             let row = FleetRow {
                 drain: self.drains.views().get(&name),
@@ -218,11 +229,13 @@ impl FleetState {
 
     fn current_row(&self, name: &str, wall: SystemTime) -> FleetRow {
         let decision = self.steering.decision(name);
+        let is_drained = match &self.relayed {
+            Some(relayed_drains) => relayed_drains.contains(name),
+            None => decision.is_drained,
+        };
+
         let mut row = FleetRow {
-            is_drained: self
-                .relayed
-                .as_ref()
-                .map_or(decision.is_drained, |relayed| relayed.contains(name)),
+            is_drained,
             fails_open: false,
             decision,
             is_listed: self.list.views().get(name).is_some(),
@@ -232,13 +245,14 @@ impl FleetState {
             since: None,
         };
         row.fails_open = self.fails_open && row != FleetRow::default();
+
         if row.grounds().contains(&true) && !self.steering.rules.observe {
-            let unchanged = self
-                .rows
-                .get(name)
-                .filter(|old| old.grounds() == row.grounds());
-            row.since = unchanged.map_or(Some(wall), |old| old.since);
+            row.since = match self.rows.get(name) {
+                Some(old) if old.grounds() == row.grounds() => old.since,
+                _ => Some(wall),
+            };
         }
+
         row
     }
 
@@ -252,11 +266,13 @@ impl FleetState {
         if row == *old {
             return;
         }
+
         if row == FleetRow::default() {
             self.rows.remove(&name);
         } else {
             self.rows.insert(Arc::clone(&name), Arc::new(row));
         }
+
         old_rows.entry(name).or_insert(old);
     }
 

@@ -35,7 +35,7 @@ enum Action {
     /// Passes the node the next record of one source.
     Deliver(usize),
     Die,
-    /// Tells the node who is alive, and that it is synced.
+    /// Passes the node the live members, and marks it as synced.
     Sync,
     Wait,
 }
@@ -53,6 +53,7 @@ fn histories() -> impl Strategy<Value = Vec<(Action, usize, usize)>> {
         10 => Just(Action::Sync),
         5 => Just(Action::Wait),
     ];
+
     proptest::collection::vec((action, 0..NODES, 0..BACKENDS.len()), 0..300)
 }
 
@@ -62,7 +63,7 @@ fn id(number: usize) -> NodeId {
 
 struct Node {
     fleet: RunningFleet,
-    /// The records that are on their way, by source.
+    /// The records that are in flight, by source.
     inboxes: [VecDeque<StateChange>; NODES + 1],
     requests: [Vec<Arc<Count>>; BACKENDS.len()],
     is_dead: bool,
@@ -79,12 +80,15 @@ impl Node {
             floors,
             ..SteeringRules::default()
         });
+
         let health = health::HealthLogic::new(HealthRules::default(), id(number), Box::new(drop));
         let mut drains = DrainLogic::new(id(number), DrainRules::default());
         drains.locals.is_fleet = true;
         let state = FleetState::new(id(number), health, CircuitRule::default(), drains, steering);
+
         let fleet = RunningFleet::new(&Driver::new(Config::default()).unwrap(), state);
         fleet.requests.program.begin_counting();
+
         Self {
             fleet,
             inboxes: Default::default(),
@@ -94,19 +98,34 @@ impl Node {
     }
 
     fn view(&self, name: &str) -> BackendView {
-        self.fleet
-            .state
-            .row(name)
-            .view(name, self.fleet.state.health.judge())
+        let state = &self.fleet.state;
+        state.row(name).view(name, state.health.judge())
     }
 
     /// The backends whose drains the node has decided to obey.
     fn obeyed(&self) -> Vec<&'static str> {
-        let has_synced = self.fleet.state.steering.has_synced();
-        let is_out = |name: &&str| {
-            has_synced && self.fleet.requests.gate.get(name) == Some(BackendState::Draining)
-        };
-        BACKENDS.into_iter().filter(is_out).collect()
+        if !self.fleet.state.steering.has_synced() {
+            return Vec::new();
+        }
+
+        let gate = &self.fleet.requests.gate;
+        BACKENDS
+            .into_iter()
+            .filter(|name| gate.get(name) == Some(BackendState::Draining))
+            .collect()
+    }
+
+    /// Whether no node's check of a backend fails, as far as this node knows.
+    fn is_healthy(&self, name: &str) -> bool {
+        let opinions = self.view(name).health.opinions;
+        opinions
+            .iter()
+            .all(|opinion| opinion.health.status == HealthStatus::Healthy)
+    }
+
+    /// Whether the node has neither undelivered records nor open requests.
+    fn is_idle(&self) -> bool {
+        self.inboxes.iter().all(VecDeque::is_empty) && self.requests.iter().all(Vec::is_empty)
     }
 }
 
@@ -127,6 +146,7 @@ impl ModelFleet {
             version: 0,
             now: Moment::ZERO,
         };
+
         for node in 0..NODES {
             for state_type in &TYPES {
                 fleet.feed(
@@ -139,6 +159,7 @@ impl ModelFleet {
             }
             fleet.tell_members(node, Sight::Joining);
         }
+
         let entry = Backend {
             pool: Some("web".into()),
             ..Backend::at("10.0.0.1:80")
@@ -146,6 +167,7 @@ impl ModelFleet {
         for name in BACKENDS {
             fleet.write(OPERATOR, backends::TYPE, name, Value::encode(&entry).ok());
         }
+
         fleet
     }
 
@@ -161,6 +183,7 @@ impl ModelFleet {
                 old: record(Value::NIL),
             },
         };
+
         for node in &mut self.nodes {
             node.inboxes[source].push_back(change.clone());
         }
@@ -169,10 +192,12 @@ impl ModelFleet {
     fn step(&mut self, node: usize, input: impl FnOnce(&mut FleetState, &mut FleetEffects)) {
         let fleet = &mut self.nodes[node].fleet;
         fleet.step(self.now, &mut DeferredLogs::default(), input);
+
         for write in fleet.state.take_writes(self.now) {
             self.write(node, write.state_type, &write.key, write.value);
         }
-        // The feed passes no echo that the node has undone, which is as if each came at once.
+
+        // The feed passes no echo that the node has undone, which is as if each came immediately.
         self.act(Action::Deliver(node), node, 0);
     }
 
@@ -186,6 +211,7 @@ impl ModelFleet {
             sight: sync_phase,
             ..Live::alone(id(node))
         };
+
         for (number, other) in self.nodes.iter().enumerate() {
             let liveness = if other.is_dead {
                 Liveness::Dead
@@ -193,15 +219,14 @@ impl ModelFleet {
                 Liveness::Alive
             };
             if sync_phase == Sight::Whole {
-                live.nodes.insert(
-                    id(number),
-                    LiveNode {
-                        liveness,
-                        ..LiveNode::alive(None)
-                    },
-                );
+                let member = LiveNode {
+                    liveness,
+                    ..LiveNode::alive(None)
+                };
+                live.nodes.insert(id(number), member);
             }
         }
+
         let live = Arc::new(live);
         for state_type in &TYPES {
             self.feed(node, &FeedInput::Members(state_type, &live));
@@ -216,13 +241,13 @@ impl ModelFleet {
             requests,
             is_dead,
         } = &mut self.nodes[node];
+
         match action {
             _ if *is_dead => {}
             Action::OrderOrCancel => self.order_or_cancel(backend),
             Action::Check(status) => self.step(node, |state, effects| {
-                state
-                    .health
-                    .report(name, Health::new(status, ""), 1, &mut effects.health);
+                let health = Health::new(status, "");
+                state.health.report(name, health, 1, &mut effects.health);
             }),
             Action::OpenRequest if fleet.requests.gate.get(name).is_some() => {}
             Action::OpenRequest => requests[backend].push(fleet.requests.program.open(name).0),
@@ -230,6 +255,7 @@ impl ModelFleet {
                 let Some(count) = requests[backend].pop() else {
                     return;
                 };
+
                 count.open.fetch_sub(1, SeqCst);
                 self.step(node, |state, _| state.drains.note_locals(Some(name)));
             }
@@ -237,6 +263,7 @@ impl ModelFleet {
                 let Some(change) = inboxes[source].pop_front() else {
                     return;
                 };
+
                 self.feed(node, &FeedInput::Record(&change, 0));
             }
             Action::Die => *is_dead = true,
@@ -252,21 +279,16 @@ impl ModelFleet {
     }
 
     fn order_or_cancel(&mut self, backend: usize) {
-        let standing = self.orders[backend].take();
-        let order = standing
-            .clone()
-            .unwrap_or_else(|| name_of((self.version, 0)));
-        let mut value = None;
-        if standing.is_none() {
-            value = Value::encode(&Drain::default()).ok();
+        let (order, value) = if let Some(active_order) = self.orders[backend].take() {
+            (active_order, None)
+        } else {
+            let order = name_of((self.version, 0));
             self.orders[backend] = Some(order.clone());
-        }
-        self.write(
-            OPERATOR,
-            StateType::DRAIN,
-            &key_of(BACKENDS[backend], &order),
-            value,
-        );
+            (order, Value::encode(&Drain::default()).ok())
+        };
+
+        let key = key_of(BACKENDS[backend], &order);
+        self.write(OPERATOR, StateType::DRAIN, &key, value);
     }
 
     fn live(&self) -> impl Iterator<Item = &Node> {
@@ -278,9 +300,8 @@ impl ModelFleet {
         for node in 0..NODES {
             self.act(Action::Sync, node, 0);
         }
-        while self.live().any(|it| {
-            it.inboxes.iter().flatten().count() + it.requests.iter().flatten().count() > 0
-        }) {
+
+        while !self.live().all(Node::is_idle) {
             for node in 0..NODES {
                 for number in 0..BACKENDS.len() {
                     self.act(Action::CloseRequest, node, number);
@@ -299,14 +320,22 @@ fn cases() -> ProptestConfig {
 fn no_drain_is_confirmed_while_a_request_is_open_or_can_begin() {
     proptest!(cases(), |(history in histories(), percent in prop_oneof![Just(0), Just(50)])| {
         let mut fleet = ModelFleet::new(MinReady::percent(percent));
+
         for (action, node, backend) in history {
             fleet.act(action, node, backend);
+
             for (backend, name) in BACKENDS.into_iter().enumerate() {
-                let Some(drain) = fleet.nodes[node].view(name).drain else { continue };
-                let stands = fleet.orders[backend].as_ref() == Some(&drain.orders[0].id);
-                if stands && drain.state == DrainState::Drained {
-                    prop_assert!(fleet.live().all(|it| it.requests[backend].is_empty()));
-                    prop_assert!(fleet.live().all(|it| it.fleet.requests.gate.get(name).is_some()));
+                let Some(drain) = fleet.nodes[node].view(name).drain else {
+                    continue;
+                };
+                let is_active = fleet.orders[backend].as_ref() == Some(&drain.orders[0].id);
+                if !is_active || drain.state != DrainState::Drained {
+                    continue;
+                }
+
+                for live_node in fleet.live() {
+                    prop_assert!(live_node.requests[backend].is_empty());
+                    prop_assert!(live_node.fleet.requests.gate.get(name).is_some());
                 }
             }
         }
@@ -317,13 +346,15 @@ fn no_drain_is_confirmed_while_a_request_is_open_or_can_begin() {
 fn no_drain_of_a_sound_backend_takes_a_pool_below_its_floor() {
     proptest!(cases(), |(history in histories())| {
         let mut fleet = ModelFleet::new(MinReady::percent(50));
+
         for (action, node, backend) in history {
             let before = fleet.nodes[node].obeyed();
             fleet.act(action, node, backend);
             let node = &fleet.nodes[node];
-            let is_sound = |name| node.view(name).health.opinions.iter().all(|it| it.health.status == HealthStatus::Healthy);
             let after = node.obeyed();
-            if after.iter().any(|name| !before.contains(name) && is_sound(name)) {
+
+            let mut new_drains = after.iter().filter(|name| !before.contains(name));
+            if new_drains.any(|name| node.is_healthy(name)) {
                 prop_assert!(after.len() <= BACKENDS.len() / 2, "{before:?} became {after:?}");
             }
         }
@@ -334,10 +365,12 @@ fn no_drain_of_a_sound_backend_takes_a_pool_below_its_floor() {
 fn nodes_with_the_same_inputs_agree_whatever_their_order() {
     proptest!(cases(), |(history in histories())| {
         let mut fleet = ModelFleet::new(MinReady::NONE);
+
         for (action, node, backend) in history {
             fleet.act(action, node, backend);
         }
         fleet.settle();
+
         for (name, order) in BACKENDS.into_iter().zip(&fleet.orders) {
             let views: Vec<_> = fleet.live().map(|node| node.view(name)).collect();
             for view in &views {

@@ -1,5 +1,5 @@
-//! Tells the steering which backends this node's balancers do not use, so that the floor does not
-//! count them.
+//! Reports to the steering which backends this node's balancers do not use, so that the floor does
+//! not count them.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -25,14 +25,9 @@ impl Inner {
 
 impl FleetState {
     fn note_unused(&mut self, now: Moment) {
+        let reports = self.drains.locals.balancers.values();
         let mut by_backend = BTreeMap::<Arc<str>, Vec<_>>::new();
-        for (name, reasons) in self
-            .drains
-            .locals
-            .balancers
-            .values()
-            .flat_map(|view| &view.unused)
-        {
+        for (name, reasons) in reports.flat_map(|view| &view.unused) {
             for Unused { pool, cause, .. } in reasons {
                 let state = match cause {
                     // The balancer follows in order, so it uses this backend before it obeys a
@@ -41,32 +36,31 @@ impl FleetState {
                     UnusedCause::Backup => StateInPool::Backup,
                     UnusedCause::Failing | UnusedCause::SetAside => StateInPool::Idle,
                 };
-                by_backend
-                    .entry(name.as_str().into())
-                    .or_default()
-                    .push((pool.clone(), state));
+
+                let pools = by_backend.entry(name.as_str().into()).or_default();
+                pools.push((pool.clone(), state));
             }
         }
-        // The losses first, so that no held order takes room that is gone.
-        for (name, pools) in by_backend
-            .iter()
-            .filter(|(name, pools)| self.unused.get(*name) != Some(pools))
-        {
-            self.steering.learn(name, Fact::Unused(pools.clone()), now);
+
+        // The losses come first, so that no held order is obeyed on a margin that no longer exists.
+        for (name, pools) in &by_backend {
+            if self.unused.get(name) != Some(pools) {
+                self.steering.learn(name, Fact::Unused(pools.clone()), now);
+            }
         }
-        for name in self
-            .unused
-            .keys()
-            .filter(|name| !by_backend.contains_key(*name))
-        {
-            self.steering.learn(name, Fact::Unused(Vec::new()), now);
+
+        for name in self.unused.keys() {
+            if !by_backend.contains_key(name) {
+                self.steering.learn(name, Fact::Unused(Vec::new()), now);
+            }
         }
+
         self.unused = by_backend;
     }
 }
 
 impl Fleet {
-    /// The program's own requests, as a balancer would report them.
+    /// The application's own requests, as a balancer would report them.
     pub(super) fn report_of_program(&self) -> BalancerView {
         let mut view = BalancerView::default();
         for (name, open) in self.0.requests.program.all() {
@@ -75,14 +69,16 @@ impl Fleet {
             }
             view.carried.insert(name, Carried { open, obeys: true });
         }
+
         view
     }
 
     pub(super) fn unused_by_program(&self, name: &str) -> Option<Unused> {
-        Some(match self.0.requests.gate.get(name)? {
+        let unused = match self.0.requests.gate.get(name)? {
             BackendState::Broken => Unused::new("", UnusedCause::Failing, "its circuit is open"),
             BackendState::Down => Unused::new("", UnusedCause::Failing, "its checks fail"),
             _ => Unused::by_order(),
-        })
+        };
+        Some(unused)
     }
 }

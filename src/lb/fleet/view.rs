@@ -21,9 +21,9 @@ pub enum BackendState {
     /// The backend takes requests.
     #[default]
     Ready,
-    /// A drain is in force, and some node still has open requests.
+    /// A drain is active, and some node still has open requests.
     Draining,
-    /// A drain is in force, and no node has open requests.
+    /// A drain is active, and no node has open requests.
     Drained,
     /// An operator has switched it off in the shared list.
     Disabled,
@@ -83,20 +83,21 @@ pub struct BackendView {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct FleetRow {
     pub(crate) decision: SteeringDecision,
-    /// This process obeys a drain. After a hand-over, the new process says so in place of the
+    /// This process obeys a drain. After a hand-over, the new process decides that instead of the
     /// steering.
     pub(super) is_drained: bool,
-    /// The checks are doubted, because too many fail.
+    /// The checks are ignored, because too many fail.
     pub(super) fails_open: bool,
     pub(super) is_listed: bool,
     pub(super) health: Option<Arc<HealthView>>,
     pub(super) circuits: Option<Arc<CircuitView>>,
     pub(super) drain: Option<Arc<DrainView>>,
-    /// When the grounds for its exclusion last changed.
+    /// When the reasons for its exclusion last changed.
     pub(super) since: Option<SystemTime>,
 }
 
 impl FleetRow {
+    /// Whether each of the reasons for an exclusion applies.
     pub(super) const fn grounds(&self) -> [bool; 4] {
         [
             self.is_drained,
@@ -131,13 +132,15 @@ impl FleetRow {
     pub(super) fn in_pool(&self, pool: &str, observes: bool) -> PoolStanding {
         let decision = &self.decision;
         let is_down = decision.is_down || decision.down_in.iter().any(|other| other == pool);
+
+        let is_broken_here = decision.is_broken && decision.is_broken_here;
         if observes {
             PoolStanding::Ready
         } else if decision.is_disabled {
             PoolStanding::Disabled
         } else if self.is_drained {
             PoolStanding::Drained
-        } else if (decision.is_broken && decision.is_broken_here) || (is_down && !self.fails_open) {
+        } else if is_broken_here || (is_down && !self.fails_open) {
             PoolStanding::Down
         } else if is_down || decision.spared_in.iter().any(|other| other == pool) {
             PoolStanding::Spared
@@ -149,6 +152,11 @@ impl FleetRow {
     }
 
     pub(super) fn view(&self, name: &str, evaluator: &Judge) -> BackendView {
+        let down_in = if self.fails_open {
+            Vec::new()
+        } else {
+            self.decision.down_in.clone()
+        };
         let view = BackendView {
             name: name.into(),
             entry: self.decision.entry.as_deref().cloned().unwrap_or_default(),
@@ -157,103 +165,144 @@ impl FleetRow {
             drain: self.drain.as_deref().cloned(),
             held: self.decision.hold.clone(),
             awaits_check: self.decision.awaits_check,
-            down_in: if self.fails_open {
-                Vec::new()
-            } else {
-                self.decision.down_in.clone()
-            },
+            down_in,
             ..BackendView::default()
         };
-        let (state, why, since) = self.state(&view);
+
+        let summary = self.summarize(&view);
         BackendView {
-            state,
-            why,
-            since,
+            state: summary.state,
+            why: summary.reason,
+            since: summary.since,
             ..view
         }
     }
 
-    fn state(&self, view: &BackendView) -> (BackendState, String, Option<SystemTime>) {
-        let Self {
-            ref decision,
-            is_drained,
-            since,
-            ..
-        } = *self;
-        let held = view.held.as_ref().map(|held| held.why.clone());
+    fn summarize(&self, view: &BackendView) -> StateSummary {
+        let decision = &self.decision;
         if decision.is_disabled {
-            return (
-                BackendState::Disabled,
-                view.entry.off().unwrap_or_default().into(),
-                since,
-            );
+            return StateSummary {
+                state: BackendState::Disabled,
+                reason: view.entry.off().unwrap_or_default().into(),
+                since: self.since,
+            };
         }
-        match (&view.drain, &held) {
-            (Some(drain), _) if is_drained => {
-                let reasons = drain
-                    .orders
-                    .iter()
-                    .map(|order| reason(&order.drain.why, &order.drain.who));
-                let mut reasons: Vec<_> = reasons.filter(|reason| !reason.is_empty()).collect();
-                reasons.dedup();
-                let is_complete = drain.state == DrainState::Drained;
-                let state = if is_complete {
-                    BackendState::Drained
-                } else {
-                    BackendState::Draining
-                };
-                return (
-                    state,
-                    reasons.join("; "),
-                    drain.orders.iter().map(|order| order.given_at).min(),
-                );
+
+        if self.is_drained {
+            if let Some(drain) = &view.drain {
+                return summarize_drain(drain);
             }
+
             // A frozen node keeps a drain that has ended, and a replaced process has no order for a
             // relayed one.
-            (None, held) if is_drained && (held.is_some() || !decision.is_drained) => {
-                return (
-                    BackendState::Draining,
-                    held.clone().unwrap_or_default(),
-                    since,
-                );
+            if view.held.is_some() || !decision.is_drained {
+                return StateSummary {
+                    state: BackendState::Draining,
+                    reason: hold_reason(view),
+                    since: self.since,
+                };
             }
-            _ => {}
         }
+
         if decision.is_down && !self.fails_open {
-            let against = view.health.opinions.iter().map(|opinion| &opinion.health);
-            let against = against.filter(|health| health.status == HealthStatus::Unhealthy);
-            let found = against.map(|health| health.last_check).min();
-            // Some do not say when.
-            let found = found.filter(|found| *found > SystemTime::UNIX_EPOCH);
-            let why = match view.health.verdict {
-                HealthStatus::Unhealthy => view.health.reason.clone(),
-                _ if decision.awaits_check => "it is new, and has not passed a check yet".into(),
-                _ => "this node's own check fails".into(),
-            };
-            return (BackendState::Down, why, found.or(since));
+            return self.summarize_failed_checks(&view.health);
         }
-        if !decision.is_broken {
-            return (BackendState::Ready, held.unwrap_or_default(), None);
+
+        if decision.is_broken {
+            return self.summarize_broken_circuit(&view.circuit);
         }
-        let who = view
-            .circuit
+
+        StateSummary {
+            state: BackendState::Ready,
+            reason: hold_reason(view),
+            since: None,
+        }
+    }
+
+    fn summarize_failed_checks(&self, health: &HealthView) -> StateSummary {
+        let earliest_failure = health
             .opinions
             .iter()
-            .filter(|opinion| opinion.breaker.state != CircuitState::Closed);
-        let who: Vec<_> = who.map(|opinion| opinion.node.as_str()).collect();
-        let rate = view.circuit.error_rate * 100.0;
-        (
-            BackendState::Broken,
-            format!("{rate:.0} % of requests failed at {}", who.join(", ")),
-            since,
-        )
+            .map(|opinion| &opinion.health)
+            .filter(|check| check.status == HealthStatus::Unhealthy)
+            .map(|check| check.last_check)
+            .min();
+        // Some reports do not include the time of their check.
+        let failed_at = earliest_failure.filter(|time| *time > SystemTime::UNIX_EPOCH);
+
+        let reason = if health.verdict == HealthStatus::Unhealthy {
+            health.reason.clone()
+        } else if self.decision.awaits_check {
+            "it is new, and has not passed a check yet".into()
+        } else {
+            "this node's own check fails".into()
+        };
+
+        StateSummary {
+            state: BackendState::Down,
+            reason,
+            since: failed_at.or(self.since),
+        }
+    }
+
+    fn summarize_broken_circuit(&self, circuit: &CircuitView) -> StateSummary {
+        let nodes: Vec<_> = circuit
+            .opinions
+            .iter()
+            .filter(|opinion| opinion.breaker.state != CircuitState::Closed)
+            .map(|opinion| opinion.node.as_str())
+            .collect();
+        let rate = circuit.error_rate * 100.0;
+
+        StateSummary {
+            state: BackendState::Broken,
+            reason: format!("{rate:.0} % of requests failed at {}", nodes.join(", ")),
+            since: self.since,
+        }
     }
 }
 
-fn reason(why: &str, who: &str) -> String {
-    match (why, who) {
-        (why, "") => why.into(),
-        ("", who) => format!("ordered by {who}"),
-        (why, who) => format!("{why} ({who})"),
+/// A backend's state, with its reason and the time at which it began.
+struct StateSummary {
+    state: BackendState,
+    reason: String,
+    since: Option<SystemTime>,
+}
+
+fn summarize_drain(drain: &DrainView) -> StateSummary {
+    let state = if drain.state == DrainState::Drained {
+        BackendState::Drained
+    } else {
+        BackendState::Draining
+    };
+
+    let mut reasons: Vec<_> = drain
+        .orders
+        .iter()
+        .map(|order| describe_order(&order.drain.why, &order.drain.who))
+        .filter(|reason| !reason.is_empty())
+        .collect();
+    reasons.dedup();
+
+    StateSummary {
+        state,
+        reason: reasons.join("; "),
+        since: drain.orders.iter().map(|order| order.given_at).min(),
+    }
+}
+
+fn describe_order(reason: &str, author: &str) -> String {
+    match (reason, author) {
+        (reason, "") => reason.into(),
+        ("", author) => format!("ordered by {author}"),
+        (reason, author) => format!("{reason} ({author})"),
+    }
+}
+
+/// The reason why this node does not follow the fleet on a backend; empty if it does.
+fn hold_reason(view: &BackendView) -> String {
+    match &view.held {
+        Some(hold) => hold.why.clone(),
+        None => String::new(),
     }
 }

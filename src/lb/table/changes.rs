@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Capacity of the change queues into and out of a table. A joining node gets records faster than a
-/// table applies them, and a death may change all views at once. A queued change costs about 300
+/// table applies them, and a death may change all views together. A queued change costs about 300
 /// bytes.
 pub(super) const ROOM: usize = 65_536;
 
@@ -25,7 +25,8 @@ pub(in crate::lb) type TableSubscribers<V> = Arc<Subscribers<Change<V>>>;
 pub(in crate::lb) fn table_subscribers<V: Clone + Send + Sync + 'static>(
     driver: &Driver,
 ) -> TableSubscribers<V> {
-    Arc::new(Subscribers::new(Arc::clone(driver.threads())).with_room(ROOM))
+    let subscribers = Subscribers::new(Arc::clone(driver.threads()));
+    Arc::new(subscribers.with_room(ROOM))
 }
 
 /// A change in a table, as delivered by [`changes`](crate::lb::HealthTable::changes).
@@ -76,7 +77,7 @@ impl<V: Clone + Send + Sync + 'static> Publishable for Change<V> {
 #[must_use = "a stream that is not polled does nothing"]
 pub struct ChangeStream<V: Clone + Send + Sync + 'static>(pub(in crate::lb) Listening<Change<V>>);
 
-/// Calls a quick callback of our own with each change, on the node's background thread.
+/// Calls a quick internal callback with each change, on the node's background thread.
 #[cfg(all(feature = "control", unix))]
 #[cfg_attr(
     not(feature = "agent"),
@@ -157,6 +158,7 @@ impl<V> Changes<V> {
         for change in self.all {
             subscribers.publish(change);
         }
+
         after_unlock.append(self.lines);
     }
 
@@ -166,10 +168,12 @@ impl<V> Changes<V> {
         V: PartialEq,
     {
         let old = views.get(key);
-        if old.as_deref() != new.as_ref() {
-            let new = new.map(Arc::new);
-            views.set(key, new.as_ref());
-            self.push(key, old, new);
+        if old.as_deref() == new.as_ref() {
+            return;
         }
+
+        let new = new.map(Arc::new);
+        views.set(key, new.as_ref());
+        self.push(key, old, new);
     }
 }

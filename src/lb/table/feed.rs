@@ -16,9 +16,10 @@ use crate::map::link::{FeedThread, Moment, NextTurn};
 use crate::util::sync::{DeferredLogs, lock, try_lock, write};
 use crate::{Error, StateChange, StateStream, StateType};
 
-/// Changes applied under one lock, so that readers and other lanes never wait for long.
+/// The maximum number of changes that are applied under one lock, so that readers and other lanes
+/// never wait for long.
 const SLICE: usize = 128;
-/// How long a write that was refused waits.
+/// The delay before a refused write is tried again.
 const RETRY: Duration = Duration::from_millis(50);
 
 type AnyHost = TableHost<dyn HostedState>;
@@ -26,8 +27,16 @@ type AnyHost = TableHost<dyn HostedState>;
 pub(in crate::lb) struct Feed {
     host: Weak<AnyHost>,
     lanes: Vec<Lane>,
-    /// When refused writes are tried again, and the number of tables that have some.
-    retry: Option<(Moment, usize)>,
+    /// Set while the core has refused some writes.
+    retry: Option<WriteRetry>,
+}
+
+#[derive(Clone, Copy)]
+struct WriteRetry {
+    /// When the refused writes are tried again.
+    retry_at: Moment,
+    /// The number of tables that had pending writes after the refusal.
+    table_count: usize,
 }
 
 /// A table's claim to its types. The feed ends when the last claim is dropped.
@@ -38,12 +47,13 @@ pub(in crate::lb) struct Attachment {
 }
 
 impl Attachment {
-    /// Holds the table's lane, so that no change of the store comes between a direct write and the
-    /// logic noting it.
+    /// Locks the table's lane, so that no change of the store comes between a direct write and its
+    /// application to the logic.
     pub(in crate::lb) fn without_feed<R>(&self, write: impl FnOnce() -> R) -> R {
         let guard = lock(&self.feeding);
         let result = write();
         drop(guard);
+
         self.host.link.wake();
         result
     }
@@ -51,19 +61,21 @@ impl Attachment {
 
 impl Drop for Attachment {
     fn drop(&mut self) {
-        let mut attached = lock(&self.host.attached); // writes end before another table can attach
-        attached.retain(|state_type| !self.types.contains(state_type));
-        if attached.is_empty() {
+        // With this lock, writes end before another table can attach.
+        let mut attached_types = lock(&self.host.attached);
+        attached_types.retain(|state_type| !self.types.contains(state_type));
+        if attached_types.is_empty() {
             self.host.link.close();
         }
-        drop(attached);
+        drop(attached_types);
+
         if let Some(driver) = self.host.link.driver() {
             driver.detach(self.types);
         }
     }
 }
 
-/// The result of a turn. That of the feed is the greatest of its lanes'.
+/// The state after one pass over a lane. The feed's progress is the maximum over its lanes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Turn {
     Idle,
@@ -102,13 +114,15 @@ impl Feed {
         driver.attach(types, check)?;
         let host = self.host();
         lock(&host.attached).extend_from_slice(types);
+
         let lane_lock = Arc::default();
+        let streams = types
+            .iter()
+            .map(|state_type| driver.watch_for_table(state_type, ROOM))
+            .collect();
         let mut lane = Lane {
             types,
-            streams: types
-                .iter()
-                .map(|state_type| driver.watch_for_table(state_type, ROOM))
-                .collect(),
+            streams,
             absence,
             feeding: Arc::clone(&lane_lock),
             live: Arc::new(Live::alone(driver.node_id())),
@@ -117,6 +131,7 @@ impl Feed {
         };
         lane.start_reading(driver, &host, true);
         self.lanes.push(lane);
+
         Ok(Attachment {
             host,
             types,
@@ -124,76 +139,106 @@ impl Feed {
         })
     }
 
-    /// Feeds the store's current records on the caller's thread, and then goes on in the
+    /// Feeds the store's current records on the caller's thread, and then continues in the
     /// background.
     pub(in crate::lb) fn start(mut self, thread: FeedThread) -> Result<(), Error> {
         let host = self.host();
-        while self.turn(&host, &mut Context::from_waker(Waker::noop())) == Turn::Busy {}
+        let mut cx = Context::from_waker(Waker::noop());
+        while self.turn(&host, &mut cx) == Turn::Busy {}
+
         host.link.spawn(thread, Box::new(move |cx| self.work(cx)))
     }
 
-    /// Takes a turn, and returns how long to sleep. Breaks once the tables or the cluster are gone.
+    /// Makes one pass, and returns how long to sleep. Breaks once the tables or the cluster are
+    /// gone.
     fn work(&mut self, cx: &mut Context<'_>) -> NextTurn {
         let Some(host) = self.host.upgrade() else {
             return ControlFlow::Break(());
         };
-        if host.link.set_waker(cx) {
+
+        let is_first_poll = host.link.set_waker(cx);
+        if is_first_poll {
             host.look(HostedState::begin_callbacks);
         }
+
         // Checked after the waker is set, so that a later close wakes this thread.
         let progress = if host.link.is_closed() {
             Turn::Over
         } else {
             self.turn(&host, cx)
         };
+
         match progress {
             Turn::Over => ControlFlow::Break(()),
             Turn::Busy | Turn::Behind => ControlFlow::Continue(Some(Duration::ZERO)),
             Turn::Idle => {
-                let of_lanes = self
-                    .lanes
-                    .iter()
-                    .filter_map(|lane| lane.progress.next_timeout);
-                let all = of_lanes
-                    .chain(host.look(HostedState::next_timeout))
-                    .chain(self.retry.map(|(at, _)| at));
-                ControlFlow::Continue(all.min().map(|next| next.saturating_sub(host.link.now())))
+                let next_timeout = self.next_timeout(&host);
+                let delay = next_timeout.map(|deadline| deadline.saturating_sub(host.link.now()));
+                ControlFlow::Continue(delay)
             }
         }
     }
 
+    /// The earliest timer of the lanes, the host and the refused writes.
+    fn next_timeout(&self, host: &AnyHost) -> Option<Moment> {
+        let host_timeout = host.look(HostedState::next_timeout);
+        let retry_timeout = self.retry.map(|retry| retry.retry_at);
+
+        self.lanes
+            .iter()
+            .filter_map(|lane| lane.progress.next_timeout)
+            .chain(host_timeout)
+            .chain(retry_timeout)
+            .min()
+    }
+
+    /// Applies one slice of each lane, runs the timers, and performs one batch of writes.
     fn turn(&mut self, host: &AnyHost, cx: &mut Context<'_>) -> Turn {
         let Some(driver) = host.link.driver() else {
             return Turn::Over;
         };
+
         let mut progress = Turn::Idle;
         for lane in &mut self.lanes {
             progress = progress.max(lane.turn(&driver, host, cx));
         }
         host.handle(&FeedInput::Timeout);
+
         let are_views_current = host.look(HostedState::is_settled);
         if are_views_current {
             self.announce_sync(host);
         }
-        if self.write(host) == Flush::More {
+
+        let flush = self.write(host);
+        if flush == Flush::More {
             return progress.max(Turn::Busy);
         }
+
         for lane in &mut self.lanes {
             if are_views_current && lane.progress.is_whole() {
                 lane.marks.clear();
             }
         }
+
         progress
     }
 
+    /// Notifies the host once all lanes have read the state of a new run.
     fn announce_sync(&self, host: &AnyHost) {
         let run = self.lanes[0].progress.run;
-        let mut all = self.lanes.iter().map(|lane| &lane.progress);
-        let is_news = run != 0 && run != host.synced_run.load(SeqCst);
-        if !is_news || !all.clone().all(|lane| lane.run == run && lane.is_whole()) {
+        let is_new_run = run != 0 && run != host.synced_run.load(SeqCst);
+        if !is_new_run {
             return;
         }
-        if all.any(|lane| lane.reading_until.is_some()) {
+
+        let mut lanes = self.lanes.iter().map(|lane| &lane.progress);
+        let are_all_complete = lanes.clone().all(|lane| lane.run == run && lane.is_whole());
+        if !are_all_complete {
+            return;
+        }
+
+        let is_sync_pending = lanes.any(|lane| lane.reading_until.is_some());
+        if is_sync_pending {
             host.handle(&FeedInput::Restored);
         } else {
             host.handle(&FeedInput::Synced);
@@ -203,20 +248,30 @@ impl Feed {
 
     fn write(&mut self, host: &AnyHost) -> Flush {
         let now = host.link.now();
-        let writing = host.look(HostedState::tables_with_writes);
-        if self
-            .retry
-            .is_some_and(|(at, refused)| now < at && writing == refused)
+        let table_count = host.look(HostedState::tables_with_writes);
+
+        // Refused writes wait for their retry, unless the number of tables with writes has changed.
+        if let Some(retry) = self.retry
+            && now < retry.retry_at
+            && table_count == retry.table_count
         {
             return Flush::Refused;
         }
-        let flush = if writing == 0 {
+
+        let flush = if table_count == 0 {
             Flush::Whole
         } else {
             host.flush()
         };
-        self.retry = (flush == Flush::Refused)
-            .then(|| (now + RETRY, host.look(HostedState::tables_with_writes)));
+
+        self.retry = None;
+        if flush == Flush::Refused {
+            self.retry = Some(WriteRetry {
+                retry_at: now + RETRY,
+                table_count: host.look(HostedState::tables_with_writes),
+            });
+        }
+
         flush
     }
 }
@@ -238,10 +293,10 @@ struct Lane {
 struct LaneProgress {
     /// The number of the node's run; 0 while it is stopped.
     run: u64,
-    /// Until the table has all that the store will hold once the node is synced: when it stops
-    /// waiting for that.
+    /// When the table stops waiting for the sync. `None` once it has all the records that the
+    /// synced store holds.
     reading_until: Option<Moment>,
-    /// Streams that have not yet reported the node as synced.
+    /// The number of streams that have not yet reported the node as synced.
     unsynced: usize,
     /// The table has the saved state on which an unsynced node has fallen back.
     is_restored: bool,
@@ -268,31 +323,36 @@ impl Lane {
         let Some(_guard) = try_lock(&lane_lock) else {
             return Turn::Idle;
         };
-        // Asked first: the restored records are then in the streams already.
+
+        // Checked first: the restored records are then in the streams already.
         let had_fallen_back = self.has_fallen_back(driver);
         let Some(slice) = self.read_slice(cx) else {
             return Turn::Over;
         };
+
         let is_full = slice.len() >= SLICE;
         self.apply(driver, host, slice);
         if self.streams.iter().any(StateStream::is_catching_up) {
             return Turn::Busy;
         }
-        if self.progress.reading_until.is_some() && !self.progress.is_joining(host.link.now()) {
+
+        // A full read ends once the node is synced, or has waited long enough for that.
+        let is_reading = self.progress.reading_until.is_some();
+        if is_reading && !self.progress.is_joining(host.link.now()) {
             self.progress.reading_until = None;
             host.handle(&FeedInput::EndReading(&self.types[0]));
             self.update_members(driver, host);
         }
+
         if is_full {
             return Turn::Behind;
         }
+
         let progress = &mut self.progress;
+        let deadlines = [progress.reading_until, progress.members_until];
         progress.is_restored = had_fallen_back;
-        progress.next_timeout = progress
-            .reading_until
-            .into_iter()
-            .chain(progress.members_until)
-            .min();
+        progress.next_timeout = deadlines.into_iter().flatten().min();
+
         if !had_fallen_back && self.has_fallen_back(driver) {
             Turn::Busy
         } else {
@@ -315,44 +375,48 @@ impl Lane {
                 slice.push(input?);
             }
         }
+
         Some(slice)
     }
 
     fn apply(&mut self, driver: &Driver, host: &AnyHost, slice: Vec<TableInput>) {
-        let mut has_member_news = self
-            .progress
-            .members_until
-            .is_some_and(|until| until <= host.link.now());
+        let members_expire_at = self.progress.members_until;
+        let mut have_members_changed =
+            members_expire_at.is_some_and(|expiry| expiry <= host.link.now());
         let mut changes = Vec::new();
         let mut has_lagged = false;
+
         for input in slice {
             match input {
                 TableInput::Record(StateChange::Lagged { .. }, _) => has_lagged = true,
                 TableInput::Record(change, epoch) => changes.push((change, epoch)),
-                TableInput::Members => has_member_news = true,
+                TableInput::Members => have_members_changed = true,
                 TableInput::Synced => {
                     self.progress.unsynced = self.progress.unsynced.saturating_sub(1);
                     self.progress.is_restored = false;
                 }
                 TableInput::Reset => {
-                    // From the previous run.
+                    // The changes so far belong to the previous run.
                     pass_records(driver, host, std::mem::take(&mut changes));
                     self.start_reading(driver, host, true);
                 }
                 TableInput::Mark(barrier) => self.marks.push(barrier),
             }
         }
+
         if has_lagged {
             self.start_reading(driver, host, false);
         }
-        if has_member_news && !self.is_switched_off(driver) {
+
+        if have_members_changed && !self.is_switched_off(driver) {
             // Membership first, so that a returning node is alive before its records are applied.
             self.update_members(driver, host);
         }
+
         pass_records(driver, host, changes);
     }
 
-    /// Starts a full read, unless there is no store to read. A store that `is_new` lacks the
+    /// Starts a full read, unless there is no store to read. A store that `is_new` is missing the
     /// table's writes.
     fn start_reading(&mut self, driver: &Driver, host: &AnyHost, is_new: bool) {
         let state_type = &self.types[0];
@@ -360,6 +424,7 @@ impl Lane {
             run: driver.run_id().unwrap_or(0),
             ..LaneProgress::default()
         };
+
         if self.is_switched_off(driver) {
             // Other nodes' records get no more updates, so drop them.
             host.handle(&FeedInput::BeginReading {
@@ -380,6 +445,7 @@ impl Lane {
             for stream in &mut self.streams {
                 stream.read_again();
             }
+
             host.handle(&FeedInput::BeginReading {
                 of: state_type,
                 is_new,
@@ -399,20 +465,19 @@ impl Lane {
         let Some(members) = driver.presences(has_tables) else {
             return;
         };
+
         let now = host.link.now();
-        let members = members
-            .into_iter()
-            .map(|(id, it, since)| (id, it, host.link.moment_of(since + self.absence)));
-        let (live, until) = Live::of(driver.node_id(), members, now);
-        self.progress.members_until = until;
-        self.set_live(
-            host,
-            if self.progress.is_joining(now) {
-                live.joining(&self.live)
-            } else {
-                live
-            },
-        );
+        let members = members.into_iter().map(|(id, presence, since)| {
+            let absence_deadline = host.link.moment_of(since + self.absence);
+            (id, presence, absence_deadline)
+        });
+        let (mut live, expires_at) = Live::of(driver.node_id(), members, now);
+        self.progress.members_until = expires_at;
+
+        if self.progress.is_joining(now) {
+            live = live.joining(&self.live);
+        }
+        self.set_live(host, live);
     }
 
     fn set_live(&mut self, host: &AnyHost, live: Live) {
@@ -423,16 +488,19 @@ impl Lane {
     }
 }
 
-/// Passes changes of records, without those of this node's registers that it has undone since.
+/// Passes changes of records to the host, except those of this node's registers that it has undone
+/// since.
 ///
-/// A table shows its own reports at once, so a late echo would bring a withdrawn one back.
+/// A table shows its own reports immediately, so a late echo would bring a withdrawn one back.
 fn pass_records(driver: &Driver, host: &AnyHost, mut changes: Vec<(StateChange, u64)>) {
     if changes.is_empty() {
         return;
     }
+
     let mut after_unlock = DeferredLogs::default();
     let _no_writes = lock(&host.attached);
     driver.drop_undone_echoes(&mut changes);
+
     let mut state = write(&host.state);
     let now = host.link.now();
     for (change, epoch) in &changes {

@@ -1,6 +1,7 @@
 //! The lock and the clock around the state of one table, or of a fleet.
 //!
-//! Lock order: an attachment's `feeding`, `attached`, and then either `state` or the core's lock.
+//! Lock order: an attachment's `feeding`, the host's `attached`, and then either `state` or the
+//! core's lock.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, RwLock};
@@ -36,12 +37,12 @@ pub(in crate::lb) trait HostedState: Send + Sync + 'static {
 pub(in crate::lb) trait HasTable<H: TableLogic>: HostedState {
     fn table(&self) -> &H;
     fn subscribers(&self) -> &TableSubscribers<H::View>;
-    /// Calls `act` once, as one step of the state.
-    fn act(
+    /// Calls `change` once, as one step of the state.
+    fn update_table(
         &mut self,
         now: Moment,
         after_unlock: &mut DeferredLogs<'static>,
-        act: &mut dyn FnMut(&mut H, &mut Changes<H::View>),
+        change: &mut dyn FnMut(&mut H, &mut Changes<H::View>),
     );
 }
 
@@ -78,15 +79,17 @@ impl<S: HostedState + ?Sized> TableHost<S> {
     ) -> R {
         let mut after_unlock = DeferredLogs::default();
         let mut state = write(&self.state);
-        let before = state.next_timeout();
-        let writing = state.tables_with_writes();
+        let old_timeout = state.next_timeout();
+        let old_tables_with_writes = state.tables_with_writes();
+
         let result = change(&mut state, self.link.now(), &mut after_unlock);
-        let is_due_sooner = state
-            .next_timeout()
-            .is_some_and(|next| before.is_none_or(|before| next < before));
-        // If a table's writes were already pending, their flush takes these along.
-        let must_flush = state.tables_with_writes() > writing;
+
+        let new_timeout = state.next_timeout();
+        let is_due_sooner = new_timeout.is_some_and(|new| old_timeout.is_none_or(|old| new < old));
+        // If a table's writes were already pending, their flush includes the new ones.
+        let must_flush = state.tables_with_writes() > old_tables_with_writes;
         drop(state);
+
         let flush = if must_flush {
             self.flush()
         } else {
@@ -95,6 +98,7 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         if flush != Flush::Whole || is_due_sooner {
             self.link.wake();
         }
+
         result
     }
 
@@ -107,18 +111,20 @@ impl<S: HostedState + ?Sized> TableHost<S> {
     /// Runs due timers while the feed has no thread yet.
     #[inline]
     pub(in crate::lb) fn catch_up(&self) {
-        if !self.link.has_begun()
-            && self
-                .look(S::next_timeout)
-                .is_some_and(|next| next <= self.link.now())
-        {
+        if self.link.has_begun() {
+            return;
+        }
+
+        let next_timeout = self.look(S::next_timeout);
+        if next_timeout.is_some_and(|deadline| deadline <= self.link.now()) {
             self.handle(&FeedInput::Timeout);
         }
     }
 
     /// Whether the state has applied the node's initial sync.
     pub(in crate::lb) fn is_current(&self) -> bool {
-        self.link.driver().and_then(|driver| driver.run_id()) == Some(self.synced_run.load(SeqCst))
+        let current_run = self.link.driver().and_then(|driver| driver.run_id());
+        current_run == Some(self.synced_run.load(SeqCst))
     }
 }
 
@@ -137,7 +143,7 @@ impl<H: TableLogic> HasTable<H> for LoneTable<H> {
         &self.subscribers
     }
 
-    fn act(
+    fn update_table(
         &mut self,
         _: Moment,
         after_unlock: &mut DeferredLogs<'static>,
@@ -156,7 +162,7 @@ impl<H: TableLogic> HostedState for LoneTable<H> {
         now: Moment,
         after_unlock: &mut DeferredLogs<'static>,
     ) {
-        self.act(now, after_unlock, &mut |logic, changes| {
+        self.update_table(now, after_unlock, &mut |logic, changes| {
             logic.handle(input, now, changes);
         });
     }

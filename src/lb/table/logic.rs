@@ -13,7 +13,7 @@ use crate::{
     map::link::FeedThread,
 };
 
-/// An input from the cluster. A type stands for the table that has it.
+/// An input from the cluster. A record type identifies the table that has it.
 pub(crate) enum FeedInput<'a> {
     /// A change of a record, with the epoch in which its source wrote it.
     Record(&'a StateChange, u64),
@@ -26,7 +26,7 @@ pub(crate) enum FeedInput<'a> {
     /// The full read is over, so the table drops the records that it did not include.
     EndReading(&'a StateType),
     Timeout,
-    /// All tables have the cluster's whole state.
+    /// All tables have the cluster's complete state.
     Synced,
     /// All tables have the saved state on which an unsynced node has fallen back.
     Restored,
@@ -47,9 +47,9 @@ impl FeedInput<'_> {
             Self::Record(change, _) => change
                 .record()
                 .is_some_and(|record| types.contains(&record.state_type)),
-            Self::Members(of, _) | Self::BeginReading { of, .. } | Self::EndReading(of) => {
-                types.contains(of)
-            }
+            Self::Members(state_type, _)
+            | Self::BeginReading { of: state_type, .. }
+            | Self::EndReading(state_type) => types.contains(state_type),
             Self::Timeout | Self::Synced | Self::Restored => true,
         }
     }
@@ -77,8 +77,8 @@ pub(crate) trait TableLogic: Send + Sync + 'static {
     fn next_timeout(&self) -> Option<Moment>;
 
     fn has_writes(&self) -> bool;
-    /// Takes the next pending writes, in order: as many as may be written under one lock of the
-    /// core.
+    /// Removes and returns the next pending writes, in order: as many as may be written under one
+    /// lock of the core.
     fn take_writes(&mut self, now: Moment) -> Vec<TableWrite>;
     /// Queues a write again that the core refused.
     fn retry(&mut self, write: &TableWrite);

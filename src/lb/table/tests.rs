@@ -1,4 +1,4 @@
-//! Tables of whole nodes, on a network in memory and on paused time.
+//! Tables of complete nodes, on a network in memory and on paused time.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -30,34 +30,42 @@ const PORT: u16 = 7946;
 async fn fleet(size: u8) -> Vec<Cluster> {
     memory::enter(&Network::new(7, Weather::default()));
     let authority = Authority::generate("edge").unwrap();
-    let address = |number| SocketAddr::from((Ipv4Addr::new(10, 0, 0, number), PORT));
+
     let mut nodes = Vec::new();
     for number in 1..=size {
+        let node_id = NodeId::new(format!("n{number}")).unwrap();
+        let seeds = if number == 1 {
+            Vec::new()
+        } else {
+            vec![address(1).to_string()]
+        };
         let config = Config {
             enabled: true,
             bind_address: address(number).ip(),
             bind_port: PORT,
-            seeds: (1..number.min(2))
-                .map(|seed| address(seed).to_string())
-                .collect(),
-            identity: Some(
-                authority
-                    .issue(&NodeId::new(format!("n{number}")).unwrap())
-                    .unwrap(),
-            ),
+            seeds,
+            identity: Some(authority.issue(&node_id).unwrap()),
             ..Config::default()
         };
+
         let cluster = Cluster::new(config).unwrap();
         cluster.start().await.unwrap();
         nodes.push(cluster);
     }
+
+    let expected_size = usize::from(size);
     until("all see all", || {
         nodes
             .iter()
-            .all(|node| node.cluster_size() == usize::from(size))
+            .all(|node| node.cluster_size() == expected_size)
     })
     .await;
+
     nodes
+}
+
+fn address(number: u8) -> SocketAddr {
+    SocketAddr::from((Ipv4Addr::new(10, 0, 0, number), PORT))
 }
 
 async fn until(label: &str, mut condition: impl FnMut() -> bool) {
@@ -67,7 +75,13 @@ async fn until(label: &str, mut condition: impl FnMut() -> bool) {
         }
         sleep(Duration::from_millis(1)).await;
     }
+
     panic!("it does not come to pass: {label}");
+}
+
+/// Whether the circuit of the backend `b` has this state in all tables.
+fn all_have_state(tables: &[CircuitBreakers], state: CircuitState) -> bool {
+    tables.iter().all(|table| table.state("b") == state)
 }
 
 #[tokio::test(start_paused = true)]
@@ -77,25 +91,20 @@ async fn a_circuit_that_nobody_tries_does_not_stay_half_open() {
         .iter()
         .map(|node| CircuitBreakers::attach(node).unwrap())
         .collect();
+
     tables[0].half_open("b").unwrap();
     sleep(Duration::from_secs(29)).await;
-    assert!(
-        tables
-            .iter()
-            .all(|table| table.state("b") == CircuitState::HalfOpen)
-    );
+    assert!(all_have_state(&tables, CircuitState::HalfOpen));
+
     sleep(Duration::from_secs(2)).await;
-    assert!(
-        tables
-            .iter()
-            .all(|table| table.state("b") == CircuitState::Closed)
-    );
+    assert!(all_have_state(&tables, CircuitState::Closed));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_query_of_all_nodes_accepts_the_longest_time_limit() {
     let nodes = fleet(1).await;
     let fleet = crate::lb::Fleet::attach(&nodes[0]).unwrap();
+
     assert!(fleet.everywhere(Duration::MAX).await.is_ok());
 }
 
@@ -106,13 +115,16 @@ async fn a_type_that_is_off_for_a_moment_only_loses_nothing_of_its_node() {
         .iter()
         .map(|node| HealthTable::attach(node).unwrap())
         .collect();
+
     tables[0].report("b", Health::unhealthy("down")).unwrap();
     let is_down = || tables[1].status("b").status == HealthStatus::Unhealthy;
     until("shared", is_down).await;
-    // The table reads of both at once.
+
+    // The table sees both switches in one pass.
     nodes[0].set_sync(&StateType::HEALTH, false).unwrap();
     nodes[0].set_sync(&StateType::HEALTH, true).unwrap();
     assert!(nodes[0].states(&StateType::HEALTH).is_empty());
+
     until("written again", || {
         !nodes[0].states(&StateType::HEALTH).is_empty()
     })
@@ -120,36 +132,40 @@ async fn a_type_that_is_off_for_a_moment_only_loses_nothing_of_its_node() {
     until("shared again", is_down).await;
 }
 
-/// A key that signs may take half a second.
+/// The core may be busy for half a second while a key signs.
 #[tokio::test(start_paused = true)]
 async fn a_drain_query_does_not_wait_for_the_core() {
     let cluster = fleet(1).await.remove(0);
     let drains = Drains::attach(&cluster).unwrap();
     let table = drains.table();
+
     std::thread::scope(|scope| {
         cluster.driver().read_core(|_| {
             scope.spawn(|| drains.start("b", Drain::new("web", "alice", "")).unwrap());
             while table.attachment.feeding.try_lock().is_ok() {
                 std::thread::yield_now(); // until it is about to write
             }
+
             for _ in 0..1_000 {
                 assert!(table.host.state.try_read().is_ok());
                 std::thread::yield_now();
             }
         });
     });
+
     assert!(!drains.is_active("b"));
 }
 
-/// Notes for each line of the log whether the table could be asked meanwhile.
-struct Asks(Arc<AttachedTable<HealthLogic>>, Arc<Mutex<Vec<bool>>>);
+/// Records for each log line whether the table was unlocked meanwhile.
+struct HealthLockProbe {
+    table: Arc<AttachedTable<HealthLogic>>,
+    lines: Arc<Mutex<Vec<bool>>>,
+}
 
-impl<S: Subscriber> Layer<S> for Asks {
+impl<S: Subscriber> Layer<S> for HealthLockProbe {
     fn on_event(&self, _: &Event<'_>, _: Context<'_, S>) {
-        self.1
-            .lock()
-            .unwrap()
-            .push(self.0.host.state.try_read().is_ok());
+        let mut lines = self.lines.lock().unwrap();
+        lines.push(self.table.host.state.try_read().is_ok());
     }
 }
 
@@ -157,22 +173,25 @@ impl<S: Subscriber> Layer<S> for Asks {
 async fn a_log_that_nobody_reads_keeps_nobody_from_asking_a_table() {
     let cluster = fleet(1).await.remove(0);
     let rule = HealthRule::Custom(Arc::new(|_, _| panic!("a rule with a fault")));
-    let checks = HealthLogic::new(
-        HealthRules {
-            rule,
-            ..HealthRules::default()
-        },
-        cluster.node_id(),
-        Box::new(drop),
-    );
-    let table = Arc::new(AttachedTable::attach(&cluster, checks, ANY_RECORD).unwrap());
+    let rules = HealthRules {
+        rule,
+        ..HealthRules::default()
+    };
+    let logic = HealthLogic::new(rules, cluster.node_id(), Box::new(drop));
+    let table = Arc::new(AttachedTable::attach(&cluster, logic, ANY_RECORD).unwrap());
+
     let lines = Arc::default();
-    let layer = Asks(Arc::clone(&table), Arc::clone(&lines));
+    let layer = HealthLockProbe {
+        table: Arc::clone(&table),
+        lines: Arc::clone(&lines),
+    };
     let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
+
     table.act(|logic, _, changes| logic.report("b", Health::healthy(), 1, changes));
     assert_eq!(*lines.lock().unwrap(), [true], "the rule's panic");
     lines.lock().unwrap().clear();
-    // As a node of another version may.
+
+    // A node of another version may write a value that this one cannot read.
     let unreadable_value = Value::encode(&5).unwrap();
     cluster
         .driver()
@@ -184,6 +203,7 @@ async fn a_log_that_nobody_reads_keeps_nobody_from_asking_a_table() {
         )
         .unwrap()
         .unwrap();
+
     until("it is told that the value cannot be read", || {
         !lines.lock().unwrap().is_empty()
     })
@@ -191,16 +211,17 @@ async fn a_log_that_nobody_reads_keeps_nobody_from_asking_a_table() {
     assert!(lines.lock().unwrap().iter().all(|is_unlocked| *is_unlocked));
 }
 
-/// Notes the target of each line, and whether the table of drains was unlocked.
-struct AsksDrains(Drains, Arc<Mutex<Vec<(&'static str, bool)>>>);
+/// Records the target of each log line, and whether the table of drains was unlocked.
+struct DrainLockProbe {
+    drains: Drains,
+    lines: Arc<Mutex<Vec<(&'static str, bool)>>>,
+}
 
-impl<S: Subscriber> Layer<S> for AsksDrains {
+impl<S: Subscriber> Layer<S> for DrainLockProbe {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let is_unlocked = self.0.table().host.state.try_read().is_ok();
-        self.1
-            .lock()
-            .unwrap()
-            .push((event.metadata().target(), is_unlocked));
+        let is_unlocked = self.drains.table().host.state.try_read().is_ok();
+        let target = event.metadata().target();
+        self.lines.lock().unwrap().push((target, is_unlocked));
     }
 }
 
@@ -208,16 +229,21 @@ impl<S: Subscriber> Layer<S> for AsksDrains {
 async fn a_decision_of_the_fleet_is_logged_after_all_locks() {
     let cluster = fleet(1).await.remove(0);
     let fleet = crate::lb::Fleet::attach(&cluster).unwrap();
+
     let lines = Arc::default();
-    let layer = AsksDrains(fleet.drains().clone(), Arc::clone(&lines));
-    // With only one subscriber, `tracing` would cache the lack of interest of another test's
-    // thread.
+    let layer = DrainLockProbe {
+        drains: fleet.drains().clone(),
+        lines: Arc::clone(&lines),
+    };
+
+    // With only one subscriber, `tracing` would cache that another test's thread is not
+    // interested.
     let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
-    fleet
-        .drains()
-        .start("b", Drain::new("web", "alice", ""))
-        .unwrap();
+
+    let drain = Drain::new("web", "alice", "");
+    fleet.drains().start("b", drain).unwrap();
+
     let lines = lines.lock().unwrap().clone();
     assert!(lines.contains(&("phalanx::lb::fleet", true)), "{lines:?}");
     assert!(
@@ -230,6 +256,7 @@ async fn a_decision_of_the_fleet_is_logged_after_all_locks() {
 async fn a_withdrawn_report_does_not_return_during_a_full_read() {
     let cluster = fleet(1).await.remove(0);
     let circuits = CircuitBreakers::attach(&cluster).unwrap();
+
     for is_read_again in [false, true] {
         let mut changes = circuits.changes();
         if is_read_again {
@@ -238,13 +265,16 @@ async fn a_withdrawn_report_does_not_return_during_a_full_read() {
                 .unwrap();
             cluster.set_sync(&StateType::CIRCUIT_BREAKER, true).unwrap();
         }
+
         // The feed is a task of this runtime, so it reads all echoes afterwards.
         for _ in 0..100 {
             circuits.open("b", 1.0, Duration::from_secs(60)).unwrap();
             circuits.close("b");
         }
+
+        let timeout = Duration::from_secs(1);
         let mut count = 0;
-        while tokio::time::timeout(Duration::from_secs(1), changes.0.recv())
+        while tokio::time::timeout(timeout, changes.0.recv())
             .await
             .is_ok()
         {
@@ -268,49 +298,46 @@ mod slow {
             .iter()
             .map(|node| Counters::attach(node).unwrap())
             .collect();
+
         circuits[0].open("b", 0.5, Duration::from_secs(30)).unwrap();
         counters[0].add("c", 3, Duration::from_secs(30)).unwrap();
         sleep(Duration::from_secs(29)).await;
-        assert!(
-            circuits
-                .iter()
-                .all(|table| table.state("b") == CircuitState::Open)
-        );
+        assert!(all_have_state(&circuits, CircuitState::Open));
         assert!(counters.iter().all(|table| table.sum("c") == 3));
+
         sleep(Duration::from_secs(2)).await;
-        assert!(
-            circuits
-                .iter()
-                .all(|table| table.state("b") == CircuitState::Closed)
-        );
-        sleep(Duration::from_secs(15)).await; // the others hear of it as of a window that ends
+        assert!(all_have_state(&circuits, CircuitState::Closed));
+
+        // The other nodes see the count expire later, like any window that ends.
+        sleep(Duration::from_secs(15)).await;
         assert!(counters.iter().all(|table| table.sum("c") == 0));
     }
 
-    /// Otherwise a change that the feeder applies in between would be treated as older than it is.
+    /// Otherwise a change that the feed applies in between would be treated as older than it is.
     #[tokio::test(start_paused = true)]
     async fn an_order_to_drain_is_in_the_store_and_in_the_table_or_in_neither() {
         let cluster = fleet(1).await.remove(0);
         let drains = Drains::attach(&cluster).unwrap();
         let is_finished = AtomicBool::new(false);
         let rounds = if crate::dev::cases::all() { 2_000 } else { 250 };
+
         std::thread::scope(|scope| {
             let checker = scope.spawn(|| {
                 while !is_finished.load(SeqCst) {
                     drains.table().attachment.without_feed(|| {
-                        let stored = cluster
-                            .states(&StateType::DRAIN)
-                            .into_iter()
-                            .map(|it| it.key)
-                            .collect::<Vec<_>>();
-                        assert_eq!(drains.table().look(|logic| logic.keys("b")), stored);
+                        let records = cluster.states(&StateType::DRAIN);
+                        let stored_keys: Vec<_> =
+                            records.into_iter().map(|record| record.key).collect();
+                        assert_eq!(drains.table().look(|logic| logic.keys("b")), stored_keys);
                     });
                 }
             });
+
             for _ in 0..rounds {
                 drains.start("b", Drain::new("web", "alice", "")).unwrap();
                 drains.cancel("b").unwrap();
             }
+
             is_finished.store(true, SeqCst);
             checker.join().unwrap();
         });

@@ -20,7 +20,7 @@ pub(super) enum Flush {
 }
 
 impl<S: HostedState + ?Sized> TableHost<S> {
-    /// Performs the pending writes, as far as the core takes them.
+    /// Performs the pending writes, as far as the core accepts them.
     pub(in crate::lb) fn flush_all(&self) {
         while self.flush() == Flush::More {}
     }
@@ -29,42 +29,45 @@ impl<S: HostedState + ?Sized> TableHost<S> {
     pub(super) fn flush(&self) -> Flush {
         let driver = self.link.driver();
         let attached_types = lock(&self.attached);
+
         let mut writes = write(&self.state).take_writes(self.link.now());
         // Another table may have the type by now.
         writes.retain(|write| attached_types.contains(&write.state_type));
-        let refused = driver
-            .as_ref()
-            .map(|driver| perform(driver, &writes))
-            .unwrap_or_default();
-        if refused.is_empty() {
-            return if self.look(S::tables_with_writes) > 0 {
-                Flush::More
-            } else {
-                Flush::Whole
-            };
+
+        let refused_writes = match &driver {
+            Some(driver) => perform(driver, &writes),
+            None => Vec::new(),
+        };
+        if refused_writes.is_empty() {
+            let has_more = self.look(S::tables_with_writes) > 0;
+            return if has_more { Flush::More } else { Flush::Whole };
         }
+
         let mut state = write(&self.state);
-        for write in refused {
+        for write in refused_writes {
             state.retry(write);
         }
         Flush::Refused
     }
 }
 
-/// Performs writes in one step of the core. Returns those to repeat.
+/// Performs writes in one step of the core. Returns the writes to retry.
 fn perform<'a>(driver: &Driver, writes: &'a [TableWrite]) -> Vec<&'a TableWrite> {
     let mut refused_writes = Vec::new();
+
     driver.edit_records(|editor| {
-        for write in writes
-            .iter()
-            .filter(|write| driver.switch_off(&write.state_type).is_none())
-        {
+        for write in writes {
+            if driver.switch_off(&write.state_type).is_some() {
+                continue;
+            }
+
             let state_type = &write.state_type;
             let key = write.key.as_str();
             let result = match write.value.clone() {
                 Some(value) => editor.write(state_type, key, value, write.version, write.options),
                 None => Ok(editor.remove(state_type, key)),
             };
+
             match result {
                 Err(Error::Overloaded { .. }) => refused_writes.push(write),
                 // An operator's node repairs the entry.
@@ -73,5 +76,6 @@ fn perform<'a>(driver: &Driver, writes: &'a [TableWrite]) -> Vec<&'a TableWrite>
             }
         }
     });
+
     refused_writes
 }

@@ -1,0 +1,445 @@
+//! Reports this node's progress with each drain.
+//!
+//! The progress comes from the application's own calls, or from the local load. A node that shows
+//! no use of a target for a while reports that the drain need not wait for it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+#[cfg(unix)]
+use super::EarlierLoad;
+use super::{DrainLogic, NODE_REPORT_KEY, Progress, TargetUsage};
+use crate::lb::drain::{DrainView, ProgramLoad};
+use crate::lb::live_nodes::Moment;
+use crate::lb::registers::shared_key;
+use crate::lb::table::Changes;
+
+/// The interval between reports on remaining connections. Completion is reported immediately.
+const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// A backend that is not listed is forgotten after one or two of these intervals without a request.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(15 * 60);
+
+/// Progress that the application reports itself.
+impl DrainLogic {
+    /// Reports this node's progress. Returns `false` if the target has no active order.
+    pub(crate) fn advance(
+        &mut self,
+        target: &str,
+        open: u64,
+        done: bool,
+        changes: &mut Changes<DrainView>,
+    ) -> bool {
+        let Some(order) = self.newest_order_name(target) else {
+            return false;
+        };
+
+        self.mark_used(target, changes);
+
+        let hold_reason = self.hold_reasons.get(target).cloned();
+        let progress = Progress {
+            order: Some(order),
+            open,
+            done: done && hold_reason.is_none(),
+            apart: self.own_progress(target).apart,
+            held: hold_reason,
+            ..Progress::default()
+        };
+
+        let target = shared_key(&self.orders, target);
+        self.report(&target, &progress);
+        self.update_view(&target, changes);
+        true
+    }
+
+    /// Stores and reports the application's declaration of whether it uses a target.
+    pub(crate) fn set_apart(
+        &mut self,
+        target: &str,
+        is_unused: bool,
+        changes: &mut Changes<DrainView>,
+    ) {
+        self.mark_used(target, changes);
+
+        let target: Arc<str> = target.into();
+        if is_unused {
+            self.served_targets.remove(&target);
+        } else {
+            self.served_targets.insert(Arc::clone(&target));
+        }
+
+        self.report_unused(&target, is_unused, changes);
+    }
+
+    /// Marks a draining target as used, since the application has reported on it.
+    fn mark_used(&mut self, target: &str, changes: &mut Changes<DrainView>) {
+        let Some(usage) = self.usages.get_mut(target) else {
+            return;
+        };
+
+        let was_unused = *usage == TargetUsage::Unused;
+        *usage = TargetUsage::Used;
+        if was_unused {
+            self.report_unused(&target.into(), false, changes);
+        }
+    }
+
+    fn report_unused(
+        &mut self,
+        target: &Arc<str>,
+        is_unused: bool,
+        changes: &mut Changes<DrainView>,
+    ) {
+        let mut progress = self.own_progress(target);
+        progress.apart = is_unused;
+
+        self.report(target, &progress);
+        self.update_view(target, changes);
+    }
+}
+
+/// Progress that follows from the local load.
+impl DrainLogic {
+    /// Marks the local load as changed on one target or, with `None`, on all.
+    pub(crate) fn note_locals(&mut self, target: Option<&str>) {
+        let Some(target) = target else {
+            self.are_all_targets_dirty = true;
+            return;
+        };
+
+        if let Some((target, _)) = self.orders.get_key_value(target) {
+            self.dirty_targets.insert(Arc::clone(target));
+        }
+    }
+
+    /// Stores the reason why this node does not obey a target's drain; `None` if it obeys.
+    pub(crate) fn set_hold(&mut self, target: &Arc<str>, reason: Option<&str>) {
+        let old_reason = match reason {
+            Some(reason) => self.hold_reasons.insert(Arc::clone(target), reason.into()),
+            None => self.hold_reasons.remove(target),
+        };
+
+        if old_reason.as_deref() != reason {
+            self.note_locals(Some(target));
+        }
+    }
+
+    /// Stores the load of this node's earlier processes, and updates the reports that it changes.
+    #[cfg(unix)]
+    pub(in crate::lb) fn note_earlier(
+        &mut self,
+        load: Option<EarlierLoad>,
+        changes: &mut Changes<DrainView>,
+    ) {
+        if load == self.earlier_load {
+            return;
+        }
+        self.earlier_load = load;
+
+        for target in self.targets() {
+            let own = self.own_progress(&target);
+            if own.order.is_none() {
+                continue;
+            }
+
+            if self.with_earlier_load(&target, &own) != self.published_progress(&target) {
+                self.report(&target, &own);
+                self.update_view(&target, changes);
+            }
+        }
+    }
+
+    /// Reports progress where the load or the orders have changed. A fleet calls this last in each
+    /// step.
+    pub(crate) fn report_loads(
+        &mut self,
+        program: &ProgramLoad,
+        now: Moment,
+        changes: &mut Changes<DrainView>,
+    ) {
+        self.sweep_if_due(program, now);
+
+        let is_count_due = self.next_count_at.is_some_and(|deadline| deadline <= now);
+        if is_count_due {
+            self.next_count_at = None;
+        }
+
+        if is_count_due || self.are_all_targets_dirty {
+            self.are_all_targets_dirty = false;
+            self.dirty_targets.extend(self.orders.keys().cloned());
+            self.report_on_node(program);
+        }
+
+        while let Some(target) = self.dirty_targets.pop_first() {
+            let has_changed = self.report_load(&target, program, is_count_due, now);
+            if has_changed {
+                self.update_view(&target, changes);
+            } else {
+                // A balancer's reason can change while the node's report stays the same.
+                self.log_waits(&target, changes);
+            }
+        }
+    }
+
+    fn sweep_if_due(&mut self, program: &ProgramLoad, now: Moment) {
+        if self.next_sweep_at.is_some_and(|deadline| deadline <= now) {
+            self.next_sweep_at = None;
+            program.sweep();
+        }
+
+        if program.is_counting() {
+            self.next_sweep_at.get_or_insert(now + SWEEP_INTERVAL);
+        }
+    }
+
+    /// Updates the node's report on itself.
+    fn report_on_node(&mut self, program: &ProgramLoad) {
+        let node_report = self.locals.of_node(program);
+        if self.locals.is_announced && self.own_progress(NODE_REPORT_KEY) != node_report {
+            self.progress.report(NODE_REPORT_KEY, &node_report, None);
+        }
+    }
+
+    /// Reports progress from the local load, and returns whether the report has changed. A change
+    /// of the count alone waits until `is_count_due`.
+    fn report_load(
+        &mut self,
+        target: &Arc<str>,
+        program: &ProgramLoad,
+        is_count_due: bool,
+        now: Moment,
+    ) -> bool {
+        let Some(order) = self.newest_order_name(target) else {
+            return false;
+        };
+
+        let stored = &self.orders[target][&order];
+        let load = self.locals.progress(target, &stored.order, program);
+        let hold_reason = self.hold_reasons.get(target).cloned();
+        let reported = self.own_progress(target);
+
+        let (progress, usage) = match load {
+            Some(load) => progress_from_load(order, load, hold_reason),
+            // The application reports for itself, so only a hold can change the report.
+            None if reported.apart => return false,
+            None if hold_reason.is_some() => {
+                let progress = Progress {
+                    order: Some(order),
+                    held: hold_reason,
+                    open: reported.open,
+                    ..Progress::default()
+                };
+                (progress, TargetUsage::Used)
+            }
+            // The hold has ended. The application now reports for itself, or shows that it does not
+            // use the target.
+            None if reported.held.is_some() => {
+                (Progress::default(), self.initial_usage(target, now))
+            }
+            None => return false,
+        };
+        self.set_usage(target, usage);
+
+        // Requests to a held target continue, and nothing signals a change of their count.
+        let is_count_change = differs_only_in_count(&reported, &progress);
+        if progress.open > 0 || is_count_change || progress.held.is_some() {
+            self.next_count_at.get_or_insert(now + COUNT_INTERVAL);
+        }
+
+        let is_deferred = is_count_change && !is_count_due;
+        if reported == progress || is_deferred {
+            return false;
+        }
+
+        self.report(target, &progress);
+        true
+    }
+}
+
+/// Turns the local load on a target into a report on `order`, and the usage that this implies.
+fn progress_from_load(
+    order: String,
+    load: Progress,
+    hold_reason: Option<String>,
+) -> (Progress, TargetUsage) {
+    let order = Some(order);
+    if load.apart {
+        return (Progress { order, ..load }, TargetUsage::Unused);
+    }
+
+    let done = load.done && hold_reason.is_none();
+    let progress = Progress {
+        order,
+        held: hold_reason,
+        done,
+        outlasts: !done,
+        counts_requests: done && load.counts_requests,
+        ..load
+    };
+    (progress, TargetUsage::Used)
+}
+
+fn differs_only_in_count(old: &Progress, new: &Progress) -> bool {
+    if old == new {
+        return false;
+    }
+
+    let with_old_count = Progress {
+        open: old.open,
+        ..new.clone()
+    };
+    *old == with_old_count
+}
+
+/// Detection of the draining targets that the application does not use.
+impl DrainLogic {
+    pub(super) fn initial_usage(&self, target: &str, now: Moment) -> TargetUsage {
+        if self.served_targets.contains(target) {
+            TargetUsage::Used
+        } else {
+            TargetUsage::New(now + self.rules.absence / 2)
+        }
+    }
+
+    pub(super) fn set_usage(&mut self, target: &Arc<str>, usage: TargetUsage) {
+        self.schedule(usage.deadline());
+        self.usages.insert(Arc::clone(target), usage);
+    }
+
+    /// Advances each usage whose period has ended, and reports the targets that turn out unused.
+    pub(super) fn advance_usages(&mut self, now: Moment, changes: &mut Changes<DrainView>) {
+        let expired_usages: Vec<_> = self
+            .usages
+            .iter()
+            .filter(|(_, usage)| usage.deadline().is_some_and(|deadline| deadline <= now))
+            .map(|(target, usage)| (Arc::clone(target), *usage))
+            .collect();
+
+        for (target, old_usage) in expired_usages {
+            let was_queried = self.take_query_flag(&target);
+            let usage = if matches!(old_usage, TargetUsage::New(_)) {
+                TargetUsage::Watched(now + self.rules.absence / 2)
+            } else if was_queried || self.own_progress(&target) != Progress::default() {
+                TargetUsage::Used
+            } else {
+                TargetUsage::Unused
+            };
+            self.usages.insert(Arc::clone(&target), usage);
+
+            if usage == TargetUsage::Unused {
+                let progress = Progress {
+                    order: self.newest_order_name(&target),
+                    apart: true,
+                    ..Progress::default()
+                };
+                self.report(&target, &progress);
+                self.update_view(&target, changes);
+            }
+        }
+    }
+
+    /// Returns whether the application has queried a target since the last call.
+    fn take_query_flag(&self, target: &str) -> bool {
+        let Some(flag) = self.query_flags.get(target) else {
+            return false;
+        };
+
+        flag.swap(false, SeqCst)
+    }
+}
+
+/// Reading and writing this node's reports.
+impl DrainLogic {
+    /// If the order that this node has reported on has ended, moves the report to a remaining order
+    /// or withdraws it. `last_usage` is set if the target's last order has ended.
+    pub(super) fn move_or_withdraw_report(
+        &mut self,
+        target: &Arc<str>,
+        last_usage: Option<TargetUsage>,
+    ) {
+        let own = self.own_progress(target);
+        let Some(reported_order) = &own.order else {
+            return;
+        };
+        if self.has_order(target, reported_order) {
+            return;
+        }
+
+        let progress = match self.newest_order_name(target) {
+            Some(order) => Progress {
+                order: Some(order),
+                ..own
+            },
+            // A declaration that the target is unused outlives the drain; an assumption does not.
+            None => Progress {
+                apart: own.apart && last_usage != Some(TargetUsage::Unused),
+                ..Progress::default()
+            },
+        };
+        self.report(target, &progress);
+    }
+
+    /// Publishes this process's progress, together with the load of earlier processes.
+    fn report(&mut self, target: &Arc<str>, own: &Progress) {
+        let progress = self.with_earlier_load(target, own);
+        if progress == *own {
+            self.own_parts.remove(target);
+        } else {
+            self.own_parts.insert(Arc::clone(target), own.clone());
+        }
+
+        if progress == Progress::default() {
+            self.progress.withdraw(target);
+        } else {
+            self.progress.report(target, &progress, None);
+        }
+    }
+
+    /// Adds the load of earlier processes to this one's progress with an order.
+    fn with_earlier_load(&self, target: &str, own: &Progress) -> Progress {
+        if own.order.is_none() {
+            return own.clone();
+        }
+        let Some(earlier_load) = &self.earlier_load else {
+            return own.clone();
+        };
+
+        let pending = Progress {
+            done: false,
+            apart: false,
+            outlasts: true,
+            ..own.clone()
+        };
+        match earlier_load.get(target) {
+            Some(0) => own.clone(),
+            Some(open) => Progress {
+                open: own.open.saturating_add(*open),
+                ..pending
+            },
+            None => {
+                let reason = "the process that had the node before has not counted its requests";
+                Progress {
+                    unknown: Some(reason.into()),
+                    ..pending
+                }
+            }
+        }
+    }
+
+    /// This process's part of the node's progress report.
+    fn own_progress(&self, target: &str) -> Progress {
+        match self.own_parts.get(target) {
+            Some(part) => part.clone(),
+            None => self.published_progress(target),
+        }
+    }
+
+    /// This node's progress report in its current epoch.
+    fn published_progress(&self, target: &str) -> Progress {
+        let me = self.live.get(&self.live.me);
+        match self.progress.own(target) {
+            Some(register) if me.is_none_or(|me| register.is_of(me)) => register.value.clone(),
+            _ => Progress::default(),
+        }
+    }
+}
