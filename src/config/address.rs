@@ -174,11 +174,11 @@ fn fault_in_host(host: &str) -> Option<String> {
             name.len()
         ));
     }
-    if let Some(wrong) = name
+    if let Some(invalid) = name
         .chars()
         .find(|c| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')))
     {
-        return Some(format!("{wrong:?} is not allowed in a host name"));
+        return Some(format!("{invalid:?} is not allowed in a host name"));
     }
     if name
         .split('.')
@@ -187,8 +187,8 @@ fn fault_in_host(host: &str) -> Option<String> {
         return Some("a part of the host name is empty or longer than 63 characters".into());
     }
     // A numeric last label means an IP address (RFC 3696 §2), and a valid one would have parsed.
-    let last = name.rsplit('.').next().unwrap_or(name);
-    if last.bytes().all(|byte| byte.is_ascii_digit()) {
+    let last_label = name.rsplit('.').next().unwrap_or(name);
+    if last_label.bytes().all(|byte| byte.is_ascii_digit()) {
         return Some(format!("{} is not an IPv4 address", shown::quoted(name)));
     }
     None
@@ -235,11 +235,11 @@ impl Advertise {
     /// it is not link-local; it is a loopback only if the socket is bound to one; it is the
     /// `current` one; it has the socket's own family.
     pub(crate) fn best_of(
-        found: impl Iterator<Item = IpAddr>,
+        candidates: impl Iterator<Item = IpAddr>,
         bound: IpAddr,
         current: Option<IpAddr>,
     ) -> Option<IpAddr> {
-        found.min_by_key(|ip| {
+        candidates.min_by_key(|ip| {
             let is_other_family = ip.is_ipv4() != bound.is_ipv4();
             let is_not_received = is_other_family && bound != Ipv6Addr::UNSPECIFIED;
             let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
@@ -351,8 +351,8 @@ mod tests {
             ("[ff02::1]:7946", "multicast"),
             ("255.255.255.255:7946", "broadcast"),
         ] {
-            let (fault, remedy) = Seed::parse(text).unwrap_err();
-            assert!(fault.contains(reason), "{text}: {fault}");
+            let (error, remedy) = Seed::parse(text).unwrap_err();
+            assert!(error.contains(reason), "{text}: {error}");
             assert!(!remedy.is_empty());
         }
         assert!(Seed::parse(&format!("{}:1", "a.".repeat(200))).is_err());
@@ -368,8 +368,8 @@ mod tests {
     #[cfg(not(feature = "srv"))]
     #[test]
     fn a_service_is_refused_with_the_feature_that_it_needs() {
-        let (fault, remedy) = Seed::parse("dns+srv://_phalanx._udp.example.com").unwrap_err();
-        assert!(fault.contains("service records"), "{fault}");
+        let (error, remedy) = Seed::parse("dns+srv://_phalanx._udp.example.com").unwrap_err();
+        assert!(error.contains("service records"), "{error}");
         assert!(remedy.contains("feature `srv`"), "{remedy}");
     }
 
@@ -411,8 +411,8 @@ mod tests {
             ),
             ("dns+srv://127.0.0.1:53/", "no host"),
         ] {
-            let (fault, _) = Seed::parse(text).unwrap_err();
-            assert!(fault.contains(reason), "{text}: {fault}");
+            let (error, _) = Seed::parse(text).unwrap_err();
+            assert!(error.contains(reason), "{text}: {error}");
         }
         assert!(Advertise::parse("dns+srv://_phalanx._udp.example.com").is_err());
     }
@@ -464,7 +464,7 @@ mod tests {
 
     #[test]
     fn a_name_is_advertised_by_its_loopback_only_if_no_other_address_reaches_the_socket() {
-        for (found, bound, current, best) in [
+        for (resolved, bound, current, best) in [
             ("127.0.1.1 10.0.0.1", "0.0.0.0", "127.0.1.1", "10.0.0.1"),
             ("::1 fe80::1 10.0.0.1", "::", "", "10.0.0.1"),
             ("fd00::1 127.0.1.1", "0.0.0.0", "", "127.0.1.1"),
@@ -472,9 +472,9 @@ mod tests {
             ("10.0.0.1 10.0.0.2", "0.0.0.0", "10.0.0.2", "10.0.0.2"),
             ("10.0.0.1 fd00::1", "::", "", "fd00::1"),
         ] {
-            let ips = found.split(' ').map(|ip| ip.parse().unwrap());
+            let ips = resolved.split(' ').map(|ip| ip.parse().unwrap());
             let chosen = Advertise::best_of(ips, bound.parse().unwrap(), current.parse().ok());
-            assert_eq!(chosen.unwrap().to_string(), best, "{found} at {bound}");
+            assert_eq!(chosen.unwrap().to_string(), best, "{resolved} at {bound}");
         }
     }
 }

@@ -56,9 +56,9 @@ mod tests {
         let new = toml("tags.rack = 'r1'\nprofile = 'wan'\ntls.ca = 'ca.pem'");
         assert_eq!(old.changes_to(&old), []);
         let changes = old.changes_to(&new);
-        let told: Vec<_> = changes.iter().map(ToString::to_string).collect();
+        let lines: Vec<_> = changes.iter().map(ToString::to_string).collect();
         assert_eq!(
-            told,
+            lines,
             [
                 r#"profile: "lan" to "wan""#,
                 r#"seeds: ["a:1"] to []"#,
@@ -72,19 +72,22 @@ mod tests {
                 "suspicion-mult: 3 to 4",
             ]
         );
-        let fixed: Vec<_> = changes
+        let restart_changes: Vec<_> = changes
             .iter()
             .filter(|change| change.needs_restart())
             .collect();
-        assert_eq!(fixed.len(), 1, "{fixed:?}");
-        assert_eq!(fixed[0].key, "zone");
+        assert_eq!(restart_changes.len(), 1, "{restart_changes:?}");
+        assert_eq!(restart_changes[0].key, "zone");
     }
 
     #[test]
     fn every_fixed_key_is_one() {
         let keys = keys::written(&Config::default());
-        for fixed in FIXED {
-            assert!(keys.iter().any(|(key, _)| *key == fixed), "{fixed}");
+        for restart_key in FIXED {
+            assert!(
+                keys.iter().any(|(key, _)| *key == restart_key),
+                "{restart_key}"
+            );
         }
     }
 }

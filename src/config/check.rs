@@ -46,27 +46,27 @@ impl Config {
 
     /// Like `check`, for diagnosis: returns the faults, and all that could be derived despite them.
     pub(crate) fn examine(&self) -> (Vec<ConfigFault>, Checked) {
-        let mut faults = FaultList::default();
-        self.find_faults(&mut faults);
+        let mut errors = FaultList::default();
+        self.find_faults(&mut errors);
         let (identity, enrolment) = match self.pending_enrolment() {
             // A program that is not configured needs no certificate files.
             Ok(None) if self.enabled || self.identity.is_some() => {
-                (self.find_identity(&mut faults), None)
+                (self.find_identity(&mut errors), None)
             }
             Ok(enrolment) => (None, enrolment),
             Err(error) => {
                 let (key, value) = self.token_setting();
-                faults.add_error(key, value, &error);
+                errors.add_error(key, value, &error);
                 (None, None)
             }
         };
-        let node_id = self.find_node_id(identity.as_ref(), enrolment.as_ref(), &mut faults);
-        let zone = self.find_zone(identity.as_ref(), enrolment.as_ref(), &mut faults);
+        let node_id = self.find_node_id(identity.as_ref(), enrolment.as_ref(), &mut errors);
+        let zone = self.find_zone(identity.as_ref(), enrolment.as_ref(), &mut errors);
         let seeds = self.parsed_seeds();
         let advertise = self.parsed_advertise();
         let warnings = self.warnings(identity.as_ref());
         (
-            faults.0,
+            errors.0,
             Checked {
                 node_id,
                 identity,
@@ -81,27 +81,27 @@ impl Config {
 
     /// The faults that can be found without reading a file.
     pub(super) fn faults(&self) -> Vec<ConfigFault> {
-        let mut faults = FaultList::default();
-        self.find_faults(&mut faults);
-        faults.0
+        let mut errors = FaultList::default();
+        self.find_faults(&mut errors);
+        errors.0
     }
 
     /// The faults of individual values, which do not depend on misspelt or missing keys.
     pub(super) fn faults_of_values(&self) -> Vec<ConfigFault> {
-        let mut faults = FaultList::default();
-        self.find_faulty_values(&mut faults);
-        faults.0
+        let mut errors = FaultList::default();
+        self.find_faulty_values(&mut errors);
+        errors.0
     }
 
-    fn find_faults(&self, faults: &mut FaultList) {
-        self.find_faulty_values(faults);
-        self.find_contradictions(faults);
-        self.find_faulty_signing(faults);
-        self.find_faulty_roles(faults);
+    fn find_faults(&self, errors: &mut FaultList) {
+        self.find_faulty_values(errors);
+        self.find_contradictions(errors);
+        self.find_faulty_signing(errors);
+        self.find_faulty_roles(errors);
         if self.identity.is_none() {
-            self.tls.find_faults(self.enabled, self.has_token(), faults);
+            self.tls.find_faults(self.enabled, self.has_token(), errors);
         }
-        self.find_faulty_names(faults);
+        self.find_faulty_names(errors);
     }
 
     fn parsed_seeds(&self) -> Vec<Seed> {

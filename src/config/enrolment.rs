@@ -74,14 +74,14 @@ impl Config {
     /// Says how a node whose certificate is of no use gets another.
     #[cfg(feature = "authority")]
     pub(crate) fn new_token_remedy(&self) -> String {
-        let place = match (&self.token, &self.token_file) {
+        let instruction = match (&self.token, &self.token_file) {
             (None, Some(path)) => format!("put it into {}", crate::util::shown::path(path)),
             (Some(_), _) => format!("restart the node with it in {VARIABLE}"),
             (None, None) => {
                 "restart the node with its file as tls.token-file or --token-file".into()
             }
         };
-        format!("make a new token with phalanx token, and {place}")
+        format!("make a new token with phalanx token, and {instruction}")
     }
 
     /// Reads the token, if the node needs it.
@@ -112,11 +112,11 @@ impl Config {
         if self.token_file.is_none() {
             return Ok(None);
         }
-        let fault = "this program cannot enrol".into();
+        let reason = "this program cannot enrol".into();
         let remedy = "build it with the feature `authority`".into();
         Err(Error::Identity {
             what: "token".into(),
-            fault,
+            fault: reason,
             remedy,
             source: None,
         })

@@ -6,16 +6,16 @@ use super::keys;
 use crate::{ConfigFault, Error};
 
 /// Adds the faults that are not yet reported, under their key or its environment variable.
-pub(crate) fn add_unreported(faults: &mut Vec<ConfigFault>, more: Vec<ConfigFault>) {
-    for fault in more {
+pub(crate) fn add_unreported(errors: &mut Vec<ConfigFault>, candidates: Vec<ConfigFault>) {
+    for fault in candidates {
         let names = [fault.key.clone(), keys::variable(&fault.key)];
         let is_same =
             |other: &ConfigFault| other.value == fault.value && other.fault == fault.fault;
-        if !faults
+        if !errors
             .iter()
             .any(|other| names.contains(&other.key) && is_same(other))
         {
-            faults.push(fault);
+            errors.push(fault);
         }
     }
 }
@@ -28,18 +28,18 @@ impl FaultList {
         &mut self,
         key: impl Into<String>,
         value: impl Display,
-        fault: impl Into<String>,
+        reason: impl Into<String>,
         remedy: impl Into<String>,
     ) {
-        self.0.push(ConfigFault::new(key, value, fault, remedy));
+        self.0.push(ConfigFault::new(key, value, reason, remedy));
     }
 
     /// Adds an error from loading a file as a fault of `key`.
     pub(super) fn add_error(&mut self, key: &str, value: impl Display, error: &Error) {
         match error {
             Error::Identity {
-                what,
-                fault,
+                what: label,
+                fault: reason,
                 remedy,
                 source,
             } => {
@@ -49,7 +49,7 @@ impl FaultList {
                 self.add(
                     key,
                     value,
-                    format!("{what}: {fault}{cause}"),
+                    format!("{label}: {reason}{cause}"),
                     remedy.as_str(),
                 );
             }

@@ -21,8 +21,8 @@ pub(super) fn fault_in_file(path: &Path) -> Option<(String, &'static str)> {
 /// A file's contents, read no further than one byte beyond `max`.
 pub(crate) fn read_bounded(path: &Path, max: u64) -> Result<Vec<u8>, Error> {
     let fail = |source, remedy: &str| Error::file("read", path, source, remedy);
-    if let Some((fault, remedy)) = fault_in_file(path) {
-        return Err(fail(std::io::Error::other(fault), remedy));
+    if let Some((reason, remedy)) = fault_in_file(path) {
+        return Err(fail(std::io::Error::other(reason), remedy));
     }
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path).map_err(|source| fail(source, "check the permissions"))?;
@@ -34,11 +34,11 @@ pub(crate) fn read_bounded(path: &Path, max: u64) -> Result<Vec<u8>, Error> {
             .map_err(|source| fail(source, "try again"))?;
     }
     if length > max || bytes.len() as u64 > max {
-        let fault = format!(
+        let reason = format!(
             "it has {} bytes, more than {max}",
             length.max(bytes.len() as u64)
         );
-        return Err(fail(std::io::Error::other(fault), "name the right file"));
+        return Err(fail(std::io::Error::other(reason), "name the right file"));
     }
     Ok(bytes)
 }

@@ -217,21 +217,21 @@ pub(super) fn variable(key: &str) -> String {
 pub(super) fn slot(name: &str) -> Option<ConfigField> {
     KEYS.iter()
         .find(|(key, _)| *key == name)
-        .map(|(_, slot)| *slot)
+        .map(|(_, field)| *field)
 }
 
 /// Every key that a file may set, with its value in `config`.
 pub(super) fn written(config: &Config) -> Vec<(&'static str, String)> {
     let mut config = config.clone();
     KEYS.iter()
-        .filter_map(|(key, slot)| Some((*key, slot.written(&mut config)?)))
+        .filter_map(|(key, field)| Some((*key, field.written(&mut config)?)))
         .collect()
 }
 
 /// The keys that a file may set.
 pub(super) fn file_keys() -> impl Iterator<Item = &'static str> {
     KEYS.iter()
-        .filter(|(_, slot)| !matches!(slot, ConfigField::Code))
+        .filter(|(_, field)| !matches!(field, ConfigField::Code))
         .map(|(key, _)| *key)
 }
 
@@ -244,17 +244,17 @@ impl ConfigField {
     pub(super) fn put(
         self,
         config: &mut Config,
-        given: Given,
+        raw: Given,
         directory: Option<&Path>,
     ) -> Result<(), FaultAndRemedy> {
-        if matches!(&given, Given::Text(text) if shown::is_token(text)) {
+        if matches!(&raw, Given::Text(text) if shown::is_token(text)) {
             let remedy = "write it to a file and name that as tls.token-file, or set PHALANX_TOKEN";
             return Err(("it is a token".into(), remedy));
         }
-        if given.holds_key() {
+        if raw.holds_key() {
             return Err(self.refusal_of_key());
         }
-        match (self, given.trimmed()) {
+        match (self, raw.trimmed()) {
             (Self::Flag(field), Given::Flag(flag)) => *field(config) = flag,
             (Self::Text(field), Given::Text(text)) => *field(config) = text,
             (Self::Optional(field), Given::Text(text)) => *field(config) = Some(text),
@@ -305,7 +305,7 @@ impl ConfigField {
             (Self::Code, _) => {
                 return Err(("it cannot be written in a file".into(), self.remedy()));
             }
-            (_, given) => return Err((format!("it is {}", given.kind()), self.remedy())),
+            (_, raw) => return Err((format!("it is {}", raw.kind()), self.remedy())),
         }
         Ok(())
     }
@@ -363,12 +363,12 @@ impl ConfigField {
     }
 
     fn fit<T: TryFrom<i128>>(self, number: i128) -> Result<T, FaultAndRemedy> {
-        let fault = if number < 0 {
+        let reason = if number < 0 {
             "it is negative"
         } else {
             "it is too large"
         };
-        T::try_from(number).map_err(|_| (fault.to_owned(), self.remedy()))
+        T::try_from(number).map_err(|_| (reason.to_owned(), self.remedy()))
     }
 
     const fn remedy(self) -> &'static str {
@@ -422,9 +422,9 @@ impl Given {
     }
 
     /// Parses a variable's text as the type of its key.
-    pub(super) fn from_text(text: &str, slot: ConfigField) -> Result<Self, FaultAndRemedy> {
+    pub(super) fn from_text(text: &str, field: ConfigField) -> Result<Self, FaultAndRemedy> {
         if shown::is_key(text) {
-            return Err(slot.refusal_of_key()); // before an error can quote part of it
+            return Err(field.refusal_of_key()); // before an error can quote part of it
         }
         // JSON lists are accepted too.
         let list = text
@@ -438,11 +438,11 @@ impl Given {
                 .map(unquoted)
                 .filter(|part| !part.is_empty())
         };
-        Ok(match slot {
+        Ok(match field {
             ConfigField::Flag(_) => match text {
                 "true" => Self::Flag(true),
                 "false" => Self::Flag(false),
-                _ => return Err(("it is neither true nor false".into(), slot.remedy())),
+                _ => return Err(("it is neither true nor false".into(), field.remedy())),
             },
             ConfigField::Millis(_) if duration(text).is_some() => Self::Text(text.to_owned()),
             ConfigField::Port(_)
@@ -450,7 +450,7 @@ impl Given {
             | ConfigField::Size(_)
             | ConfigField::Millis(_) => match text.parse() {
                 Ok(number) => Self::Number(number),
-                Err(_) => return Err(("it is not a whole number".into(), slot.remedy())),
+                Err(_) => return Err(("it is not a whole number".into(), field.remedy())),
             },
             ConfigField::List(_) => Self::List(parts().map(str::to_owned).collect()),
             ConfigField::Tags(_) => {
@@ -497,7 +497,7 @@ impl Given {
             Self::List(list) => {
                 Self::List(list.iter().map(|text| text.trim().to_owned()).collect())
             }
-            given => given,
+            raw => raw,
         }
     }
 

@@ -43,7 +43,7 @@ impl Config {
     /// assert!(error.to_string().contains("did you mean bind-port?"));
     /// ```
     pub fn from_toml(text: &str) -> Result<Self, Error> {
-        let mut faults = FaultList::default();
+        let mut errors = FaultList::default();
         let mut config = Self::default();
         read_toml(
             &Source {
@@ -52,9 +52,9 @@ impl Config {
                 profile: None,
             },
             &mut config,
-            &mut faults,
+            &mut errors,
         );
-        config.unless_faulty(faults)
+        config.unless_faulty(errors)
     }
 
     /// Reads a file, then applies the `PHALANX_*` environment variables on top.
@@ -100,8 +100,8 @@ impl Config {
         path: &Path,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Self, Error> {
-        let (config, faults) = Self::load_leniently(path, variables)?;
-        config.unless_faulty(FaultList(faults))
+        let (config, errors) = Self::load_leniently(path, variables)?;
+        config.unless_faulty(FaultList(errors))
     }
 
     /// Returns the configuration together with its syntax and type faults; a faulty setting keeps
@@ -120,24 +120,24 @@ impl Config {
             let source = std::io::Error::new(std::io::ErrorKind::InvalidData, fault);
             Error::file("read", path, source, "save it as UTF-8")
         })?;
-        let mut faults = FaultList::default();
+        let mut errors = FaultList::default();
         let mut config = Self::default();
         // The profile is applied before the file's keys, even if a variable names it.
         let (profile, variables): (Vec<_>, Vec<_>) = variables
             .into_iter()
             .partition(|(name, _)| *name == *variable(PROFILE));
-        let is_set = profile
+        let has_profile_variable = profile
             .iter()
             .any(|(_, value)| !unquoted(&value.to_string_lossy()).is_empty());
-        read_variables(profile, &mut config, &mut faults);
+        read_variables(profile, &mut config, &mut errors);
         let source = Source {
             text,
             path: Some(path),
-            profile: is_set.then_some(config.profile),
+            profile: has_profile_variable.then_some(config.profile),
         };
-        read_toml(&source, &mut config, &mut faults);
-        read_variables(variables, &mut config, &mut faults);
-        Ok((config, faults.0))
+        read_toml(&source, &mut config, &mut errors);
+        read_variables(variables, &mut config, &mut errors);
+        Ok((config, errors.0))
     }
 
     /// Like [`with_env`](Self::with_env), with the given environment.
@@ -145,19 +145,19 @@ impl Config {
         mut self,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Self, Error> {
-        let mut faults = FaultList::default();
-        read_variables(variables, &mut self, &mut faults);
-        self.unless_faulty(faults)
+        let mut errors = FaultList::default();
+        read_variables(variables, &mut self, &mut errors);
+        self.unless_faulty(errors)
     }
 
     /// Fails if there are faults, adding those of individual values. Contradictions are not checked
     /// while keys are unread.
-    fn unless_faulty(self, mut faults: FaultList) -> Result<Self, Error> {
-        if faults.0.is_empty() {
+    fn unless_faulty(self, mut errors: FaultList) -> Result<Self, Error> {
+        if errors.0.is_empty() {
             return Ok(self);
         }
-        add_unreported(&mut faults.0, self.faults_of_values());
-        Err(Error::Config { faults: faults.0 })
+        add_unreported(&mut errors.0, self.faults_of_values());
+        Err(Error::Config { faults: errors.0 })
     }
 }
 
@@ -438,22 +438,22 @@ fn shown_toml(value: &DeValue<'_>) -> String {
 
 /// Formats a key, quoted and escaped unless it is plain.
 fn shown_key(key: &str) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    if key.len() <= 64 && key.bytes().all(plain) {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
+    if key.len() <= 64 && key.bytes().all(is_plain) {
         key.into()
     } else {
         shown::quoted(key)
     }
 }
 
-fn not_a_table(value: &DeValue<'_>, place: &str) -> String {
+fn not_a_table(value: &DeValue<'_>, location: &str) -> String {
     let noun = value.type_str();
     let article = if noun.starts_with(['a', 'e', 'i', 'o', 'u']) {
         "an"
     } else {
         "a"
     };
-    format!("it is {article} {noun}, not a table ({place})")
+    format!("it is {article} {noun}, not a table ({location})")
 }
 
 #[cfg(test)]

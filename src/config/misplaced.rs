@@ -75,25 +75,25 @@ fn is_misspelt_cluster(name: &str, table: &DeTable<'_>) -> bool {
 
 /// The keys of a top-level table that are missing from its namesake in `[cluster]`.
 fn lost_in(name: &str, table: &DeTable<'_>, cluster: &DeTable<'_>) -> Vec<String> {
-    let within = cluster
+    let nested = cluster
         .get(name)
         .and_then(|value| value.get_ref().as_table());
-    let mut lost = Vec::new();
+    let mut ignored = Vec::new();
     for key in table.keys() {
         let key: &str = key.get_ref().as_ref();
-        let is_lost = match name {
+        let is_ignored = match name {
             "tls" => {
                 is_setting(&format!("tls.{key}"))
-                    && within.is_none_or(|within| !within.contains_key(key))
+                    && nested.is_none_or(|nested| !nested.contains_key(key))
             }
-            "tags" => within.is_none(),
+            "tags" => nested.is_none(),
             _ => false,
         };
-        if is_lost {
-            lost.push(key.to_owned());
+        if is_ignored {
+            ignored.push(key.to_owned());
         }
     }
-    lost
+    ignored
 }
 
 /// Warns of lines below `[cluster.tags]` that were probably meant as settings.
@@ -101,25 +101,25 @@ fn tags_like_settings(source: &Source<'_>, cluster: &DeTable<'_>) -> Vec<String>
     let Some(DeValue::Table(tags)) = cluster.get("tags").map(toml::Spanned::get_ref) else {
         return Vec::new();
     };
-    let mut found = Vec::new();
+    let mut warnings = Vec::new();
     for key in tags.keys() {
         let name = key.get_ref().as_ref();
-        let at = key.span().start;
+        let offset = key.span().start;
         // `tags = { zone = "x" }` and `tags.zone = "x"` are clearly tags.
-        let is_own_line = source.line(at).starts_with(name);
+        let is_own_line = source.line(offset).starts_with(name);
         if is_own_line && is_setting(name) && !cluster.contains_key(name) {
-            let place = source.place(at);
-            found.push(format!(
-                "{name} ({place}) is a tag, not the setting: settings belong above [cluster.tags]"
+            let location = source.place(offset);
+            warnings.push(format!(
+                "{name} ({location}) is a tag, not the setting: settings belong above [cluster.tags]"
             ));
         }
     }
-    found
+    warnings
 }
 
 /// The fault and remedy for tags that are invalid because a setting is among them.
-pub(super) fn in_tags(slot: ConfigField, value: &DeValue<'_>) -> Option<(String, String)> {
-    let (ConfigField::Tags(_), DeValue::Table(tags)) = (slot, value) else {
+pub(super) fn in_tags(field: ConfigField, value: &DeValue<'_>) -> Option<(String, String)> {
+    let (ConfigField::Tags(_), DeValue::Table(tags)) = (field, value) else {
         return None;
     };
     let name = tags

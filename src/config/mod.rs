@@ -410,11 +410,12 @@ pub struct Config {
 /// Shows every setting in TOML notation, hiding values that may be private keys.
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut text = f.debug_struct("Config");
+        let mut output = f.debug_struct("Config");
         for (key, value) in keys::written(self) {
-            text.field(key, &format_args!("{}", shown::whole(value)));
+            output.field(key, &format_args!("{}", shown::whole(value)));
         }
-        text.field("identity", &self.identity)
+        output
+            .field("identity", &self.identity)
             .finish_non_exhaustive()
     }
 }

@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn seeds_are_read_however_the_file_was_written() {
-        let wanted: Vec<_> = ["a:1", "b:2", "[::1]:3"]
+        let expected: Vec<_> = ["a:1", "b:2", "[::1]:3"]
             .iter()
             .map(|seed| Ok(Seed::parse(seed).unwrap()))
             .collect();
@@ -74,10 +74,10 @@ mod tests {
             "a:1, b:2\n[::1]:3,",
             "- a:1\n- \"b:2\"\n- '[::1]:3'\n",
         ] {
-            assert_eq!(seeds_in(text.as_bytes()), wanted, "{text:?}");
+            assert_eq!(seeds_in(text.as_bytes()), expected, "{text:?}");
             assert_eq!(
                 seeds_in(&utf16(&format!("\u{feff}{text}"))),
-                wanted,
+                expected,
                 "{text:?} in UTF-16"
             );
         }
@@ -86,11 +86,11 @@ mod tests {
 
     #[test]
     fn a_line_that_is_no_seed_is_named_and_the_others_count() {
-        let [Err(fault), Ok(_)] = &seeds_in(b"\n127.0.0.1:1796l\n127.0.0.1:17961\n")[..] else {
+        let [Err(error), Ok(_)] = &seeds_in(b"\n127.0.0.1:1796l\n127.0.0.1:17961\n")[..] else {
             panic!("one fault and one seed")
         };
         assert_eq!(
-            fault,
+            error,
             "line 2, \"127.0.0.1:1796l\": \"1796l\" is not a port; use a port from 1 to 65535"
         );
     }

@@ -67,11 +67,11 @@ fn plain(key: &str) -> String {
 
 /// The key that other systems call `name`.
 fn by_other_name<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
-    let bare = name.strip_prefix("tls-").unwrap_or(name);
+    let without_prefix = name.strip_prefix("tls-").unwrap_or(name);
     let (_, key) = OTHER_NAMES
         .iter()
-        .find(|(other, _)| *other == name || *other == bare)?;
-    keys.iter().copied().find(|known| known == key)
+        .find(|(other, _)| *other == name || *other == without_prefix)?;
+    keys.iter().copied().find(|candidate| candidate == key)
 }
 
 /// The key that has all words of `name`, and the fewest others.
@@ -89,11 +89,11 @@ fn by_words<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
 /// The key that the fewest edits make of `name`, if they change at most a third of it.
 fn by_spelling<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
     let letters: Vec<char> = name.chars().collect();
-    let near = keys
+    let distances = keys
         .iter()
         .copied()
         .map(|key| (distance(&letters, &plain(key)), key));
-    let (edits, key) = near.min_by_key(|(edits, _)| *edits)?;
+    let (edits, key) = distances.min_by_key(|(edits, _)| *edits)?;
     (edits <= letters.len() / 3).then_some(key)
 }
 

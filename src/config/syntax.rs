@@ -15,29 +15,29 @@ pub(super) struct Source<'a> {
 
 impl Source<'_> {
     /// `lb.toml line 3`, or the line alone.
-    pub(super) fn place(&self, at: usize) -> String {
-        let line = line_at(self.text.as_bytes(), at);
+    pub(super) fn place(&self, offset: usize) -> String {
+        let line = line_at(self.text.as_bytes(), offset);
         match self.path {
             Some(path) => format!("{} line {line}", shown::path(path)),
             None => format!("line {line}"),
         }
     }
 
-    pub(super) fn line(&self, at: usize) -> &str {
+    pub(super) fn line(&self, offset: usize) -> &str {
         self.text
             .lines()
-            .nth(line_at(self.text.as_bytes(), at) - 1)
+            .nth(line_at(self.text.as_bytes(), offset) - 1)
             .unwrap_or("")
             .trim()
     }
 
     /// Whether a line may have the value of a check's header, which can be a secret: its table has
     /// `headers` up to there.
-    pub(super) fn may_be_header(&self, at: usize) -> bool {
+    pub(super) fn may_be_header(&self, offset: usize) -> bool {
         let lines = self
             .text
             .lines()
-            .take(line_at(self.text.as_bytes(), at))
+            .take(line_at(self.text.as_bytes(), offset))
             .map(str::trim);
         let lines = lines.filter(|line| !line.starts_with('#'));
         lines.fold(false, |above, line| {
@@ -46,8 +46,8 @@ impl Source<'_> {
     }
 }
 
-pub(super) fn line_at(text: &[u8], at: usize) -> usize {
-    text[..at.min(text.len())]
+pub(super) fn line_at(text: &[u8], offset: usize) -> usize {
+    text[..offset.min(text.len())]
         .split(|byte| *byte == b'\n')
         .count()
 }
@@ -111,7 +111,7 @@ impl SyntaxFault {
 }
 
 /// The remedy for a line with a syntax error.
-pub(super) fn remedy(line: &str, fault: SyntaxFault) -> String {
+pub(super) fn remedy(line: &str, kind: SyntaxFault) -> String {
     const INVISIBLE: [char; 6] = [
         '\u{feff}', '\u{a0}', '\u{200b}', '\u{200c}', '\u{200d}', '\u{2060}',
     ];
@@ -121,13 +121,13 @@ pub(super) fn remedy(line: &str, fault: SyntaxFault) -> String {
     let (key, value) = uncommented
         .split_once('=')
         .map_or((uncommented, ""), |(key, value)| (key.trim(), value.trim()));
-    let fixed = if uncommented.contains('\r') {
+    let remedy = if uncommented.contains('\r') {
         "save it with line ends of Unix or Windows: each line ends in CR alone"
     } else if line.contains(CURLY) {
         "use straight quotes: \""
     } else if line.contains(INVISIBLE) {
         "type the line again: it has a character that cannot be seen"
-    } else if fault == SyntaxFault::DuplicateKey {
+    } else if kind == SyntaxFault::DuplicateKey {
         "leave one of the two out; each key and table may appear only once"
     } else if value.is_empty() && key.contains(':') {
         "write = between a setting and its value"
@@ -153,5 +153,5 @@ pub(super) fn remedy(line: &str, fault: SyntaxFault) -> String {
     } else {
         "correct the line"
     };
-    fixed.into()
+    remedy.into()
 }

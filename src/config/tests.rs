@@ -26,8 +26,8 @@ const DEFAULTS: &str = r#"{
 
 #[test]
 fn the_defaults_are_those_of_the_contract() {
-    let contract: serde_json::Value = serde_json::from_str(DEFAULTS).unwrap();
-    assert_eq!(serde_json::to_value(Config::default()).unwrap(), contract);
+    let documented: serde_json::Value = serde_json::from_str(DEFAULTS).unwrap();
+    assert_eq!(serde_json::to_value(Config::default()).unwrap(), documented);
 }
 
 #[test]

@@ -142,7 +142,7 @@ impl Control {
     /// Enables the requests about members and records. None of them can stop the program.
     #[must_use]
     pub fn new(cluster: &Cluster) -> Self {
-        let end = Arc::new(watch::Sender::new(false));
+        let closed = Arc::new(watch::Sender::new(false));
         Self {
             cluster: cluster.clone(),
             fleet: None,
@@ -152,9 +152,9 @@ impl Control {
             watch_runtime: None,
             reload: None,
             leave: None,
-            history: History::of(cluster, Arc::clone(&end)),
+            history: History::of(cluster, Arc::clone(&closed)),
             journal: Journal::new(),
-            end,
+            end: closed,
         }
     }
 
@@ -436,8 +436,8 @@ impl Service {
 
     /// Returns the total number of events, and the retained events that follow the first `place`.
     #[must_use]
-    pub fn events_from(&self, place: usize) -> (usize, Vec<EventRow>) {
-        self.shared.control.history.after(place)
+    pub fn events_from(&self, offset: usize) -> (usize, Vec<EventRow>) {
+        self.shared.control.history.after(offset)
     }
 
     /// The one-line health summary.

@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl Config {
-    pub(super) fn find_faulty_names(&self, faults: &mut FaultList) {
+    pub(super) fn find_faulty_names(&self, errors: &mut FaultList) {
         let Some(names) = &self.names else { return };
         let (fault, remedy) = match NameRule::parse(names) {
             Err(fault) => fault,
@@ -34,7 +34,7 @@ impl Config {
             }
             Ok(_) => return,
         };
-        faults.add("tls.names", shown::quoted(names), fault, remedy);
+        errors.add("tls.names", shown::quoted(names), fault, remedy);
     }
 
     /// The parsed `tls.names`, unless it is faulty.
@@ -42,7 +42,7 @@ impl Config {
         NameRule::parse(self.names.as_deref()?).ok()
     }
 
-    pub(super) fn find_identity(&self, faults: &mut FaultList) -> Option<Identity> {
+    pub(super) fn find_identity(&self, errors: &mut FaultList) -> Option<Identity> {
         if self.identity.is_some() {
             return self.identity.clone();
         }
@@ -52,14 +52,14 @@ impl Config {
         if self.names.is_some() && rule.is_none() {
             return None;
         }
-        load(&files, rule.as_ref(), faults)
+        load(&files, rule.as_ref(), errors)
     }
 
     pub(super) fn find_node_id(
         &self,
         identity: Option<&Identity>,
         enrolment: Option<&PendingEnrolment>,
-        faults: &mut FaultList,
+        errors: &mut FaultList,
     ) -> NodeId {
         let configured = (self.node_id != AUTO).then_some(self.node_id.as_str());
         if let Some(certified) = identity
@@ -68,7 +68,7 @@ impl Config {
         {
             if let Some(id) = configured.filter(|id| *id != certified.as_str()) {
                 let remedy = "use \"auto\", or give the node its own certificate";
-                faults.add(
+                errors.add(
                     "node-id",
                     shown::quoted(id),
                     format!("the certificate names {certified}"),
@@ -80,7 +80,7 @@ impl Config {
         // Without an identity the node is not enabled, or the fault is already reported.
         if identity.is_some() && configured.is_none() && self.state_dir.is_some() {
             let remedy = "write an id of its own for each node, or leave state-dir out";
-            faults.add(
+            errors.add(
                 "node-id",
                 AUTO,
                 "each start makes a new one, which finds no state",
@@ -89,7 +89,7 @@ impl Config {
         }
         if identity.is_some() && !self.tls.shared_certificate {
             let remedy = "give the node a certificate of its own, or set it to true on every node";
-            faults.add(
+            errors.add(
                 "tls.shared-certificate",
                 false,
                 "the certificate names no node",
@@ -105,17 +105,17 @@ impl Config {
         &self,
         identity: Option<&Identity>,
         enrolment: Option<&PendingEnrolment>,
-        faults: &mut FaultList,
+        errors: &mut FaultList,
     ) -> Option<String> {
-        let of_token = match (identity, enrolment) {
+        let token_zone = match (identity, enrolment) {
             (Some(identity), _) if identity.is_enrolled() => identity.zone(),
             (Some(_), _) => None,
             (None, enrolment) => enrolment.and_then(|enrolment| enrolment.zone.as_deref()),
         };
-        let zone = self.zone.as_deref().or(of_token);
+        let zone = self.zone.as_deref().or(token_zone);
         let value = zone.map_or_else(|| "none".into(), shown::quoted);
-        if let Some(pinned) = of_token.filter(|pinned| Some(*pinned) != zone) {
-            faults.add(
+        if let Some(pinned) = token_zone.filter(|pinned| Some(*pinned) != zone) {
+            errors.add(
                 "zone",
                 value,
                 format!("the node's token pins the zone {pinned:?}"),
@@ -124,42 +124,42 @@ impl Config {
         } else if let Some(identity) = identity
             && let Err(error) = identity.check_zone(zone)
         {
-            faults.add_error("zone", value, &error);
+            errors.add_error("zone", value, &error);
         }
         zone.map(Into::into)
     }
 }
 
 impl TlsConfig {
-    pub(super) fn find_faults(&self, enabled: bool, has_token: bool, faults: &mut FaultList) {
+    pub(super) fn find_faults(&self, enabled: bool, has_token: bool, errors: &mut FaultList) {
         let files = [
             ("tls.ca", &self.ca),
             ("tls.cert", &self.cert),
             ("tls.key", &self.key),
         ];
-        let mut given = Vec::new();
+        let mut present = Vec::new();
         let mut missing = Vec::new();
         for (key, path) in files {
             if path.is_some() {
-                given.push(key);
+                present.push(key);
             } else {
                 missing.push(key);
             }
         }
-        match (given.as_slice(), self.crl.is_some()) {
-            ([], _) if enabled && has_token => faults.add(
+        match (present.as_slice(), self.crl.is_some()) {
+            ([], _) if enabled && has_token => errors.add(
                 "tls",
                 "none",
                 "the node has a token, but no place for its certificate",
                 "set state-dir, or tls.ca, tls.cert and tls.key",
             ),
-            ([], false) if self.watch => faults.add(
+            ([], false) if self.watch => errors.add(
                 "tls.watch",
                 true,
                 "there are no files to be watched",
                 "set tls.ca, tls.cert and tls.key, or leave it out",
             ),
-            ([], false) if enabled => faults.add(
+            ([], false) if enabled => errors.add(
                 "tls",
                 "none",
                 "the node has no certificate",
@@ -174,7 +174,7 @@ impl TlsConfig {
                 };
                 for key in missing {
                     let fault = format!("it is required with {present}");
-                    faults.add(
+                    errors.add(
                         key,
                         "none",
                         fault,
@@ -187,35 +187,35 @@ impl TlsConfig {
 }
 
 /// Loads the identity, reporting each error under the key that names its file.
-fn load(paths: &FilePaths, rule: Option<&NameRule>, faults: &mut FaultList) -> Option<Identity> {
+fn load(paths: &FilePaths, rule: Option<&NameRule>, errors: &mut FaultList) -> Option<Identity> {
     let FilePaths { ca, cert, key, crl } = paths;
     let files = [
         ("tls.ca", ca.as_path()),
         ("tls.cert", cert),
         ("tls.key", key),
     ];
-    let before = faults.0.len();
+    let errors_before = errors.0.len();
     for (key, path) in files
         .into_iter()
         .chain(crl.as_deref().map(|crl| ("tls.crl", crl)))
     {
         // Checked separately first, so that all missing files are reported at once.
         if let Some((fault, remedy)) = fault_in_file(path) {
-            faults.add(key, path.display(), fault, remedy);
+            errors.add(key, path.display(), fault, remedy);
         }
     }
-    if faults.0.len() > before {
+    if errors.0.len() > errors_before {
         return None;
     }
-    let without_lists = FilePaths {
+    let without_crl = FilePaths {
         crl: None,
         ..paths.clone()
     };
-    let identity = match Files::read(&without_lists).and_then(|files| files.load(rule)) {
+    let identity = match Files::read(&without_crl).and_then(|files| files.load(rule)) {
         Ok(identity) => identity,
         Err(error) => {
             let (name, path) = blamed(&error, &files);
-            faults.add_error(name, path.display(), &error);
+            errors.add_error(name, path.display(), &error);
             return None;
         }
     };
@@ -225,7 +225,7 @@ fn load(paths: &FilePaths, rule: Option<&NameRule>, faults: &mut FaultList) -> O
     match identity.with_crl_file(crl) {
         Ok(identity) => Some(identity),
         Err(error) => {
-            faults.add_error("tls.crl", crl.display(), &error);
+            errors.add_error("tls.crl", crl.display(), &error);
             None
         }
     }
@@ -246,7 +246,9 @@ fn blamed<'a>(error: &Error, files: &[(&'static str, &'a Path); 3]) -> (&'static
 
 fn is_about(error: &Error, path: &Path) -> bool {
     match error {
-        Error::File { path: named, .. } => named == path,
+        Error::File {
+            path: error_path, ..
+        } => error_path == path,
         Error::Identity { what, .. } => what.contains(&shown::path(path)),
         _ => false,
     }

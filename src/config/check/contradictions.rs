@@ -9,10 +9,10 @@ use crate::{
 };
 
 impl Config {
-    pub(super) fn find_contradictions(&self, faults: &mut FaultList) {
+    pub(super) fn find_contradictions(&self, errors: &mut FaultList) {
         if self.ping_timeout >= self.ping_interval {
             let interval = self.ping_interval.as_millis();
-            faults.add(
+            errors.add(
                 "ping-timeout-ms",
                 self.ping_timeout.as_millis(),
                 format!("it is not below ping-interval-ms = {interval}"),
@@ -22,7 +22,7 @@ impl Config {
         let plain = Self::for_profile(self.profile);
         if self.persist_state && self.state_dir.is_none() {
             let remedy = "set state-dir, or leave it out";
-            faults.add(
+            errors.add(
                 "persist-state",
                 true,
                 "there is no directory to write to",
@@ -40,7 +40,7 @@ impl Config {
         if self.profile != Profile::Lan && intervals(self) == intervals(&Self::default()) {
             let name = format!("{:?}", self.profile);
             let remedy = "begin with Config::for_profile";
-            faults.add(
+            errors.add(
                 "profile",
                 name.to_lowercase(),
                 "the intervals are still those of lan",
@@ -65,7 +65,7 @@ impl Config {
             ),
         ] {
             if self.fast_detection && set {
-                faults.add(
+                errors.add(
                     key,
                     value,
                     "fast-detection = true sets it",
@@ -75,11 +75,11 @@ impl Config {
         }
     }
 
-    pub(super) fn find_faulty_signing(&self, faults: &mut FaultList) {
+    pub(super) fn find_faulty_signing(&self, errors: &mut FaultList) {
         let types = self.sign_types.len();
         if types > limits::TYPES_MAX {
             let remedy = format!("use at most {}, or sign = \"all\"", limits::TYPES_MAX);
-            faults.add(
+            errors.add(
                 "sign-types",
                 format_args!("{types} types"),
                 "there are too many",
@@ -95,7 +95,7 @@ impl Config {
                     "use names of 1 to {} bytes without control characters",
                     limits::TYPE_LEN_MAX
                 );
-                faults.add(
+                errors.add(
                     key,
                     shown::quoted(name),
                     "no type can have that name",
@@ -106,7 +106,7 @@ impl Config {
         let all = self.sign == Sign::All;
         if all && types > 0 {
             let remedy = "leave one of the two out";
-            faults.add(
+            errors.add(
                 "sign-types",
                 format_args!("{types} types"),
                 "sign = \"all\" signs every type",
@@ -114,7 +114,7 @@ impl Config {
             );
         }
         if (all || types > 0) && self.tls.shared_certificate {
-            faults.add(
+            errors.add(
                 if all { "sign" } else { "sign-types" },
                 if all {
                     "all".into()
@@ -127,12 +127,12 @@ impl Config {
         }
     }
 
-    pub(super) fn find_faulty_roles(&self, faults: &mut FaultList) {
+    pub(super) fn find_faulty_roles(&self, errors: &mut FaultList) {
         // Each takes one of the cluster's types for good.
         let types = self.guard_types.len();
         let most = limits::TYPES_MAX / 2;
         if types > most {
-            faults.add(
+            errors.add(
                 "guard-types",
                 format_args!("{types} types"),
                 "there are too many",
@@ -145,7 +145,7 @@ impl Config {
             .filter(|name| *name != BuiltIn::LimitRule.name())
         {
             if name.starts_with("lb-") || StateType::shared(name.clone()).is_per_node() {
-                faults.add(
+                errors.add(
                     "guard-types",
                     shown::quoted(name),
                     "phalanx writes that type itself",
@@ -154,7 +154,7 @@ impl Config {
             }
         }
         if self.roles != Roles::Off && self.tls.shared_certificate {
-            faults.add(
+            errors.add(
                 "roles",
                 format_args!("\"{}\"", self.roles),
                 "with tls.shared-certificate = true any node could sign as any other",

@@ -31,213 +31,218 @@ fn each_fault_is_told_with_key_value_fault_and_remedy() {
     type Case = (fn(&mut Config), &'static str);
     let cases: &[Case] = &[
         (
-            |c| c.gossip_interval = ms(0),
+            |config| config.gossip_interval = ms(0),
             "gossip-interval-ms = 0: it is zero; use at least 1 and at most 86400000 (a day)",
         ),
         (
-            |c| c.gossip_interval = Duration::from_micros(9),
+            |config| config.gossip_interval = Duration::from_micros(9),
             "gossip-interval-ms = 0: it is under a millisecond; use at least 1 and at most 86400000 (a day)",
         ),
         (
-            |c| c.push_pull_interval = ms(0),
+            |config| config.push_pull_interval = ms(0),
             "push-pull-interval-ms = 0: it is zero; use at least 1 and at most 86400000 (a day)",
         ),
         (
-            |c| c.push_pull_interval = ms(86_400_001),
+            |config| config.push_pull_interval = ms(86_400_001),
             "push-pull-interval-ms = 86400001: it is too long; use at least 1 and at most 86400000 (a day)",
         ),
         (
-            |c| c.ping_interval = ms(1_000_000_000_000),
+            |config| config.ping_interval = ms(1_000_000_000_000),
             "ping-interval-ms = 1000000000000: it is too long; use at least 1 and at most 86400000 (a day)",
         ),
         (
-            |c| c.ping_timeout = ms(0),
+            |config| config.ping_timeout = ms(0),
             "ping-timeout-ms = 0: it is zero; use at least 1 and at most 86400000 (a day)",
         ),
         (
-            |c| c.ping_timeout = ms(1000),
+            |config| config.ping_timeout = ms(1000),
             "ping-timeout-ms = 1000: it is not below ping-interval-ms = 1000; use about half of the interval",
         ),
         (
-            |c| c.dead_node_reclaim = ms(0),
+            |config| config.dead_node_reclaim = ms(0),
             "dead-node-reclaim-ms = 0: it is zero; use at least 1 and at most 31536000000 (a year)",
         ),
         (
-            |c| c.dead_node_reclaim = Duration::MAX,
+            |config| config.dead_node_reclaim = Duration::MAX,
             "dead-node-reclaim-ms = 18446744073709551615999: it is too long; use at least 1 and at most 31536000000 (a year)",
         ),
         (
-            |c| c.tombstone_ttl = ms(0),
+            |config| config.tombstone_ttl = ms(0),
             "tombstone-ttl-ms = 0: it is zero; use at least 1 and at most 31536000000 (a year)",
         ),
         (
-            |c| c.tombstone_ttl = ms(1_000_000_000_000),
+            |config| config.tombstone_ttl = ms(1_000_000_000_000),
             "tombstone-ttl-ms = 1000000000000: it is too long; use at least 1 and at most 31536000000 (a year)",
         ),
         (
-            |c| c.gossip_fanout = 0,
+            |config| config.gossip_fanout = 0,
             "gossip-fanout = 0: it is zero; use 1 to 64",
         ),
         (
-            |c| c.gossip_fanout = 65,
+            |config| config.gossip_fanout = 65,
             "gossip-fanout = 65: it is too large; use 1 to 64",
         ),
         (
-            |c| c.max_batch_size = 0,
+            |config| config.max_batch_size = 0,
             "max-batch-size = 0: it is zero; use 1 to 10000",
         ),
         (
-            |c| c.max_batch_size = 10_001,
+            |config| config.max_batch_size = 10_001,
             "max-batch-size = 10001: it is too large; use 1 to 10000",
         ),
         (
-            |c| c.ping_req_count = 65,
+            |config| config.ping_req_count = 65,
             "ping-req-count = 65: it is too large; use 0 to 64",
         ),
         (
-            |c| c.suspicion_mult = 0,
+            |config| config.suspicion_mult = 0,
             "suspicion-mult = 0: it is zero; use 1 to 100",
         ),
         (
-            |c| c.suspicion_mult = 101,
+            |config| config.suspicion_mult = 101,
             "suspicion-mult = 101: it is too large; use 1 to 100",
         ),
         (
-            |c| c.max_connections = 0,
+            |config| config.max_connections = 0,
             "max-connections = 0: it is zero; use 1 to 65536",
         ),
         (
-            |c| c.max_connections = 65_537,
+            |config| config.max_connections = 65_537,
             "max-connections = 65537: it is too large; use 1 to 65536",
         ),
         (
-            |c| c.node_id = "..".into(),
+            |config| config.node_id = "..".into(),
             "node-id = \"..\": it is a relative path; use \"auto\" or 1 to 128 of A-Z a-z 0-9 . _ -",
         ),
         (
-            |c| c.node_id = "a b".into(),
+            |config| config.node_id = "a b".into(),
             "node-id = \"a b\": ' ' is not allowed; use \"auto\" or 1 to 128 of A-Z a-z 0-9 . _ -",
         ),
         (
-            |c| c.node_id = "n".repeat(129),
+            |config| config.node_id = "n".repeat(129),
             ": it has 129 characters; use \"auto\" or 1 to 128 of A-Z a-z 0-9 . _ -",
         ),
         (
-            |c| c.node_id = String::new(),
+            |config| config.node_id = String::new(),
             "node-id = \"\": it is empty; use \"auto\" or 1 to 128 of A-Z a-z 0-9 . _ -",
         ),
         (
-            |c| c.zone = Some(String::new()),
+            |config| config.zone = Some(String::new()),
             "zone = \"\": it is empty; name a zone or leave the key out",
         ),
         (
-            |c| c.persist_state = true,
+            |config| config.persist_state = true,
             "persist-state = true: there is no directory to write to; set state-dir, or leave it out",
         ),
         (
-            |c| c.profile = Profile::Wan,
+            |config| config.profile = Profile::Wan,
             "profile = wan: the intervals are still those of lan; begin with Config::for_profile",
         ),
         (
-            |c| c.zone = Some("x\n\u{1b}[2J".into()),
+            |config| config.zone = Some("x\n\u{1b}[2J".into()),
             r#"zone = "x\n\u{1b}[2J": '\n' is not allowed; leave it out"#,
         ),
         (
-            |c| c.zone = Some("fra\u{202e}".into()),
+            |config| config.zone = Some("fra\u{202e}".into()),
             r"'\u{202e}' is not allowed; leave it out",
         ),
         (
-            |c| c.zone = Some("z".repeat(65)),
+            |config| config.zone = Some("z".repeat(65)),
             "it has 65 bytes; use at most 64 bytes",
         ),
         (
-            |c| c.tags = (0..65).map(|i| (i.to_string(), String::new())).collect(),
+            |config| config.tags = (0..65).map(|i| (i.to_string(), String::new())).collect(),
             "tags = 65 tags: there are too many; use at most 64 tags",
         ),
         (
-            |c| c.tags = BTreeMap::from([("k".into(), "v".repeat(4096))]),
+            |config| config.tags = BTreeMap::from([("k".into(), "v".repeat(4096))]),
             "tags = 4097 bytes: they are too long; use at most 4096 bytes in all, keys and values",
         ),
         (
-            |c| c.tags = BTreeMap::from([(String::new(), "v".into())]),
+            |config| config.tags = BTreeMap::from([(String::new(), "v".into())]),
             "tags = \"\" = \"v\": a tag has no name; name it",
         ),
         (
-            |c| c.bind_address = "224.0.0.1".parse().unwrap(),
+            |config| config.bind_address = "224.0.0.1".parse().unwrap(),
             "bind-address = 224.0.0.1: no socket can be bound to it; use an address of this host, or 0.0.0.0 or :: for all of them",
         ),
         (
-            |c| c.bind_address = "255.255.255.255".parse().unwrap(),
+            |config| config.bind_address = "255.255.255.255".parse().unwrap(),
             "bind-address = 255.255.255.255: no socket can be bound to it; use an address of this host, or 0.0.0.0 or :: for all of them",
         ),
         (
-            |c| c.seeds = vec!["lb-1".into()],
+            |config| config.seeds = vec!["lb-1".into()],
             "seeds = \"lb-1\": it has no port; write it as lb-1:7946",
         ),
         (
-            |c| c.seeds = vec!["lb-1:99999".into()],
+            |config| config.seeds = vec!["lb-1:99999".into()],
             "seeds = \"lb-1:99999\": \"99999\" is not a port; use a port from 1 to 65535",
         ),
         (
-            |c| c.seeds = vec!["::1:7946".into()],
+            |config| config.seeds = vec!["::1:7946".into()],
             "seeds = \"::1:7946\": an IPv6 address needs brackets and a port; write it as [::1]:7946",
         ),
         (
-            |c| c.advertise_address = Some("0.0.0.0:7946".into()),
+            |config| config.advertise_address = Some("0.0.0.0:7946".into()),
             "advertise-address = \"0.0.0.0:7946\": 0.0.0.0 is unspecified: no node can be reached there; use an address of one host",
         ),
         (
-            |c| c.advertise_address = Some("[ff02::1]:1".into()),
+            |config| config.advertise_address = Some("[ff02::1]:1".into()),
             "advertise-address = \"[ff02::1]:1\": ff02::1 is multicast: no node can be reached there; use an address of one host",
         ),
         (
-            |c| c.advertise_address = Some("255.255.255.255".into()),
+            |config| config.advertise_address = Some("255.255.255.255".into()),
             "advertise-address = \"255.255.255.255\": 255.255.255.255 is the broadcast address: no node can be reached there; use an address of one host",
         ),
         (
-            |c| c.advertise_address = Some("10.0.0.1:0".into()),
+            |config| config.advertise_address = Some("10.0.0.1:0".into()),
             "advertise-address = \"10.0.0.1:0\": 0 is not a port; use a port from 1 to 65535",
         ),
         (
-            |c| c.advertise_address = Some("lb 1".into()),
+            |config| config.advertise_address = Some("lb 1".into()),
             "advertise-address = \"lb 1\": ' ' is not allowed in a host name; use ip:port or host:port, or leave the port out for the bound one",
         ),
         (
-            |c| c.enabled = true,
+            |config| config.enabled = true,
             "tls = none: the node has no certificate; set tls.ca, tls.cert and tls.key, or give the config an identity",
         ),
     ];
     for (change, expected) in cases {
-        let told = told(&with(change));
-        assert_eq!(told.len(), 1, "{expected}: {told:#?}");
-        assert!(told[0].ends_with(expected), "{expected}\n{}", told[0]);
+        let messages = told(&with(change));
+        assert_eq!(messages.len(), 1, "{expected}: {messages:#?}");
+        assert!(
+            messages[0].ends_with(expected),
+            "{expected}\n{}",
+            messages[0]
+        );
     }
 }
 
 #[test]
 fn fast_detection_contradicts_what_it_sets() {
-    assert_eq!(told(&with(|c| c.fast_detection = true)), [""; 0]);
-    let config = with(|c| {
-        c.fast_detection = true;
-        c.ping_interval = ms(900);
-        c.ping_timeout = ms(300);
-        c.suspicion_mult = 2;
+    assert_eq!(told(&with(|config| config.fast_detection = true)), [""; 0]);
+    let config = with(|config| {
+        config.fast_detection = true;
+        config.ping_interval = ms(900);
+        config.ping_timeout = ms(300);
+        config.suspicion_mult = 2;
     });
-    let said =
+    let message_for =
         |key: &str| format!("{key}: fast-detection = true sets it; leave one of the two out");
     let expected = [
         "ping-interval-ms = 900",
         "ping-timeout-ms = 300",
         "suspicion-mult = 2",
     ]
-    .map(said);
-    let told = told(&config);
-    assert_eq!(told.len(), expected.len(), "{told:#?}");
+    .map(message_for);
+    let messages = told(&config);
+    assert_eq!(messages.len(), expected.len(), "{messages:#?}");
     assert!(
-        told.iter()
+        messages
+            .iter()
             .zip(&expected)
             .all(|(told, expected)| told.ends_with(expected)),
-        "{told:#?}"
+        "{messages:#?}"
     );
 }
 
@@ -245,54 +250,59 @@ fn fast_detection_contradicts_what_it_sets() {
 fn what_is_signed_is_named_once_and_by_names_that_types_can_have() {
     type Case = (fn(&mut Config), &'static [&'static str]);
     let cases: [Case; 11] = [
-        (|c| c.sign = Sign::All, &[]),
-        (|c| c.sign_types = vec!["drain".into(), "own".into()], &[]),
+        (|config| config.sign = Sign::All, &[]),
         (
-            |c| c.guard_types = vec!["drain".into(), "lb-limit-rule".into(), "own".into()],
+            |config| config.sign_types = vec!["drain".into(), "own".into()],
             &[],
         ),
         (
-            |c| c.guard_types = vec!["health".into(), "lb-roles".into()],
+            |config| {
+                config.guard_types = vec!["drain".into(), "lb-limit-rule".into(), "own".into()]
+            },
+            &[],
+        ),
+        (
+            |config| config.guard_types = vec!["health".into(), "lb-roles".into()],
             &[
                 "guard-types = \"health\": phalanx writes that type itself; list only your own types",
                 "guard-types = \"lb-roles\": phalanx writes that type itself; list only your own types",
             ],
         ),
         (
-            |c| c.guard_types = vec!["x".into(); 129],
+            |config| config.guard_types = vec!["x".into(); 129],
             &["guard-types = 129 types: there are too many; use at most 128"],
         ),
         (
-            |c| (c.roles, c.tls.shared_certificate) = (crate::Roles::Report, true),
+            |config| (config.roles, config.tls.shared_certificate) = (crate::Roles::Report, true),
             &[
                 "roles = \"report\": with tls.shared-certificate = true any node could sign as any other; give each node a \
                certificate of its own, or leave roles off",
             ],
         ),
         (
-            |c| (c.sign, c.sign_types) = (Sign::All, vec!["drain".into()]),
+            |config| (config.sign, config.sign_types) = (Sign::All, vec!["drain".into()]),
             &["sign-types = 1 types: sign = \"all\" signs every type; leave one of the two out"],
         ),
         (
-            |c| c.sign_types = vec![String::new(), "a\nb".into()],
+            |config| config.sign_types = vec![String::new(), "a\nb".into()],
             &[
                 "sign-types = \"\": no type can have that name; use names of 1 to 64 bytes without control characters",
                 "sign-types = \"a\\nb\": no type can have that name; use names of 1 to 64 bytes without control characters",
             ],
         ),
         (
-            |c| c.sign_types = vec!["x".into(); 257],
+            |config| config.sign_types = vec!["x".into(); 257],
             &["sign-types = 257 types: there are too many; use at most 256, or sign = \"all\""],
         ),
         (
-            |c| (c.sign, c.tls.shared_certificate) = (Sign::All, true),
+            |config| (config.sign, config.tls.shared_certificate) = (Sign::All, true),
             &[
                 "sign = all: with tls.shared-certificate = true any node could sign as any other; give each node a \
                certificate of its own, or leave signing off",
             ],
         ),
         (
-            |c| (c.sign_types, c.tls.shared_certificate) = (vec!["x".into()], true),
+            |config| (config.sign_types, config.tls.shared_certificate) = (vec!["x".into()], true),
             &[
                 "sign-types = 1 types: with tls.shared-certificate = true any node could sign as any other; give each \
                node a certificate of its own, or leave signing off",
@@ -306,47 +316,47 @@ fn what_is_signed_is_named_once_and_by_names_that_types_can_have() {
 
 #[test]
 fn the_bounds_themselves_are_allowed() {
-    let low = with(|c| {
-        c.gossip_interval = ms(1);
-        c.push_pull_interval = ms(1);
-        c.ping_timeout = ms(1);
-        c.ping_interval = ms(2);
-        c.dead_node_reclaim = ms(1);
-        c.tombstone_ttl = ms(1);
-        c.gossip_fanout = 1;
-        c.max_batch_size = 1;
-        c.ping_req_count = 0;
-        c.suspicion_mult = 1;
-        c.max_connections = 1;
+    let low = with(|config| {
+        config.gossip_interval = ms(1);
+        config.push_pull_interval = ms(1);
+        config.ping_timeout = ms(1);
+        config.ping_interval = ms(2);
+        config.dead_node_reclaim = ms(1);
+        config.tombstone_ttl = ms(1);
+        config.gossip_fanout = 1;
+        config.max_batch_size = 1;
+        config.ping_req_count = 0;
+        config.suspicion_mult = 1;
+        config.max_connections = 1;
     });
     assert_eq!(told(&low), [""; 0]);
-    let high = with(|c| {
-        c.gossip_interval = DAY;
-        c.push_pull_interval = DAY;
-        c.ping_interval = DAY;
-        c.ping_timeout = ms(86_399_999);
-        c.dead_node_reclaim = YEAR;
-        c.tombstone_ttl = YEAR;
-        c.gossip_fanout = 64;
-        c.max_batch_size = 10_000;
-        c.ping_req_count = 64;
-        c.suspicion_mult = 100;
-        c.max_connections = 65_536;
-        c.zone = Some("z".repeat(64));
-        c.tags = BTreeMap::from([("k".into(), "v".repeat(4095))]);
-        c.node_id = "n".repeat(128);
-        c.bind_port = 0;
+    let high = with(|config| {
+        config.gossip_interval = DAY;
+        config.push_pull_interval = DAY;
+        config.ping_interval = DAY;
+        config.ping_timeout = ms(86_399_999);
+        config.dead_node_reclaim = YEAR;
+        config.tombstone_ttl = YEAR;
+        config.gossip_fanout = 64;
+        config.max_batch_size = 10_000;
+        config.ping_req_count = 64;
+        config.suspicion_mult = 100;
+        config.max_connections = 65_536;
+        config.zone = Some("z".repeat(64));
+        config.tags = BTreeMap::from([("k".into(), "v".repeat(4095))]);
+        config.node_id = "n".repeat(128);
+        config.bind_port = 0;
     });
     assert_eq!(told(&high), [""; 0]);
 }
 
 #[test]
 fn all_faults_are_told_at_once() {
-    let config = with(|c| {
-        c.enabled = true;
-        c.gossip_fanout = 0;
-        c.ping_interval = ms(0);
-        c.seeds = vec!["a".into(), "b:1".into(), "c:0".into()];
+    let config = with(|config| {
+        config.enabled = true;
+        config.gossip_fanout = 0;
+        config.ping_interval = ms(0);
+        config.seeds = vec!["a".into(), "b:1".into(), "c:0".into()];
     });
     let Error::Config { faults } = config.check().unwrap_err() else {
         panic!()
@@ -367,7 +377,7 @@ fn all_faults_are_told_at_once() {
 
 #[test]
 fn tls_given_in_part_names_what_is_missing() {
-    let config = with(|c| c.tls.cert = Some("cert.pem".into()));
+    let config = with(|config| config.tls.cert = Some("cert.pem".into()));
     assert_eq!(
         told(&config),
         [
@@ -375,10 +385,10 @@ fn tls_given_in_part_names_what_is_missing() {
             "tls.key = none: it is required with tls.cert; tls.ca, tls.cert and tls.key belong together",
         ]
     );
-    let config = with(|c| {
-        c.enabled = true;
-        c.tls.ca = Some("ca.pem".into());
-        c.tls.cert = Some("cert.pem".into());
+    let config = with(|config| {
+        config.enabled = true;
+        config.tls.ca = Some("ca.pem".into());
+        config.tls.cert = Some("cert.pem".into());
     });
     assert_eq!(
         told(&config),
@@ -386,17 +396,17 @@ fn tls_given_in_part_names_what_is_missing() {
             "tls.key = none: it is required with tls.ca and tls.cert; tls.ca, tls.cert and tls.key belong together"
         ]
     );
-    let config = with(|c| c.tls.crl = Some("crl.pem".into()));
+    let config = with(|config| config.tls.crl = Some("crl.pem".into()));
     assert_eq!(told(&config).len(), 3, "{:#?}", told(&config));
 }
 
 #[test]
 fn a_config_that_is_not_enabled_reads_no_file() {
-    let config = with(|c| {
+    let config = with(|config| {
         let missing = Some("/does/not/exist".into());
-        c.tls.ca = missing.clone();
-        c.tls.cert = missing.clone();
-        c.tls.key = missing;
+        config.tls.ca = missing.clone();
+        config.tls.cert = missing.clone();
+        config.tls.key = missing;
     });
     assert!(config.check().unwrap().identity.is_none());
 }
@@ -404,22 +414,22 @@ fn a_config_that_is_not_enabled_reads_no_file() {
 #[test]
 fn missing_files_and_other_faults_are_told_together() {
     let dir = tempfile::tempdir().unwrap();
-    let config = with(|c| {
-        c.enabled = true;
-        c.gossip_fanout = 0;
-        c.tls.ca = Some(dir.path().join("ca.pem"));
-        c.tls.cert = Some(dir.path().into());
-        c.tls.key = Some(dir.path().join("key.pem"));
+    let config = with(|config| {
+        config.enabled = true;
+        config.gossip_fanout = 0;
+        config.tls.ca = Some(dir.path().join("ca.pem"));
+        config.tls.cert = Some(dir.path().into());
+        config.tls.key = Some(dir.path().join("key.pem"));
     });
     let Error::Config { faults } = config.check().unwrap_err() else {
         panic!()
     };
-    let told: Vec<_> = faults
+    let messages: Vec<_> = faults
         .iter()
         .map(|fault| (fault.key.as_str(), fault.fault.as_str()))
         .collect();
     assert_eq!(
-        told,
+        messages,
         [
             ("gossip-fanout", "it is zero"),
             ("tls.ca", "there is no such file"),
@@ -436,7 +446,7 @@ mod with_an_authority {
     use crate::Authority;
 
     fn enabled(identity: Option<Identity>) -> Config {
-        with(|c| (c.enabled, c.identity) = (true, identity))
+        with(|config| (config.enabled, config.identity) = (true, identity))
     }
 
     fn issued(id: &str) -> Identity {
@@ -497,9 +507,9 @@ mod with_an_authority {
     fn a_shared_certificate_needs_the_switch_and_makes_an_id() {
         let shared = Authority::generate("edge").unwrap().issue_shared().unwrap();
         let mut config = enabled(Some(shared));
-        let fault = only_fault(&config);
+        let error = only_fault(&config);
         assert_eq!(
-            (fault.key.as_str(), fault.value.as_str()),
+            (error.key.as_str(), error.value.as_str()),
             ("tls.shared-certificate", "false")
         );
         config.tls.shared_certificate = true;
@@ -552,12 +562,12 @@ mod with_an_authority {
         identity.write_to(dir.path()).unwrap();
         let pem = std::fs::read_to_string(dir.path().join("key.pem")).unwrap();
         let config = enabled(Some(identity));
-        let shown = format!(
+        let output = format!(
             "{config:?} {config:#?} {}",
             serde_json::to_string(&config).unwrap()
         );
         for line in pem.lines().filter(|line| !line.starts_with("--")) {
-            assert!(!shown.contains(line));
+            assert!(!output.contains(line));
         }
         assert!(!serde_json::to_string(&config).unwrap().contains("identity"));
     }
@@ -565,9 +575,9 @@ mod with_an_authority {
 
 #[test]
 fn an_address_that_others_cannot_reach_is_warned_of() {
-    let config = with(|c| {
-        c.advertise_address = Some("127.0.0.1".into());
-        c.seeds = vec!["10.0.0.1:7946".into()];
+    let config = with(|config| {
+        config.advertise_address = Some("127.0.0.1".into());
+        config.seeds = vec!["10.0.0.1:7946".into()];
     });
     let warnings = config.check().unwrap().warnings;
     assert_eq!(warnings.len(), 1, "{warnings:?}");
@@ -575,7 +585,7 @@ fn an_address_that_others_cannot_reach_is_warned_of() {
         warnings[0].starts_with("advertise-address = 127.0.0.1: "),
         "{warnings:?}"
     );
-    let config = with(|c| c.seeds = vec!["10.0.0.1:7946".into(), "lb-1:1".into()]);
+    let config = with(|config| config.seeds = vec!["10.0.0.1:7946".into(), "lb-1:1".into()]);
     assert_eq!(config.check().unwrap().warnings, [""; 0]);
 }
 

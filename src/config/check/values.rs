@@ -23,20 +23,20 @@ pub(super) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const WATCH_MIN: Duration = Duration::from_millis(100);
 
 impl Config {
-    pub(super) fn find_faulty_values(&self, faults: &mut FaultList) {
+    pub(super) fn find_faulty_values(&self, errors: &mut FaultList) {
         for (key, value) in keys::written(self) {
             if shown::is_key(&value) {
                 let remedy = "take it out; tls.key names the file of the node's key";
-                faults.add(key, shown::HIDDEN, "it holds a private key", remedy);
+                errors.add(key, shown::HIDDEN, "it holds a private key", remedy);
             }
         }
-        self.find_faulty_intervals(faults);
-        self.find_faulty_numbers(faults);
-        self.find_faulty_metadata(faults);
-        self.find_faulty_addresses(faults);
+        self.find_faulty_intervals(errors);
+        self.find_faulty_numbers(errors);
+        self.find_faulty_metadata(errors);
+        self.find_faulty_addresses(errors);
     }
 
-    fn find_faulty_intervals(&self, faults: &mut FaultList) {
+    fn find_faulty_intervals(&self, errors: &mut FaultList) {
         let day = "at most 86400000 (a day)";
         let year = "at most 31536000000 (a year)";
         for (key, interval, max, bound) in [
@@ -48,7 +48,7 @@ impl Config {
             ("tombstone-ttl-ms", self.tombstone_ttl, YEAR, year),
             ("tls.watch-interval-ms", self.tls.watch_interval, DAY, day),
         ] {
-            let fault = if interval.is_zero() {
+            let reason = if interval.is_zero() {
                 "it is zero"
             } else if interval < Duration::from_millis(1) {
                 "it is under a millisecond"
@@ -57,17 +57,17 @@ impl Config {
             } else {
                 continue;
             };
-            faults.add(
+            errors.add(
                 key,
                 interval.as_millis(),
-                fault,
+                reason,
                 format!("use at least 1 and {bound}"),
             );
         }
         let watch = self.tls.watch_interval;
         if watch >= Duration::from_millis(1) && watch < WATCH_MIN {
             let remedy = "use at least 100 and at most 86400000 (a day)";
-            faults.add(
+            errors.add(
                 "tls.watch-interval-ms",
                 watch.as_millis(),
                 "it is too short to read files in",
@@ -76,7 +76,7 @@ impl Config {
         }
     }
 
-    fn find_faulty_numbers(&self, faults: &mut FaultList) {
+    fn find_faulty_numbers(&self, errors: &mut FaultList) {
         let mult = usize::try_from(self.suspicion_mult).unwrap_or(usize::MAX);
         for (key, number, min, max) in [
             ("gossip-fanout", self.gossip_fanout, 1, 64),
@@ -87,44 +87,45 @@ impl Config {
             ("kept-connections", self.kept_connections, 4, 65_536),
         ] {
             if !(min..=max).contains(&number) {
-                let fault = match number {
+                let reason = match number {
                     0 => "it is zero",
                     _ if number < min => "it is too small",
                     _ => "it is too large",
                 };
-                faults.add(key, number, fault, format!("use {min} to {max}"));
+                errors.add(key, number, reason, format!("use {min} to {max}"));
             }
         }
     }
 
-    fn find_faulty_metadata(&self, faults: &mut FaultList) {
+    fn find_faulty_metadata(&self, errors: &mut FaultList) {
         if self.node_id != AUTO
-            && let Err(Error::InvalidNodeId { fault, .. }) = NodeId::new(self.node_id.as_str())
+            && let Err(Error::InvalidNodeId { fault: reason, .. }) =
+                NodeId::new(self.node_id.as_str())
         {
             let remedy = "use \"auto\" or 1 to 128 of A-Z a-z 0-9 . _ -";
-            faults.add("node-id", shown::quoted(&self.node_id), fault, remedy);
+            errors.add("node-id", shown::quoted(&self.node_id), reason, remedy);
         }
         if let Some(zone) = &self.zone {
             if zone.is_empty() {
-                faults.add(
+                errors.add(
                     "zone",
                     shown::quoted(zone),
                     "it is empty",
                     "name a zone or leave the key out",
                 );
             } else if zone.len() > limits::ZONE_LEN_MAX {
-                let fault = format!("it has {} bytes", zone.len());
-                faults.add(
+                let reason = format!("it has {} bytes", zone.len());
+                errors.add(
                     "zone",
                     shown::quoted(zone),
-                    fault,
+                    reason,
                     format!("use at most {} bytes", limits::ZONE_LEN_MAX),
                 );
-            } else if let Some(wrong) = limits::find_disruptive(zone) {
-                faults.add(
+            } else if let Some(invalid) = limits::find_disruptive(zone) {
+                errors.add(
                     "zone",
                     shown::quoted(zone),
-                    format!("{wrong:?} is not allowed"),
+                    format!("{invalid:?} is not allowed"),
                     "leave it out",
                 );
             }
@@ -132,32 +133,32 @@ impl Config {
         let tags = self.tags.len();
         if tags > limits::TAGS_MAX {
             let remedy = format!("use at most {} tags", limits::TAGS_MAX);
-            faults.add(
+            errors.add(
                 "tags",
                 format_args!("{tags} tags"),
                 "there are too many",
                 remedy,
             );
         }
-        let size: usize = self
+        let total_len: usize = self
             .tags
             .iter()
             .map(|(key, value)| key.len() + value.len())
             .sum();
-        if size > limits::TAGS_LEN_MAX {
+        if total_len > limits::TAGS_LEN_MAX {
             let remedy = format!(
                 "use at most {} bytes in all, keys and values",
                 limits::TAGS_LEN_MAX
             );
-            faults.add(
+            errors.add(
                 "tags",
-                format_args!("{size} bytes"),
+                format_args!("{total_len} bytes"),
                 "they are too long",
                 remedy,
             );
         }
         if let Some(value) = self.tags.get("") {
-            faults.add(
+            errors.add(
                 "tags",
                 format_args!("\"\" = {}", shown::quoted(value)),
                 "a tag has no name",
@@ -166,21 +167,21 @@ impl Config {
         }
     }
 
-    fn find_faulty_addresses(&self, faults: &mut FaultList) {
+    fn find_faulty_addresses(&self, errors: &mut FaultList) {
         let bind = self.bind_address;
         if bind.is_multicast() || bind == IpAddr::V4(Ipv4Addr::BROADCAST) {
             let remedy = "use an address of this host, or 0.0.0.0 or :: for all of them";
-            faults.add("bind-address", bind, "no socket can be bound to it", remedy);
+            errors.add("bind-address", bind, "no socket can be bound to it", remedy);
         }
         for seed in &self.seeds {
-            if let Err((fault, remedy)) = Seed::parse(seed) {
-                faults.add("seeds", shown::quoted(seed), fault, remedy);
+            if let Err((reason, remedy)) = Seed::parse(seed) {
+                errors.add("seeds", shown::quoted(seed), reason, remedy);
             }
         }
         if let Some(text) = &self.advertise_address
-            && let Err((fault, remedy)) = Advertise::parse(text)
+            && let Err((reason, remedy)) = Advertise::parse(text)
         {
-            faults.add("advertise-address", shown::quoted(text), fault, remedy);
+            errors.add("advertise-address", shown::quoted(text), reason, remedy);
         }
     }
 }

@@ -92,16 +92,16 @@ impl Config {
     /// Warns of names in `sign-types` that resemble built-in types, and of `guard-types` without
     /// roles.
     fn misspelt_types(&self) -> Vec<String> {
-        let built_in = StateType::BUILT_IN.map(|of| of.to_string());
+        let built_in = StateType::BUILT_IN.map(|state_type| state_type.to_string());
         let built_in = built_in.each_ref().map(String::as_str);
         let mut warnings = Vec::new();
         for name in &self.sign_types {
-            if let Some(near) = suggestions::nearest(name, &built_in)
-                && near != name.as_str()
+            if let Some(suggestion) = suggestions::nearest(name, &built_in)
+                && suggestion != name.as_str()
             {
                 let name = shown::quoted(name);
                 warnings.push(format!(
-                    "sign-types: {name} is not a built-in type; did you mean {near}?"
+                    "sign-types: {name} is not a built-in type; did you mean {suggestion}?"
                 ));
             }
         }
@@ -143,12 +143,12 @@ fn taken_literally(key: &str, text: &str) -> Option<String> {
     let has_placeholder = text.contains("${")
         || text.contains("{{")
         || text.split('/').any(|part| part.starts_with(['~', '$']));
-    let why = if has_placeholder {
+    let reason = if has_placeholder {
         "it is used literally, placeholders are not expanded"
     } else if key == "zone" && text.contains(['"', '\'', '#']) {
         "quotes and comments in it are a part of the name"
     } else {
         return None;
     };
-    Some(format!("{key} = {}: {why}", shown::quoted(text)))
+    Some(format!("{key} = {}: {reason}", shown::quoted(text)))
 }

@@ -24,30 +24,33 @@ fn from_env(pairs: &[(&str, &str)]) -> Result<Config, Error> {
 
 /// The keys of a serialised table, dotted.
 fn keys(prefix: &str, value: &serde_json::Value) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut names = Vec::new();
     for (key, value) in value.as_object().unwrap() {
         let key = format!("{prefix}{key}");
         if key == "tls" {
-            found.extend(keys("tls.", value));
+            names.extend(keys("tls.", value));
         } else {
-            found.push(key);
+            names.push(key);
         }
     }
-    found.sort();
-    found
+    names.sort();
+    names
 }
 
 #[test]
 fn the_keys_of_the_loader_are_those_of_serde() {
-    let mut known: Vec<_> = file_keys().map(str::to_owned).collect();
-    known.sort();
+    let mut loader_keys: Vec<_> = file_keys().map(str::to_owned).collect();
+    loader_keys.sort();
     // Serde leaves these two out while they are not set.
     let config = Config {
         token_file: Some("token".into()),
         names: Some("*.lb".into()),
         ..Config::default()
     };
-    assert_eq!(keys("", &serde_json::to_value(config).unwrap()), known);
+    assert_eq!(
+        keys("", &serde_json::to_value(config).unwrap()),
+        loader_keys
+    );
 }
 
 #[test]
@@ -141,8 +144,8 @@ fn every_key_sets_its_own_field() {
     }
     // The values are out of bounds for `check`, which is not asked here.
     let mut config = Config::default();
-    let mut faults = FaultList::default();
-    read_variables(pairs, &mut config, &mut faults);
+    let mut errors = FaultList::default();
+    read_variables(pairs, &mut config, &mut errors);
     assert_eq!(serde_json::to_value(config).unwrap(), expected);
 }
 
@@ -155,7 +158,7 @@ fn a_profile_goes_before_every_other_key_wherever_it_is_named() {
         "[cluster]\ngossip-interval-ms = 7\nprofile = 'local'\nping-interval-ms = 1000",
     )
     .unwrap();
-    let of = |variables: &[(&str, &str)]| {
+    let timings = |variables: &[(&str, &str)]| {
         let config = Config::load_with(&path, super::tests::variables(variables)).unwrap();
         [
             config.gossip_interval,
@@ -164,11 +167,11 @@ fn a_profile_goes_before_every_other_key_wherever_it_is_named() {
         ]
         .map(|span| span.as_millis())
     };
-    assert_eq!(of(&[]), [7, 1_000, 200]);
-    assert_eq!(of(&[("PHALANX_PROFILE", "")]), of(&[]));
-    assert_eq!(of(&[("PHALANX_PROFILE", "wan")]), [7, 1_000, 1_000]);
+    assert_eq!(timings(&[]), [7, 1_000, 200]);
+    assert_eq!(timings(&[("PHALANX_PROFILE", "")]), timings(&[]));
+    assert_eq!(timings(&[("PHALANX_PROFILE", "wan")]), [7, 1_000, 1_000]);
     assert_eq!(
-        of(&[
+        timings(&[
             ("PHALANX_PING_INTERVAL_MS", "9"),
             ("PHALANX_PROFILE", "wan")
         ]),
@@ -294,17 +297,17 @@ fn what_a_file_holds_wrongly_is_told_with_its_line() {
 
 #[test]
 fn values_out_of_their_bounds_are_reported_together_with_faults_of_form() {
-    let told = faults(Config::from_toml(
+    let messages = faults(Config::from_toml(
         "[cluster]\nbind-port = 70000\ngossip-fanout = 0\nzone = ''",
     ));
     let starts = ["bind-port = 70000", "gossip-fanout = 0", "zone = \"\""];
     assert!(
-        told.len() == 3
-            && told
+        messages.len() == 3
+            && messages
                 .iter()
                 .zip(starts)
-                .all(|(told, start)| told.starts_with(start)),
-        "{told:?}"
+                .all(|(messages, start)| messages.starts_with(start)),
+        "{messages:?}"
     );
     // A missing key may be the misspelt one.
     for text in [
@@ -313,14 +316,14 @@ fn values_out_of_their_bounds_are_reported_together_with_faults_of_form() {
         "persist-state = true\nstate-dir = 5",
         "ping-intervall-ms = 5000\nping-timeout-ms = 2000",
     ] {
-        let told = faults(Config::from_toml(&format!("[cluster]\n{text}")));
-        assert_eq!(told.len(), 1, "{told:?}");
+        let messages = faults(Config::from_toml(&format!("[cluster]\n{text}")));
+        assert_eq!(messages.len(), 1, "{messages:?}");
     }
 }
 
 #[test]
 fn bad_syntax_and_duplicate_keys_name_their_line() {
-    for (text, line, fault) in [
+    for (text, line, reason) in [
         (
             "[cluster]\nbind-port = 1\nbind-port = 2",
             "line 3 = \"bind-port = 2\"",
@@ -331,12 +334,12 @@ fn bad_syntax_and_duplicate_keys_name_their_line() {
         ("[cluster\nbind-port = 1", "line 1 = \"[cluster\"", ""),
         ("[cluster]\n[cluster]", "line 2 = ", "duplicate key"),
     ] {
-        let told = faults(Config::from_toml(text));
+        let messages = faults(Config::from_toml(text));
         assert!(
-            told[0].starts_with(line) && told[0].contains(fault),
-            "{text}: {told:?}"
+            messages[0].starts_with(line) && messages[0].contains(reason),
+            "{text}: {messages:?}"
         );
-        assert!(told[0].lines().count() == 1, "{told:?}");
+        assert!(messages[0].lines().count() == 1, "{messages:?}");
     }
 }
 
@@ -362,18 +365,18 @@ fn all_faults_of_file_and_environment_are_told_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lb.toml");
     std::fs::write(&path, "[cluster]\nzone = 1\nbind-port = 70000\n").unwrap();
-    let told = faults(Config::load_with(
+    let messages = faults(Config::load_with(
         &path,
         variables(&[("PHALANX_ENABLED", "yes")]),
     ));
-    assert_eq!(told.len(), 3, "{told:?}");
+    assert_eq!(messages.len(), 3, "{messages:?}");
     assert!(
-        told[0].contains(&format!("({} line 2)", path.display())),
-        "{told:?}"
+        messages[0].contains(&format!("({} line 2)", path.display())),
+        "{messages:?}"
     );
-    assert!(told[1].starts_with("bind-port"));
+    assert!(messages[1].starts_with("bind-port"));
     assert_eq!(
-        told[2],
+        messages[2],
         "PHALANX_ENABLED = \"yes\": it is neither true nor false; use true or false"
     );
 }
@@ -545,9 +548,9 @@ fn blanks_and_quotes_around_a_name_are_no_part_of_it() {
     let tags = from_env(&[("PHALANX_TAGS", "rack=\"r1\", 'model'=x")])
         .unwrap()
         .tags;
-    let wanted =
+    let expected =
         [("rack", "r1"), ("model", "x")].map(|(key, value)| (key.to_owned(), value.to_owned()));
-    assert_eq!(tags, BTreeMap::from(wanted));
+    assert_eq!(tags, BTreeMap::from(expected));
     assert_eq!(
         from_file("tags = { note = ' a ' }").tags["note"],
         " a ",
@@ -623,10 +626,10 @@ fn settings_in_the_wrong_place_are_named_and_those_of_other_programs_are_not() {
             "zone = \"${ZONE}\": it is used literally",
         ),
     ] {
-        let told = warnings(text);
+        let messages = warnings(text);
         assert!(
-            told.len() == 1 && told[0].starts_with(warning),
-            "{warning}: {told:?}"
+            messages.len() == 1 && messages[0].starts_with(warning),
+            "{warning}: {messages:?}"
         );
     }
     for text in [
@@ -658,13 +661,15 @@ fn a_private_key_is_the_value_of_no_setting_and_is_not_shown() {
             "nonsense = '''KEY'''",
             "tls.key = KEY",
         ] {
-            let told = faults(Config::from_toml(&format!(
+            let messages = faults(Config::from_toml(&format!(
                 "[cluster]\n{}",
                 line.replace("KEY", text)
             )));
             assert!(
-                told.iter().all(|told| !told.contains(&key[20..30])),
-                "{line}: {told:?}"
+                messages
+                    .iter()
+                    .all(|messages| !messages.contains(&key[20..30])),
+                "{line}: {messages:?}"
             );
         }
     }
@@ -675,10 +680,11 @@ fn a_private_key_is_the_value_of_no_setting_and_is_not_shown() {
 fn a_variable_that_is_not_utf8_is_named() {
     use std::os::unix::ffi::OsStringExt;
     let bytes = OsString::from_vec(vec![b'a', 0xff]);
-    let told = faults(Config::default().with_variables([("PHALANX_ZONE".into(), bytes.clone())]));
+    let messages =
+        faults(Config::default().with_variables([("PHALANX_ZONE".into(), bytes.clone())]));
     assert!(
-        told[0].starts_with("PHALANX_ZONE = ") && told[0].contains("it is not UTF-8"),
-        "{told:?}"
+        messages[0].starts_with("PHALANX_ZONE = ") && messages[0].contains("it is not UTF-8"),
+        "{messages:?}"
     );
     let config = Config::default()
         .with_variables([("PHALANX_TLS_CA".into(), bytes.clone())])
@@ -751,7 +757,7 @@ fn an_interval_with_a_unit_gets_a_remedy_that_works() {
 #[test]
 fn the_parsers_error_for_a_duplicate_key_or_table_is_recognised() {
     for text in ["[cluster]\nzone = 'a'\nzone = 'b'", "[cluster]\n[cluster]"] {
-        let faults = faults(Config::from_toml(text));
-        assert!(faults[0].ends_with("may appear only once"), "{faults:?}");
+        let errors = faults(Config::from_toml(text));
+        assert!(errors[0].ends_with("may appear only once"), "{errors:?}");
     }
 }

@@ -420,16 +420,16 @@ impl DrainProgress {
     #[must_use]
     pub fn still_open(&self) -> String {
         let nodes: Vec<_> = self.waiting_for.iter().map(NodeId::as_str).collect();
-        let awaited = if !nodes.is_empty() {
+        let pending = if !nodes.is_empty() {
             nodes.join(", ")
         } else if self.unknown.is_empty() {
             "the cluster to confirm".into()
         } else {
             "old workers to exit, or to be seen".into()
         };
-        let ending = if self.open == 1 { "" } else { "s" };
+        let plural = if self.open == 1 { "" } else { "s" };
         let text = format!(
-            "{} connection{ending} open; waiting for {awaited}",
+            "{} connection{plural} open; waiting for {pending}",
             self.open
         );
         text + &self.clauses(&self.held_by)
@@ -444,25 +444,28 @@ impl DrainProgress {
     /// Gives each reason once, with its nodes.
     fn clauses(&self, reasons: &BTreeMap<NodeId, String>) -> String {
         let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
-        for (node, why) in reasons {
-            match groups.iter_mut().find(|(known, _)| known == why) {
+        for (node, reason) in reasons {
+            match groups
+                .iter_mut()
+                .find(|(group_reason, _)| group_reason == reason)
+            {
                 Some((_, nodes)) => nodes.push(node.as_str()),
-                None => groups.push((why, vec![node.as_str()])),
+                None => groups.push((reason, vec![node.as_str()])),
             }
         }
         let mut text = String::new();
-        for (why, nodes) in groups {
-            let are_all = self
+        for (reason, nodes) in groups {
+            let covers_all_pending = self
                 .waiting_for
                 .iter()
                 .map(NodeId::as_str)
                 .eq(nodes.iter().copied());
-            let place = match nodes[..] {
+            let location = match nodes[..] {
                 [node] => node.into(),
-                _ if are_all => "each of them".into(),
+                _ if covers_all_pending => "each of them".into(),
                 _ => format!("each of {}", nodes.join(", ")),
             };
-            text.extend(["; at ", &place, ", ", why]);
+            text.extend(["; at ", &location, ", ", reason]);
         }
         text
     }
@@ -472,7 +475,7 @@ impl DrainProgress {
         self.old_workers
             .iter()
             .chain(&self.caveats)
-            .map(|(node, note)| format!("{node}/{note}"))
+            .map(|(node, caveat)| format!("{node}/{caveat}"))
     }
 }
 

@@ -93,8 +93,8 @@ impl DeclaredBackend {
             return Err(("name", "a name has 1 to 479 bytes".into()));
         }
         let entry = self.entry();
-        let none = Backend::default;
-        if entry == none() {
+        let empty = Backend::default;
+        if entry == empty() {
             return Err((
                 "name",
                 "the backend has only a name; give it an address".into(),
@@ -109,17 +109,17 @@ impl DeclaredBackend {
             ..
         } = entry;
         let parts = [
-            ("address", Backend { address, ..none() }),
+            ("address", Backend { address, ..empty() }),
             (
                 "pool",
                 Backend {
                     pool,
                     other_pools,
-                    ..none()
+                    ..empty()
                 },
             ),
-            ("zone", Backend { zone, ..none() }),
-            ("labels", Backend { labels, ..none() }),
+            ("zone", Backend { zone, ..empty() }),
+            ("labels", Backend { labels, ..empty() }),
         ];
         for (key, part) in parts {
             part.check_new().map_err(|error| (key, error.to_string()))?;

@@ -49,8 +49,8 @@ fn readable(value: Value) -> Value {
             {
                 return moment(SystemTime::UNIX_EPOCH + since_epoch).into();
             }
-            if let Some(span) = duration_in(&fields, "secs", "nanos") {
-                return millis(span).into();
+            if let Some(duration) = duration_in(&fields, "secs", "nanos") {
+                return millis(duration).into();
             }
             fields
                 .into_iter()
@@ -77,8 +77,8 @@ fn duration_in(fields: &Map<String, Value>, seconds: &str, nanos: &str) -> Optio
 
 /// A duration in milliseconds, with microsecond precision.
 #[must_use]
-pub fn millis(span: Duration) -> Number {
-    let micros = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
+pub fn millis(duration: Duration) -> Number {
+    let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
     if micros.is_multiple_of(1_000) {
         return (micros / 1_000).into();
     }
@@ -92,7 +92,7 @@ pub fn millis(span: Duration) -> Number {
 pub fn moment(time: SystemTime) -> String {
     let millis = time
         .duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(0, |since| since.subsec_millis());
+        .map_or(0, |since_epoch| since_epoch.subsec_millis());
     format!("{}.{millis:03}Z", utc(time).trim_end_matches('Z'))
 }
 
@@ -206,15 +206,15 @@ impl<'de> Visitor<'de> for AnyValue {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        let mut all = Vec::new();
+        let mut array = Vec::new();
         while let Some(Decoded(item)) = items.next_element()? {
-            all.push(item);
+            array.push(item);
         }
-        Ok(all.into())
+        Ok(array.into())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
-        let mut all = Map::new();
+        let mut object = Map::new();
         while let Some((Decoded(key), Decoded(value))) = entries.next_entry()? {
             let key = match key {
                 Value::String(text) => text,
@@ -227,9 +227,9 @@ impl<'de> Visitor<'de> for AnyValue {
                     text => text,
                 },
             };
-            all.insert(key, value);
+            object.insert(key, value);
         }
-        Ok(all.into())
+        Ok(object.into())
     }
 }
 
@@ -245,8 +245,11 @@ mod tests {
 
     #[test]
     fn any_messagepack_is_shown_also_what_json_lacks() {
-        let whole = json!({ "up": true, "list": [1, -2, 0.5, null], "deep": { "text": "ä" } });
-        assert_eq!(of_value(&crate::Value::encode(&whole).unwrap()), whole);
+        let document = json!({ "up": true, "list": [1, -2, 0.5, null], "deep": { "text": "ä" } });
+        assert_eq!(
+            of_value(&crate::Value::encode(&document).unwrap()),
+            document
+        );
         assert_eq!(decoded(&[0xc4, 2, 0, 0xff]), json!({ "$bytes": "00ff" }));
         assert_eq!(
             decoded(&[0xd4, 7, 0xab]),
@@ -275,10 +278,10 @@ mod tests {
 
     #[test]
     fn moments_are_rfc_3339_and_spans_milliseconds() {
-        let known = BTreeMap::from([("rtt", Some(Duration::from_micros(345))), ("none", None)]);
-        assert_eq!(plain(&known), json!({ "rtt": 0.345, "none": null }));
+        let durations = BTreeMap::from([("rtt", Some(Duration::from_micros(345))), ("none", None)]);
+        assert_eq!(plain(&durations), json!({ "rtt": 0.345, "none": null }));
         assert_eq!(plain(&Duration::from_secs(2)), json!(2_000));
-        let at = SystemTime::UNIX_EPOCH + Duration::from_millis(1_700_000_000_045);
-        assert_eq!(plain(&[at]), json!(["2023-11-14T22:13:20.045Z"]));
+        let time = SystemTime::UNIX_EPOCH + Duration::from_millis(1_700_000_000_045);
+        assert_eq!(plain(&[time]), json!(["2023-11-14T22:13:20.045Z"]));
     }
 }

@@ -295,16 +295,16 @@ pub fn default_sockets(user: u32) -> Vec<PathBuf> {
     if let Some(named) = std::env::var_os("PHALANX_SOCKET").filter(|named| !named.is_empty()) {
         return vec![named.into()];
     }
-    let of_system = PathBuf::from("/run/phalanx/agent.sock");
+    let system_socket = PathBuf::from("/run/phalanx/agent.sock");
     if user == 0 {
-        return vec![of_system];
+        return vec![system_socket];
     }
-    let own = match std::env::var_os("XDG_RUNTIME_DIR").filter(|dir| !dir.is_empty()) {
+    let user_socket = match std::env::var_os("XDG_RUNTIME_DIR").filter(|dir| !dir.is_empty()) {
         Some(dir) => PathBuf::from(dir).join("phalanx.sock"),
         // Any user can bind in `/tmp`, so both ends check peer credentials.
         None => format!("/tmp/phalanx-{user}.sock").into(),
     };
-    vec![own, of_system]
+    vec![user_socket, system_socket]
 }
 
 /// The effective user id of this process.

@@ -82,10 +82,10 @@ enum Details<'a> {
 }
 
 /// The answer to a request that has failed for a reason without details.
-pub(in crate::control) fn failure(fault: &str) -> Value {
+pub(in crate::control) fn failure(reason: &str) -> Value {
     json!(RefusalAnswer {
         ok: false,
-        error: fault,
+        error: reason,
         details: None
     })
 }
@@ -104,8 +104,8 @@ fn suggestion(near: Option<&str>) -> String {
 }
 
 impl From<String> for Refusal {
-    fn from(fault: String) -> Self {
-        Self::Fault(fault)
+    fn from(reason: String) -> Self {
+        Self::Fault(reason)
     }
 }
 
@@ -147,7 +147,7 @@ impl Refusal {
     /// Names come from peers and may end up on a terminal, so each is cleaned.
     pub(in crate::control) fn to_json(&self) -> Value {
         match self {
-            Self::Fault(fault) => failure(fault),
+            Self::Fault(reason) => failure(reason),
             Self::Mistake(mistake) => detailed(&mistake.fault, Details::Mistake { mistake }),
             Self::Unknown {
                 backend,

@@ -110,28 +110,28 @@ pub(in crate::control) async fn all(
 }
 
 /// A backend's row as this node knows it.
-fn described(mut view: BackendView, listing: Listing, is_whole: bool) -> BackendRow {
+fn described(mut view: BackendView, listing: Listing, has_detail: bool) -> BackendRow {
     let mut authors = BTreeMap::new();
     let disabled_by = listing.entry.disabled.and(listing.disabled_by);
     let weight_by = listing.operator_weight.and(listing.weight_by);
     for (field, author) in [("weight", weight_by), ("disabled", disabled_by)] {
         let Some(author) = author else { continue };
-        let at = author.time();
+        let given_at = author.time();
         // This node knows only when it has learnt of the order, which may be its own start.
         if view.state == BackendState::Disabled
             && (field == "disabled" || view.entry.disabled.is_none())
         {
-            view.since = Some(at);
+            view.since = Some(given_at);
         }
         authors.insert(
             field.into(),
             AuthorPart {
                 who: author.who,
-                given_at: moment(at),
+                given_at: moment(given_at),
             },
         );
     }
-    let mut row = if is_whole {
+    let mut row = if has_detail {
         whole(&view)
     } else {
         readable_as(&brief(&view))

@@ -38,38 +38,38 @@ impl OpenCache {
         &self,
         fleet: &Fleet,
     ) -> Result<Arc<BalancerReports>, Error> {
-        let mut last = self.0.lock().await;
-        if let Some((at, seen)) = &*last
-            && at.elapsed() < FRESH
+        let mut cache = self.0.lock().await;
+        if let Some((cached_at, reports)) = &*cache
+            && cached_at.elapsed() < FRESH
         {
-            return Ok(Arc::clone(seen));
+            return Ok(Arc::clone(reports));
         }
-        let seen = Arc::new(BalancerReports::ask(fleet).await?);
-        *last = Some((clock::monotonic(), Arc::clone(&seen)));
-        Ok(seen)
+        let reports = Arc::new(BalancerReports::ask(fleet).await?);
+        *cache = Some((clock::monotonic(), Arc::clone(&reports)));
+        Ok(reports)
     }
 }
 
 impl BalancerReports {
     pub(in crate::control) async fn ask(fleet: &Fleet) -> Result<Self, Error> {
-        let mut seen = Self::default();
+        let mut reports = Self::default();
         for (node, balancers) in fleet.everywhere(ANSWER_WITHIN).await? {
             match balancers {
                 Ok(mut balancers) => {
                     for view in balancers.values_mut() {
                         view.servers.cold_sort_by(|a, b| a.name.cmp(&b.name));
                     }
-                    seen.nodes.insert(node, balancers);
+                    reports.nodes.insert(node, balancers);
                 }
                 // The node has no fleet, or runs an older version.
                 Err(Error::Direct {
                     fault: DirectFault::NoHandler,
                     ..
                 }) => {}
-                Err(_) => seen.silent.push(node),
+                Err(_) => reports.silent.push(node),
             }
         }
-        Ok(seen)
+        Ok(reports)
     }
 
     pub(in crate::control) fn balancers(
@@ -77,7 +77,7 @@ impl BalancerReports {
     ) -> impl Iterator<Item = (&NodeId, &String, &BalancerView)> {
         self.nodes
             .iter()
-            .flat_map(|(node, all)| all.iter().map(move |(name, view)| (node, name, view)))
+            .flat_map(|(node, views)| views.iter().map(move |(name, view)| (node, name, view)))
     }
 
     /// Says why a node's balancers obey no order, if the node observes or is frozen. Its record may
@@ -110,7 +110,7 @@ impl BalancerReports {
         backend: &str,
         drain: Option<&DrainView>,
     ) -> Vec<AtBalancer> {
-        let mut all = Vec::new();
+        let mut balancers = Vec::new();
         let order = drain.and_then(|drain| drain.orders.last());
         for (node, balancer, view) in self.balancers() {
             let is_concerned =
@@ -120,21 +120,21 @@ impl BalancerReports {
             } else {
                 None
             };
-            let carried = match view.carried.get(backend) {
+            let load = match view.carried.get(backend) {
                 Some(carried) => *carried,
                 None if answer.is_some() => Carried::default(),
                 None => continue,
             };
             let mut unused = view.unused.get(backend).cloned().unwrap_or_default();
             // Only an agent's `obeys` is false without an order.
-            if carried.obeys && view.knows_scopes && drain.is_none() {
+            if load.obeys && view.knows_scopes && drain.is_none() {
                 unused.push(Unused::by_order());
             }
-            all.push(AtBalancer {
+            balancers.push(AtBalancer {
                 node_id: node.to_string(),
                 balancer: balancer.clone(),
-                open: carried.open,
-                obeys: carried.obeys,
+                open: load.open,
+                obeys: load.obeys,
                 silent: view.is_silent,
                 differs: view.differs.get(backend).cloned(),
                 unusable: view.unusable.get(backend).cloned(),
@@ -144,7 +144,7 @@ impl BalancerReports {
                 answer,
             });
         }
-        all
+        balancers
     }
 }
 

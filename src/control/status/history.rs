@@ -38,7 +38,7 @@ pub(in crate::control) struct History {
 impl History {
     /// Records the cluster's events, and signals `end` when the node is handed over to another
     /// process.
-    pub(in crate::control) fn of(cluster: &Cluster, end: Arc<watch::Sender<bool>>) -> Self {
+    pub(in crate::control) fn of(cluster: &Cluster, closed: Arc<watch::Sender<bool>>) -> Self {
         let kept = Kept::default();
         let events = Arc::clone(&kept);
         let subscription =
@@ -47,7 +47,7 @@ impl History {
                 .subscribe_without_records(Box::new(move |event: &ClusterEvent| {
                     keep(&events, of_event(event));
                     if event.kind == EventKind::ClusterHandedOver {
-                        end.send_replace(true);
+                        closed.send_replace(true);
                     }
                 }));
         Self {
@@ -85,9 +85,9 @@ impl History {
     }
 
     /// Returns the total count, and the retained events that follow the first `place`.
-    pub(in crate::control) fn after(&self, place: usize) -> (usize, Vec<EventRow>) {
+    pub(in crate::control) fn after(&self, offset: usize) -> (usize, Vec<EventRow>) {
         let Events { kept, count } = &*lock(&self.kept);
-        let new = count.saturating_sub(place);
+        let new = count.saturating_sub(offset);
         (
             *count,
             kept.iter()
@@ -118,21 +118,21 @@ fn keep(events: &Kept, event: EventRow) {
 /// The event for a backend's change, or `None` if its state is unchanged.
 fn event(old: Option<&BackendView>, new: Option<&BackendView>) -> Option<EventRow> {
     let state = |view: Option<&BackendView>| view.map(|view| view.state).unwrap_or_default();
-    let was = state(old);
-    let is = state(new);
-    if was == is {
+    let old_state = state(old);
+    let new_state = state(new);
+    if old_state == new_state {
         return None;
     }
     let view = new.or(old)?;
     let text = match new {
         None => format!("backend {} is no longer known", view.name),
-        Some(new) if new.why.is_empty() => format!("backend {} is {is}", view.name),
-        Some(new) => format!("backend {} is {is}: {}", view.name, new.why),
+        Some(new) if new.why.is_empty() => format!("backend {} is {new_state}", view.name),
+        Some(new) => format!("backend {} is {new_state}: {}", view.name, new.why),
     };
     let detail = EventDetail::Backend {
         backend: view.name.clone(),
-        state: is,
-        was,
+        state: new_state,
+        was: old_state,
     };
     Some(EventRow {
         kind: "backend".into(),
@@ -176,13 +176,13 @@ mod tests {
         for number in 0..EVENTS_MAX + 3 {
             history.add(numbered(number));
         }
-        let (place, all) = history.after(0);
+        let (offset, all) = history.after(0);
         assert_eq!((all.len(), numbers(&all)[0]), (EVENTS_MAX, 3));
         assert_eq!(numbers(&history.last(2)), [EVENTS_MAX + 1, EVENTS_MAX + 2]);
-        let (same, none) = history.after(place);
-        assert_eq!((same, none.len()), (place, 0));
+        let (same, none) = history.after(offset);
+        assert_eq!((same, none.len()), (offset, 0));
         history.add(numbered(0));
-        let (next, new) = history.after(place);
-        assert_eq!((next, numbers(&new)), (place + 1, vec![0]));
+        let (next, new) = history.after(offset);
+        assert_eq!((next, numbers(&new)), (offset + 1, vec![0]));
     }
 }

@@ -29,21 +29,22 @@ pub(in crate::control) fn rows(
     samples: impl IntoIterator<Item = (NodeId, Duration)>,
 ) -> Vec<LatencyRow> {
     let mut writers: SmallMap<NodeId, Vec<Duration>> = SmallMap::new();
-    for (writer, took) in samples {
-        writers.entry(writer).or_default().push(took);
+    for (writer, latency) in samples {
+        writers.entry(writer).or_default().push(latency);
     }
     writers
         .into_iter()
-        .map(|(writer, spans)| row(&writer, spans))
+        .map(|(writer, latencies)| row(&writer, latencies))
         .collect()
 }
 
-fn row(writer: &NodeId, mut spans: Vec<Duration>) -> LatencyRow {
-    spans.cold_sort();
-    let percentile = |percent: usize| millis(spans[(spans.len() * percent).div_ceil(100) - 1]);
+fn row(writer: &NodeId, mut latencies: Vec<Duration>) -> LatencyRow {
+    latencies.cold_sort();
+    let percentile =
+        |percent: usize| millis(latencies[(latencies.len() * percent).div_ceil(100) - 1]);
     LatencyRow {
         node_id: writer.as_str().into(),
-        changes: spans.len(),
+        changes: latencies.len(),
         median: Some(percentile(50)),
         p99: Some(percentile(99)),
         rest: Map::new(),

@@ -73,7 +73,7 @@ impl BackendRow {
         let works_somewhere = self
             .balancers
             .iter()
-            .any(|at| !at.silent && !at.is_failing());
+            .any(|balancer| !balancer.silent && !balancer.is_failing());
         if fails_somewhere && works_somewhere {
             Readiness::PartlyDown
         } else if fails_somewhere || is_kept {
@@ -118,15 +118,15 @@ struct ReadinessCounts {
 
 impl BackendCensus {
     pub(super) fn of(rows: &[BackendRow]) -> Self {
-        let mut census = Self::default();
+        let mut totals = Self::default();
         for row in rows {
-            census.add(
+            totals.add(
                 row.readiness(),
                 row.pools.iter().map(String::as_str),
                 row.entry.zone.as_deref(),
             );
         }
-        census
+        totals
     }
 
     pub(super) fn add<'a>(
@@ -306,21 +306,21 @@ mod tests {
 
     /// Counts groups of backends, each with its size, pool and zone.
     fn census(groups: &[(usize, Readiness, &str, &str)]) -> BackendCensus {
-        let mut census = BackendCensus::default();
+        let mut totals = BackendCensus::default();
         for &(size, readiness, pool, zone) in groups {
             for _ in 0..size {
-                census.add(readiness, [pool], Some(zone));
+                totals.add(readiness, [pool], Some(zone));
             }
         }
-        census
+        totals
     }
 
     #[test]
     fn an_outage_is_no_wider_than_what_was_seen() {
         use Readiness::{Down, Out, PartlyDown, Ready};
 
-        let at_one = BTreeMap::from([("web".into(), [NodeId::new("lb-7").unwrap()].into())]);
-        for (census, outage) in [
+        let empty_at = BTreeMap::from([("web".into(), [NodeId::new("lb-7").unwrap()].into())]);
+        for (totals, outage) in [
             (
                 census(&[(4, Down, "web", "fra")]),
                 "all 4 backends are down",
@@ -338,7 +338,7 @@ mod tests {
                 "no backend is ready in pool web at node lb-7",
             ),
         ] {
-            assert_eq!(census.outage(&at_one).unwrap(), outage);
+            assert_eq!(totals.outage(&empty_at).unwrap(), outage);
         }
         assert_eq!(
             census(&[(4, PartlyDown, "web", "fra")]).outage(&BTreeMap::new()),
@@ -369,11 +369,11 @@ mod tests {
             ),
             (9, Readiness::Down, "fra", None),
         ] {
-            let census = census(&[
+            let totals = census(&[
                 (90, Readiness::Ready, "web", "fra"),
                 (size, readiness, "web", zone),
             ]);
-            assert_eq!(census.widespread_failure().as_deref(), failure);
+            assert_eq!(totals.widespread_failure().as_deref(), failure);
         }
     }
 }
