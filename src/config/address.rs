@@ -4,6 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use crate::util::shown;
 
+const SEED_REMEDY: &str = "use ip:port, [ipv6]:port or host:port";
+
 /// A node to contact for joining the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Seed {
@@ -35,85 +37,41 @@ pub(crate) enum Host {
 
 impl Seed {
     /// Parses `ip:port`, `[ipv6]:port` (with a scope id or interface name), `host:port`, or with
-    /// the feature `srv` `dns+srv://name` and `dns+srv://server:port/name`. `Err` is a fault and
-    /// its remedy.
+    /// the feature `srv` `dns+srv://name` and `dns+srv://server:port/name`. `Err` has the reason
+    /// and a remedy.
     pub(crate) fn parse(text: &str) -> Result<Self, (String, String)> {
         if let Ok(address) = text.parse::<SocketAddr>() {
             check_target(address.ip(), Some(address.port()))?;
             return Ok(Self::Address(address));
         }
-        let remedy = || "use ip:port, [ipv6]:port or host:port".to_owned();
+
         if text.is_empty() {
-            return Err(("it is empty".into(), remedy()));
+            return Err(("it is empty".into(), SEED_REMEDY.into()));
         }
         if shown::may_be_key(text) {
-            return Err(("it is not an address".into(), remedy())); // must not quote any part of it
+            // The error must not quote any part of a private key.
+            return Err(("it is not an address".into(), SEED_REMEDY.into()));
         }
         if let Some(service) = text.strip_prefix("dns+srv:") {
             return Self::parse_service(service);
         }
-        if let Some((_, place)) = text.split_once("://") {
-            let place = place.split('/').next().unwrap_or(place);
-            return Err((
-                "it is a URL".into(),
-                format!("write it as {}", shown::bare(place)),
-            ));
-        }
-        if let Some((first, rest)) = text.split_once([',', ';', ' '])
-            && first.contains(':')
-            && rest.contains(':')
+
+        check_common_mistakes(text)?;
+        let (host, port) = split_host_and_port(text)?;
+
+        if let Some(rest) = host.strip_prefix('[')
+            && let Some(inner) = rest.strip_suffix(']')
         {
-            let first = shown::quoted(first.trim());
-            let rest = shown::quoted(rest.trim());
-            return Err((
-                "it is more than one address".into(),
-                format!("write each by itself: {first}, {rest}"),
-            ));
-        }
-        if text.parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv6())
-            || text.matches(':').count() > 1 && !text.starts_with('[')
-        {
-            return Err((
-                "an IPv6 address needs brackets and a port".into(),
-                "write it as [::1]:7946".into(),
-            ));
-        }
-        let (host, port) = match text.rsplit_once(':') {
-            Some(parts) if !text.ends_with(']') => parts,
-            _ => {
-                return Err((
-                    "it has no port".into(),
-                    format!("write it as {}:7946", shown::bare(text)),
-                ));
+            if !is_ipv6_with_interface(inner) {
+                let reason = format!("{} is not an IPv6 address", shown::quoted(inner));
+                return Err((reason, SEED_REMEDY.into()));
             }
-        };
-        let is_plain = port.bytes().all(|byte| byte.is_ascii_digit()); // `parse` takes a sign too
-        let Some(port) = port
-            .parse::<u16>()
-            .ok()
-            .filter(|port| *port > 0 && is_plain)
-        else {
-            let fault = format!("{} is not a port", shown::quoted(port));
-            return Err((fault, "use a port from 1 to 65535".into()));
-        };
-        if let Some(inner) = host
-            .strip_prefix('[')
-            .and_then(|rest| rest.strip_suffix(']'))
-        {
-            let (ip, scope) = inner
-                .split_once('%')
-                .ok_or_else(|| (not_ipv6(inner), remedy()))?;
-            let plain = !scope.is_empty()
-                && scope.len() < 16
-                && scope.bytes().all(|byte| byte.is_ascii_graphic());
-            return match ip.parse::<Ipv6Addr>() {
-                Ok(_) if plain => Ok(Self::Host(inner.into(), port)),
-                _ => Err((not_ipv6(inner), remedy())),
-            };
+            return Ok(Self::Host(inner.into(), port));
         }
+
         match fault_in_host(host) {
             None => Ok(Self::Host(host.into(), port)),
-            Some(fault) => Err((fault, remedy())),
+            Some(reason) => Err((reason, SEED_REMEDY.into())),
         }
     }
 
@@ -130,39 +88,102 @@ impl Seed {
     #[cfg(feature = "srv")]
     fn parse_service(text: &str) -> Result<Self, (String, String)> {
         let remedy = "write it as dns+srv://_phalanx._udp.example.com, or dns+srv://ip:port/… to ask one name server";
-        let refuse = |fault| Err((fault, remedy.into()));
-        let Some(place) = text.strip_prefix("//") else {
+        let refuse = |reason| Err((reason, remedy.into()));
+
+        let Some(location) = text.strip_prefix("//") else {
             return refuse("after dns+srv: two slashes are missing".into());
         };
-        let (server, name) = match place.split_once('/') {
-            None => (None, place),
-            Some((server, name)) => match server.parse::<SocketAddr>() {
-                Ok(server) => {
-                    check_target(server.ip(), Some(server.port()))?;
-                    (Some(server), name)
-                }
-                Err(_) => {
-                    return refuse(format!(
-                        "{} is not the address of a name server",
-                        shown::quoted(server)
-                    ));
-                }
-            },
+
+        let (server, name) = match location.split_once('/') {
+            None => (None, location),
+            Some((server, name)) => {
+                let Ok(address) = server.parse::<SocketAddr>() else {
+                    let server = shown::quoted(server);
+                    return refuse(format!("{server} is not the address of a name server"));
+                };
+                check_target(address.ip(), Some(address.port()))?;
+                (Some(address), name)
+            }
         };
+
         match fault_in_host(name) {
             None => Ok(Self::Service {
                 name: name.into(),
                 server,
             }),
-            Some(fault) => refuse(fault),
+            Some(reason) => refuse(reason),
         }
     }
 }
 
-fn not_ipv6(text: &str) -> String {
-    format!("{} is not an IPv6 address", shown::quoted(text))
+/// Refuses a URL, a list of addresses, and an IPv6 address without brackets.
+fn check_common_mistakes(text: &str) -> Result<(), (String, String)> {
+    if let Some((_, location)) = text.split_once("://") {
+        let authority = location.split('/').next().unwrap_or(location);
+        let remedy = format!("write it as {}", shown::bare(authority));
+        return Err(("it is a URL".into(), remedy));
+    }
+
+    if let Some((first, rest)) = text.split_once([',', ';', ' '])
+        && first.contains(':')
+        && rest.contains(':')
+    {
+        let first = shown::quoted(first.trim());
+        let rest = shown::quoted(rest.trim());
+        let remedy = format!("write each by itself: {first}, {rest}");
+        return Err(("it is more than one address".into(), remedy));
+    }
+
+    if looks_like_unbracketed_ipv6(text) {
+        return Err((
+            "an IPv6 address needs brackets and a port".into(),
+            "write it as [::1]:7946".into(),
+        ));
+    }
+
+    Ok(())
 }
 
+fn looks_like_unbracketed_ipv6(text: &str) -> bool {
+    if text.parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv6()) {
+        return true;
+    }
+
+    text.matches(':').count() > 1 && !text.starts_with('[')
+}
+
+fn split_host_and_port(text: &str) -> Result<(&str, u16), (String, String)> {
+    let (host, raw_port) = match text.rsplit_once(':') {
+        Some(parts) if !text.ends_with(']') => parts,
+        _ => {
+            let remedy = format!("write it as {}:7946", shown::bare(text));
+            return Err(("it has no port".into(), remedy));
+        }
+    };
+
+    // `parse` alone would accept a sign too.
+    let has_only_digits = raw_port.bytes().all(|byte| byte.is_ascii_digit());
+    match raw_port.parse::<u16>() {
+        Ok(port) if port > 0 && has_only_digits => Ok((host, port)),
+        _ => {
+            let reason = format!("{} is not a port", shown::quoted(raw_port));
+            Err((reason, "use a port from 1 to 65535".into()))
+        }
+    }
+}
+
+/// Whether `text` is an IPv6 address with an interface name, such as `fe80::1%eth0`.
+fn is_ipv6_with_interface(text: &str) -> bool {
+    let Some((ip, interface)) = text.split_once('%') else {
+        return false;
+    };
+
+    let is_valid_interface =
+        (1..16).contains(&interface.len()) && interface.bytes().all(|byte| byte.is_ascii_graphic());
+    is_valid_interface && ip.parse::<Ipv6Addr>().is_ok()
+}
+
+/// The reason why `host` is not a valid host name, if there is one.
 fn fault_in_host(host: &str) -> Option<String> {
     let name = host.strip_suffix('.').unwrap_or(host);
     if name.is_empty() {
@@ -174,28 +195,28 @@ fn fault_in_host(host: &str) -> Option<String> {
             name.len()
         ));
     }
-    if let Some(invalid) = name
-        .chars()
-        .find(|c| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')))
-    {
+
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+    if let Some(invalid) = name.chars().find(|&c| !is_allowed(c)) {
         return Some(format!("{invalid:?} is not allowed in a host name"));
     }
-    if name
-        .split('.')
-        .any(|label| label.is_empty() || label.len() > 63)
-    {
+
+    let mut labels = name.split('.');
+    if labels.any(|label| label.is_empty() || label.len() > 63) {
         return Some("a part of the host name is empty or longer than 63 characters".into());
     }
+
     // A numeric last label means an IP address (RFC 3696 §2), and a valid one would have parsed.
     let last_label = name.rsplit('.').next().unwrap_or(name);
     if last_label.bytes().all(|byte| byte.is_ascii_digit()) {
         return Some(format!("{} is not an IPv4 address", shown::quoted(name)));
     }
+
     None
 }
 
 impl Advertise {
-    /// Parses an IP address or a name, with an optional port. `Err` is a fault and its remedy.
+    /// Parses an IP address or a name, with an optional port. `Err` has the reason and a remedy.
     pub(crate) fn parse(text: &str) -> Result<Self, (String, String)> {
         if let Ok(ip) = text.parse() {
             check_target(ip, None)?;
@@ -204,6 +225,7 @@ impl Advertise {
                 port: None,
             });
         }
+
         if text.contains(':') {
             return match Seed::parse(text)? {
                 Seed::Host(name, port) => Ok(Self {
@@ -221,19 +243,20 @@ impl Advertise {
                 )),
             };
         }
+
         let remedy = "use ip:port or host:port, or leave the port out for the bound one";
         match fault_in_host(text) {
             None => Ok(Self {
                 host: Host::Name(text.into()),
                 port: None,
             }),
-            Some(fault) => Err((fault, remedy.into())),
+            Some(reason) => Err((reason, remedy.into())),
         }
     }
 
-    /// Chooses among the addresses of the name. In order of weight: the socket receives its family;
-    /// it is not link-local; it is a loopback only if the socket is bound to one; it is the
-    /// `current` one; it has the socket's own family.
+    /// Chooses among the addresses of the name. The criteria, in order of priority: the socket
+    /// receives its family; it is not link-local; it is a loopback only if the socket is bound to
+    /// one; it is the `current` one; it has the socket's own family.
     pub(crate) fn best_of(
         candidates: impl Iterator<Item = IpAddr>,
         bound: IpAddr,
@@ -244,6 +267,7 @@ impl Advertise {
             let is_not_received = is_other_family && bound != Ipv6Addr::UNSPECIFIED;
             let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
             let is_other_scope = is_loopback(*ip) != is_loopback(bound);
+
             (
                 is_not_received,
                 is_link_local,
@@ -274,6 +298,7 @@ fn check_target(ip: IpAddr, port: Option<u16>) -> Result<(), (String, String)> {
         }
         _ => return Ok(()),
     };
+
     Err((
         format!("{ip} is {kind}: no node can be reached there"),
         "use an address of one host".into(),
@@ -301,6 +326,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for (text, host, port) in [
             ("lb-1:7946", "lb-1", 7946),
             ("lb_1.example.com.:1", "lb_1.example.com.", 1),
@@ -355,7 +381,9 @@ mod tests {
             assert!(error.contains(reason), "{text}: {error}");
             assert!(!remedy.is_empty());
         }
+
         assert!(Seed::parse(&format!("{}:1", "a.".repeat(200))).is_err());
+
         for (text, remedy) in [
             ("lb-1", "write it as lb-1:7946"),
             ("https://lb-1:7946/x", "write it as lb-1:7946"),
@@ -380,6 +408,7 @@ mod tests {
             name: "_phalanx._udp.example.com".into(),
             server: server.map(|server| server.parse().unwrap()),
         };
+
         for (text, seed) in [
             ("dns+srv://_phalanx._udp.example.com", service(None)),
             (
@@ -393,6 +422,7 @@ mod tests {
         ] {
             assert_eq!(Seed::parse(text), Ok(seed), "{text}");
         }
+
         for (text, reason) in [
             ("dns+srv:_phalanx._udp.example.com", "two slashes"),
             ("dns+srv://", "no host"),
@@ -414,6 +444,7 @@ mod tests {
             let (error, _) = Seed::parse(text).unwrap_err();
             assert!(error.contains(reason), "{text}: {error}");
         }
+
         assert!(Advertise::parse("dns+srv://_phalanx._udp.example.com").is_err());
     }
 
@@ -442,11 +473,13 @@ mod tests {
             };
             assert_eq!(advertise.at(ip, bound), address.parse().unwrap());
         }
+
         for (text, port) in [("lb-1.example", 7_000), ("lb-1:7946", 7_946)] {
             let advertise = Advertise::parse(text).unwrap();
             assert!(matches!(&advertise.host, Host::Name(name) if text.starts_with(name.as_str())));
             assert_eq!(advertise.at(bound.ip(), bound).port(), port);
         }
+
         for text in [
             "0.0.0.0",
             "::",

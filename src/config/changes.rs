@@ -24,16 +24,20 @@ const FIXED: [&str; 11] = [
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Updated {
-    /// The keys whose values changed. The list is empty if the configuration was already in force.
+    /// The keys whose values changed. The list is empty if the configuration was already active.
     pub changes: Vec<ConfigChange>,
 }
 
 impl Config {
-    /// The keys that differ in `new`. An identity given by the program is not compared.
+    /// The keys that differ in `new`. An identity supplied by the application is not compared.
     pub(crate) fn changes_to(&self, new: &Self) -> Vec<ConfigChange> {
-        let pairs = keys::written(self).into_iter().zip(keys::written(new));
-        let changed = pairs.filter(|((_, old), (_, new))| old != new);
-        changed
+        let old_values = keys::written(self);
+        let new_values = keys::written(new);
+
+        old_values
+            .into_iter()
+            .zip(new_values)
+            .filter(|((_, old), (_, new))| old != new)
             .map(|((key, old), (_, new))| ConfigChange::new(key, old, new))
             .collect()
     }
@@ -55,6 +59,7 @@ mod tests {
         let old = toml("seeds = ['a:1']\nzone = 'fra'\nping-interval-ms = 700\ntls.ca = 'ca.pem'");
         let new = toml("tags.rack = 'r1'\nprofile = 'wan'\ntls.ca = 'ca.pem'");
         assert_eq!(old.changes_to(&old), []);
+
         let changes = old.changes_to(&new);
         let lines: Vec<_> = changes.iter().map(ToString::to_string).collect();
         assert_eq!(
@@ -72,6 +77,7 @@ mod tests {
                 "suspicion-mult: 3 to 4",
             ]
         );
+
         let restart_changes: Vec<_> = changes
             .iter()
             .filter(|change| change.needs_restart())

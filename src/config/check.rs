@@ -1,5 +1,5 @@
-//! Validates a `Config` and loads its identity, reporting all faults at once. Resolves no names and
-//! reads no clock.
+//! Validates a `Config` and loads its identity, reporting all errors together. Resolves no names
+//! and reads no clock.
 
 mod certificate;
 mod contradictions;
@@ -36,20 +36,23 @@ impl Config {
     /// Checks everything and loads the identity.
     ///
     /// # Errors
-    /// [`Error::Config`] with every fault, those of the certificate files included.
+    /// [`Error::Config`] with every error, those of the certificate files included.
     pub(crate) fn check(&self) -> Result<Checked, Error> {
-        match self.examine() {
-            (faults, checked) if faults.is_empty() => Ok(checked),
-            (faults, _) => Err(Error::Config { faults }),
+        let (errors, checked) = self.examine();
+        if !errors.is_empty() {
+            return Err(Error::Config { faults: errors });
         }
+
+        Ok(checked)
     }
 
-    /// Like `check`, for diagnosis: returns the faults, and all that could be derived despite them.
+    /// Like `check`, for diagnosis: returns the errors, and all that could be derived despite them.
     pub(crate) fn examine(&self) -> (Vec<ConfigFault>, Checked) {
         let mut errors = FaultList::default();
         self.find_faults(&mut errors);
+
         let (identity, enrolment) = match self.pending_enrolment() {
-            // A program that is not configured needs no certificate files.
+            // An application that is not configured needs no certificate files.
             Ok(None) if self.enabled || self.identity.is_some() => {
                 (self.find_identity(&mut errors), None)
             }
@@ -60,33 +63,30 @@ impl Config {
                 (None, None)
             }
         };
+
         let node_id = self.find_node_id(identity.as_ref(), enrolment.as_ref(), &mut errors);
         let zone = self.find_zone(identity.as_ref(), enrolment.as_ref(), &mut errors);
-        let seeds = self.parsed_seeds();
-        let advertise = self.parsed_advertise();
-        let warnings = self.warnings(identity.as_ref());
-        (
-            errors.0,
-            Checked {
-                node_id,
-                identity,
-                enrolment,
-                zone,
-                seeds,
-                advertise,
-                warnings,
-            },
-        )
+        let checked = Checked {
+            node_id,
+            zone,
+            seeds: self.parsed_seeds(),
+            advertise: self.parsed_advertise(),
+            warnings: self.warnings(identity.as_ref()),
+            identity,
+            enrolment,
+        };
+
+        (errors.0, checked)
     }
 
-    /// The faults that can be found without reading a file.
+    /// The errors that can be found without reading a file.
     pub(super) fn faults(&self) -> Vec<ConfigFault> {
         let mut errors = FaultList::default();
         self.find_faults(&mut errors);
         errors.0
     }
 
-    /// The faults of individual values, which do not depend on misspelt or missing keys.
+    /// The errors in individual values, which do not depend on misspelt or missing keys.
     pub(super) fn faults_of_values(&self) -> Vec<ConfigFault> {
         let mut errors = FaultList::default();
         self.find_faulty_values(&mut errors);

@@ -26,22 +26,27 @@ pub(crate) struct PendingEnrolment {
 }
 
 impl Config {
-    /// Sets the default files of a node that enrols, or has enrolled, without naming any: those in
-    /// `state-dir/tls`.
+    /// Sets the certificate files to those in `state-dir/tls`, if the node enrols or has enrolled,
+    /// and its configuration names no files.
     pub(crate) fn with_default_files(mut self) -> Self {
-        let names_none = [&self.tls.ca, &self.tls.cert, &self.tls.key]
-            .into_iter()
-            .all(Option::is_none);
-        if let Some(dir) = self.state_dir.as_ref().map(|dir| dir.join("tls"))
-            && names_none
-            && self.identity.is_none()
-            && (self.has_token() || dir.join("cert.pem").exists())
-        {
+        let Some(state_dir) = &self.state_dir else {
+            return self;
+        };
+
+        let files = [&self.tls.ca, &self.tls.cert, &self.tls.key];
+        let names_a_file = files.into_iter().any(Option::is_some);
+        if names_a_file || self.identity.is_some() {
+            return self;
+        }
+
+        let dir = state_dir.join("tls");
+        if self.has_token() || dir.join("cert.pem").exists() {
             self.tls.ca = Some(dir.join("ca.pem"));
             self.tls.cert = Some(dir.join("cert.pem"));
             self.tls.key = Some(dir.join("key.pem"));
             self.tls.crl.get_or_insert_with(|| dir.join("crl.pem"));
         }
+
         self
     }
 
@@ -49,7 +54,7 @@ impl Config {
         self.token.is_some() || self.token_file.is_some()
     }
 
-    /// The key and value under which faults of the token are reported.
+    /// The key and value under which errors in the token are reported.
     pub(crate) fn token_setting(&self) -> (&'static str, String) {
         match (&self.token, &self.token_file) {
             (None, Some(path)) => ("tls.token-file", crate::util::shown::path(path)),
@@ -71,7 +76,7 @@ impl Config {
             .is_ok_and(|token| clock::wall_now() < token.info().not_after)
     }
 
-    /// Says how a node whose certificate is of no use gets another.
+    /// Explains how a node whose certificate is unusable gets a new one.
     #[cfg(feature = "authority")]
     pub(crate) fn new_token_remedy(&self) -> String {
         let instruction = match (&self.token, &self.token_file) {
@@ -93,10 +98,12 @@ impl Config {
         let Some(files) = self.tls.files() else {
             return Ok(None);
         };
+
         let now = clock::wall_now();
         if !needs_token(&files.cert, now) {
             return Ok(None);
         }
+
         let token = self.read_token()?;
         let zone = token.info().zone.clone();
         let newcomer = Arc::new(Newcomer::new(token, files, now)?);
@@ -112,6 +119,7 @@ impl Config {
         if self.token_file.is_none() {
             return Ok(None);
         }
+
         let reason = "this program cannot enrol".into();
         let remedy = "build it with the feature `authority`".into();
         Err(Error::Identity {

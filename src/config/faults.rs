@@ -1,23 +1,26 @@
-//! Collects the faults of a configuration, so that all are reported at once.
+//! Collects the errors of a configuration, so that all are reported together.
 
 use std::fmt::Display;
 
 use super::keys;
 use crate::{ConfigFault, Error};
 
-/// Adds the faults that are not yet reported, under their key or its environment variable.
+/// Adds the errors that are not yet reported, under their key or its environment variable.
 pub(crate) fn add_unreported(errors: &mut Vec<ConfigFault>, candidates: Vec<ConfigFault>) {
-    for fault in candidates {
-        let names = [fault.key.clone(), keys::variable(&fault.key)];
-        let is_same =
-            |other: &ConfigFault| other.value == fault.value && other.fault == fault.fault;
-        if !errors
-            .iter()
-            .any(|other| names.contains(&other.key) && is_same(other))
-        {
-            errors.push(fault);
+    for error in candidates {
+        if !is_reported(errors, &error) {
+            errors.push(error);
         }
     }
+}
+
+fn is_reported(reported: &[ConfigFault], error: &ConfigFault) -> bool {
+    let variable = keys::variable(&error.key);
+
+    reported.iter().any(|other| {
+        let is_same_setting = other.key == error.key || other.key == variable;
+        is_same_setting && other.value == error.value && other.fault == error.fault
+    })
 }
 
 #[derive(Default)]
@@ -34,7 +37,7 @@ impl FaultList {
         self.0.push(ConfigFault::new(key, value, reason, remedy));
     }
 
-    /// Adds an error from loading a file as a fault of `key`.
+    /// Adds an error from loading a file, and attributes it to `key`.
     pub(super) fn add_error(&mut self, key: &str, value: impl Display, error: &Error) {
         match error {
             Error::Identity {
@@ -43,15 +46,12 @@ impl FaultList {
                 remedy,
                 source,
             } => {
-                let cause = source
-                    .as_ref()
-                    .map_or_else(String::new, |source| format!(" ({source})"));
-                self.add(
-                    key,
-                    value,
-                    format!("{label}: {reason}{cause}"),
-                    remedy.as_str(),
-                );
+                let cause = match source {
+                    Some(source) => format!(" ({source})"),
+                    None => String::new(),
+                };
+                let reason = format!("{label}: {reason}{cause}");
+                self.add(key, value, reason, remedy.as_str());
             }
             Error::File { source, remedy, .. } => {
                 self.add(key, value, source.to_string(), remedy.as_str());

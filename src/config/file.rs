@@ -4,7 +4,8 @@ use std::{io::Read, path::Path};
 
 use crate::Error;
 
-/// Checks that a path is a regular file. Opens nothing: a FIFO would wait for its writer.
+/// The reason and a remedy, unless `path` is a regular file. Opens nothing: a FIFO would wait for
+/// its writer.
 pub(super) fn fault_in_file(path: &Path) -> Option<(String, &'static str)> {
     match std::fs::metadata(path) {
         Ok(metadata) if metadata.is_file() => None,
@@ -24,21 +25,23 @@ pub(crate) fn read_bounded(path: &Path, max: u64) -> Result<Vec<u8>, Error> {
     if let Some((reason, remedy)) = fault_in_file(path) {
         return Err(fail(std::io::Error::other(reason), remedy));
     }
-    let mut bytes = Vec::new();
+
     let file = std::fs::File::open(path).map_err(|source| fail(source, "check the permissions"))?;
+    let file_len = file.metadata().map_or(0, |metadata| metadata.len());
+
     // The read is bounded too, since the file may grow after its length is checked.
-    let length = file.metadata().map_or(0, |metadata| metadata.len());
-    if length <= max {
+    let mut bytes = Vec::new();
+    if file_len <= max {
         file.take(max + 1)
             .read_to_end(&mut bytes)
             .map_err(|source| fail(source, "try again"))?;
     }
-    if length > max || bytes.len() as u64 > max {
-        let reason = format!(
-            "it has {} bytes, more than {max}",
-            length.max(bytes.len() as u64)
-        );
+
+    let len = file_len.max(bytes.len() as u64);
+    if len > max {
+        let reason = format!("it has {len} bytes, more than {max}");
         return Err(fail(std::io::Error::other(reason), "name the right file"));
     }
+
     Ok(bytes)
 }

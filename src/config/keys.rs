@@ -4,12 +4,13 @@
 use std::{
     collections::BTreeMap,
     env,
+    fmt::Debug,
     net::IpAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use toml::de::DeValue;
+use toml::de::{DeArray, DeTable, DeValue};
 
 use super::{Config, Profile, Sign};
 use crate::{
@@ -17,7 +18,7 @@ use crate::{
     util::{human::duration, shown},
 };
 
-/// A fault and its remedy.
+/// The reason why a value is refused, and a remedy.
 pub(super) type FaultAndRemedy = (String, &'static str);
 
 /// Every key, and the field it sets. The only list of keys; the environment's names are made from
@@ -190,7 +191,7 @@ pub(super) enum ConfigField {
     List(fn(&mut Config) -> &mut Vec<String>),
     Tags(fn(&mut Config) -> &mut BTreeMap<String, String>),
     File(fn(&mut Config) -> &mut Option<PathBuf>),
-    /// Set by the program only.
+    /// Set by the application only.
     Code,
 }
 
@@ -208,10 +209,8 @@ pub(super) enum Given {
 
 /// The environment variable of a key.
 pub(super) fn variable(key: &str) -> String {
-    format!(
-        "PHALANX_{}",
-        key.to_ascii_uppercase().replace(['-', '.'], "_")
-    )
+    let suffix = key.to_ascii_uppercase().replace(['-', '.'], "_");
+    format!("PHALANX_{suffix}")
 }
 
 pub(super) fn slot(name: &str) -> Option<ConfigField> {
@@ -240,7 +239,7 @@ fn toml(value: impl Into<toml::Value>) -> String {
 }
 
 impl ConfigField {
-    /// Puts a value into its field. A path is relative to `directory`, if there is one.
+    /// Stores a value in its field. A path is relative to `directory`, if there is one.
     pub(super) fn put(
         self,
         config: &mut Config,
@@ -254,25 +253,25 @@ impl ConfigField {
         if raw.holds_key() {
             return Err(self.refusal_of_key());
         }
+
         match (self, raw.trimmed()) {
             (Self::Flag(field), Given::Flag(flag)) => *field(config) = flag,
             (Self::Text(field), Given::Text(text)) => *field(config) = text,
             (Self::Optional(field), Given::Text(text)) => *field(config) = Some(text),
             (Self::Address(field), Given::Text(text)) => {
-                *field(config) = text
-                    .parse()
-                    .map_err(|_| ("it is not an IP address".to_owned(), self.remedy()))?;
+                let address = text.parse();
+                *field(config) = address.map_err(|_| self.error("it is not an IP address"))?;
             }
             (Self::Sign(field), Given::Text(text)) => {
                 *field(config) = match text.as_str() {
                     "claims" => Sign::Claims,
                     "all" => Sign::All,
-                    _ => return Err(("there is no such value".into(), self.remedy())),
+                    _ => return Err(self.error("there is no such value")),
                 };
             }
             (Self::Roles, Given::Text(text)) => {
-                config.roles = Roles::named(&text)
-                    .ok_or_else(|| ("there is no such value".to_owned(), self.remedy()))?;
+                let roles = Roles::named(&text);
+                config.roles = roles.ok_or_else(|| self.error("there is no such value"))?;
             }
             (Self::Port(field), Given::Number(number)) => *field(config) = self.fit(number)?,
             (Self::Count(field), Given::Number(number)) => *field(config) = self.fit(number)?,
@@ -281,8 +280,7 @@ impl ConfigField {
                 *field(config) = Duration::from_millis(self.fit(number)?);
             }
             (Self::Millis(field), Given::Text(text)) => {
-                *field(config) =
-                    duration(&text).ok_or_else(|| ("it is a string".to_owned(), self.remedy()))?;
+                *field(config) = duration(&text).ok_or_else(|| self.error("it is a string"))?;
             }
             (Self::List(field), Given::List(list)) => *field(config) = list,
             (Self::Tags(field), Given::Tags(tags)) => *field(config) = tags,
@@ -300,13 +298,12 @@ impl ConfigField {
                 "local" => Profile::Local.put_into(config),
                 "lan" => Profile::Lan.put_into(config),
                 "wan" => Profile::Wan.put_into(config),
-                _ => return Err(("there is no such profile".into(), self.remedy())),
+                _ => return Err(self.error("there is no such profile")),
             },
-            (Self::Code, _) => {
-                return Err(("it cannot be written in a file".into(), self.remedy()));
-            }
+            (Self::Code, _) => return Err(self.error("it cannot be written in a file")),
             (_, raw) => return Err((format!("it is {}", raw.kind()), self.remedy())),
         }
+
         Ok(())
     }
 
@@ -334,14 +331,15 @@ impl ConfigField {
     /// The field's value in TOML notation; `None` if a file cannot set it.
     fn written(self, config: &mut Config) -> Option<String> {
         let optional = |value: Option<String>| value.unwrap_or_else(|| "none".into());
-        Some(match self {
+
+        let notation = match self {
             Self::Flag(field) => field(config).to_string(),
             Self::Text(field) => toml(field(config).as_str()),
             Self::Optional(field) => optional(field(config).as_deref().map(toml)),
             Self::Address(field) => format!("\"{}\"", field(config)),
-            Self::Sign(field) => format!("{:?}", format!("{:?}", field(config)).to_lowercase()),
+            Self::Sign(field) => quoted_variant_name(*field(config)),
             Self::Roles => format!("\"{}\"", config.roles),
-            Self::Profile => format!("{:?}", format!("{:?}", config.profile).to_lowercase()),
+            Self::Profile => quoted_variant_name(config.profile),
             Self::Port(field) => field(config).to_string(),
             Self::Count(field) => field(config).to_string(),
             Self::Size(field) => field(config).to_string(),
@@ -353,22 +351,27 @@ impl ConfigField {
                     .map(|(name, value)| (name.clone(), value.as_str().into()));
                 toml(tags.collect::<toml::Table>())
             }
-            Self::File(field) => optional(
-                field(config)
-                    .as_ref()
-                    .map(|path| toml(path.display().to_string())),
-            ),
+            Self::File(field) => {
+                let path = field(config).as_ref();
+                optional(path.map(|path| toml(path.display().to_string())))
+            }
             Self::Code => return None,
-        })
+        };
+        Some(notation)
     }
 
+    /// Converts a number to the integer type of the field.
     fn fit<T: TryFrom<i128>>(self, number: i128) -> Result<T, FaultAndRemedy> {
         let reason = if number < 0 {
             "it is negative"
         } else {
             "it is too large"
         };
-        T::try_from(number).map_err(|_| (reason.to_owned(), self.remedy()))
+        T::try_from(number).map_err(|_| self.error(reason))
+    }
+
+    fn error(self, reason: &str) -> FaultAndRemedy {
+        (reason.to_owned(), self.remedy())
     }
 
     const fn remedy(self) -> &'static str {
@@ -390,59 +393,46 @@ impl ConfigField {
     }
 }
 
+fn quoted_variant_name(variant: impl Debug) -> String {
+    let name = format!("{variant:?}").to_lowercase();
+    format!("{name:?}")
+}
+
 impl Given {
     pub(super) fn from_toml(value: &DeValue<'_>) -> Self {
-        let text = |value: &DeValue<'_>| value.as_str().map(str::to_owned);
         match value {
             DeValue::Boolean(flag) => Self::Flag(*flag),
             DeValue::String(text) => Self::Text(text.to_string()),
-            // A number that overflows is too large for every key.
-            DeValue::Integer(number) => Self::Number(
-                i128::from_str_radix(number.as_str(), number.radix()).unwrap_or(i128::MAX),
-            ),
-            DeValue::Array(list) => list
-                .iter()
-                .map(|item| text(item.get_ref()))
-                .collect::<Option<_>>()
-                .map_or(
-                    Self::Other("a list that holds more than strings"),
-                    Self::List,
-                ),
-            DeValue::Table(table) => table
-                .iter()
-                .map(|(key, value)| Some((key.get_ref().to_string(), text(value.get_ref())?)))
-                .collect::<Option<_>>()
-                .map_or(
-                    Self::Other("a table that holds more than strings"),
-                    Self::Tags,
-                ),
+            DeValue::Integer(number) => {
+                // A number that overflows is too large for every key.
+                let parsed = i128::from_str_radix(number.as_str(), number.radix());
+                Self::Number(parsed.unwrap_or(i128::MAX))
+            }
+            DeValue::Array(list) => match string_list(list) {
+                Some(list) => Self::List(list),
+                None => Self::Other("a list that holds more than strings"),
+            },
+            DeValue::Table(table) => match string_table(table) {
+                Some(tags) => Self::Tags(tags),
+                None => Self::Other("a table that holds more than strings"),
+            },
             DeValue::Float(_) => Self::Other("a number with a fraction"),
             DeValue::Datetime(_) => Self::Other("a date"),
         }
     }
 
-    /// Parses a variable's text as the type of its key.
+    /// Parses a variable's value as the type of its key.
     pub(super) fn from_text(text: &str, field: ConfigField) -> Result<Self, FaultAndRemedy> {
         if shown::is_key(text) {
-            return Err(field.refusal_of_key()); // before an error can quote part of it
+            // Checked first, so that no other error can quote a part of the key.
+            return Err(field.refusal_of_key());
         }
-        // JSON lists are accepted too.
-        let list = text
-            .strip_prefix('[')
-            .and_then(|text| text.strip_suffix(']'));
-        let list = list
-            .filter(|list| list.is_empty() || list.trim_start().starts_with(['"', '\'']))
-            .unwrap_or(text);
-        let parts = || {
-            list.split(',')
-                .map(unquoted)
-                .filter(|part| !part.is_empty())
-        };
+
         Ok(match field {
             ConfigField::Flag(_) => match text {
                 "true" => Self::Flag(true),
                 "false" => Self::Flag(false),
-                _ => return Err(("it is neither true nor false".into(), field.remedy())),
+                _ => return Err(field.error("it is neither true nor false")),
             },
             ConfigField::Millis(_) if duration(text).is_some() => Self::Text(text.to_owned()),
             ConfigField::Port(_)
@@ -450,23 +440,10 @@ impl Given {
             | ConfigField::Size(_)
             | ConfigField::Millis(_) => match text.parse() {
                 Ok(number) => Self::Number(number),
-                Err(_) => return Err(("it is not a whole number".into(), field.remedy())),
+                Err(_) => return Err(field.error("it is not a whole number")),
             },
-            ConfigField::List(_) => Self::List(parts().map(str::to_owned).collect()),
-            ConfigField::Tags(_) => {
-                let mut tags = BTreeMap::new();
-                for part in parts() {
-                    let pair = part.split_once('=');
-                    let (key, value) = pair.ok_or_else(|| {
-                        (
-                            format!("{} has no =", shown::quoted(part)),
-                            "use rack=r1,model=x",
-                        )
-                    })?;
-                    tags.insert(unquoted(key).to_owned(), unquoted(value).to_owned());
-                }
-                Self::Tags(tags)
-            }
+            ConfigField::List(_) => Self::List(list_items(text).map(str::to_owned).collect()),
+            ConfigField::Tags(_) => Self::Tags(parse_tags(text)?),
             ConfigField::Text(_)
             | ConfigField::Optional(_)
             | ConfigField::Address(_)
@@ -514,14 +491,65 @@ impl Given {
     }
 }
 
+/// The items of a TOML array, if all are strings.
+fn string_list(list: &DeArray<'_>) -> Option<Vec<String>> {
+    list.iter()
+        .map(|item| item.get_ref().as_str().map(str::to_owned))
+        .collect()
+}
+
+/// The entries of a TOML table, if all values are strings.
+fn string_table(table: &DeTable<'_>) -> Option<BTreeMap<String, String>> {
+    let mut entries = BTreeMap::new();
+    for (key, value) in table {
+        let value = value.get_ref().as_str()?;
+        entries.insert(key.get_ref().to_string(), value.to_owned());
+    }
+    Some(entries)
+}
+
+/// Parses `rack=r1,model=x`.
+fn parse_tags(text: &str) -> Result<BTreeMap<String, String>, FaultAndRemedy> {
+    let mut tags = BTreeMap::new();
+    for item in list_items(text) {
+        let Some((key, value)) = item.split_once('=') else {
+            let reason = format!("{} has no =", shown::quoted(item));
+            return Err((reason, "use rack=r1,model=x"));
+        };
+        tags.insert(unquoted(key).to_owned(), unquoted(value).to_owned());
+    }
+    Ok(tags)
+}
+
+/// The non-empty items of a comma-separated list, or of a JSON list.
+fn list_items(text: &str) -> impl Iterator<Item = &str> {
+    let list = json_list_contents(text).unwrap_or(text);
+    list.split(',')
+        .map(unquoted)
+        .filter(|item| !item.is_empty())
+}
+
+/// The part between the brackets, if `text` is a JSON list of strings.
+fn json_list_contents(text: &str) -> Option<&str> {
+    let contents = text.strip_prefix('[')?.strip_suffix(']')?;
+    let is_json = contents.is_empty() || contents.trim_start().starts_with(['"', '\'']);
+    is_json.then_some(contents)
+}
+
 /// Strips whitespace and enclosing quotes, which Docker and others keep from environment files.
 pub(super) fn unquoted(text: &str) -> &str {
     let text = text.trim();
-    let inner = ['"', '\''].iter().find_map(|quote| {
-        let inner = text.strip_prefix(*quote)?.strip_suffix(*quote)?;
-        (!inner.contains(*quote)).then_some(inner)
-    });
-    inner.map_or(text, str::trim)
+
+    for quote in ['"', '\''] {
+        if let Some(rest) = text.strip_prefix(quote)
+            && let Some(inner) = rest.strip_suffix(quote)
+            && !inner.contains(quote)
+        {
+            return inner.trim();
+        }
+    }
+
+    text
 }
 
 /// Resolves a path. `~` is the home directory, unless the literal path exists.
@@ -531,11 +559,21 @@ pub(super) fn unquoted(text: &str) -> &str {
     allow(unreachable_pub, reason = "`control` exports it")
 )]
 pub fn located(text: &str, directory: Option<&Path>) -> PathBuf {
-    let path = directory.map_or_else(|| text.into(), |directory| directory.join(text));
-    match text.strip_prefix('~') {
-        Some(rest) if (rest.is_empty() || rest.starts_with('/')) && !path.exists() => {
-            env::home_dir().map_or(path, |home| home.join(rest.trim_start_matches('/')))
-        }
-        _ => path,
+    let literal_path = match directory {
+        Some(directory) => directory.join(text),
+        None => text.into(),
+    };
+
+    let Some(rest) = text.strip_prefix('~') else {
+        return literal_path;
+    };
+    let names_home = rest.is_empty() || rest.starts_with('/');
+    if !names_home || literal_path.exists() {
+        return literal_path;
+    }
+
+    match env::home_dir() {
+        Some(home) => home.join(rest.trim_start_matches('/')),
+        None => literal_path,
     }
 }

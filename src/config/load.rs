@@ -24,12 +24,12 @@ use crate::{
 
 /// The longest configuration file that is read, in bytes.
 const FILE_LEN_MAX: u64 = 1 << 20;
-/// The most syntax errors reported for a file: later ones often follow from the first.
+/// The maximum number of syntax errors reported for a file: later ones often follow from the first.
 const SYNTAX_FAULTS_MAX: usize = 10;
 
 impl Config {
-    /// Reads the `[cluster]` table of a TOML text. It ignores other tables and the environment, and
-    /// keeps paths relative.
+    /// Reads the `[cluster]` table of a TOML string. It ignores other tables and the environment,
+    /// and keeps paths relative.
     ///
     /// The values are checked later, by [`Cluster::new`](crate::Cluster::new).
     ///
@@ -43,17 +43,15 @@ impl Config {
     /// assert!(error.to_string().contains("did you mean bind-port?"));
     /// ```
     pub fn from_toml(text: &str) -> Result<Self, Error> {
+        let source = Source {
+            text,
+            path: None,
+            profile: None,
+        };
         let mut errors = FaultList::default();
         let mut config = Self::default();
-        read_toml(
-            &Source {
-                text,
-                path: None,
-                profile: None,
-            },
-            &mut config,
-            &mut errors,
-        );
+
+        read_toml(&source, &mut config, &mut errors);
         config.unless_faulty(errors)
     }
 
@@ -64,7 +62,7 @@ impl Config {
     ///
     /// # Errors
     /// - [`Error::File`] if the file cannot be read, is over 1 MiB or is not UTF-8.
-    /// - [`Error::Config`] with every fault of the file and the environment.
+    /// - [`Error::Config`] with every error in the file and the environment.
     ///
     /// # Examples
     /// ```
@@ -104,24 +102,18 @@ impl Config {
         config.unless_faulty(FaultList(errors))
     }
 
-    /// Returns the configuration together with its syntax and type faults; a faulty setting keeps
+    /// Returns the configuration together with its syntax and type errors; an invalid setting keeps
     /// its default. Fails only if the file cannot be read.
     pub(crate) fn load_leniently(
         path: &Path,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<(Self, Vec<ConfigFault>), Error> {
         let bytes = read_bounded(path, FILE_LEN_MAX)?;
-        let text = std::str::from_utf8(&bytes).map_err(|error| {
-            let line = line_at(&bytes, error.valid_up_to());
-            let fault = match &bytes[..] {
-                [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "it is UTF-16".into(),
-                _ => format!("line {line} is not UTF-8 (byte {})", error.valid_up_to()),
-            };
-            let source = std::io::Error::new(std::io::ErrorKind::InvalidData, fault);
-            Error::file("read", path, source, "save it as UTF-8")
-        })?;
+        let text = decode_utf8(path, &bytes)?;
+
         let mut errors = FaultList::default();
         let mut config = Self::default();
+
         // The profile is applied before the file's keys, even if a variable names it.
         let (profile, variables): (Vec<_>, Vec<_>) = variables
             .into_iter()
@@ -130,6 +122,7 @@ impl Config {
             .iter()
             .any(|(_, value)| !unquoted(&value.to_string_lossy()).is_empty());
         read_variables(profile, &mut config, &mut errors);
+
         let source = Source {
             text,
             path: Some(path),
@@ -137,6 +130,7 @@ impl Config {
         };
         read_toml(&source, &mut config, &mut errors);
         read_variables(variables, &mut config, &mut errors);
+
         Ok((config, errors.0))
     }
 
@@ -150,82 +144,100 @@ impl Config {
         self.unless_faulty(errors)
     }
 
-    /// Fails if there are faults, adding those of individual values. Contradictions are not checked
+    /// Fails if there are errors, adding those in individual values. Contradictions are not checked
     /// while keys are unread.
     fn unless_faulty(self, mut errors: FaultList) -> Result<Self, Error> {
         if errors.0.is_empty() {
             return Ok(self);
         }
+
         add_unreported(&mut errors.0, self.faults_of_values());
         Err(Error::Config { faults: errors.0 })
     }
 }
 
-fn read_toml(source: &Source<'_>, config: &mut Config, faults: &mut FaultList) {
-    let (document, errors) = DeTable::parse_recoverable(source.text);
-    if !errors.is_empty() {
-        add_syntax_faults(source, &errors, faults);
-        return; // the recovered document is only a guess
-    }
-    match document
-        .get_ref()
-        .get("cluster")
-        .map(|value| (value.get_ref(), value.span()))
-    {
-        Some((DeValue::Table(table), _)) => {
-            read_table(source, "", table, config, faults);
-            config
-                .remarks
-                .extend(misplaced::remarks(source, document.get_ref(), table));
-        }
-        Some((other, span)) => {
-            let fault = not_a_table(other, &source.place(span.start));
-            let line = shown::quoted(source.line(span.start));
-            faults.add("cluster", line, fault, "put the settings under [cluster]");
-        }
-        None => {
-            let place = source
-                .path
-                .map_or_else(String::new, |path| format!(" in {}", shown::path(path)));
-            let fault = format!("there is no such table{place}");
-            faults.add(
-                "[cluster]",
-                "none",
-                fault,
-                misplaced::remedy_without_table(source, document.get_ref()),
-            );
-        }
-    }
+fn decode_utf8<'a>(path: &Path, bytes: &'a [u8]) -> Result<&'a str, Error> {
+    let offset = match std::str::from_utf8(bytes) {
+        Ok(text) => return Ok(text),
+        Err(error) => error.valid_up_to(),
+    };
+
+    let line = line_at(bytes, offset);
+    let reason = match bytes {
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "it is UTF-16".into(),
+        _ => format!("line {line} is not UTF-8 (byte {offset})"),
+    };
+    let source = std::io::Error::new(std::io::ErrorKind::InvalidData, reason);
+    Err(Error::file("read", path, source, "save it as UTF-8"))
 }
 
-/// Reports one fault per line, since further errors in a line follow from the first.
-fn add_syntax_faults(source: &Source<'_>, errors: &[toml::de::Error], faults: &mut FaultList) {
-    if let Some((fault, remedy)) = syntax::other_format(source.text) {
-        let name = source.path.map_or_else(|| "the text".into(), shown::path);
-        faults.add("configuration", name, fault, remedy);
+fn read_toml(source: &Source<'_>, config: &mut Config, errors: &mut FaultList) {
+    let (document, syntax_errors) = DeTable::parse_recoverable(source.text);
+    if !syntax_errors.is_empty() {
+        // The recovered document is only a guess, so it is not read.
+        add_syntax_faults(source, &syntax_errors, errors);
         return;
     }
-    // Only the whole text may reveal that a line is part of a key.
+    let document = document.get_ref();
+
+    let Some(cluster) = document.get("cluster") else {
+        let location = match source.path {
+            Some(path) => format!(" in {}", shown::path(path)),
+            None => String::new(),
+        };
+        let reason = format!("there is no such table{location}");
+        let remedy = misplaced::remedy_without_table(source, document);
+        errors.add("[cluster]", "none", reason, remedy);
+        return;
+    };
+
+    let DeValue::Table(table) = cluster.get_ref() else {
+        let offset = cluster.span().start;
+        let reason = not_a_table(cluster.get_ref(), &source.place(offset));
+        let line = shown::quoted(source.line(offset));
+        errors.add("cluster", line, reason, "put the settings under [cluster]");
+        return;
+    };
+
+    read_table(source, "", table, config, errors);
+
+    let warnings = misplaced::remarks(source, document, table);
+    config.remarks.extend(warnings);
+}
+
+/// Reports one error per line, since further errors in a line follow from the first.
+fn add_syntax_faults(
+    source: &Source<'_>,
+    syntax_errors: &[toml::de::Error],
+    errors: &mut FaultList,
+) {
+    if let Some((reason, remedy)) = syntax::other_format(source.text) {
+        let name = source.path.map_or_else(|| "the text".into(), shown::path);
+        errors.add("configuration", name, reason, remedy);
+        return;
+    }
+
+    // Only the whole document may reveal that a line is part of a private key.
     let may_be_key = shown::may_be_key(source.text);
+
     let mut reported = Vec::new();
-    for error in errors {
-        let at = error.span().map_or(source.text.len(), |span| span.start);
-        let place = source.place(at);
-        let line = source.line(at);
-        if reported.contains(&place) || reported.len() == SYNTAX_FAULTS_MAX {
+    for error in syntax_errors {
+        let offset = error.span().map_or(source.text.len(), |span| span.start);
+        let location = source.place(offset);
+        let line = source.line(offset);
+        if reported.contains(&location) || reported.len() == SYNTAX_FAULTS_MAX {
             continue;
         }
-        let fault = error.message().lines().collect::<Vec<_>>().join(", ");
-        let (line, remedy) = if may_be_key || source.may_be_header(at) {
-            (shown::HIDDEN.into(), "correct the line".into())
+
+        let reason = error.message().lines().collect::<Vec<_>>().join(", ");
+        let may_be_secret = may_be_key || source.may_be_header(offset);
+        if may_be_secret {
+            errors.add(location.as_str(), shown::HIDDEN, reason, "correct the line");
         } else {
-            (
-                shown::quoted(line),
-                syntax::remedy(line, syntax::SyntaxFault::of(error)),
-            )
-        };
-        faults.add(place.as_str(), line, fault, remedy);
-        reported.push(place);
+            let remedy = syntax::remedy(line, syntax::SyntaxFault::of(error));
+            errors.add(location.as_str(), shown::quoted(line), reason, remedy);
+        }
+        reported.push(location);
     }
 }
 
@@ -234,47 +246,47 @@ fn read_table(
     prefix: &str,
     table: &DeTable<'_>,
     config: &mut Config,
-    faults: &mut FaultList,
+    errors: &mut FaultList,
 ) {
     let directory = source.path.and_then(Path::parent);
+
+    // The profile comes first, since it presets other keys. The rest keep the order of the file,
+    // and so do their errors.
     let mut entries: Vec<_> = table.iter().collect();
-    // Faults in the order of the file.
     entries.cold_sort_by_key(|(key, _)| (key.get_ref() != PROFILE, key.span().start));
+
     for (key, value) in entries {
         let name = format!("{prefix}{}", key.get_ref());
-        let at = key.span().start;
+        let offset = key.span().start;
+
         match (slot(&name), value.get_ref()) {
-            (Some(slot), value) => {
-                if let Err((fault, remedy)) = slot.put(config, Given::from_toml(value), directory) {
-                    let (fault, remedy) =
-                        misplaced::in_tags(slot, value).unwrap_or((fault, remedy.into()));
-                    faults.add(
-                        name,
-                        shown_toml(value),
-                        format!("{fault} ({})", source.place(at)),
-                        remedy,
-                    );
-                } else if let (ConfigField::Profile, Some(profile)) = (slot, source.profile) {
+            (Some(field), value) => {
+                let result = field.put(config, Given::from_toml(value), directory);
+                if let Err((reason, remedy)) = result {
+                    let (reason, remedy) =
+                        misplaced::in_tags(field, value).unwrap_or((reason, remedy.into()));
+                    let reason = format!("{reason} ({})", source.place(offset));
+                    errors.add(name, shown_toml(value), reason, remedy);
+                } else if let (ConfigField::Profile, Some(profile)) = (field, source.profile) {
+                    // The environment's profile overrides the file's.
                     profile.put_into(config);
                 }
             }
             (None, DeValue::Table(table)) if name == "tls" => {
-                read_table(source, "tls.", table, config, faults);
+                read_table(source, "tls.", table, config, errors);
             }
             (None, value) if name == "tls" => {
-                let fault = not_a_table(value, &source.place(at));
-                faults.add(
-                    name,
-                    shown_toml(value),
-                    fault,
-                    "set tls.ca, tls.cert and tls.key",
-                );
+                let reason = not_a_table(value, &source.place(offset));
+                let remedy = "set tls.ca, tls.cert and tls.key";
+                errors.add(name, shown_toml(value), reason, remedy);
             }
             (None, value) => {
-                let fault = format!("there is no such key ({})", source.place(at));
-                let remedy =
-                    misplaced::remedy(&name).unwrap_or_else(|| meant(nearest(&name, &all_keys())));
-                faults.add(shown_key(&name), shown_toml(value), fault, remedy);
+                let reason = format!("there is no such key ({})", source.place(offset));
+                let remedy = match misplaced::remedy(&name) {
+                    Some(remedy) => remedy,
+                    None => meant(nearest(&name, &all_keys())),
+                };
+                errors.add(shown_key(&name), shown_toml(value), reason, remedy);
             }
         }
     }
@@ -285,30 +297,35 @@ fn all_keys() -> Vec<&'static str> {
 }
 
 /// The remedy for an unknown name.
-fn meant(near: Option<&str>) -> String {
-    near.map_or_else(
-        || "leave it out; docs/configuration.md lists all settings".into(),
-        |near| format!("did you mean {near}?"),
-    )
+fn meant(suggestion: Option<&str>) -> String {
+    match suggestion {
+        Some(suggestion) => format!("did you mean {suggestion}?"),
+        None => "leave it out; docs/configuration.md lists all settings".into(),
+    }
 }
 
 fn read_variables(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
     config: &mut Config,
-    faults: &mut FaultList,
+    errors: &mut FaultList,
 ) {
     let mut variables: Vec<_> = variables
         .into_iter()
         .filter(|(name, _)| is_ours(name))
         .collect();
-    variables.cold_sort(); // the environment has no order of its own
+
+    // The environment has no order of its own. The profile comes first, since it presets other
+    // keys.
+    variables.cold_sort();
     variables.cold_sort_by_key(|(name, _)| *name != *variable(PROFILE));
-    let mut set = Vec::new();
-    let mut empty = Vec::new();
-    let mut of_kubernetes = Vec::new();
+
+    let mut applied = Vec::new();
+    let mut empty_names = Vec::new();
+    let mut kubernetes_names = Vec::new();
     for (name, value) in variables {
         let name = name.to_string_lossy();
         let text = value.to_string_lossy();
+
         if name == enrolment::VARIABLE {
             config.token = if text.is_empty() {
                 None
@@ -317,65 +334,45 @@ fn read_variables(
             };
             continue;
         }
+
         let Some(key) = file_keys().find(|key| variable(key) == name) else {
-            // The value is never shown: it may be a secret.
-            let near = nearest(name.trim_start_matches("PHALANX_"), &all_keys()).map(variable);
-            if is_misspelt(&name, &text) {
-                faults.add(
-                    shown_key(&name),
-                    "…",
-                    "there is no such variable",
-                    meant(near.as_deref()),
-                );
-            } else if is_of_kubernetes(&name, &text) {
-                of_kubernetes.push(shown_key(&name));
-            } else {
-                let remedy =
-                    near.map_or_else(String::new, |near| format!("; did you mean {near}?"));
-                config.remarks.push(format!(
-                    "{}: no setting has this variable{remedy}",
-                    shown_key(&name)
-                ));
-            }
+            report_unknown_variable(&name, &text, config, errors, &mut kubernetes_names);
             continue;
         };
-        let slot = slot(key).unwrap_or(ConfigField::Code);
-        let given = match (slot, value.to_str().map(unquoted)) {
+
+        let field = slot(key).unwrap_or(ConfigField::Code);
+        let raw = match (field, value.to_str().map(unquoted)) {
             (_, Some("")) => {
-                empty.push(name.into_owned());
+                empty_names.push(name.into_owned());
                 continue;
             }
-            (_, Some(text)) => Given::from_text(text, slot),
+            (_, Some(text)) => Given::from_text(text, field),
             (ConfigField::File(_), None) => Ok(Given::Path(PathBuf::from(&value))),
             (_, None) => Err(("it is not UTF-8".into(), "correct the variable")),
         };
-        match given.and_then(|given| slot.put(config, given, None)) {
-            Ok(()) => set.push((key, name.into_owned())),
-            Err((fault, remedy)) => faults.add(name, shown::quoted(&text), fault, remedy),
+
+        let result = raw.and_then(|raw| field.put(config, raw, None));
+        match result {
+            Ok(()) => applied.push((key, name.into_owned())),
+            Err((reason, remedy)) => errors.add(name, shown::quoted(&text), reason, remedy),
         }
     }
-    if !empty.is_empty() {
-        config.remarks.push(format!(
-            "{}: an empty variable sets nothing",
-            empty.join(", ")
-        ));
+
+    if !empty_names.is_empty() {
+        let warning = format!("{}: an empty variable sets nothing", empty_names.join(", "));
+        config.remarks.push(warning);
     }
-    if !of_kubernetes.is_empty() {
-        let names = of_kubernetes.join(", ");
+    if !kubernetes_names.is_empty() {
+        let names = kubernetes_names.join(", ");
         config.remarks.push(format!(
             "{names}: Kubernetes sets these for a service of that name; they are not settings"
         ));
     }
+
     // An out-of-range value is reported under its variable, which is what the user must change.
-    for ConfigFault {
-        key,
-        value,
-        fault,
-        remedy,
-    } in config.faults()
-    {
-        if let Some((_, name)) = set.iter().find(|(set, _)| *set == key) {
-            faults.add(name.as_str(), value, fault, remedy);
+    for error in config.faults() {
+        if let Some((_, name)) = applied.iter().find(|(key, _)| *key == error.key) {
+            errors.add(name.as_str(), error.value, error.fault, error.remedy);
         }
     }
 }
@@ -385,43 +382,81 @@ fn is_ours(name: &OsStr) -> bool {
     name.as_encoded_bytes().starts_with(b"PHALANX_") && name != "PHALANX_SOCKET"
 }
 
+/// Reports a variable that is not a setting: as an error if it is a misspelt one, and otherwise as
+/// a warning. Variables that Kubernetes sets are collected for one common warning.
+///
+/// The value is never displayed, since it may be a secret.
+fn report_unknown_variable(
+    name: &str,
+    value: &str,
+    config: &mut Config,
+    errors: &mut FaultList,
+    kubernetes_names: &mut Vec<String>,
+) {
+    let suggestion = nearest(name.trim_start_matches("PHALANX_"), &all_keys()).map(variable);
+
+    if is_misspelt(name, value) {
+        let remedy = meant(suggestion.as_deref());
+        errors.add(shown_key(name), "…", "there is no such variable", remedy);
+    } else if is_of_kubernetes(name, value) {
+        kubernetes_names.push(shown_key(name));
+    } else {
+        let remedy = match suggestion {
+            Some(suggestion) => format!("; did you mean {suggestion}?"),
+            None => String::new(),
+        };
+        let warning = format!("{}: no setting has this variable{remedy}", shown_key(name));
+        config.remarks.push(warning);
+    }
+}
+
 /// Whether a variable is a misspelt setting: its name is close to one, and its value has that
 /// setting's syntax.
 fn is_misspelt(name: &str, value: &str) -> bool {
-    let letters: Vec<char> = name
-        .trim_start_matches("PHALANX_")
-        .chars()
-        .take(48)
-        .collect();
-    let is_near = |key: &&str| {
-        distance(&letters, variable(key).trim_start_matches("PHALANX_")) <= letters.len() / 4
-    };
-    let near = file_keys().find(is_near).and_then(slot);
-    let Some(slot) = near.filter(|slot| slot.has_syntax()) else {
+    let Some(field) = similar_key(name).and_then(slot) else {
         return false;
     };
+    if !field.has_syntax() {
+        return false;
+    }
+
+    let Ok(raw) = Given::from_text(unquoted(value), field) else {
+        return false;
+    };
+
     let mut config = Config::default();
-    let Ok(given) = Given::from_text(unquoted(value), slot) else {
-        return false;
-    };
-    let put = slot.put(&mut config, given, None);
-    put.is_ok() && config.faults_of_values().is_empty()
+    let result = field.put(&mut config, raw, None);
+    result.is_ok() && config.faults_of_values().is_empty()
+}
+
+/// The first key whose variable differs from `name` in at most a quarter of its letters.
+fn similar_key(name: &str) -> Option<&'static str> {
+    let suffix = name.trim_start_matches("PHALANX_");
+    let letters: Vec<char> = suffix.chars().take(48).collect();
+    let max_edits = letters.len() / 4;
+
+    file_keys().find(|key| {
+        let edits = distance(&letters, variable(key).trim_start_matches("PHALANX_"));
+        edits <= max_edits
+    })
 }
 
 /// Whether Kubernetes sets this variable for a service: `PHALANX_SERVICE_HOST`,
 /// `PHALANX_PORT_9946_TCP_ADDR`.
 fn is_of_kubernetes(name: &str, value: &str) -> bool {
-    let is_port = |end: &str| {
-        ["_TCP", "_UDP", "_SCTP"]
-            .iter()
-            .any(|protocol| end.contains(protocol))
+    if name.ends_with("_SERVICE_HOST") || name.contains("_SERVICE_PORT") {
+        return true;
+    }
+    if name.ends_with("_PORT") && value.contains("://") {
+        return true;
+    }
+
+    let Some((_, suffix)) = name.split_once("_PORT_") else {
+        return false;
     };
-    name.ends_with("_SERVICE_HOST")
-        || name.contains("_SERVICE_PORT")
-        || name.ends_with("_PORT") && value.contains("://")
-        || name
-            .split_once("_PORT_")
-            .is_some_and(|(_, end)| is_port(end))
+    ["_TCP", "_UDP", "_SCTP"]
+        .iter()
+        .any(|protocol| suffix.contains(protocol))
 }
 
 fn shown_toml(value: &DeValue<'_>) -> String {

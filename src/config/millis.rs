@@ -8,8 +8,9 @@ pub(super) fn serialize<S: Serializer>(
     interval: &Duration,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    // TOML and JSON readers take 64 bits; longer is refused by `check` anyway.
-    serializer.serialize_u64(u64::try_from(interval.as_millis()).unwrap_or(i64::MAX.unsigned_abs()))
+    // TOML and JSON readers accept 64 bits, and `check` refuses a longer interval anyway.
+    let millis = u64::try_from(interval.as_millis()).unwrap_or(i64::MAX.unsigned_abs());
+    serializer.serialize_u64(millis)
 }
 
 pub(super) fn deserialize<'de, D: Deserializer<'de>>(

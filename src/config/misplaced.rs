@@ -1,5 +1,5 @@
 //! Detects settings in the wrong TOML table. They cause warnings, not errors, because the embedding
-//! program may use tables and tags of the same names.
+//! application may use tables and tags of the same names.
 
 use toml::de::{DeTable, DeValue};
 
@@ -19,47 +19,59 @@ pub(super) fn remarks(
     document: &DeTable<'_>,
     cluster: &DeTable<'_>,
 ) -> Vec<String> {
-    let mut remarks = Vec::new();
-    let mut above = Vec::new();
-    let mut tables: Vec<_> = document
+    let mut entries: Vec<_> = document
         .iter()
         .filter(|(name, _)| name.get_ref() != "cluster")
         .collect();
-    tables.cold_sort_by_key(|(name, _)| name.span().start);
-    for (name, value) in tables {
-        let place = source.place(name.span().start);
-        match value.get_ref() {
-            DeValue::Table(table) if is_misspelt_cluster(name.get_ref(), table) => {
-                remarks.push(format!(
-                    "[{}] is not read ({place}); did you mean [cluster]?",
-                    name.get_ref()
-                ));
-            }
-            DeValue::Table(table) => {
-                let lost = lost_in(name.get_ref(), table, cluster);
-                if !lost.is_empty() {
-                    let of = name.get_ref();
-                    let lost = lost.join(", ");
-                    remarks.push(format!(
-                        "[{of}] is outside [cluster] ({place}): its {lost} are not read; write [cluster.{of}]"
-                    ));
-                }
-            }
-            _ if is_setting(name.get_ref()) && !cluster.contains_key(&**name.get_ref()) => {
-                above.push((name.get_ref().to_string(), place));
-            }
-            _ => {}
+    entries.cold_sort_by_key(|(name, _)| name.span().start);
+
+    let mut warnings = Vec::new();
+    let mut top_level_settings = Vec::new();
+    for (key, value) in entries {
+        let name: &str = key.get_ref();
+        let location = source.place(key.span().start);
+
+        if let DeValue::Table(table) = value.get_ref() {
+            warnings.extend(table_warning(name, table, cluster, &location));
+        } else if is_setting(name) && !cluster.contains_key(name) {
+            top_level_settings.push((name, location));
         }
     }
-    if let Some((_, place)) = above.first() {
-        let names: Vec<_> = above.iter().map(|(name, _)| name.as_str()).collect();
+
+    if let Some((_, location)) = top_level_settings.first() {
+        let names: Vec<_> = top_level_settings.iter().map(|(name, _)| *name).collect();
         let names = names.join(", ");
-        remarks.push(format!(
-            "{names}: not read above [cluster] ({place}); write settings below that line"
+        warnings.push(format!(
+            "{names}: not read above [cluster] ({location}); write settings below that line"
         ));
     }
-    remarks.extend(tags_like_settings(source, cluster));
-    remarks
+
+    warnings.extend(tags_like_settings(source, cluster));
+    warnings
+}
+
+/// A warning for a top-level table that seems to contain settings of the cluster.
+fn table_warning(
+    name: &str,
+    table: &DeTable<'_>,
+    cluster: &DeTable<'_>,
+    location: &str,
+) -> Option<String> {
+    if is_misspelt_cluster(name, table) {
+        return Some(format!(
+            "[{name}] is not read ({location}); did you mean [cluster]?"
+        ));
+    }
+
+    let keys = lost_in(name, table, cluster);
+    if keys.is_empty() {
+        return None;
+    }
+
+    let keys = keys.join(", ");
+    Some(format!(
+        "[{name}] is outside [cluster] ({location}): its {keys} are not read; write [cluster.{name}]"
+    ))
 }
 
 fn is_setting(name: &str) -> bool {
@@ -67,17 +79,21 @@ fn is_setting(name: &str) -> bool {
 }
 
 fn is_misspelt_cluster(name: &str, table: &DeTable<'_>) -> bool {
-    nearest(name, &["cluster"]).is_some()
-        && table
-            .keys()
-            .any(|key| key.get_ref() == "tls" || is_setting(key.get_ref()))
+    if nearest(name, &["cluster"]).is_none() {
+        return false;
+    }
+
+    table
+        .keys()
+        .any(|key| key.get_ref() == "tls" || is_setting(key.get_ref()))
 }
 
-/// The keys of a top-level table that are missing from its namesake in `[cluster]`.
+/// The keys of a top-level table that are missing from the table of the same name in `[cluster]`.
 fn lost_in(name: &str, table: &DeTable<'_>, cluster: &DeTable<'_>) -> Vec<String> {
     let nested = cluster
         .get(name)
         .and_then(|value| value.get_ref().as_table());
+
     let mut ignored = Vec::new();
     for key in table.keys() {
         let key: &str = key.get_ref().as_ref();
@@ -93,18 +109,21 @@ fn lost_in(name: &str, table: &DeTable<'_>, cluster: &DeTable<'_>) -> Vec<String
             ignored.push(key.to_owned());
         }
     }
+
     ignored
 }
 
-/// Warns of lines below `[cluster.tags]` that were probably meant as settings.
+/// Warns of lines below `[cluster.tags]` that were probably intended as settings.
 fn tags_like_settings(source: &Source<'_>, cluster: &DeTable<'_>) -> Vec<String> {
     let Some(DeValue::Table(tags)) = cluster.get("tags").map(toml::Spanned::get_ref) else {
         return Vec::new();
     };
+
     let mut warnings = Vec::new();
     for key in tags.keys() {
         let name = key.get_ref().as_ref();
         let offset = key.span().start;
+
         // `tags = { zone = "x" }` and `tags.zone = "x"` are clearly tags.
         let is_own_line = source.line(offset).starts_with(name);
         if is_own_line && is_setting(name) && !cluster.contains_key(name) {
@@ -114,18 +133,21 @@ fn tags_like_settings(source: &Source<'_>, cluster: &DeTable<'_>) -> Vec<String>
             ));
         }
     }
+
     warnings
 }
 
-/// The fault and remedy for tags that are invalid because a setting is among them.
+/// The reason and remedy for tags that are invalid because a setting is among them.
 pub(super) fn in_tags(field: ConfigField, value: &DeValue<'_>) -> Option<(String, String)> {
     let (ConfigField::Tags(_), DeValue::Table(tags)) = (field, value) else {
         return None;
     };
-    let name = tags
+
+    let (name, _) = tags
         .iter()
-        .find(|(name, value)| is_setting(name.get_ref()) && value.get_ref().as_str().is_none());
-    let name = name?.0.get_ref();
+        .find(|(name, value)| is_setting(name.get_ref()) && value.get_ref().as_str().is_none())?;
+    let name = name.get_ref();
+
     Some((
         format!("{name} among them is a setting, not a tag"),
         format!("write {name} above [cluster.tags]"),
@@ -134,20 +156,24 @@ pub(super) fn in_tags(field: ConfigField, value: &DeValue<'_>) -> Option<(String
 
 /// The remedy for an unknown key that belongs in another table.
 pub(super) fn remedy(name: &str) -> Option<String> {
-    if let Some(setting) = name
-        .strip_prefix("tls.")
-        .filter(|name| slot(name).is_some())
+    if let Some(setting) = name.strip_prefix("tls.")
+        && slot(setting).is_some()
     {
         return Some(format!(
             "{setting} is not part of tls: write it above [cluster.tls]"
         ));
     }
-    OF_AGENT
-        .contains(&name)
-        .then(|| format!("{name} is a setting of phalanx agent: write it below [agent]"))
+
+    if OF_AGENT.contains(&name) {
+        return Some(format!(
+            "{name} is a setting of phalanx agent: write it below [agent]"
+        ));
+    }
+
+    None
 }
 
-/// The remedy for a text without `[cluster]`.
+/// The remedy for a document without `[cluster]`.
 pub(super) fn remedy_without_table(source: &Source<'_>, document: &DeTable<'_>) -> String {
     let mut tables = document
         .iter()

@@ -55,7 +55,7 @@ use crate::{Identity, Roles, util::shown};
 /// intervals in whole milliseconds (`gossip-interval-ms`). Environment variables override the file:
 /// `PHALANX_BIND_PORT`, `PHALANX_TLS_CA`, `PHALANX_SEEDS` (comma-separated), `PHALANX_TAGS`
 /// (`rack=r1,model=x`). [`Cluster::new`](crate::Cluster::new) checks the values and reports all
-/// faults at once.
+/// errors together.
 ///
 /// A misspelt setting is an error. A setting in the wrong table, an empty variable and an unrelated
 /// `PHALANX_` variable are ignored with a warning. A duration may have the units `ms`, `s`, `m` or
@@ -89,8 +89,8 @@ use crate::{Identity, Roles, util::shown};
     reason = "each is a switch of its own, named in files"
 )]
 pub struct Config {
-    /// Whether the node runs. Default: `false`, so that an unconfigured program opens no socket;
-    /// `start` then returns `None`.
+    /// Whether the node runs. Default: `false`, so that an unconfigured application opens no
+    /// socket; `start` then returns `None`.
     pub enabled: bool,
 
     /// The node's id, or `"auto"` for the id in its certificate. Default: `"auto"`.
@@ -155,7 +155,7 @@ pub struct Config {
     ///
     /// With it, a cluster that went down as a whole reassembles without seeds, and a node's epoch
     /// grows even if its clock was set back. The directory is created if needed, and has one file
-    /// for each node id, which only its owner can read. A damaged file is set aside; neither that
+    /// for each node id, which only its owner can read. A damaged file is quarantined; neither that
     /// nor a full disk stops the node
     /// ([`EventKind::StateFileFault`](crate::EventKind::StateFileFault)).
     pub state_dir: Option<PathBuf>,
@@ -170,9 +170,9 @@ pub struct Config {
 
     /// The time between gossip rounds. Unit: whole milliseconds, 1 to a day. Default: 200 ms.
     ///
-    /// Updates spread at once through relays; gossip reaches the nodes that were missed. A shorter
-    /// interval repairs losses sooner, at `gossip-fanout` packets per node and round while there
-    /// are updates. Tune it on lossy links.
+    /// Updates spread immediately through relays; gossip reaches the nodes that were missed. A
+    /// shorter interval repairs losses sooner, at `gossip-fanout` packets per node and round while
+    /// there are updates. Tune it on lossy links.
     #[serde(rename = "gossip-interval-ms", with = "millis")]
     pub gossip_interval: Duration,
 
@@ -192,7 +192,7 @@ pub struct Config {
     #[serde(rename = "push-pull-interval-ms", with = "millis")]
     pub push_pull_interval: Duration,
 
-    /// The largest number of records in one batch to a peer or a provider. Unit: records, 1 to
+    /// The maximum number of records in one batch to a peer or a provider. Unit: records, 1 to
     /// 10,000. Default: 100.
     ///
     /// Larger batches cost less per record under heavy load, but each keeps a slow provider busy
@@ -203,7 +203,7 @@ pub struct Config {
     /// name has at most 64 bytes, and no control characters.
     ///
     /// A change is sent to each other zone once, or twice if it is small, and then spreads within
-    /// that zone. Set zones wherever traffic between places costs money or time. Set them on all
+    /// that zone. Set zones wherever traffic between sites costs money or time. Set them on all
     /// nodes or on none, because the nodes without a zone form a zone of their own.
     pub zone: Option<String>,
 
@@ -313,7 +313,7 @@ pub struct Config {
     /// [`Roles::Off`].
     ///
     /// In a running cluster, first set [`Roles::Report`] on all nodes. Set [`Roles::Enforce`] once
-    /// [`Cluster::roles`](crate::Cluster::roles) finds no obstacle. Orders, health, circuits and
+    /// [`Cluster::roles`](crate::Cluster::roles) finds no blocker. Orders, health, circuits and
     /// the progress of drains are then signed, whatever [`sign`](Self::sign) says.
     pub roles: Roles,
 
@@ -375,7 +375,7 @@ pub struct Config {
     #[serde(rename = "tombstone-ttl-ms", with = "millis")]
     pub tombstone_ttl: Duration,
 
-    /// The largest number of open connections. At the limit, the least recently used one is closed.
+    /// The maximum number of open connections. At the limit, the least recently used one is closed.
     /// Unit: connections, 1 to 65,536. Default: 512.
     ///
     /// Raise it in a larger cluster that uses limits, confirmed writes or direct messages to every
@@ -392,7 +392,7 @@ pub struct Config {
     /// every 100 seconds.
     pub kept_connections: usize,
 
-    /// An identity supplied by the program instead of read from files. Default: none.
+    /// An identity supplied by the application instead of read from files. Default: none.
     ///
     /// It takes precedence over [`tls`](Self::tls). serde skips it, and `Debug` shows no secret.
     #[serde(skip)]
@@ -453,7 +453,7 @@ impl Config {
         SocketAddr::new(self.bind_address, self.bind_port)
     }
 
-    /// Whether the id is left to the certificate.
+    /// Whether the id is taken from the certificate.
     pub(crate) fn has_no_name(&self) -> bool {
         self.node_id == AUTO
     }

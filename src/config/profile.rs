@@ -38,6 +38,7 @@ impl Profile {
             Self::Lan => (200, 2, 10_000, 1_000, 500, 3),
             Self::Wan => (500, 3, 30_000, 2_000, 1_000, 4),
         };
+
         config.profile = self;
         config.gossip_interval = Duration::from_millis(gossip);
         config.gossip_fanout = fanout;

@@ -10,9 +10,11 @@ pub(crate) const SEEDS_FILE_LEN_MAX: u64 = 1 << 20;
 /// line.
 pub(crate) fn seeds_in(bytes: &[u8]) -> Vec<Result<Seed, String>> {
     let text = text(bytes).replace("\r\n", "\n");
-    // If the file may be a key, no line of it is quoted.
-    // DER's tag of a key's version.
+
+    // If the file may be a private key, no line of it is quoted. The byte 2 is the DER tag of a
+    // key's version.
     let may_be_key = shown::may_be_key(&text) || text.contains('\u{2}');
+
     let mut seeds = Vec::new();
     for (number, line) in (1_usize..).zip(text.split(['\n', '\r'])) {
         let line = line.split('#').next().unwrap_or(line);
@@ -21,19 +23,24 @@ pub(crate) fn seeds_in(bytes: &[u8]) -> Vec<Result<Seed, String>> {
             if matches!(part, "" | "-") {
                 continue;
             }
-            seeds.push(match Seed::parse(part) {
-                Ok(seed) => Ok(seed),
-                Err(_) if may_be_key => Err(format!(
-                    "line {number}: it is not an address, and may be a part of a key"
-                )),
-                Err((fault, remedy)) => Err(format!(
-                    "line {number}, {}: {fault}; {remedy}",
-                    shown::quoted(part)
-                )),
-            });
+            seeds.push(parse_entry(part, number, may_be_key));
         }
     }
+
     seeds
+}
+
+fn parse_entry(entry: &str, line_number: usize, may_be_key: bool) -> Result<Seed, String> {
+    match Seed::parse(entry) {
+        Ok(seed) => Ok(seed),
+        Err(_) if may_be_key => Err(format!(
+            "line {line_number}: it is not an address, and may be a part of a key"
+        )),
+        Err((reason, remedy)) => {
+            let entry = shown::quoted(entry);
+            Err(format!("line {line_number}, {entry}: {reason}; {remedy}"))
+        }
+    }
 }
 
 fn utf16(bytes: &[u8], read: fn([u8; 2]) -> u16) -> String {
@@ -61,11 +68,7 @@ mod tests {
             .iter()
             .map(|seed| Ok(Seed::parse(seed).unwrap()))
             .collect();
-        let utf16 = |text: &str| {
-            text.encode_utf16()
-                .flat_map(u16::to_le_bytes)
-                .collect::<Vec<u8>>()
-        };
+
         for text in [
             "a:1\nb:2\n[::1]:3\n",
             "\u{feff}a:1\r\nb:2\r\n\u{feff}[::1]:3",
@@ -75,13 +78,16 @@ mod tests {
             "- a:1\n- \"b:2\"\n- '[::1]:3'\n",
         ] {
             assert_eq!(seeds_in(text.as_bytes()), expected, "{text:?}");
-            assert_eq!(
-                seeds_in(&utf16(&format!("\u{feff}{text}"))),
-                expected,
-                "{text:?} in UTF-16"
-            );
+
+            let with_bom = encode_utf16(&format!("\u{feff}{text}"));
+            assert_eq!(seeds_in(&with_bom), expected, "{text:?} in UTF-16");
         }
+
         assert_eq!(seeds_in(b""), []);
+    }
+
+    fn encode_utf16(text: &str) -> Vec<u8> {
+        text.encode_utf16().flat_map(u16::to_le_bytes).collect()
     }
 
     #[test]

@@ -35,29 +35,28 @@ const OTHER_NAMES: [(&str, &str); 28] = [
 /// The key closest to `name`, if any is close.
 pub(super) fn nearest<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
     // No key has 48 characters, and the edit distance of a long name is costly.
-    let name: String = name
-        .chars()
-        .take(48)
-        .collect::<String>()
-        .to_ascii_lowercase()
-        .replace(['_', '.', ' '], "-");
-    let is_about_file = name.ends_with("-file") || name.ends_with("-path");
-    let name = ["-file", "-path"]
-        .iter()
-        .find_map(|end| name.strip_suffix(end))
-        .unwrap_or(&name);
-    let key = keys
-        .iter()
-        .copied()
-        .find(|key| plain(key) == name)
+    let truncated: String = name.chars().take(48).collect();
+    let name = truncated.to_ascii_lowercase().replace(['_', '.', ' '], "-");
+
+    let file_stem = name
+        .strip_suffix("-file")
+        .or_else(|| name.strip_suffix("-path"));
+    let name = file_stem.unwrap_or(&name);
+
+    let key = by_exact_name(name, keys)
         .or_else(|| by_other_name(name, keys))
         .or_else(|| by_words(name, keys))
         .or_else(|| by_spelling(name, keys))?;
-    Some(if key == "seeds" && is_about_file {
-        "seeds-file"
-    } else {
-        key
-    })
+
+    if key == "seeds" && file_stem.is_some() {
+        return Some("seeds-file");
+    }
+
+    Some(key)
+}
+
+fn by_exact_name<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
+    keys.iter().copied().find(|key| plain(key) == name)
 }
 
 /// A key with dashes in place of its dots.
@@ -76,17 +75,19 @@ fn by_other_name<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
 
 /// The key that has all words of `name`, and the fewest others.
 fn by_words<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
-    let has_all = |key: &&str| {
-        name.split('-')
-            .all(|word| plain(key).split('-').any(|other| other == word))
-    };
     keys.iter()
         .copied()
-        .filter(has_all)
+        .filter(|key| has_all_words(key, name))
         .min_by_key(|key| plain(key).split('-').count())
 }
 
-/// The key that the fewest edits make of `name`, if they change at most a third of it.
+fn has_all_words(key: &str, name: &str) -> bool {
+    let key = plain(key);
+    name.split('-')
+        .all(|word| key.split('-').any(|other| other == word))
+}
+
+/// The key with the smallest edit distance to `name`, if the edits change at most a third of it.
 fn by_spelling<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
     let letters: Vec<char> = name.chars().collect();
     let distances = keys
@@ -94,12 +95,13 @@ fn by_spelling<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
         .copied()
         .map(|key| (distance(&letters, &plain(key)), key));
     let (edits, key) = distances.min_by_key(|(edits, _)| *edits)?;
+
     (edits <= letters.len() / 3).then_some(key)
 }
 
 /// The edit distance, counting insertions, deletions, substitutions and adjacent swaps.
 ///
-/// Its cost is the product of both lengths, so callers cut `from` short.
+/// Its cost is the product of both lengths, so callers truncate `from`.
 pub(crate) fn distance(from: &[char], to: &str) -> usize {
     strsim::osa_distance(&from.iter().collect::<String>(), to)
 }
@@ -143,6 +145,7 @@ mod tests {
             "tls.key",
             "tls.crl",
         ];
+
         for (name, key) in [
             ("port", "bind-port"),
             ("bind_port", "bind-port"),
@@ -170,6 +173,7 @@ mod tests {
         ] {
             assert_eq!(nearest(name, &KEYS), Some(key), "{name}");
         }
+
         for name in ["version", "workers", "a\nb", "x", "", &"x".repeat(1 << 20)] {
             assert_eq!(nearest(name, &KEYS), None, "{name}");
         }

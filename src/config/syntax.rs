@@ -5,16 +5,17 @@ use std::path::Path;
 use super::Profile;
 use crate::util::shown;
 
-/// A TOML text and where it came from.
+/// A TOML document and where it came from.
 pub(super) struct Source<'a> {
     pub(super) text: &'a str,
     pub(super) path: Option<&'a Path>,
-    /// The profile from the environment, which overrides the text's.
+    /// The profile from the environment, which overrides the document's.
     pub(super) profile: Option<Profile>,
 }
 
 impl Source<'_> {
-    /// `lb.toml line 3`, or the line alone.
+    /// Describes the location of a byte offset: `lb.toml line 3`, or only the line if there is no
+    /// file.
     pub(super) fn place(&self, offset: usize) -> String {
         let line = line_at(self.text.as_bytes(), offset);
         match self.path {
@@ -24,25 +25,26 @@ impl Source<'_> {
     }
 
     pub(super) fn line(&self, offset: usize) -> &str {
-        self.text
-            .lines()
-            .nth(line_at(self.text.as_bytes(), offset) - 1)
-            .unwrap_or("")
-            .trim()
+        let number = line_at(self.text.as_bytes(), offset);
+        self.text.lines().nth(number - 1).unwrap_or("").trim()
     }
 
-    /// Whether a line may have the value of a check's header, which can be a secret: its table has
-    /// `headers` up to there.
+    /// Whether a line may contain the value of a health check's header, which can be a secret. That
+    /// is so if `headers` occurs in the line, or above it in the same table.
     pub(super) fn may_be_header(&self, offset: usize) -> bool {
-        let lines = self
-            .text
-            .lines()
-            .take(line_at(self.text.as_bytes(), offset))
-            .map(str::trim);
-        let lines = lines.filter(|line| !line.starts_with('#'));
-        lines.fold(false, |above, line| {
-            line.contains("headers") || above && !line.starts_with('[')
-        })
+        let number = line_at(self.text.as_bytes(), offset);
+        let lines = self.text.lines().take(number).map(str::trim);
+
+        let mut table_has_headers = false;
+        for line in lines.filter(|line| !line.starts_with('#')) {
+            if line.contains("headers") {
+                table_has_headers = true;
+            } else if line.starts_with('[') {
+                table_has_headers = false;
+            }
+        }
+
+        table_has_headers
     }
 }
 
@@ -52,25 +54,17 @@ pub(super) fn line_at(text: &[u8], offset: usize) -> usize {
         .count()
 }
 
-/// The fault and remedy for a text that is recognisably in another format.
+/// The reason and remedy for a document that is recognisably in another format.
 pub(super) fn other_format(text: &str) -> Option<(&'static str, &'static str)> {
     const AS_TOML: &str =
         "write it as [cluster], and below it a line for each setting: zone = \"fra\"";
+
     let mut lines = text
         .lines()
         .map(str::trim)
         .filter(|line| !line.is_empty() && !line.starts_with('#'));
     let first = lines.next()?;
-    let is_base64 = |line: &str| {
-        line.bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(&byte))
-    };
-    let is_pair = |line: &str| {
-        line.ends_with(':')
-            || line
-                .split_once(": ")
-                .is_some_and(|(key, _)| !key.contains('='))
-    };
+
     if text.contains("-----BEGIN ") && !text.contains("[cluster") {
         return Some((
             "it is PEM, not TOML",
@@ -86,10 +80,25 @@ pub(super) fn other_format(text: &str) -> Option<(&'static str, &'static str)> {
     if first.starts_with('<') {
         return Some(("it is XML or HTML, not TOML", "name the configuration file"));
     }
-    if first == "---" || is_pair(first) {
+    if first == "---" || is_yaml_pair(first) {
         return Some(("it is YAML, not TOML", AS_TOML));
     }
+
     None
+}
+
+fn is_base64(line: &str) -> bool {
+    line.bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(&byte))
+}
+
+fn is_yaml_pair(line: &str) -> bool {
+    if line.ends_with(':') {
+        return true;
+    }
+
+    line.split_once(": ")
+        .is_some_and(|(key, _)| !key.contains('='))
 }
 
 /// The kind of a syntax error, as far as its line does not show it.
@@ -118,9 +127,11 @@ pub(super) fn remedy(line: &str, kind: SyntaxFault) -> String {
     const CURLY: [char; 9] = ['“', '”', '„', '‟', '«', '»', '‘', '’', '´'];
 
     let uncommented = line.split(" #").next().unwrap_or(line).trim();
-    let (key, value) = uncommented
-        .split_once('=')
-        .map_or((uncommented, ""), |(key, value)| (key.trim(), value.trim()));
+    let (key, value) = match uncommented.split_once('=') {
+        Some((key, value)) => (key.trim(), value.trim()),
+        None => (uncommented, ""),
+    };
+
     let remedy = if uncommented.contains('\r') {
         "save it with line ends of Unix or Windows: each line ends in CR alone"
     } else if line.contains(CURLY) {
@@ -135,10 +146,7 @@ pub(super) fn remedy(line: &str, kind: SyntaxFault) -> String {
         "leave out what follows the value"
     } else if value.contains('\\') {
         "write a value with \\ in single quotes: 'C:\\certs\\ca.pem'"
-    } else if ["true", "false", "yes", "no", "on", "off"]
-        .iter()
-        .any(|word| value.eq_ignore_ascii_case(word))
-    {
+    } else if looks_like_boolean(value) {
         "write true or false, in lower case"
     } else if key.ends_with("-ms") && crate::util::human::duration(value).is_none() {
         "use a whole number of milliseconds, or a duration in quotes: \"2s\""
@@ -153,5 +161,12 @@ pub(super) fn remedy(line: &str, kind: SyntaxFault) -> String {
     } else {
         "correct the line"
     };
+
     remedy.into()
+}
+
+fn looks_like_boolean(value: &str) -> bool {
+    ["true", "false", "yes", "no", "on", "off"]
+        .iter()
+        .any(|word| value.eq_ignore_ascii_case(word))
 }

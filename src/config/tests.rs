@@ -52,9 +52,11 @@ fn a_config_survives_toml_and_json() {
 
     let from_json: Config = serde_json::from_value(json.clone()).unwrap();
     assert_eq!(serde_json::to_value(from_json).unwrap(), json);
+
     let text = toml::to_string(&File { cluster: config }).unwrap();
     let from_toml = Config::from_toml(&text).unwrap();
     assert_eq!(serde_json::to_value(from_toml).unwrap(), json);
+
     let from_serde: File = toml::from_str(&text).unwrap();
     assert_eq!(serde_json::to_value(from_serde.cluster).unwrap(), json);
 }

@@ -51,9 +51,9 @@ pub struct TlsConfig {
     /// Whether nodes may share one certificate that names the cluster but no node. Default:
     /// `false`.
     ///
-    /// With it, whoever holds the shared key can claim any id that no other certificate names:
-    /// switch it on only where nodes cannot be given certificates of their own, and on all nodes at
-    /// once.
+    /// With it, anyone who has the shared key can claim any id that no other certificate names:
+    /// switch it on only where nodes cannot be given certificates of their own, and on all nodes
+    /// together.
     pub shared_certificate: bool,
 
     /// Whether to reload the files when their contents change. Default: `false`. This needs `ca`,
@@ -85,6 +85,7 @@ impl fmt::Debug for TlsConfig {
             watch,
             watch_interval,
         } = self;
+
         // The value may be a pasted key.
         let path = |path: &Option<PathBuf>| path.as_deref().map(shown::path);
         f.debug_struct("TlsConfig")

@@ -1,4 +1,4 @@
-//! A builder for the TLS settings, which can gain settings without breaking programs.
+//! A builder for the TLS settings, which can gain settings without breaking applications.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -55,7 +55,7 @@ impl TlsOptions {
         self
     }
 
-    /// Takes node ids from DNS names or other SPIFFE ids. See [`Config::names`].
+    /// Derives node ids from DNS names or other SPIFFE ids. See [`Config::names`].
     pub fn with_names(mut self, rule: impl Into<String>) -> Self {
         self.names = Some(rule.into());
         self
@@ -115,35 +115,30 @@ mod tests {
 
     #[test]
     fn the_builder_reaches_every_setting() {
-        let (mut config, watch_interval) = (Config::default(), Duration::from_secs(1));
-        let files = TlsOptions::from_files("ca", "cert", "key")
+        let watch_interval = Duration::from_secs(1);
+        let options = TlsOptions::from_files("ca", "cert", "key")
             .with_crl("crl")
             .with_token_file("token")
-            .with_names("*.lb");
-        config.set_tls(
-            files
-                .require_crl()
-                .allow_shared_certificate()
-                .watch_every(watch_interval),
-        );
-        let [ca, cert, key, crl] = ["ca", "cert", "key", "crl"].map(|name| Some(name.into()));
-        assert_eq!(
-            (&config.token_file, &config.names),
-            (&Some("token".into()), &Some("*.lb".into()))
-        );
-        let (crl_required, shared_certificate, watch) = (true, true, true);
-        assert_eq!(
-            config.tls,
-            TlsConfig {
-                ca,
-                cert,
-                key,
-                crl,
-                crl_required,
-                shared_certificate,
-                watch,
-                watch_interval
-            }
-        );
+            .with_names("*.lb")
+            .require_crl()
+            .allow_shared_certificate()
+            .watch_every(watch_interval);
+
+        let mut config = Config::default();
+        config.set_tls(options);
+
+        let expected = TlsConfig {
+            ca: Some("ca".into()),
+            cert: Some("cert".into()),
+            key: Some("key".into()),
+            crl: Some("crl".into()),
+            crl_required: true,
+            shared_certificate: true,
+            watch: true,
+            watch_interval,
+        };
+        assert_eq!(config.tls, expected);
+        assert_eq!(config.token_file, Some("token".into()));
+        assert_eq!(config.names, Some("*.lb".into()));
     }
 }

@@ -1,8 +1,8 @@
 //! The control socket, through which `phalanx members`, `phalanx drain` and the other commands
 //! reach a running node.
 //!
-//! The agent serves it, and so can any program that embeds a node. This module needs the feature
-//! `control`, and Unix.
+//! The agent serves it, and so can any application that embeds a node. This module needs the
+//! feature `control`, and Unix.
 //!
 //! ```no_run
 //! use phalanx::{Cluster, Config, control, lb::Fleet};
@@ -18,8 +18,8 @@
 //! # }
 //! ```
 //!
-//! Only the program's user and root may connect, unless [`Control::with_readers`] admits a group
-//! for reading. `docs/control-socket.md` in the repository describes the protocol.
+//! Only the application's user and root may connect, unless [`Control::with_readers`] admits a
+//! group for reading. `docs/control-socket.md` in the repository describes the protocol.
 
 mod handlers;
 mod messages;
@@ -83,12 +83,11 @@ pub async fn serve(
     fleet: Option<&Fleet>,
     path: impl AsRef<Path>,
 ) -> Result<Serving, Error> {
-    let control = Control::new(cluster);
-    let control = if let Some(fleet) = fleet {
-        control.with_fleet(fleet)
-    } else {
-        control
-    };
+    let mut control = Control::new(cluster);
+    if let Some(fleet) = fleet {
+        control = control.with_fleet(fleet);
+    }
+
     control.serve(path).await
 }
 
@@ -139,7 +138,7 @@ impl fmt::Debug for Control {
 }
 
 impl Control {
-    /// Enables the requests about members and records. None of them can stop the program.
+    /// Enables the requests about members and records. None of them can stop the application.
     #[must_use]
     pub fn new(cluster: &Cluster) -> Self {
         let closed = Arc::new(watch::Sender::new(false));
@@ -185,9 +184,9 @@ impl Control {
     /// Opens the socket to the group with this id, for reading only. Its members can read all
     /// shared state.
     ///
-    /// The program's user must be root or in the group. Readers must be able to enter the socket's
-    /// directory, and their commands refuse another user's socket in a directory that everybody can
-    /// write to.
+    /// The application's user must be root or in the group. Readers must be able to enter the
+    /// socket's directory, and their commands refuse another user's socket in a directory that
+    /// everybody can write to.
     #[must_use]
     pub fn with_readers(mut self, group_id: u32) -> Self {
         self.readers = Some(group_id);
@@ -225,15 +224,10 @@ impl Control {
     pub async fn serve(self, path: impl AsRef<Path>) -> Result<Serving, Error> {
         let path = path.as_ref();
         Handle::try_current().map_err(|_| Error::NoRuntime)?;
-        let opened = timeout(HANDED_OVER_WITHIN, async {
-            loop {
-                match ControlSocket::open_with(path, self.readers) {
-                    Err(Error::SocketTaken { .. }) => sleep(POLL).await,
-                    opened => return opened,
-                }
-            }
-        });
-        match opened.await {
+
+        // A predecessor may still have the socket open.
+        let opening = timeout(HANDED_OVER_WITHIN, open_when_free(path, self.readers));
+        match opening.await {
             Ok(socket) => Ok(self.serve_at(socket?)),
             Err(_) => Err(Error::SocketTaken { path: path.into() }),
         }
@@ -261,6 +255,7 @@ impl Control {
         let service = Service {
             shared: Arc::new(shared),
         };
+
         let serving = service.clone();
         let task = tokio::spawn(async move {
             tokio::join!(
@@ -270,9 +265,20 @@ impl Control {
                 socket.serve(&serving)
             );
         });
+
         Serving {
             service,
             task: Some(task),
+        }
+    }
+}
+
+/// Opens the socket, retrying for as long as another process answers at `path`.
+async fn open_when_free(path: &Path, readers: Option<u32>) -> Result<ControlSocket, Error> {
+    loop {
+        match ControlSocket::open_with(path, readers) {
+            Err(Error::SocketTaken { .. }) => sleep(POLL).await,
+            result => return result,
         }
     }
 }
@@ -314,7 +320,8 @@ impl Serving {
     pub async fn close(mut self) {
         self.service.shared.control.end.send_replace(true);
         if let Some(task) = self.task.take() {
-            let _ = task.await; // it ends with its runtime at the latest
+            // The task ends with its runtime at the latest.
+            let _ = task.await;
         }
     }
 
@@ -351,20 +358,16 @@ struct Shared {
     socket: PathBuf,
     everywhere: OpenCache,
     pools: PoolCache,
-    /// One `apply` at a time, so that each plans with the result of the last.
+    /// Admits one `apply` at a time, so that each plans with the result of the last.
     applying: Semaphore,
 }
 
 impl Service {
     /// Returns once the socket closes.
     async fn stopped(&self) {
-        let _ = self
-            .shared
-            .control
-            .end
-            .subscribe()
-            .wait_for(|ended| *ended)
-            .await; // `self` has the sender
+        let mut receiver = self.shared.control.end.subscribe();
+        // The wait cannot fail, since `self` owns the sender.
+        let _ = receiver.wait_for(|is_closed| *is_closed).await;
     }
 
     fn cluster(&self) -> &Cluster {
@@ -377,7 +380,7 @@ impl Service {
         })
     }
 
-    /// Whether a read of this node can stand for the cluster's state.
+    /// Whether a read of this node represents the cluster's state.
     fn is_current(&self) -> bool {
         self.cluster().view() == ClusterView::Connected && self.cluster().driver().is_synced()
     }
@@ -390,19 +393,23 @@ impl Service {
         cluster.is_running() && !is_synced && !has_saved_state
     }
 
-    /// Whether this node has not had its cluster's state since it started, and so cannot know which
-    /// members exist.
+    /// Whether this node has not received its cluster's state since it started, and so cannot know
+    /// which members exist.
     fn is_joining(&self) -> bool {
         !self.cluster().driver().is_synced() && !self.fleet().is_ok_and(Fleet::is_current)
     }
 
-    /// Whether this node has had the whole list, and is not cut off in a minority. The survivor of
-    /// two nodes counts as isolated, but nobody else could keep its list.
+    /// Whether this node has received the complete shared list, and is not cut off in a minority.
+    /// The survivor of two nodes counts as isolated, but no other node could maintain its list.
     fn has_whole_list(&self) -> bool {
         let Ok(fleet) = self.fleet() else {
             return false;
         };
-        fleet.is_current() || (fleet.has_synced() && !fleet.is_frozen() && self.reaches_half())
+        if fleet.is_current() {
+            return true;
+        }
+
+        fleet.has_synced() && !fleet.is_frozen() && self.reaches_half()
     }
 
     /// Whether at least half of the members that have not left are alive.
@@ -434,7 +441,7 @@ impl Service {
         status::latency::rows(self.cluster().driver().arrivals().samples())
     }
 
-    /// Returns the total number of events, and the retained events that follow the first `place`.
+    /// Returns the total number of events, and the retained events that follow the first `offset`.
     #[must_use]
     pub fn events_from(&self, offset: usize) -> (usize, Vec<EventRow>) {
         self.shared.control.history.after(offset)
@@ -459,20 +466,23 @@ impl Service {
             .unwrap_or_default()
     }
 
-    /// The balancers of all agents, as their records describe them. Asks no other node.
+    /// The balancers of all agents, as their records describe them. Queries no other node.
     #[must_use]
     pub fn known_balancers(&self) -> Vec<BalancerRow> {
-        self.fleet()
-            .map(|fleet| handlers::balancers::rows(&BalancerRecords::of(self.cluster(), fleet)))
-            .unwrap_or_default()
+        let Ok(fleet) = self.fleet() else {
+            return Vec::new();
+        };
+
+        handlers::balancers::rows(&BalancerRecords::of(self.cluster(), fleet))
     }
 
-    /// The backends that a stopped roll has left drained. Asks no other node.
+    /// The backends that a stopped roll has left drained. Queries no other node.
     #[must_use]
     pub fn left_by_rolls(&self) -> Vec<String> {
         let Ok(fleet) = self.fleet() else {
             return Vec::new();
         };
+
         handlers::roll::left_drained(self.cluster(), fleet)
             .into_keys()
             .collect()

@@ -15,29 +15,30 @@ use crate::{
 impl Config {
     pub(super) fn find_faulty_names(&self, errors: &mut FaultList) {
         let Some(names) = &self.names else { return };
-        let (fault, remedy) = match NameRule::parse(names) {
-            Err(fault) => fault,
+
+        let (reason, remedy) = match NameRule::parse(names) {
+            Err(error) => error,
             Ok(_) if self.token_file.is_some() => (
                 "tokens yield phalanx's own names".into(),
                 "leave it or tls.token-file out",
             ),
-            Ok(rule)
-                if self
-                    .identity
-                    .as_ref()
-                    .is_some_and(|identity| identity.name_rule() != Some(&rule)) =>
-            {
-                (
-                    "the program's identity was not read by this rule".into(),
-                    "use Identity::from_pem_named",
-                )
-            }
+            Ok(rule) if self.identity_has_other_rule(&rule) => (
+                "the program's identity was not read by this rule".into(),
+                "use Identity::from_pem_named",
+            ),
             Ok(_) => return,
         };
-        errors.add("tls.names", shown::quoted(names), fault, remedy);
+        errors.add("tls.names", shown::quoted(names), reason, remedy);
     }
 
-    /// The parsed `tls.names`, unless it is faulty.
+    /// Whether the application supplied an identity that was not read with `rule`.
+    fn identity_has_other_rule(&self, rule: &NameRule) -> bool {
+        self.identity
+            .as_ref()
+            .is_some_and(|identity| identity.name_rule() != Some(rule))
+    }
+
+    /// The parsed `tls.names`, unless it is invalid.
     pub(crate) fn name_rule(&self) -> Option<NameRule> {
         NameRule::parse(self.names.as_deref()?).ok()
     }
@@ -46,12 +47,14 @@ impl Config {
         if self.identity.is_some() {
             return self.identity.clone();
         }
-        // `find_faults` reports files that are not set, and a faulty rule.
+
+        // `find_faults` reports files that are not set, and an invalid rule.
         let files = self.tls.files()?;
         let rule = self.name_rule();
         if self.names.is_some() && rule.is_none() {
             return None;
         }
+
         load(&files, rule.as_ref(), errors)
     }
 
@@ -62,43 +65,37 @@ impl Config {
         errors: &mut FaultList,
     ) -> NodeId {
         let configured = (self.node_id != AUTO).then_some(self.node_id.as_str());
-        if let Some(certified) = identity
+        let certified = identity
             .and_then(Identity::node_id)
-            .or(enrolment.map(|it| it.node_id.clone()))
-        {
-            if let Some(id) = configured.filter(|id| *id != certified.as_str()) {
+            .or(enrolment.map(|enrolment| enrolment.node_id.clone()));
+
+        if let Some(certified) = certified {
+            if let Some(id) = configured
+                && id != certified.as_str()
+            {
+                let reason = format!("the certificate names {certified}");
                 let remedy = "use \"auto\", or give the node its own certificate";
-                errors.add(
-                    "node-id",
-                    shown::quoted(id),
-                    format!("the certificate names {certified}"),
-                    remedy,
-                );
+                errors.add("node-id", shown::quoted(id), reason, remedy);
             }
             return certified;
         }
-        // Without an identity the node is not enabled, or the fault is already reported.
+
+        // Without an identity the node is not enabled, or the error is already reported.
         if identity.is_some() && configured.is_none() && self.state_dir.is_some() {
+            let reason = "each start makes a new one, which finds no state";
             let remedy = "write an id of its own for each node, or leave state-dir out";
-            errors.add(
-                "node-id",
-                AUTO,
-                "each start makes a new one, which finds no state",
-                remedy,
-            );
+            errors.add("node-id", AUTO, reason, remedy);
         }
         if identity.is_some() && !self.tls.shared_certificate {
+            let reason = "the certificate names no node";
             let remedy = "give the node a certificate of its own, or set it to true on every node";
-            errors.add(
-                "tls.shared-certificate",
-                false,
-                "the certificate names no node",
-                remedy,
-            );
+            errors.add("tls.shared-certificate", false, reason, remedy);
         }
+
+        // An invalid id is reported with the other invalid values.
         configured
             .and_then(|id| NodeId::new(id).ok())
-            .unwrap_or_else(NodeId::random) // an invalid one is reported
+            .unwrap_or_else(NodeId::random)
     }
 
     pub(super) fn find_zone(
@@ -113,19 +110,19 @@ impl Config {
             (None, enrolment) => enrolment.and_then(|enrolment| enrolment.zone.as_deref()),
         };
         let zone = self.zone.as_deref().or(token_zone);
+
         let value = zone.map_or_else(|| "none".into(), shown::quoted);
-        if let Some(pinned) = token_zone.filter(|pinned| Some(*pinned) != zone) {
-            errors.add(
-                "zone",
-                value,
-                format!("the node's token pins the zone {pinned:?}"),
-                "leave the key out",
-            );
+        if let Some(pinned) = token_zone
+            && zone != Some(pinned)
+        {
+            let reason = format!("the node's token pins the zone {pinned:?}");
+            errors.add("zone", value, reason, "leave the key out");
         } else if let Some(identity) = identity
             && let Err(error) = identity.check_zone(zone)
         {
             errors.add_error("zone", value, &error);
         }
+
         zone.map(Into::into)
     }
 }
@@ -146,6 +143,7 @@ impl TlsConfig {
                 missing.push(key);
             }
         }
+
         match (present.as_slice(), self.crl.is_some()) {
             ([], _) if enabled && has_token => errors.add(
                 "tls",
@@ -173,13 +171,9 @@ impl TlsConfig {
                     present.join(" and ")
                 };
                 for key in missing {
-                    let fault = format!("it is required with {present}");
-                    errors.add(
-                        key,
-                        "none",
-                        fault,
-                        "tls.ca, tls.cert and tls.key belong together",
-                    );
+                    let reason = format!("it is required with {present}");
+                    let remedy = "tls.ca, tls.cert and tls.key belong together";
+                    errors.add(key, "none", reason, remedy);
                 }
             }
         }
@@ -194,19 +188,19 @@ fn load(paths: &FilePaths, rule: Option<&NameRule>, errors: &mut FaultList) -> O
         ("tls.cert", cert),
         ("tls.key", key),
     ];
+    let crl_file = crl.as_deref().map(|crl| ("tls.crl", crl));
+
+    // Each file is checked by itself first, so that all missing files are reported together.
     let errors_before = errors.0.len();
-    for (key, path) in files
-        .into_iter()
-        .chain(crl.as_deref().map(|crl| ("tls.crl", crl)))
-    {
-        // Checked separately first, so that all missing files are reported at once.
-        if let Some((fault, remedy)) = fault_in_file(path) {
-            errors.add(key, path.display(), fault, remedy);
+    for (key, path) in files.into_iter().chain(crl_file) {
+        if let Some((reason, remedy)) = fault_in_file(path) {
+            errors.add(key, path.display(), reason, remedy);
         }
     }
     if errors.0.len() > errors_before {
         return None;
     }
+
     let without_crl = FilePaths {
         crl: None,
         ..paths.clone()
@@ -219,6 +213,7 @@ fn load(paths: &FilePaths, rule: Option<&NameRule>, errors: &mut FaultList) -> O
             return None;
         }
     };
+
     let Some(crl) = crl else {
         return Some(identity);
     };
@@ -234,12 +229,12 @@ fn load(paths: &FilePaths, rule: Option<&NameRule>, errors: &mut FaultList) -> O
 /// The file that an error names, or else the certificate, which everything must match.
 fn blamed<'a>(error: &Error, files: &[(&'static str, &'a Path); 3]) -> (&'static str, &'a Path) {
     let [_, cert, _] = *files;
-    // The longest path first: one may be the beginning of another.
-    let named = files
+
+    // The longest path wins, since one path may be a prefix of another.
+    files
         .iter()
         .copied()
-        .filter(|(_, path)| is_about(error, path));
-    named
+        .filter(|(_, path)| is_about(error, path))
         .min_by_key(|(_, path)| std::cmp::Reverse(path.as_os_str().len()))
         .unwrap_or(cert)
 }

@@ -1,4 +1,6 @@
-//! Finds the settings that contradict one another, and the faults in those of signing and roles.
+//! Finds the settings that contradict one another, and validates the settings of signing and roles.
+
+use std::time::Duration;
 
 use crate::{
     Roles, StateType,
@@ -19,59 +21,51 @@ impl Config {
                 "use about half of the interval",
             );
         }
-        let plain = Self::for_profile(self.profile);
+
         if self.persist_state && self.state_dir.is_none() {
+            let reason = "there is no directory to write to";
             let remedy = "set state-dir, or leave it out";
-            errors.add(
-                "persist-state",
-                true,
-                "there is no directory to write to",
-                remedy,
-            );
+            errors.add("persist-state", true, reason, remedy);
         }
-        let intervals = |of: &Self| {
-            (
-                of.gossip_interval,
-                of.push_pull_interval,
-                of.ping_interval,
-                of.ping_timeout,
-            )
-        };
-        if self.profile != Profile::Lan && intervals(self) == intervals(&Self::default()) {
-            let name = format!("{:?}", self.profile);
-            let remedy = "begin with Config::for_profile";
-            errors.add(
-                "profile",
-                name.to_lowercase(),
-                "the intervals are still those of lan",
-                remedy,
-            );
+
+        // Assigning the `profile` field in code does not apply the profile's presets.
+        if self.profile != Profile::Lan && self.timings() == Self::default().timings() {
+            let name = format!("{:?}", self.profile).to_lowercase();
+            let reason = "the intervals are still those of lan";
+            errors.add("profile", name, reason, "begin with Config::for_profile");
         }
-        for (key, value, set) in [
-            (
-                "ping-interval-ms",
-                self.ping_interval.as_millis(),
-                self.ping_interval != plain.ping_interval,
-            ),
-            (
-                "ping-timeout-ms",
-                self.ping_timeout.as_millis(),
-                self.ping_timeout != plain.ping_timeout,
-            ),
-            (
-                "suspicion-mult",
-                self.suspicion_mult.into(),
-                self.suspicion_mult != plain.suspicion_mult,
-            ),
-        ] {
-            if self.fast_detection && set {
-                errors.add(
-                    key,
-                    value,
-                    "fast-detection = true sets it",
-                    "leave one of the two out",
-                );
-            }
+
+        if self.fast_detection {
+            self.validate_fast_detection(errors);
+        }
+    }
+
+    fn timings(&self) -> [Duration; 4] {
+        [
+            self.gossip_interval,
+            self.push_pull_interval,
+            self.ping_interval,
+            self.ping_timeout,
+        ]
+    }
+
+    /// Reports each setting that `fast-detection` overrides, if it differs from the profile's
+    /// preset.
+    fn validate_fast_detection(&self, errors: &mut FaultList) {
+        let preset = Self::for_profile(self.profile);
+        let reason = "fast-detection = true sets it";
+        let remedy = "leave one of the two out";
+
+        if self.ping_interval != preset.ping_interval {
+            let millis = self.ping_interval.as_millis();
+            errors.add("ping-interval-ms", millis, reason, remedy);
+        }
+        if self.ping_timeout != preset.ping_timeout {
+            let millis = self.ping_timeout.as_millis();
+            errors.add("ping-timeout-ms", millis, reason, remedy);
+        }
+        if self.suspicion_mult != preset.suspicion_mult {
+            errors.add("suspicion-mult", self.suspicion_mult, reason, remedy);
         }
     }
 
@@ -86,64 +80,48 @@ impl Config {
                 remedy,
             );
         }
-        let signed = self.sign_types.iter().map(|name| ("sign-types", name));
-        for (key, name) in signed.chain(self.guard_types.iter().map(|name| ("guard-types", name))) {
-            if !(1..=limits::TYPE_LEN_MAX).contains(&name.len())
-                || name.chars().any(char::is_control)
-            {
-                let remedy = format!(
-                    "use names of 1 to {} bytes without control characters",
-                    limits::TYPE_LEN_MAX
-                );
-                errors.add(
-                    key,
-                    shown::quoted(name),
-                    "no type can have that name",
-                    remedy,
-                );
-            }
-        }
-        let all = self.sign == Sign::All;
-        if all && types > 0 {
-            let remedy = "leave one of the two out";
+
+        validate_type_names("sign-types", &self.sign_types, errors);
+        validate_type_names("guard-types", &self.guard_types, errors);
+
+        let signs_all = self.sign == Sign::All;
+        if signs_all && types > 0 {
             errors.add(
                 "sign-types",
                 format_args!("{types} types"),
                 "sign = \"all\" signs every type",
-                remedy,
+                "leave one of the two out",
             );
         }
-        if (all || types > 0) && self.tls.shared_certificate {
-            errors.add(
-                if all { "sign" } else { "sign-types" },
-                if all {
-                    "all".into()
-                } else {
-                    format!("{types} types")
-                },
-                "with tls.shared-certificate = true any node could sign as any other",
-                "give each node a certificate of its own, or leave signing off",
-            );
+
+        if self.tls.shared_certificate {
+            let reason = "with tls.shared-certificate = true any node could sign as any other";
+            let remedy = "give each node a certificate of its own, or leave signing off";
+            if signs_all {
+                errors.add("sign", "all", reason, remedy);
+            } else if types > 0 {
+                errors.add("sign-types", format_args!("{types} types"), reason, remedy);
+            }
         }
     }
 
     pub(super) fn find_faulty_roles(&self, errors: &mut FaultList) {
-        // Each takes one of the cluster's types for good.
+        // Each guarded type counts permanently against the cluster's limit of types.
         let types = self.guard_types.len();
-        let most = limits::TYPES_MAX / 2;
-        if types > most {
+        let max = limits::TYPES_MAX / 2;
+        if types > max {
             errors.add(
                 "guard-types",
                 format_args!("{types} types"),
                 "there are too many",
-                format!("use at most {most}"),
+                format!("use at most {max}"),
             );
         }
-        for name in self
-            .guard_types
-            .iter()
-            .filter(|name| *name != BuiltIn::LimitRule.name())
-        {
+
+        for name in &self.guard_types {
+            if name == BuiltIn::LimitRule.name() {
+                continue;
+            }
             if name.starts_with("lb-") || StateType::shared(name.clone()).is_per_node() {
                 errors.add(
                     "guard-types",
@@ -153,6 +131,7 @@ impl Config {
                 );
             }
         }
+
         if self.roles != Roles::Off && self.tls.shared_certificate {
             errors.add(
                 "roles",
@@ -161,5 +140,21 @@ impl Config {
                 "give each node a certificate of its own, or leave roles off",
             );
         }
+    }
+}
+
+fn validate_type_names(key: &str, names: &[String], errors: &mut FaultList) {
+    for name in names {
+        let has_valid_length = (1..=limits::TYPE_LEN_MAX).contains(&name.len());
+        if has_valid_length && !name.chars().any(char::is_control) {
+            continue;
+        }
+
+        let reason = "no type can have that name";
+        let remedy = format!(
+            "use names of 1 to {} bytes without control characters",
+            limits::TYPE_LEN_MAX
+        );
+        errors.add(key, shown::quoted(name), reason, remedy);
     }
 }

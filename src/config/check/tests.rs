@@ -10,7 +10,7 @@ use super::{
 use crate::config::file::{fault_in_file, read_bounded};
 use crate::config::{Profile, Sign};
 
-/// Each fault of the config, as its user reads it.
+/// Each error of the config, as its user reads it.
 fn told(config: &Config) -> Vec<String> {
     config.faults().iter().map(ToString::to_string).collect()
 }
@@ -19,6 +19,14 @@ fn with(change: impl FnOnce(&mut Config)) -> Config {
     let mut config = Config::default();
     change(&mut config);
     config
+}
+
+/// The errors of a config that `check` refuses.
+fn check_errors(config: &Config) -> Vec<ConfigFault> {
+    match config.check().unwrap_err() {
+        Error::Config { faults: errors } => errors,
+        other => panic!("{other}"),
+    }
 }
 
 fn ms(interval: u64) -> Duration {
@@ -207,6 +215,7 @@ fn each_fault_is_told_with_key_value_fault_and_remedy() {
             "tls = none: the node has no certificate; set tls.ca, tls.cert and tls.key, or give the config an identity",
         ),
     ];
+
     for (change, expected) in cases {
         let messages = told(&with(change));
         assert_eq!(messages.len(), 1, "{expected}: {messages:#?}");
@@ -221,12 +230,14 @@ fn each_fault_is_told_with_key_value_fault_and_remedy() {
 #[test]
 fn fast_detection_contradicts_what_it_sets() {
     assert_eq!(told(&with(|config| config.fast_detection = true)), [""; 0]);
+
     let config = with(|config| {
         config.fast_detection = true;
         config.ping_interval = ms(900);
         config.ping_timeout = ms(300);
         config.suspicion_mult = 2;
     });
+
     let message_for =
         |key: &str| format!("{key}: fast-detection = true sets it; leave one of the two out");
     let expected = [
@@ -235,15 +246,12 @@ fn fast_detection_contradicts_what_it_sets() {
         "suspicion-mult = 2",
     ]
     .map(message_for);
+
     let messages = told(&config);
     assert_eq!(messages.len(), expected.len(), "{messages:#?}");
-    assert!(
-        messages
-            .iter()
-            .zip(&expected)
-            .all(|(told, expected)| told.ends_with(expected)),
-        "{messages:#?}"
-    );
+    for (message, expected) in messages.iter().zip(&expected) {
+        assert!(message.ends_with(expected), "{messages:#?}");
+    }
 }
 
 #[test]
@@ -257,7 +265,7 @@ fn what_is_signed_is_named_once_and_by_names_that_types_can_have() {
         ),
         (
             |config| {
-                config.guard_types = vec!["drain".into(), "lb-limit-rule".into(), "own".into()]
+                config.guard_types = vec!["drain".into(), "lb-limit-rule".into(), "own".into()];
             },
             &[],
         ),
@@ -273,14 +281,20 @@ fn what_is_signed_is_named_once_and_by_names_that_types_can_have() {
             &["guard-types = 129 types: there are too many; use at most 128"],
         ),
         (
-            |config| (config.roles, config.tls.shared_certificate) = (crate::Roles::Report, true),
+            |config| {
+                config.roles = crate::Roles::Report;
+                config.tls.shared_certificate = true;
+            },
             &[
                 "roles = \"report\": with tls.shared-certificate = true any node could sign as any other; give each node a \
                certificate of its own, or leave roles off",
             ],
         ),
         (
-            |config| (config.sign, config.sign_types) = (Sign::All, vec!["drain".into()]),
+            |config| {
+                config.sign = Sign::All;
+                config.sign_types = vec!["drain".into()];
+            },
             &["sign-types = 1 types: sign = \"all\" signs every type; leave one of the two out"],
         ),
         (
@@ -295,20 +309,27 @@ fn what_is_signed_is_named_once_and_by_names_that_types_can_have() {
             &["sign-types = 257 types: there are too many; use at most 256, or sign = \"all\""],
         ),
         (
-            |config| (config.sign, config.tls.shared_certificate) = (Sign::All, true),
+            |config| {
+                config.sign = Sign::All;
+                config.tls.shared_certificate = true;
+            },
             &[
                 "sign = all: with tls.shared-certificate = true any node could sign as any other; give each node a \
                certificate of its own, or leave signing off",
             ],
         ),
         (
-            |config| (config.sign_types, config.tls.shared_certificate) = (vec!["x".into()], true),
+            |config| {
+                config.sign_types = vec!["x".into()];
+                config.tls.shared_certificate = true;
+            },
             &[
                 "sign-types = 1 types: with tls.shared-certificate = true any node could sign as any other; give each \
                node a certificate of its own, or leave signing off",
             ],
         ),
     ];
+
     for (change, expected) in cases {
         assert_eq!(told(&with(change)), expected);
     }
@@ -330,6 +351,7 @@ fn the_bounds_themselves_are_allowed() {
         config.max_connections = 1;
     });
     assert_eq!(told(&low), [""; 0]);
+
     let high = with(|config| {
         config.gossip_interval = DAY;
         config.push_pull_interval = DAY;
@@ -358,10 +380,10 @@ fn all_faults_are_told_at_once() {
         config.ping_interval = ms(0);
         config.seeds = vec!["a".into(), "b:1".into(), "c:0".into()];
     });
-    let Error::Config { faults } = config.check().unwrap_err() else {
-        panic!()
-    };
-    let keys: Vec<_> = faults.iter().map(|fault| fault.key.as_str()).collect();
+
+    let errors = check_errors(&config);
+
+    let keys: Vec<_> = errors.iter().map(|error| error.key.as_str()).collect();
     assert_eq!(
         keys,
         [
@@ -385,6 +407,7 @@ fn tls_given_in_part_names_what_is_missing() {
             "tls.key = none: it is required with tls.cert; tls.ca, tls.cert and tls.key belong together",
         ]
     );
+
     let config = with(|config| {
         config.enabled = true;
         config.tls.ca = Some("ca.pem".into());
@@ -396,6 +419,7 @@ fn tls_given_in_part_names_what_is_missing() {
             "tls.key = none: it is required with tls.ca and tls.cert; tls.ca, tls.cert and tls.key belong together"
         ]
     );
+
     let config = with(|config| config.tls.crl = Some("crl.pem".into()));
     assert_eq!(told(&config).len(), 3, "{:#?}", told(&config));
 }
@@ -408,6 +432,7 @@ fn a_config_that_is_not_enabled_reads_no_file() {
         config.tls.cert = missing.clone();
         config.tls.key = missing;
     });
+
     assert!(config.check().unwrap().identity.is_none());
 }
 
@@ -421,12 +446,12 @@ fn missing_files_and_other_faults_are_told_together() {
         config.tls.cert = Some(dir.path().into());
         config.tls.key = Some(dir.path().join("key.pem"));
     });
-    let Error::Config { faults } = config.check().unwrap_err() else {
-        panic!()
-    };
-    let messages: Vec<_> = faults
+
+    let errors = check_errors(&config);
+
+    let messages: Vec<_> = errors
         .iter()
-        .map(|fault| (fault.key.as_str(), fault.fault.as_str()))
+        .map(|error| (error.key.as_str(), error.fault.as_str()))
         .collect();
     assert_eq!(
         messages,
@@ -437,7 +462,7 @@ fn missing_files_and_other_faults_are_told_together() {
             ("tls.key", "there is no such file"),
         ]
     );
-    assert!(faults[1].value.ends_with("ca.pem"));
+    assert!(errors[1].value.ends_with("ca.pem"));
 }
 
 #[cfg(feature = "authority")]
@@ -446,7 +471,11 @@ mod with_an_authority {
     use crate::Authority;
 
     fn enabled(identity: Option<Identity>) -> Config {
-        with(|config| (config.enabled, config.identity) = (true, identity))
+        Config {
+            enabled: true,
+            identity,
+            ..Config::default()
+        }
     }
 
     fn issued(id: &str) -> Identity {
@@ -457,11 +486,9 @@ mod with_an_authority {
     }
 
     fn only_fault(config: &Config) -> ConfigFault {
-        let Error::Config { faults } = config.check().unwrap_err() else {
-            panic!()
-        };
-        assert_eq!(faults.len(), 1, "{faults:#?}");
-        faults[0].clone()
+        let errors = check_errors(config);
+        assert_eq!(errors.len(), 1, "{errors:#?}");
+        errors[0].clone()
     }
 
     #[test]
@@ -476,6 +503,7 @@ mod with_an_authority {
         let mut config = enabled(Some(issued("lb-1")));
         config.node_id = "lb-1".into();
         assert!(config.check().is_ok());
+
         config.node_id = "lb-2".into();
         assert_eq!(
             only_fault(&config).to_string(),
@@ -485,20 +513,21 @@ mod with_an_authority {
 
     #[test]
     fn a_zone_that_the_certificate_does_not_pin_is_refused() {
-        let (authority, id) = (
-            Authority::generate("edge").unwrap(),
-            NodeId::new("lb-1").unwrap(),
-        );
+        let authority = Authority::generate("edge").unwrap();
+        let id = NodeId::new("lb-1").unwrap();
         authority.pin_zone(&id, Some("fra")).unwrap();
         let mut config = enabled(Some(authority.issue(&id).unwrap()));
+
         config.zone = Some("fra".into());
         assert!(config.check().is_ok());
+
         config.zone = Some("ams".into());
         assert_eq!(
             only_fault(&config).to_string(),
             "zone = \"ams\": certificate of spiffe://edge/zone/fra/node/lb-1: it is for zone \"fra\", and the node's \
              zone is \"ams\"; set zone = \"fra\", or issue a certificate for the node's own zone"
         );
+
         config.zone = None;
         assert_eq!(only_fault(&config).value, "none");
     }
@@ -512,9 +541,11 @@ mod with_an_authority {
             (error.key.as_str(), error.value.as_str()),
             ("tls.shared-certificate", "false")
         );
+
         config.tls.shared_certificate = true;
         let id = |config: &Config| config.check().unwrap().node_id;
         assert_ne!(id(&config), id(&config), "a UUID each time");
+
         config.node_id = "lb-9".into();
         assert_eq!(id(&config).as_str(), "lb-9");
     }
@@ -523,12 +554,10 @@ mod with_an_authority {
     fn the_identity_is_loaded_from_files_with_its_list() {
         let authority = Authority::generate("edge").unwrap();
         let dir = tempfile::tempdir().unwrap();
-        authority
-            .issue(&NodeId::new("lb-1").unwrap())
-            .unwrap()
-            .write_to(dir.path())
-            .unwrap();
+        let identity = authority.issue(&NodeId::new("lb-1").unwrap()).unwrap();
+        identity.write_to(dir.path()).unwrap();
         std::fs::write(dir.path().join("list.pem"), authority.crl_pem()).unwrap();
+
         let mut config = enabled(None);
         let file = |name: &str| Some(dir.path().join(name));
         config.tls.ca = file("ca.pem");
@@ -539,9 +568,11 @@ mod with_an_authority {
 
         std::fs::write(dir.path().join("list.pem"), "garbage").unwrap();
         assert_eq!(only_fault(&config).key, "tls.crl");
+
         config.tls.crl = None;
         std::fs::write(dir.path().join("key.pem"), "garbage").unwrap();
         assert_eq!(only_fault(&config).key, "tls.key");
+
         std::fs::write(dir.path().join("ca.pem"), "").unwrap();
         assert_eq!(only_fault(&config).key, "tls.ca");
     }
@@ -550,6 +581,7 @@ mod with_an_authority {
     fn an_identity_of_the_programs_own_wins_over_the_files() {
         let mut config = enabled(Some(issued("lb-1")));
         config.tls.ca = Some("/does/not/exist".into());
+
         let checked = config.check().unwrap();
         assert_eq!(checked.node_id.as_str(), "lb-1");
         assert_eq!(checked.warnings.len(), 1, "{:?}", checked.warnings);
@@ -562,6 +594,7 @@ mod with_an_authority {
         identity.write_to(dir.path()).unwrap();
         let pem = std::fs::read_to_string(dir.path().join("key.pem")).unwrap();
         let config = enabled(Some(identity));
+
         let output = format!(
             "{config:?} {config:#?} {}",
             serde_json::to_string(&config).unwrap()
@@ -585,6 +618,7 @@ fn an_address_that_others_cannot_reach_is_warned_of() {
         warnings[0].starts_with("advertise-address = 127.0.0.1: "),
         "{warnings:?}"
     );
+
     let config = with(|config| config.seeds = vec!["10.0.0.1:7946".into(), "lb-1:1".into()]);
     assert_eq!(config.check().unwrap().warnings, [""; 0]);
 }
@@ -594,13 +628,9 @@ fn an_address_that_others_cannot_reach_is_warned_of() {
 fn a_pipe_is_refused_without_waiting_for_its_writer() {
     let dir = tempfile::tempdir().unwrap();
     let pipe = dir.path().join("pipe");
-    assert!(
-        std::process::Command::new("mkfifo")
-            .arg(&pipe)
-            .status()
-            .unwrap()
-            .success()
-    );
+    let mkfifo = std::process::Command::new("mkfifo").arg(&pipe).status();
+    assert!(mkfifo.unwrap().success());
+
     assert_eq!(fault_in_file(&pipe).unwrap().0, "it is not a regular file");
     assert!(read_bounded(&pipe, 10).is_err());
 }

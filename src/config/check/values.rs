@@ -30,6 +30,7 @@ impl Config {
                 errors.add(key, shown::HIDDEN, "it holds a private key", remedy);
             }
         }
+
         self.find_faulty_intervals(errors);
         self.find_faulty_numbers(errors);
         self.find_faulty_metadata(errors);
@@ -57,21 +58,18 @@ impl Config {
             } else {
                 continue;
             };
-            errors.add(
-                key,
-                interval.as_millis(),
-                reason,
-                format!("use at least 1 and {bound}"),
-            );
+            let remedy = format!("use at least 1 and {bound}");
+            errors.add(key, interval.as_millis(), reason, remedy);
         }
-        let watch = self.tls.watch_interval;
-        if watch >= Duration::from_millis(1) && watch < WATCH_MIN {
-            let remedy = "use at least 100 and at most 86400000 (a day)";
+
+        // An interval under a millisecond has been reported above.
+        let watch_interval = self.tls.watch_interval;
+        if watch_interval >= Duration::from_millis(1) && watch_interval < WATCH_MIN {
             errors.add(
                 "tls.watch-interval-ms",
-                watch.as_millis(),
+                watch_interval.as_millis(),
                 "it is too short to read files in",
-                remedy,
+                "use at least 100 and at most 86400000 (a day)",
             );
         }
     }
@@ -105,31 +103,14 @@ impl Config {
             let remedy = "use \"auto\" or 1 to 128 of A-Z a-z 0-9 . _ -";
             errors.add("node-id", shown::quoted(&self.node_id), reason, remedy);
         }
+
         if let Some(zone) = &self.zone {
-            if zone.is_empty() {
-                errors.add(
-                    "zone",
-                    shown::quoted(zone),
-                    "it is empty",
-                    "name a zone or leave the key out",
-                );
-            } else if zone.len() > limits::ZONE_LEN_MAX {
-                let reason = format!("it has {} bytes", zone.len());
-                errors.add(
-                    "zone",
-                    shown::quoted(zone),
-                    reason,
-                    format!("use at most {} bytes", limits::ZONE_LEN_MAX),
-                );
-            } else if let Some(invalid) = limits::find_disruptive(zone) {
-                errors.add(
-                    "zone",
-                    shown::quoted(zone),
-                    format!("{invalid:?} is not allowed"),
-                    "leave it out",
-                );
-            }
+            validate_zone(zone, errors);
         }
+        self.validate_tags(errors);
+    }
+
+    fn validate_tags(&self, errors: &mut FaultList) {
         let tags = self.tags.len();
         if tags > limits::TAGS_MAX {
             let remedy = format!("use at most {} tags", limits::TAGS_MAX);
@@ -140,6 +121,7 @@ impl Config {
                 remedy,
             );
         }
+
         let total_len: usize = self
             .tags
             .iter()
@@ -157,6 +139,7 @@ impl Config {
                 remedy,
             );
         }
+
         if let Some(value) = self.tags.get("") {
             errors.add(
                 "tags",
@@ -173,15 +156,31 @@ impl Config {
             let remedy = "use an address of this host, or 0.0.0.0 or :: for all of them";
             errors.add("bind-address", bind, "no socket can be bound to it", remedy);
         }
+
         for seed in &self.seeds {
             if let Err((reason, remedy)) = Seed::parse(seed) {
                 errors.add("seeds", shown::quoted(seed), reason, remedy);
             }
         }
+
         if let Some(text) = &self.advertise_address
             && let Err((reason, remedy)) = Advertise::parse(text)
         {
             errors.add("advertise-address", shown::quoted(text), reason, remedy);
         }
+    }
+}
+
+fn validate_zone(zone: &str, errors: &mut FaultList) {
+    if zone.is_empty() {
+        let remedy = "name a zone or leave the key out";
+        errors.add("zone", shown::quoted(zone), "it is empty", remedy);
+    } else if zone.len() > limits::ZONE_LEN_MAX {
+        let reason = format!("it has {} bytes", zone.len());
+        let remedy = format!("use at most {} bytes", limits::ZONE_LEN_MAX);
+        errors.add("zone", shown::quoted(zone), reason, remedy);
+    } else if let Some(invalid) = limits::find_disruptive(zone) {
+        let reason = format!("{invalid:?} is not allowed");
+        errors.add("zone", shown::quoted(zone), reason, "leave it out");
     }
 }

@@ -15,78 +15,92 @@ impl Config {
     /// Warnings about settings that are valid but probably unintended.
     pub(in crate::config) fn warnings(&self, identity: Option<&Identity>) -> Vec<String> {
         let mut warnings = self.remarks.clone();
-        warnings.extend(identity.map(Identity::warnings).unwrap_or_default());
+
+        if let Some(identity) = identity {
+            warnings.extend(identity.warnings());
+        }
         if self.enabled
             && self.identity.is_none()
             && let Some(files) = self.tls.files()
         {
             warnings.extend(left_out(&files));
         }
-        warnings.extend(identity.and_then(|identity| self.missing_lists(identity)));
+        if let Some(identity) = identity {
+            warnings.extend(self.missing_lists(identity));
+        }
+
         warnings.extend(self.misspelt_types());
         warnings.extend(self.unfilled());
-        let elsewhere =
-            |seed: &Seed| matches!(seed, Seed::Address(seed) if !is_loopback(seed.ip()));
+        self.add_loopback_warnings(&mut warnings);
+        self.add_tls_warnings(identity, &mut warnings);
+        warnings
+    }
+
+    /// Warns of a loopback address on a node whose seeds are on other hosts.
+    fn add_loopback_warnings(&self, warnings: &mut Vec<String>) {
         if let Some(advertise) = self.parsed_advertise()
             && let Host::Ip(ip) = advertise.host
             && is_loopback(ip)
-            && self.parsed_seeds().iter().any(elsewhere)
+            && self.has_remote_seed()
         {
             warnings.push(format!(
                 "advertise-address = {ip}: the seeds are on other hosts, which cannot reach it"
             ));
         }
-        if self.bind_address.is_loopback() && self.parsed_seeds().iter().any(elsewhere) {
+
+        if self.bind_address.is_loopback() && self.has_remote_seed() {
             let ip = self.bind_address;
             warnings.push(format!(
                 "bind-address = {ip}: the seeds are on other hosts, which it cannot reach"
             ));
         }
+    }
+
+    fn has_remote_seed(&self) -> bool {
+        self.parsed_seeds()
+            .iter()
+            .any(|seed| matches!(seed, Seed::Address(address) if !is_loopback(address.ip())))
+    }
+
+    /// Warns of TLS settings that have no effect, and of a certificate whose renewal cannot work.
+    fn add_tls_warnings(&self, identity: Option<&Identity>, warnings: &mut Vec<String>) {
         let TlsConfig {
             ca, cert, key, crl, ..
         } = &self.tls;
-        if self.identity.is_some() && self.tls.watch {
-            warnings.push(
-                "tls.watch = true: nothing is watched, the program gave an identity of its own"
-                    .into(),
-            );
-        }
+        let names_a_file = [ca, cert, key, crl].into_iter().any(Option::is_some);
         let is_enrolled = identity.is_some_and(Identity::is_enrolled);
+        let mut warn = |message: &str| warnings.push(message.into());
+
+        if self.identity.is_some() && self.tls.watch {
+            warn("tls.watch = true: nothing is watched, the program gave an identity of its own");
+        }
         if is_enrolled && cfg!(not(feature = "authority")) {
-            warnings.push(
-                "tls.cert: this program cannot renew it; build it with the feature `authority`"
-                    .into(),
-            );
+            warn("tls.cert: this program cannot renew it; build it with the feature `authority`");
         }
         if is_enrolled && cert.is_none() {
-            warnings
-                .push("tls.cert: without it, the node cannot save its renewed certificates".into());
+            warn("tls.cert: without it, the node cannot save its renewed certificates");
         }
-        if self.identity.is_some()
-            && !is_enrolled
-            && [ca, cert, key, crl].into_iter().any(Option::is_some)
-        {
-            warnings.push(
-                "tls: its files are not read, the program gave an identity of its own".into(),
-            );
+        if self.identity.is_some() && !is_enrolled && names_a_file {
+            warn("tls: its files are not read, the program gave an identity of its own");
         }
-        warnings
     }
 
-    /// Warns of a new root whose CRL was forgotten. An enrolled node gets its lists from others.
+    /// Warns of a new root whose CRL was forgotten. An enrolled node gets its CRLs from peers.
     fn missing_lists(&self, identity: &Identity) -> Option<String> {
         if !self.tls.crl_required || identity.is_enrolled() {
             return None;
         }
 
         let roots = identity.roots_without_list();
-        (!roots.is_empty()).then(|| {
-            format!(
-                "tls.crl-required is on, and tls.crl has no list of {}: this node refuses that \
-                 authority's nodes until a peer sends one; publish a new list",
-                shown::listed(&roots)
-            )
-        })
+        if roots.is_empty() {
+            return None;
+        }
+
+        Some(format!(
+            "tls.crl-required is on, and tls.crl has no list of {}: this node refuses that \
+             authority's nodes until a peer sends one; publish a new list",
+            shown::listed(&roots)
+        ))
     }
 
     /// Warns of names in `sign-types` that resemble built-in types, and of `guard-types` without
@@ -94,6 +108,7 @@ impl Config {
     fn misspelt_types(&self) -> Vec<String> {
         let built_in = StateType::BUILT_IN.map(|state_type| state_type.to_string());
         let built_in = built_in.each_ref().map(String::as_str);
+
         let mut warnings = Vec::new();
         for name in &self.sign_types {
             if let Some(suggestion) = suggestions::nearest(name, &built_in)
@@ -105,9 +120,11 @@ impl Config {
                 ));
             }
         }
+
         if self.roles == Roles::Off && !self.guard_types.is_empty() {
             warnings.push("guard-types guards nothing while roles = \"off\"".to_owned());
         }
+
         warnings
     }
 
@@ -125,6 +142,7 @@ impl Config {
             ("tls.crl", crl),
             ("tls.token-file", &self.token_file),
         ];
+
         let mut warnings = Vec::new();
         for (key, path) in files {
             if let Some(path) = path {
@@ -134,6 +152,7 @@ impl Config {
         if let Some(zone) = &self.zone {
             warnings.extend(taken_literally("zone", zone));
         }
+
         warnings
     }
 }
@@ -143,6 +162,7 @@ fn taken_literally(key: &str, text: &str) -> Option<String> {
     let has_placeholder = text.contains("${")
         || text.contains("{{")
         || text.split('/').any(|part| part.starts_with(['~', '$']));
+
     let reason = if has_placeholder {
         "it is used literally, placeholders are not expanded"
     } else if key == "zone" && text.contains(['"', '\'', '#']) {
@@ -150,5 +170,6 @@ fn taken_literally(key: &str, text: &str) -> Option<String> {
     } else {
         return None;
     };
+
     Some(format!("{key} = {}: {reason}", shown::quoted(text)))
 }

@@ -33,6 +33,7 @@ fn keys(prefix: &str, value: &serde_json::Value) -> Vec<String> {
             names.push(key);
         }
     }
+
     names.sort();
     names
 }
@@ -41,12 +42,14 @@ fn keys(prefix: &str, value: &serde_json::Value) -> Vec<String> {
 fn the_keys_of_the_loader_are_those_of_serde() {
     let mut loader_keys: Vec<_> = file_keys().map(str::to_owned).collect();
     loader_keys.sort();
+
     // Serde leaves these two out while they are not set.
     let config = Config {
         token_file: Some("token".into()),
         names: Some("*.lb".into()),
         ..Config::default()
     };
+
     assert_eq!(
         keys("", &serde_json::to_value(config).unwrap()),
         loader_keys
@@ -106,6 +109,7 @@ fn every_key_sets_its_own_field() {
         token-file = "token"
         names = "*.lb.example.com"
     "#;
+
     let mut expected = serde_json::json!({
         "enabled": true, "node-id": "lb-1", "bind-address": "::1", "bind-port": 1, "seeds": ["a:1", "b:2"],
         "profile": "wan", "seeds-file": "seeds", "state-dir": "state", "persist-state": true,
@@ -121,19 +125,21 @@ fn every_key_sets_its_own_field() {
         "tls.token-file": "token", "tls.names": "*.lb.example.com",
     });
     // One more key would exceed the macro's recursion limit.
-    (expected["roles"], expected["guard-types"]) = ("report".into(), ["a:1", "b:2"].into());
+    expected["roles"] = "report".into();
+    expected["guard-types"] = ["a:1", "b:2"].into();
     expected["require-most-seeds"] = true.into();
-    assert_eq!(
-        serde_json::to_value(Config::from_toml(text).unwrap()).unwrap(),
-        expected
-    );
 
-    // The same through the environment.
+    let from_file = Config::from_toml(text).unwrap();
+    assert_eq!(serde_json::to_value(from_file).unwrap(), expected);
+
+    // The environment sets the same fields.
     let mut pairs = Vec::new();
     for key in file_keys() {
-        let value = expected
-            .get(key)
-            .unwrap_or_else(|| key.split('.').fold(&expected, |value, part| &value[part]));
+        // Serde has some dotted keys at the top level, and nests the others.
+        let value = match expected.get(key) {
+            Some(value) => value,
+            None => key.split('.').fold(&expected, |table, part| &table[part]),
+        };
         let text = match value {
             serde_json::Value::String(text) => text.clone(),
             serde_json::Value::Array(_) => " a:1 , b:2,".into(),
@@ -142,7 +148,8 @@ fn every_key_sets_its_own_field() {
         };
         pairs.push((OsString::from(variable(key)), OsString::from(text)));
     }
-    // The values are out of bounds for `check`, which is not asked here.
+
+    // The values are out of bounds for `check`, which is not called here.
     let mut config = Config::default();
     let mut errors = FaultList::default();
     read_variables(pairs, &mut config, &mut errors);
@@ -153,30 +160,29 @@ fn every_key_sets_its_own_field() {
 fn a_profile_goes_before_every_other_key_wherever_it_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lb.toml");
-    std::fs::write(
-        &path,
-        "[cluster]\ngossip-interval-ms = 7\nprofile = 'local'\nping-interval-ms = 1000",
-    )
-    .unwrap();
-    let timings = |variables: &[(&str, &str)]| {
-        let config = Config::load_with(&path, super::tests::variables(variables)).unwrap();
-        [
-            config.gossip_interval,
-            config.ping_interval,
-            config.ping_timeout,
-        ]
-        .map(|span| span.as_millis())
-    };
+    let text = "[cluster]\ngossip-interval-ms = 7\nprofile = 'local'\nping-interval-ms = 1000";
+    std::fs::write(&path, text).unwrap();
+
+    let timings = |env: &[(&str, &str)]| load_timings(&path, env);
     assert_eq!(timings(&[]), [7, 1_000, 200]);
     assert_eq!(timings(&[("PHALANX_PROFILE", "")]), timings(&[]));
     assert_eq!(timings(&[("PHALANX_PROFILE", "wan")]), [7, 1_000, 1_000]);
-    assert_eq!(
-        timings(&[
-            ("PHALANX_PING_INTERVAL_MS", "9"),
-            ("PHALANX_PROFILE", "wan")
-        ]),
-        [7, 9, 1_000]
-    );
+
+    let env = [
+        ("PHALANX_PING_INTERVAL_MS", "9"),
+        ("PHALANX_PROFILE", "wan"),
+    ];
+    assert_eq!(timings(&env), [7, 9, 1_000]);
+}
+
+/// The gossip interval, ping interval and ping timeout of a loaded file, in milliseconds.
+fn load_timings(path: &Path, env: &[(&str, &str)]) -> [u128; 3] {
+    let config = Config::load_with(path, variables(env)).unwrap();
+    [
+        config.gossip_interval.as_millis(),
+        config.ping_interval.as_millis(),
+        config.ping_timeout.as_millis(),
+    ]
 }
 
 #[test]
@@ -288,27 +294,22 @@ fn what_a_file_holds_wrongly_is_told_with_its_line() {
             "tls.ca = true: it is true or false (line 2); use the path of a file, a string",
         ),
     ] {
-        assert_eq!(
-            faults(Config::from_toml(&format!("[cluster]\n{line}\n"))),
-            [expected]
-        );
+        let text = format!("[cluster]\n{line}\n");
+        assert_eq!(faults(Config::from_toml(&text)), [expected]);
     }
 }
 
 #[test]
 fn values_out_of_their_bounds_are_reported_together_with_faults_of_form() {
-    let messages = faults(Config::from_toml(
-        "[cluster]\nbind-port = 70000\ngossip-fanout = 0\nzone = ''",
-    ));
-    let starts = ["bind-port = 70000", "gossip-fanout = 0", "zone = \"\""];
-    assert!(
-        messages.len() == 3
-            && messages
-                .iter()
-                .zip(starts)
-                .all(|(messages, start)| messages.starts_with(start)),
-        "{messages:?}"
-    );
+    let text = "[cluster]\nbind-port = 70000\ngossip-fanout = 0\nzone = ''";
+    let messages = faults(Config::from_toml(text));
+
+    let prefixes = ["bind-port = 70000", "gossip-fanout = 0", "zone = \"\""];
+    assert_eq!(messages.len(), 3, "{messages:?}");
+    for (message, prefix) in messages.iter().zip(prefixes) {
+        assert!(message.starts_with(prefix), "{messages:?}");
+    }
+
     // A missing key may be the misspelt one.
     for text in [
         "enabled = true\nbind-prot = 7946",
@@ -335,11 +336,9 @@ fn bad_syntax_and_duplicate_keys_name_their_line() {
         ("[cluster]\n[cluster]", "line 2 = ", "duplicate key"),
     ] {
         let messages = faults(Config::from_toml(text));
-        assert!(
-            messages[0].starts_with(line) && messages[0].contains(reason),
-            "{text}: {messages:?}"
-        );
-        assert!(messages[0].lines().count() == 1, "{messages:?}");
+        assert!(messages[0].starts_with(line), "{text}: {messages:?}");
+        assert!(messages[0].contains(reason), "{text}: {messages:?}");
+        assert_eq!(messages[0].lines().count(), 1, "{messages:?}");
     }
 }
 
@@ -351,13 +350,16 @@ fn a_text_without_the_table_is_refused() {
             ["[cluster] = none: there is no such table; put the settings under [cluster]"]
         );
     }
+
     assert_eq!(
         faults(Config::from_toml("\ncluster = 1")),
         [
             "cluster = \"cluster = 1\": it is an integer, not a table (line 2); put the settings under [cluster]"
         ]
     );
-    assert!(faults(Config::from_toml("[[cluster]]\n"))[0].contains("it is an array, not a table"));
+
+    let messages = faults(Config::from_toml("[[cluster]]\n"));
+    assert!(messages[0].contains("it is an array, not a table"));
 }
 
 #[test]
@@ -365,15 +367,13 @@ fn all_faults_of_file_and_environment_are_told_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lb.toml");
     std::fs::write(&path, "[cluster]\nzone = 1\nbind-port = 70000\n").unwrap();
-    let messages = faults(Config::load_with(
-        &path,
-        variables(&[("PHALANX_ENABLED", "yes")]),
-    ));
+    let env = variables(&[("PHALANX_ENABLED", "yes")]);
+
+    let messages = faults(Config::load_with(&path, env));
+
     assert_eq!(messages.len(), 3, "{messages:?}");
-    assert!(
-        messages[0].contains(&format!("({} line 2)", path.display())),
-        "{messages:?}"
-    );
+    let location = format!("({} line 2)", path.display());
+    assert!(messages[0].contains(&location), "{messages:?}");
     assert!(messages[1].starts_with("bind-port"));
     assert_eq!(
         messages[2],
@@ -385,18 +385,17 @@ fn all_faults_of_file_and_environment_are_told_at_once() {
 fn the_environment_goes_over_the_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lb.toml");
-    std::fs::write(
-        &path,
-        "[cluster]\nbind-port = 1\ngossip-fanout = 5\ntls.ca = 'ca.pem'\ntls.key = '/k.pem'",
-    )
-    .unwrap();
+    let text = "[cluster]\nbind-port = 1\ngossip-fanout = 5\ntls.ca = 'ca.pem'\ntls.key = '/k.pem'";
+    std::fs::write(&path, text).unwrap();
     let env = [
         ("PHALANX_BIND_PORT", "2"),
         ("PHALANX_TLS_CERT", "cert.pem"),
         ("HOME", "/x"),
         ("PHALANXES", ""),
     ];
+
     let config = Config::load_with(&path, variables(&env)).unwrap();
+
     assert_eq!((config.bind_port, config.gossip_fanout), (2, 5));
     assert_eq!(
         config.tls.ca,
@@ -413,12 +412,9 @@ fn the_environment_goes_over_the_file() {
 
 #[test]
 fn seeds_and_tags_are_lists_in_a_variable() {
-    assert!(
-        from_env(&[("PHALANX_SEEDS", "[]")])
-            .unwrap()
-            .seeds
-            .is_empty()
-    );
+    let config = from_env(&[("PHALANX_SEEDS", "[]")]).unwrap();
+    assert!(config.seeds.is_empty());
+
     let config = from_env(&[
         ("PHALANX_SEEDS", "a:1, [::1]:2,"),
         ("PHALANX_TAGS", "rack=r1, model=x=y,empty="),
@@ -426,8 +422,9 @@ fn seeds_and_tags_are_lists_in_a_variable() {
     .unwrap();
     assert_eq!(config.seeds, ["a:1", "[::1]:2"]);
     let tags = [("empty", ""), ("model", "x=y"), ("rack", "r1")]
-        .map(|(k, v)| (k.to_owned(), v.to_owned()));
+        .map(|(key, value)| (key.to_owned(), value.to_owned()));
     assert_eq!(config.tags, BTreeMap::from(tags));
+
     assert_eq!(from_env(&[("PHALANX_SEEDS", "")]).unwrap().seeds, [""; 0]);
 }
 
@@ -513,11 +510,10 @@ fn a_variable_of_somebody_else_is_named_in_a_warning() {
     ] {
         let config = from_env(variables).unwrap();
         assert!(config.changes_to(&Config::default()).is_empty());
+
         let warnings = config.check().unwrap().warnings;
-        assert!(
-            warnings.len() == 1 && warnings[0].starts_with(warning),
-            "{warning}: {warnings:?}"
-        );
+        assert_eq!(warnings.len(), 1, "{warning}: {warnings:?}");
+        assert!(warnings[0].starts_with(warning), "{warning}: {warnings:?}");
     }
 }
 
@@ -539,18 +535,16 @@ fn blanks_and_quotes_around_a_name_are_no_part_of_it() {
         ])
         .unwrap(),
     ] {
-        assert_eq!(
-            (config.zone.as_deref(), config.tls.ca),
-            (Some("fra"), Some("ca.pem".into()))
-        );
+        assert_eq!(config.zone.as_deref(), Some("fra"));
+        assert_eq!(config.tls.ca, Some("ca.pem".into()));
         assert_eq!(config.seeds, ["a:1", "b:2"]);
     }
-    let tags = from_env(&[("PHALANX_TAGS", "rack=\"r1\", 'model'=x")])
-        .unwrap()
-        .tags;
+
+    let config = from_env(&[("PHALANX_TAGS", "rack=\"r1\", 'model'=x")]).unwrap();
     let expected =
         [("rack", "r1"), ("model", "x")].map(|(key, value)| (key.to_owned(), value.to_owned()));
-    assert_eq!(tags, BTreeMap::from(expected));
+    assert_eq!(config.tags, BTreeMap::from(expected));
+
     assert_eq!(
         from_file("tags = { note = ' a ' }").tags["note"],
         " a ",
@@ -565,12 +559,14 @@ fn a_tilde_is_the_home_directory_unless_there_is_one_of_that_name() {
     let path = dir.path().join("lb.toml");
     std::fs::write(&path, "[cluster]\nstate-dir = '~/phalanx'\ntls.ca = 'a~b'").unwrap();
     let load = || Config::load_with(&path, []).unwrap();
+
     assert_eq!(load().state_dir, Some(home.join("phalanx")));
     assert_eq!(load().tls.ca, Some(dir.path().join("a~b")));
     assert_eq!(
         from_env(&[("PHALANX_STATE_DIR", "~")]).unwrap().state_dir,
         Some(home)
     );
+
     std::fs::create_dir_all(dir.path().join("~/phalanx")).unwrap();
     assert_eq!(
         load().state_dir,
@@ -627,11 +623,10 @@ fn settings_in_the_wrong_place_are_named_and_those_of_other_programs_are_not() {
         ),
     ] {
         let messages = warnings(text);
-        assert!(
-            messages.len() == 1 && messages[0].starts_with(warning),
-            "{warning}: {messages:?}"
-        );
+        assert_eq!(messages.len(), 1, "{warning}: {messages:?}");
+        assert!(messages[0].starts_with(warning), "{warning}: {messages:?}");
     }
+
     for text in [
         "zone = 'a'\n[cluster]\nzone = 'b'",
         "[cluster]\n[http]\nport = 80\n[tls]\nversion = 3",
@@ -649,6 +644,7 @@ fn a_private_key_is_the_value_of_no_setting_and_is_not_shown() {
     // The key of RFC 8410, section 10.3.
     let key = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
     let pem = format!("-----BEGIN PRIVATE KEY-----\n{key}\n-----END PRIVATE KEY-----\n");
+
     for text in [key, &pem, &pem.replace('\n', " ")] {
         for line in [
             "tls.key = '''KEY'''",
@@ -661,16 +657,11 @@ fn a_private_key_is_the_value_of_no_setting_and_is_not_shown() {
             "nonsense = '''KEY'''",
             "tls.key = KEY",
         ] {
-            let messages = faults(Config::from_toml(&format!(
-                "[cluster]\n{}",
-                line.replace("KEY", text)
-            )));
-            assert!(
-                messages
-                    .iter()
-                    .all(|messages| !messages.contains(&key[20..30])),
-                "{line}: {messages:?}"
-            );
+            let document = format!("[cluster]\n{}", line.replace("KEY", text));
+            let messages = faults(Config::from_toml(&document));
+            for message in &messages {
+                assert!(!message.contains(&key[20..30]), "{line}: {messages:?}");
+            }
         }
     }
 }
@@ -679,16 +670,16 @@ fn a_private_key_is_the_value_of_no_setting_and_is_not_shown() {
 #[test]
 fn a_variable_that_is_not_utf8_is_named() {
     use std::os::unix::ffi::OsStringExt;
+
     let bytes = OsString::from_vec(vec![b'a', 0xff]);
-    let messages =
-        faults(Config::default().with_variables([("PHALANX_ZONE".into(), bytes.clone())]));
-    assert!(
-        messages[0].starts_with("PHALANX_ZONE = ") && messages[0].contains("it is not UTF-8"),
-        "{messages:?}"
-    );
-    let config = Config::default()
-        .with_variables([("PHALANX_TLS_CA".into(), bytes.clone())])
-        .unwrap();
+
+    let env = [("PHALANX_ZONE".into(), bytes.clone())];
+    let messages = faults(Config::default().with_variables(env));
+    assert!(messages[0].starts_with("PHALANX_ZONE = "), "{messages:?}");
+    assert!(messages[0].contains("it is not UTF-8"), "{messages:?}");
+
+    let env = [("PHALANX_TLS_CA".into(), bytes.clone())];
+    let config = Config::default().with_variables(env).unwrap();
     assert_eq!(
         config.tls.ca,
         Some(PathBuf::from(bytes)),
@@ -701,23 +692,23 @@ fn files_that_cannot_be_read_are_refused_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let load = |path: &Path| Config::load_with(path, []).unwrap_err().to_string();
     let path = dir.path().join("lb.toml");
+
     assert!(load(&path).contains("there is no such file"));
     assert!(load(dir.path()).contains("it is a directory"));
+
     std::fs::write(&path, b"[cluster]\nzone = \"\xff\"").unwrap();
     let error = load(&path);
-    assert!(
-        error.contains("line 2 is not UTF-8 (byte 18)") && error.contains("lb.toml"),
-        "{error}"
-    );
-    std::fs::File::create(&path)
-        .unwrap()
-        .set_len(100 << 20)
-        .unwrap();
+    assert!(error.contains("line 2 is not UTF-8 (byte 18)"), "{error}");
+    assert!(error.contains("lb.toml"), "{error}");
+
+    let file = std::fs::File::create(&path).unwrap();
+    file.set_len(100 << 20).unwrap();
     let error = load(&path);
     assert!(
         error.contains("it has 104857600 bytes, more than 1048576"),
         "{error}"
     );
+
     let longest = [b"[cluster]\n#".to_vec(), vec![b'x'; (1 << 20) - 11]].concat();
     std::fs::write(&path, longest).unwrap();
     assert!(Config::load_with(&path, []).is_ok());
@@ -733,25 +724,17 @@ fn no_text_makes_the_loader_panic() {
 
 #[test]
 fn equal_faults_of_different_keys_are_all_reported() {
-    assert_eq!(
-        faults(Config::from_toml(
-            "[cluster]\nx = 1\ngossip-fanout = 0\nmax-batch-size = 0"
-        ))
-        .len(),
-        3
-    );
+    let text = "[cluster]\nx = 1\ngossip-fanout = 0\nmax-batch-size = 0";
+    assert_eq!(faults(Config::from_toml(text)).len(), 3);
 }
 
 #[test]
 fn an_interval_with_a_unit_gets_a_remedy_that_works() {
-    assert!(faults(Config::from_toml("[cluster]\nping-interval-ms = 2s"))[0].ends_with("= \"2s\""));
-    assert_eq!(
-        Config::from_toml("[cluster]\nping-interval-ms = '2s'")
-            .unwrap()
-            .ping_interval
-            .as_millis(),
-        2_000
-    );
+    let messages = faults(Config::from_toml("[cluster]\nping-interval-ms = 2s"));
+    assert!(messages[0].ends_with("= \"2s\""));
+
+    let config = Config::from_toml("[cluster]\nping-interval-ms = '2s'").unwrap();
+    assert_eq!(config.ping_interval.as_millis(), 2_000);
 }
 
 #[test]

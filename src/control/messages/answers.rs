@@ -1,5 +1,6 @@
 //! The control socket's answers about backends, balancers, limits and sources, for the agent that
-//! writes them and the commands that read them. A field that an older agent lacks has its default.
+//! writes them and the commands that read them. A field that an older agent does not send has its
+//! default.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,8 +42,8 @@ impl SummaryLevel {
 pub struct Summary {
     pub level: SummaryLevel,
     pub text: String,
-    /// The worst fact, in one short sentence. An older agent sends neither this nor the lists
-    /// below.
+    /// The most severe finding, in one short sentence. An older agent sends neither this nor the
+    /// lists below.
     #[serde(default)]
     pub headline: String,
     /// The parts of `text` at the level `bad`.
@@ -67,13 +68,13 @@ pub struct BackendList {
     pub current: bool,
     pub frozen: bool,
     pub observing: bool,
-    /// The rolls that are under way.
+    /// The rolls that are in progress.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rolls: Vec<RollClaim>,
     /// The balancers whose backends are not known.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unread: Vec<UnreadBalancer>,
-    /// The summary that counts these very backends. Only in the answer on all of them.
+    /// The summary for exactly these backends. Only present in the answer for all backends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub summary: Option<Summary>,
 }
@@ -91,10 +92,14 @@ pub struct UnreadBalancer {
 }
 
 impl UnreadBalancer {
-    /// Says why the balancer's use of backends in these pools is not known, unless it cannot serve
-    /// them.
+    /// The reason why the balancer's use of backends in these pools is not known. `None` if the
+    /// balancer cannot serve them.
     pub(in crate::control) fn doubt_on(&self, pools: &BTreeSet<String>) -> Option<String> {
-        (!are_apart(pools, self.pools.as_ref())).then(|| format!("{}: {}", self.place, self.why))
+        if are_apart(pools, self.pools.as_ref()) {
+            return None;
+        }
+
+        Some(format!("{}: {}", self.place, self.why))
     }
 }
 
@@ -114,7 +119,7 @@ pub struct BackendRow {
     pub health: HealthPart,
     pub drain: Option<DrainPart>,
     pub open: Option<u64>,
-    /// The source that keeps the entry.
+    /// The source that maintains the entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
     /// The listed pools, and those in which the balancers have the backend.
@@ -136,7 +141,7 @@ pub struct BackendRow {
 #[non_exhaustive]
 pub struct HealthPart {
     pub verdict: String,
-    /// Only in the answer on one backend.
+    /// Only in the answer for one backend.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub opinions: Option<Vec<OpinionPart>>,
     #[serde(flatten)]
@@ -170,7 +175,7 @@ pub struct CheckPart {
 #[non_exhaustive]
 pub struct DrainPart {
     pub orders: Vec<OrderPart>,
-    /// Only in the answer on one backend.
+    /// Only in the answer for one backend.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nodes: Option<Value>,
     #[serde(flatten)]
@@ -238,6 +243,7 @@ impl AtBalancer {
         if self.unused.is_empty() {
             return self.unusable.as_ref();
         }
+
         self.unused
             .iter()
             .find(|unused| !unused.is_used_elsewhere)
@@ -272,8 +278,8 @@ pub struct BalancerRow {
 }
 
 impl BalancerRow {
-    /// The condition for people. A balancer that obeys, but has no backend for some pool, is not
-    /// called `ok`.
+    /// The condition for display. A balancer that applies its orders, but has no backend for some
+    /// pool, is not called `ok`.
     #[must_use]
     pub fn shown_condition(&self) -> String {
         if self.departed {
@@ -282,11 +288,12 @@ impl BalancerRow {
         if self.condition == BalancerCondition::Ok && self.level != SummaryLevel::Ok {
             return "empty pool".into();
         }
+
         self.condition.to_string()
     }
 }
 
-/// The answers to an order for one backend or more. The first one's fields stand at the top.
+/// The answers to an order for one backend or more. The first one's fields are at the top level.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ForEach<T> {
@@ -322,15 +329,17 @@ impl IgnoringNodes {
         self.observing.is_empty() && self.frozen.is_empty()
     }
 
-    /// Says in one sentence for each cause where an order has no effect.
+    /// Describes where an order has no effect, in one sentence for each cause.
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
         let causes = [
             (&self.observing, "only observe"),
             (&self.frozen, "are frozen"),
         ];
-        let present = causes.into_iter().filter(|(nodes, _)| !nodes.is_empty());
-        present
+
+        causes
+            .into_iter()
+            .filter(|(nodes, _)| !nodes.is_empty())
             .map(|(nodes, cause)| {
                 let nodes = crate::util::shown::listed(nodes.iter().map(NodeId::as_str));
                 format!("nothing changes at {nodes}: the balancers there {cause}")
@@ -402,7 +411,7 @@ pub struct DrainProgress {
     pub open: u64,
     pub waiting_for: BTreeSet<NodeId>,
     pub held_by: BTreeMap<NodeId, String>,
-    /// The awaited nodes whose answer is unknown, each with the cause.
+    /// The pending nodes whose answer is unknown, each with the cause.
     pub unknown: BTreeMap<NodeId, String>,
     /// The lost nodes that have never confirmed, and are no longer waited for.
     pub unconfirmed: BTreeSet<NodeId>,
@@ -416,7 +425,7 @@ pub struct DrainProgress {
 }
 
 impl DrainProgress {
-    /// Says how much is open, and whom the drain waits for.
+    /// Describes how many connections are open, and which nodes the drain waits for.
     #[must_use]
     pub fn still_open(&self) -> String {
         let nodes: Vec<_> = self.waiting_for.iter().map(NodeId::as_str).collect();
@@ -427,6 +436,7 @@ impl DrainProgress {
         } else {
             "old workers to exit, or to be seen".into()
         };
+
         let plural = if self.open == 1 { "" } else { "s" };
         let text = format!(
             "{} connection{plural} open; waiting for {pending}",
@@ -441,7 +451,7 @@ impl DrainProgress {
         self.still_open() + &self.clauses(&self.unknown)
     }
 
-    /// Gives each reason once, with its nodes.
+    /// Lists each reason once, with its nodes.
     fn clauses(&self, reasons: &BTreeMap<NodeId, String>) -> String {
         let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
         for (node, reason) in reasons {
@@ -453,13 +463,11 @@ impl DrainProgress {
                 None => groups.push((reason, vec![node.as_str()])),
             }
         }
+
         let mut text = String::new();
         for (reason, nodes) in groups {
-            let covers_all_pending = self
-                .waiting_for
-                .iter()
-                .map(NodeId::as_str)
-                .eq(nodes.iter().copied());
+            let pending = self.waiting_for.iter().map(NodeId::as_str);
+            let covers_all_pending = pending.eq(nodes.iter().copied());
             let location = match nodes[..] {
                 [node] => node.into(),
                 _ if covers_all_pending => "each of them".into(),
@@ -467,6 +475,7 @@ impl DrainProgress {
             };
             text.extend(["; at ", &location, ", ", reason]);
         }
+
         text
     }
 
@@ -488,14 +497,14 @@ pub struct DrainReport {
     pub progress: DrainProgress,
     pub(crate) answer: Option<DrainAnswer>,
     pub order: Option<OrderPart>,
-    /// The orders that stand beside this one.
+    /// The other orders that are active for the backend.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_orders: Vec<OrderPart>,
     pub served_by: usize,
-    /// A program has confirmed by its count of requests, and may keep idle connections.
+    /// An application has confirmed by its count of requests, and may keep idle connections.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub may_keep_idle: bool,
-    /// The nodes that have left after their balancers had stopped. They were not asked.
+    /// The nodes that have left after their balancers had stopped. They were not queried.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub departed: BTreeSet<NodeId>,
     /// The balancers that are waited for.
@@ -504,7 +513,7 @@ pub struct DrainReport {
 }
 
 impl DrainReport {
-    /// The answer of all balancers together. An older agent tells only the state.
+    /// The answer of all balancers together. An older agent sends only the state.
     #[must_use]
     pub fn answer(&self) -> DrainAnswer {
         self.answer.clone().unwrap_or(match self.progress.state {
@@ -614,7 +623,7 @@ pub struct LimitedRow {
     pub limit: String,
     pub denied: u64,
     pub nodes: Vec<String>,
-    /// The requests were served all the same.
+    /// The requests were served anyway.
     #[serde(default)]
     pub dry_run: bool,
     #[serde(flatten)]

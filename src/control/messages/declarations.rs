@@ -12,9 +12,9 @@ use crate::{
     lb::{Backend, BackendLabels, Backends, PoolMargin, backends},
 };
 
-/// The most backends of a file or a source.
+/// The maximum number of backends in a file or a source.
 pub const BACKENDS_MAX: usize = backends::BACKENDS_MAX;
-/// The most rules of a file.
+/// The maximum number of rules in a file.
 pub const RULES_MAX: usize = 10_000;
 
 /// A key of a declaration, and the reason why its value is refused.
@@ -54,6 +54,7 @@ impl DeclaredBackend {
             labels,
             ..
         } = entry.clone();
+
         Self {
             name: name.into(),
             address,
@@ -73,6 +74,7 @@ impl DeclaredBackend {
             pools,
             ..
         } = self.clone();
+
         let mut entry = Backend {
             address,
             weight,
@@ -92,6 +94,7 @@ impl DeclaredBackend {
         if Backends::check_name(&self.name).is_err() {
             return Err(("name", "a name has 1 to 479 bytes".into()));
         }
+
         let entry = self.entry();
         let empty = Backend::default;
         if entry == empty() {
@@ -100,6 +103,7 @@ impl DeclaredBackend {
                 "the backend has only a name; give it an address".into(),
             ));
         }
+
         let Backend {
             address,
             zone,
@@ -124,6 +128,7 @@ impl DeclaredBackend {
         for (key, part) in parts {
             part.check_new().map_err(|error| (key, error.to_string()))?;
         }
+
         Ok(())
     }
 }
@@ -182,7 +187,7 @@ pub struct DeclaredList {
     pub limits: Vec<DeclaredRule>,
 }
 
-/// The request `apply`, or one part of it. The flags of the last part count.
+/// The request `apply`, or one part of it. The flags of the last part apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
@@ -201,7 +206,7 @@ pub struct ApplyRequest {
     pub who: String,
 }
 
-/// The place of a wrong value in an `apply`.
+/// The location of an invalid value in an `apply`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DeclaredMistake {
@@ -220,7 +225,7 @@ pub struct ApplyReport {
     pub limits: AppliedChanges,
     pub changed: bool,
     pub dry_run: bool,
-    /// The operators' orders that stay in force, and other consequences that the caller may not
+    /// The operators' orders that stay active, and other consequences that the caller may not
     /// expect.
     pub notes: Vec<String>,
     pub emptied: Vec<PoolMargin>,
@@ -238,13 +243,16 @@ pub struct AppliedChanges {
     pub changed: BTreeMap<String, String>,
     pub removed: Vec<String>,
     pub unchanged: usize,
-    /// The number of those that the file lacks, and that only `prune` would remove.
+    /// The number of entries that are missing from the file, and that only `prune` would remove.
     pub undeclared: usize,
 }
 
 impl fmt::Display for AppliedChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [added, changed, removed] = [self.added.len(), self.changed.len(), self.removed.len()];
+        let added = self.added.len();
+        let changed = self.changed.len();
+        let removed = self.removed.len();
+
         write!(
             f,
             "{added} added, {changed} changed, {removed} removed, {} unchanged",

@@ -130,6 +130,7 @@ mod tests {
             text: "x".into(),
             detail,
         };
+
         assert_eq!(
             json!(event).to_string(),
             r#"{"data":{"zone":{"nodes":2,"zone":null}},"kind":"k","node_id":null,"text":"x","timestamp":"t"}"#

@@ -35,28 +35,28 @@ pub(in crate::control) fn readable_as<T: DeserializeOwned + Default>(value: &imp
 }
 
 pub(in crate::control) fn unix_millis(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(0, |since| {
-            u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-        })
+    let since_epoch = time
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn readable(value: Value) -> Value {
     match value {
         Value::Array(items) => items.into_iter().map(readable).collect(),
         Value::Object(fields) => {
-            if let Some(since_epoch) = duration_in(&fields, "secs_since_epoch", "nanos_since_epoch")
-            {
+            let since_epoch = duration_in(&fields, "secs_since_epoch", "nanos_since_epoch");
+            if let Some(since_epoch) = since_epoch {
                 return moment(SystemTime::UNIX_EPOCH + since_epoch).into();
             }
             if let Some(duration) = duration_in(&fields, "secs", "nanos") {
                 return millis(duration).into();
             }
-            fields
+
+            let fields = fields
                 .into_iter()
-                .map(|(name, value)| (name, readable(value)))
-                .collect::<Map<_, _>>()
-                .into()
+                .map(|(name, value)| (name, readable(value)));
+            Value::Object(fields.collect())
         }
         other => other,
     }
@@ -67,12 +67,11 @@ fn duration_in(fields: &Map<String, Value>, seconds: &str, nanos: &str) -> Optio
     if fields.len() != 2 {
         return None;
     }
+
     let seconds = fields.get(seconds)?.as_u64()?;
     let nanos = fields.get(nanos)?.as_u64()?;
-    Some(Duration::new(
-        seconds,
-        u32::try_from(nanos).unwrap_or_default(),
-    ))
+    let nanos = u32::try_from(nanos).unwrap_or_default();
+    Some(Duration::new(seconds, nanos))
 }
 
 /// A duration in milliseconds, with microsecond precision.
@@ -82,6 +81,7 @@ pub fn millis(duration: Duration) -> Number {
     if micros.is_multiple_of(1_000) {
         return (micros / 1_000).into();
     }
+
     #[expect(clippy::cast_precision_loss, reason = "285 years are exact")]
     let fractional = micros as f64 / 1_000.0;
     Number::from_f64(fractional).unwrap_or_else(|| 0_u64.into()) // it is finite
@@ -124,6 +124,7 @@ pub(in crate::control) fn of_event(event: &ClusterEvent) -> EventRow {
         },
         other => EventSubject::Other(plain(other)),
     };
+
     EventRow {
         kind: event.kind.as_str().into(),
         timestamp: moment(event.timestamp),
@@ -148,6 +149,7 @@ pub fn of_value(value: &crate::Value) -> Value {
 
 fn hex(bytes: &[u8]) -> String {
     use fmt::Write;
+
     let mut text = String::with_capacity(bytes.len() * 2);
     for byte in bytes {
         let _ = write!(text, "{byte:02x}"); // cannot fail
@@ -185,7 +187,10 @@ impl<'de> Visitor<'de> for AnyValue {
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
-        Ok(Number::from_f64(value).map_or_else(|| value.to_string().into(), Value::Number))
+        match Number::from_f64(value) {
+            Some(number) => Ok(Value::Number(number)),
+            None => Ok(value.to_string().into()),
+        }
     }
 
     fn visit_str<E>(self, value: &str) -> Result<Value, E> {
@@ -216,21 +221,29 @@ impl<'de> Visitor<'de> for AnyValue {
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
         let mut object = Map::new();
         while let Some((Decoded(key), Decoded(value))) = entries.next_entry()? {
-            let key = match key {
-                Value::String(text) => text,
-                // Escaping doubles with each level of nested keys: seventy bytes could become
-                // gigabytes.
-                other => match other.to_string() {
-                    text if text.contains('\\') => {
-                        return Err(A::Error::custom("a key nests too deep"));
-                    }
-                    text => text,
-                },
+            let Some(key) = object_key(key) else {
+                return Err(A::Error::custom("a key nests too deep"));
             };
             object.insert(key, value);
         }
         Ok(object.into())
     }
+}
+
+/// Converts a map's key to a string. `None` if the key is not a string, and its JSON contains an
+/// escape.
+fn object_key(key: Value) -> Option<String> {
+    if let Value::String(text) = key {
+        return Some(text);
+    }
+
+    // Escaping doubles with each level of nested keys: seventy bytes could become gigabytes.
+    let text = key.to_string();
+    if text.contains('\\') {
+        return None;
+    }
+
+    Some(text)
 }
 
 #[cfg(test)]
@@ -250,6 +263,7 @@ mod tests {
             of_value(&crate::Value::encode(&document).unwrap()),
             document
         );
+
         assert_eq!(decoded(&[0xc4, 2, 0, 0xff]), json!({ "$bytes": "00ff" }));
         assert_eq!(
             decoded(&[0xd4, 7, 0xab]),
@@ -281,6 +295,7 @@ mod tests {
         let durations = BTreeMap::from([("rtt", Some(Duration::from_micros(345))), ("none", None)]);
         assert_eq!(plain(&durations), json!({ "rtt": 0.345, "none": null }));
         assert_eq!(plain(&Duration::from_secs(2)), json!(2_000));
+
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(1_700_000_000_045);
         assert_eq!(plain(&[time]), json!(["2023-11-14T22:13:20.045Z"]));
     }

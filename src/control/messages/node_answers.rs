@@ -1,8 +1,8 @@
 //! The control socket's answers about the node, its members and its records.
 //!
-//! A field that an older agent lacks has its default. Statuses are text and unknown fields go to
-//! `rest`, so that a command can show and pass on what a newer agent sends. Durations are in
-//! milliseconds.
+//! A field that an older agent does not send has its default. Statuses are strings and unknown
+//! fields go to `rest`, so that a command can show and pass on what a newer agent sends. Durations
+//! are in milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -100,7 +100,7 @@ pub struct NodeDescription {
 #[non_exhaustive]
 pub struct LatencyList {
     pub latencies: Vec<LatencyRow>,
-    /// An agent that names its version takes `who` with every order.
+    /// An agent that names its version accepts `who` with every order.
     pub version: Option<String>,
 }
 
@@ -158,7 +158,7 @@ pub struct ReloadAnswer {
 #[non_exhaustive]
 pub struct TypeList {
     pub types: Vec<TypeRow>,
-    /// The node has not had its cluster's state, so it lists only its own writes.
+    /// The node has not received its cluster's state, so it lists only its own writes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_state: bool,
 }
@@ -201,7 +201,7 @@ pub struct ScanEnd {
     /// The request's limit has left items out.
     pub more: bool,
     pub per_node: bool,
-    /// The node has not had its cluster's state, so it lists only its own writes.
+    /// The node has not received its cluster's state, so it lists only its own writes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_state: bool,
 }
@@ -237,7 +237,7 @@ pub struct RecordRemoval {
     pub current: bool,
 }
 
-/// Reads a field as `None` if it has another shape than its type.
+/// Reads a field as `None` if its shape does not match its type.
 ///
 /// # Errors
 /// If the input is malformed.

@@ -211,7 +211,7 @@ pub enum Request {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         below_floor: bool,
     },
-    /// Asks what an order would leave of a backend's pools.
+    /// Queries how many backends an order would leave in a backend's pools.
     Margins {
         backend: String,
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -258,25 +258,25 @@ pub enum Request {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         who: String,
     },
-    /// Asks for the node's [`RolesStatus`](crate::RolesStatus).
+    /// Requests the node's [`RolesStatus`](crate::RolesStatus).
     Roles {},
-    /// Writes the disputed orders that a peer holds in this node's name.
+    /// Writes the disputed orders that a peer stores in this node's name.
     AdoptOrders {
         from: String,
     },
-    /// Asks whether this client may write records of a type through this node.
+    /// Checks whether this client may write records of a type through this node.
     CheckWrite {
         state_type: String,
     },
-    /// Asks for the declared backends and the rules of rate limits.
+    /// Requests the declared backends and the rules of rate limits.
     Export {},
     Apply(ApplyRequest),
     Sources {},
-    /// Asks for the turns of a roll, in their order.
+    /// Requests the turns of a roll, in their order.
     PlanRoll(RollTerms),
     /// Plans a roll, and tries to claim its pools for this connection.
     ClaimRoll(RollTerms),
-    /// Takes a step of the roll that this connection has claimed.
+    /// Performs a step of the roll that this connection has claimed.
     RollStep {
         step: RollStep,
         #[serde(default)]
@@ -292,13 +292,17 @@ fn limit() -> usize {
 /// the system's.
 #[must_use]
 pub fn default_sockets(user: u32) -> Vec<PathBuf> {
-    if let Some(named) = std::env::var_os("PHALANX_SOCKET").filter(|named| !named.is_empty()) {
-        return vec![named.into()];
+    if let Some(path) = std::env::var_os("PHALANX_SOCKET")
+        && !path.is_empty()
+    {
+        return vec![path.into()];
     }
+
     let system_socket = PathBuf::from("/run/phalanx/agent.sock");
     if user == 0 {
         return vec![system_socket];
     }
+
     let user_socket = match std::env::var_os("XDG_RUNTIME_DIR").filter(|dir| !dir.is_empty()) {
         Some(dir) => PathBuf::from(dir).join("phalanx.sock"),
         // Any user can bind in `/tmp`, so both ends check peer credentials.

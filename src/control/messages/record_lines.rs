@@ -1,7 +1,8 @@
 //! Writes the frequent lines about records straight into a buffer: the answer to `set`, and the
 //! items of a watch.
 //!
-//! The bytes are those of the general way through `serde_json::Value`, which sorts the keys.
+//! The bytes are the same as with generic serialization through `serde_json::Value`, which sorts
+//! the keys.
 
 use std::time::SystemTime;
 
@@ -11,11 +12,11 @@ use serde_json::Value;
 use super::json::{moment, of_value};
 use crate::{StateChange, SyncableState};
 
-/// Lines on their way to a client.
+/// Lines that wait to be sent to a client.
 #[derive(Default)]
 pub(in crate::control) struct LineBuffer {
     pub(in crate::control) bytes: Vec<u8>,
-    /// The last timestamp and its text. A busy writer repeats it hundreds of times.
+    /// The last timestamp and its formatted string. A busy writer repeats it hundreds of times.
     last_time: Option<(SystemTime, String)>,
 }
 
@@ -33,6 +34,7 @@ impl LineBuffer {
 
     pub(in crate::control) fn push_change(&mut self, change: &StateChange) {
         self.text(r#"{"item":{"kind":"#);
+
         match change {
             StateChange::Put { old: None, .. } => self.text(r#""put","old":null"#),
             StateChange::Put { old: Some(old), .. } => {
@@ -43,10 +45,12 @@ impl LineBuffer {
             StateChange::Expired { .. } => self.text(r#""expired""#),
             StateChange::Lagged { missed } => self.field(r#""lagged","missed":"#, missed),
         }
+
         if let Some(record) = change.record() {
             self.text(r#","record":"#);
             self.record(record);
         }
+
         self.text("}}\n");
     }
 
@@ -54,13 +58,15 @@ impl LineBuffer {
         self.field(r#"{"key":"#, &record.key);
         self.field(r#","source_node":"#, record.source_node.as_str());
         self.field(r#","state_type":"#, record.state_type.as_str());
-        let known = self
-            .last_time
-            .take()
-            .filter(|(time, _)| *time == record.timestamp);
-        let (time, text) = known.unwrap_or_else(|| (record.timestamp, moment(record.timestamp)));
+
+        let cached = self.last_time.take();
+        let (time, text) = match cached {
+            Some((time, text)) if time == record.timestamp => (time, text),
+            _ => (record.timestamp, moment(record.timestamp)),
+        };
         self.field(r#","timestamp":"#, &text);
         self.last_time = Some((time, text));
+
         self.field(r#","value":"#, &of_value(&record.value));
         self.field(r#","version":"#, &record.version);
         self.text("}");
@@ -88,28 +94,59 @@ mod tests {
     #[test]
     fn the_lines_have_the_bytes_of_the_general_way() {
         proptest!(|(text: String, version: u64, number: f64)| {
-            let value = crate::Value::encode(&json!({ "z": [number, null], &text: text })).unwrap();
-            let new = SyncableState::new("t\"", format!("{text}\n"), value, version, NodeId::new("a").unwrap());
-            let old = SyncableState { timestamp: SystemTime::UNIX_EPOCH, ..new.clone() };
-            let record = of_record(&new);
-            let mut quick = LineBuffer::default();
-            let mut general = LineBuffer::default();
-            quick.push_written(&new);
-            general.push(&json!({ "record": record, "ok": true }));
-            for (item, change) in [
-                (json!({ "kind": "put", "record": record, "old": null }), StateChange::Put { new: new.clone(), old: None }),
-                (
-                    json!({ "kind": "put", "record": record, "old": of_record(&old) }),
-                    StateChange::Put { new: new.clone(), old: Some(old) },
-                ),
-                (json!({ "kind": "removed", "record": record }), StateChange::Removed { old: new.clone() }),
-                (json!({ "kind": "expired", "record": record }), StateChange::Expired { old: new }),
-                (json!({ "kind": "lagged", "missed": version }), StateChange::Lagged { missed: version }),
-            ] {
-                quick.push_change(&change);
-                general.push(&json!({ "item": item }));
-            }
-            prop_assert_eq!(String::from_utf8(quick.bytes), String::from_utf8(general.bytes));
+        let (direct, generic) = write_both_ways(&text, version, number);
+        prop_assert_eq!(String::from_utf8(direct.bytes), String::from_utf8(generic.bytes));
         });
+    }
+
+    /// Writes every kind of line directly, and through `serde_json::Value`.
+    fn write_both_ways(text: &str, version: u64, number: f64) -> (LineBuffer, LineBuffer) {
+        let value = crate::Value::encode(&json!({ "z": [number, null], text: text })).unwrap();
+        let source = NodeId::new("a").unwrap();
+        let new = SyncableState::new("t\"", format!("{text}\n"), value, version, source);
+        let old = SyncableState {
+            timestamp: SystemTime::UNIX_EPOCH,
+            ..new.clone()
+        };
+        let record = of_record(&new);
+
+        let mut direct = LineBuffer::default();
+        let mut generic = LineBuffer::default();
+        direct.push_written(&new);
+        generic.push(&json!({ "record": record, "ok": true }));
+
+        for (item, change) in [
+            (
+                json!({ "kind": "put", "record": record, "old": null }),
+                StateChange::Put {
+                    new: new.clone(),
+                    old: None,
+                },
+            ),
+            (
+                json!({ "kind": "put", "record": record, "old": of_record(&old) }),
+                StateChange::Put {
+                    new: new.clone(),
+                    old: Some(old),
+                },
+            ),
+            (
+                json!({ "kind": "removed", "record": record }),
+                StateChange::Removed { old: new.clone() },
+            ),
+            (
+                json!({ "kind": "expired", "record": record }),
+                StateChange::Expired { old: new },
+            ),
+            (
+                json!({ "kind": "lagged", "missed": version }),
+                StateChange::Lagged { missed: version },
+            ),
+        ] {
+            direct.push_change(&change);
+            generic.push(&json!({ "item": item }));
+        }
+
+        (direct, generic)
     }
 }

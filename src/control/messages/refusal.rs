@@ -14,7 +14,7 @@ use crate::{
 
 pub(in crate::control) enum Refusal {
     Fault(String),
-    /// A declaration has a wrong value.
+    /// A declaration has an invalid value.
     Mistake(DeclaredMistake),
     /// No node knows a backend of this name.
     Unknown {
@@ -33,7 +33,7 @@ pub(in crate::control) enum Refusal {
         backend: String,
         error: String,
     },
-    /// The name stands for different machines.
+    /// The name refers to different machines.
     Ambiguous {
         backend: String,
         choices: Vec<String>,
@@ -58,7 +58,7 @@ struct RefusalAnswer<'a> {
     details: Option<Details<'a>>,
 }
 
-/// The fields by which programs tell the refusals apart.
+/// The fields by which clients distinguish the refusals.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Details<'a> {
@@ -99,8 +99,10 @@ fn detailed(error: &str, details: Details<'_>) -> Value {
 }
 
 fn suggestion(near: Option<&str>) -> String {
-    near.map(|near| format!("; did you mean {}?", shown::bare(near)))
-        .unwrap_or_default()
+    match near {
+        Some(near) => format!("; did you mean {}?", shown::bare(near)),
+        None => String::new(),
+    }
 }
 
 impl From<String> for Refusal {
@@ -136,15 +138,15 @@ impl Refusal {
                 choices,
                 can_force: false,
             },
-            Self::Unanswered(nodes) => Self::Fault(format!(
-                "no answer from {}; try again",
-                listed(nodes.iter().map(NodeId::as_str))
-            )),
+            Self::Unanswered(nodes) => {
+                let nodes = listed(nodes.iter().map(NodeId::as_str));
+                Self::Fault(format!("no answer from {nodes}; try again"))
+            }
             other => other,
         }
     }
 
-    /// Names come from peers and may end up on a terminal, so each is cleaned.
+    /// Names come from peers and may end up on a terminal, so each is escaped.
     pub(in crate::control) fn to_json(&self) -> Value {
         match self {
             Self::Fault(reason) => failure(reason),
@@ -154,96 +156,93 @@ impl Refusal {
                 near,
                 can_force,
             } => {
-                let meant = suggestion(near.as_deref());
-                let force = if *can_force {
+                let suggestion = suggestion(near.as_deref());
+                let force_hint = if *can_force {
                     " (--force accepts unknown names)"
                 } else {
                     ""
                 };
-                let error = format!("no backend {}{meant}{force}", shown::bare(backend));
-                detailed(
-                    &error,
-                    Details::Unknown {
-                        unknown: backend,
-                        near: near.as_deref(),
-                    },
-                )
+                let error = format!(
+                    "no backend {}{suggestion}{force_hint}",
+                    shown::bare(backend)
+                );
+                unknown_backend(&error, backend, near.as_deref())
             }
             Self::UnknownHere { backend, near } => {
                 let name = shown::bare(backend);
-                let meant = suggestion(near.as_deref());
+                let suggestion = suggestion(near.as_deref());
                 let error = format!(
-                    "no backend {name} at this node, which is not in sync with its cluster{meant}"
+                    "no backend {name} at this node, which is not in sync with its cluster{suggestion}"
                 );
-                detailed(
-                    &error,
-                    Details::Unknown {
-                        unknown: backend,
-                        near: near.as_deref(),
-                    },
-                )
+                unknown_backend(&error, backend, near.as_deref())
             }
-            Self::Mistaken { backend, error } => detailed(
-                error,
-                Details::Unknown {
-                    unknown: backend,
-                    near: None,
-                },
-            ),
+            Self::Mistaken { backend, error } => unknown_backend(error, backend, None),
             Self::Ambiguous {
                 backend,
                 choices,
                 can_force,
-            } => {
-                let force = if *can_force {
-                    " (--force means all of them)"
-                } else {
-                    ""
-                };
-                let error = format!(
-                    "{} stands for different machines; name one of {}; nothing was changed{force}",
-                    shown::bare(backend),
-                    listed(choices.iter().map(|choice| shown::bare(choice)))
-                );
-                detailed(&error, Details::Ambiguous { choices })
-            }
-            Self::Unanswered(nodes) => {
-                let error = format!(
-                    "no answer from {}, where the order may mean another machine; nothing was changed: \
-                     try again (--force gives the order without that answer)",
-                    listed(nodes.iter().map(NodeId::as_str))
-                );
-                detailed(
-                    &error,
-                    Details::Unanswered {
-                        choices: &[],
-                        silent: nodes,
-                    },
-                )
-            }
+            } => ambiguous_name(backend, choices, *can_force),
+            Self::Unanswered(nodes) => unanswered(nodes),
             Self::Floor {
                 backends,
                 margins,
                 has_additions,
-            } => {
-                let left = margins
-                    .iter()
-                    .map(ToString::to_string)
-                    .collect::<Vec<_>>()
-                    .join("; ");
-                let backends = listed(backends.iter().map(|name| shown::bare(name)));
-                let first = if *has_additions {
-                    ": add new backends first, and let them pass a check"
-                } else {
-                    ""
-                };
-                let error = format!(
-                    "without {backends}, {left}; nothing was changed{first} (--below-floor overrides the floor)"
-                );
-                detailed(&error, Details::Floor { margins })
-            }
+            } => below_floor(backends, margins, *has_additions),
         }
     }
+}
+
+fn unknown_backend(error: &str, backend: &str, near: Option<&str>) -> Value {
+    let details = Details::Unknown {
+        unknown: backend,
+        near,
+    };
+    detailed(error, details)
+}
+
+fn ambiguous_name(backend: &str, choices: &[String], can_force: bool) -> Value {
+    let name = shown::bare(backend);
+    let names = listed(choices.iter().map(|choice| shown::bare(choice)));
+    let force_hint = if can_force {
+        " (--force means all of them)"
+    } else {
+        ""
+    };
+
+    let error = format!(
+        "{name} stands for different machines; name one of {names}; nothing was changed{force_hint}"
+    );
+    detailed(&error, Details::Ambiguous { choices })
+}
+
+fn unanswered(nodes: &BTreeSet<NodeId>) -> Value {
+    let error = format!(
+        "no answer from {}, where the order may mean another machine; nothing was changed: \
+         try again (--force gives the order without that answer)",
+        listed(nodes.iter().map(NodeId::as_str))
+    );
+
+    let details = Details::Unanswered {
+        choices: &[],
+        silent: nodes,
+    };
+    detailed(&error, details)
+}
+
+fn below_floor(backends: &BTreeSet<String>, margins: &[PoolMargin], has_additions: bool) -> Value {
+    let remaining: Vec<_> = margins.iter().map(ToString::to_string).collect();
+    let remaining = remaining.join("; ");
+    let backends = listed(backends.iter().map(|name| shown::bare(name)));
+    let hint = if has_additions {
+        ": add new backends first, and let them pass a check"
+    } else {
+        ""
+    };
+
+    let error = format!(
+        "without {backends}, {remaining}; nothing was changed{hint} (--below-floor overrides the floor)"
+    );
+    detailed(&error, Details::Floor { margins })
 }
 
 #[cfg(test)]
@@ -252,11 +251,13 @@ mod tests {
 
     #[test]
     fn a_node_out_of_sync_says_so_in_the_error_and_not_in_the_unknown_name() {
-        let answer = Refusal::UnknownHere {
+        let refusal = Refusal::UnknownHere {
             backend: "a".into(),
             near: None,
-        }
-        .to_json();
+        };
+
+        let answer = refusal.to_json();
+
         assert_eq!(answer["unknown"], "a");
         assert_eq!(
             answer["error"],
@@ -267,6 +268,7 @@ mod tests {
     #[test]
     fn a_refusal_has_only_the_fields_of_its_kind() {
         assert_eq!(failure("no").to_string(), r#"{"error":"no","ok":false}"#);
+
         let unknown = Refusal::Unknown {
             backend: "a".into(),
             near: None,

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::summary;
+use super::{balancer_reports::BalancerReports, summary};
 use crate::{
+    NodeId,
     control::{
         Service,
         handlers::{balancers, roll, targets},
@@ -18,7 +19,7 @@ use crate::{
     lb::{
         BackendState, BackendView,
         backends::{EntryOwner, Listing},
-        external::UnusedCause,
+        external::{Unused, UnusedCause},
         fleet::BalancerRecords,
     },
     util::{shown::listed, small_map::SmallMap},
@@ -30,83 +31,109 @@ pub(in crate::control) async fn all(
     only: Option<&str>,
 ) -> Result<BackendList, Refusal> {
     let fleet = service.fleet()?;
-    let seen = service.shared.everywhere.ask(fleet).await?;
+    let reports = service.shared.everywhere.ask(fleet).await?;
     let records = BalancerRecords::of(service.cluster(), fleet);
     let unused = records.unused();
-    let names: BTreeSet<String> = match only {
-        Some(name) => {
-            targets::known(service, name, false).await?;
-            [name.to_owned()].into()
-        }
-        None => fleet
-            .look_at_all()
-            .into_keys()
-            .chain(seen.names())
-            .collect(),
+
+    let names: BTreeSet<String> = if let Some(name) = only {
+        targets::known(service, name, false).await?;
+        [name.to_owned()].into()
+    } else {
+        let local_names = fleet.look_at_all().into_keys();
+        local_names.chain(reports.names()).collect()
     };
-    let mut pools = BTreeMap::<&str, BTreeSet<String>>::new();
-    for (pool, members) in seen.balancers().flat_map(|(.., view)| &view.members) {
-        for name in members {
-            pools.entry(name).or_default().insert(pool.clone());
-        }
-    }
+
+    let pools = pools_by_backend(&reports);
     let has_no_verdict = records.speak_for(fleet);
+
     let mut backends = Vec::new();
     for name in &names {
         let mut view = fleet.look(name);
-        let mut balancers = seen.of(name, view.drain.as_ref());
-        let open = balancers
-            .iter()
-            .map(|at| at.open)
-            .reduce(u64::saturating_add);
-        for at in &mut balancers {
-            at.kept =
-                !at.obeys && at.why_unused().is_none() && records.is_kept_at(&at.node_id, &view);
+        let mut balancers = reporting_balancers(name, &view, &reports, &records);
+        let open_counts = balancers.iter().map(|balancer| balancer.open);
+        let open = open_counts.reduce(u64::saturating_add);
+
+        // The record of a node that does not answer has its exceptions too.
+        for &(node, unused) in unused.get(name).into_iter().flatten() {
+            if reports.silent.contains(node) {
+                balancers.push(silent_balancer(node, unused));
+            }
         }
-        // The record of a node that cannot be asked has its exceptions too.
-        let of_records = unused.get(name).into_iter().flatten();
-        for &(node, unused) in of_records.filter(|(node, _)| seen.silent.contains(node)) {
-            let unused = vec![unused.clone()];
-            balancers.push(AtBalancer {
-                node_id: node.to_string(),
-                silent: true,
-                unused,
-                ..AtBalancer::default()
-            });
-        }
+
         if has_no_verdict && !balancers.is_empty() {
             records.replace_verdict(&mut view);
         }
+
         let mut row = described(view, fleet.backends().listing(name), only.is_some());
-        row.pools
-            .extend(pools.get(name.as_str()).into_iter().flatten().cloned());
+        if let Some(pools) = pools.get(name.as_str()) {
+            row.pools.extend(pools.iter().cloned());
+        }
         row.open = open;
         row.balancers = balancers;
         add_use(&mut row);
+
         if row.state == BackendState::Ready
             && let Some(pool) = row.entry.pools().find(|pool| records.lack(pool))
         {
             row.why = format!("no balancer has pool {pool}");
         }
-        row.balancers.extend(balancers::unanswered(
-            &records,
-            &fleet.drains().status(name),
-            &seen,
-        ));
+
+        let drain = fleet.drains().status(name);
+        let unanswered = balancers::unanswered(&records, &drain, &reports);
+        row.balancers.extend(unanswered);
         backends.push(row);
     }
+
+    let summary = match only {
+        Some(_) => None,
+        None => Some(summary::of_list(service.cluster(), fleet, &backends)),
+    };
     Ok(BackendList {
-        summary: only
-            .is_none()
-            .then(|| summary::of_list(service.cluster(), fleet, &backends)),
+        summary,
         backends,
-        silent: seen.silent.clone(),
+        silent: reports.silent.clone(),
         current: fleet.is_current(),
         frozen: fleet.is_frozen(),
         observing: fleet.is_observing(),
         rolls: roll::running(service.cluster()),
-        unread: seen.unread().collect(),
+        unread: reports.unread().collect(),
     })
+}
+
+/// The pools in which the balancers have each backend.
+fn pools_by_backend(reports: &BalancerReports) -> BTreeMap<&str, BTreeSet<String>> {
+    let mut pools = BTreeMap::<&str, BTreeSet<String>>::new();
+    for (pool, members) in reports.balancers().flat_map(|(.., view)| &view.members) {
+        for name in members {
+            pools.entry(name).or_default().insert(pool.clone());
+        }
+    }
+    pools
+}
+
+/// A backend at each balancer that has reported it.
+fn reporting_balancers(
+    name: &str,
+    view: &BackendView,
+    reports: &BalancerReports,
+    records: &BalancerRecords,
+) -> Vec<AtBalancer> {
+    let mut balancers = reports.of(name, view.drain.as_ref());
+    for balancer in &mut balancers {
+        let is_in_use = !balancer.obeys && balancer.why_unused().is_none();
+        balancer.kept = is_in_use && records.is_kept_at(&balancer.node_id, view);
+    }
+    balancers
+}
+
+/// A backend at a node that has not answered, as the node's record describes it.
+fn silent_balancer(node: &NodeId, unused: &Unused) -> AtBalancer {
+    AtBalancer {
+        node_id: node.to_string(),
+        silent: true,
+        unused: vec![unused.clone()],
+        ..AtBalancer::default()
+    }
 }
 
 /// A backend's row as this node knows it.
@@ -114,28 +141,30 @@ fn described(mut view: BackendView, listing: Listing, has_detail: bool) -> Backe
     let mut authors = BTreeMap::new();
     let disabled_by = listing.entry.disabled.and(listing.disabled_by);
     let weight_by = listing.operator_weight.and(listing.weight_by);
+
     for (field, author) in [("weight", weight_by), ("disabled", disabled_by)] {
         let Some(author) = author else { continue };
         let given_at = author.time();
+
         // This node knows only when it has learnt of the order, which may be its own start.
-        if view.state == BackendState::Disabled
-            && (field == "disabled" || view.entry.disabled.is_none())
-        {
+        let caused_state = field == "disabled" || view.entry.disabled.is_none();
+        if view.state == BackendState::Disabled && caused_state {
             view.since = Some(given_at);
         }
-        authors.insert(
-            field.into(),
-            AuthorPart {
-                who: author.who,
-                given_at: moment(given_at),
-            },
-        );
+
+        let author = AuthorPart {
+            who: author.who,
+            given_at: moment(given_at),
+        };
+        authors.insert(field.into(), author);
     }
+
     let mut row = if has_detail {
         whole(&view)
     } else {
         readable_as(&brief(&view))
     };
+
     row.since_ago = view
         .since
         .map(|since| millis(since.elapsed().unwrap_or_default()));
@@ -144,67 +173,72 @@ fn described(mut view: BackendView, listing: Listing, has_detail: bool) -> Backe
     if let EntryOwner::Source(source) = listing.owner {
         row.source = Some(source);
     }
+
     row
 }
 
-/// Adds at how many balancers a backend takes requests, unless all do or an order keeps it out.
+/// Adds the number of balancers at which a backend takes requests, unless it does at all of them or
+/// an order keeps it out.
 fn add_use(row: &mut BackendRow) {
-    let mut places = SmallMap::<_, Vec<_>>::new();
-    for at in &row.balancers {
-        if let Some(why) = at.why_unused() {
-            places.entry(why).or_default().push(at.place());
+    let mut locations_by_reason = SmallMap::<_, Vec<_>>::new();
+    for balancer in &row.balancers {
+        if let Some(reason) = balancer.why_unused() {
+            let locations = locations_by_reason.entry(reason).or_default();
+            locations.push(balancer.place());
         }
     }
-    let is_ordered = !matches!(
+
+    let is_out_by_order = !matches!(
         row.state,
         BackendState::Ready | BackendState::Down | BackendState::Broken
     );
-    if is_ordered || places.is_empty() {
+    if is_out_by_order || locations_by_reason.is_empty() {
         return;
     }
-    let used = row
+
+    let used_count = row
         .balancers
         .iter()
-        .filter(|at| at.why_unused().is_none() && !at.silent)
+        .filter(|balancer| balancer.why_unused().is_none() && !balancer.silent)
         .count();
-    row.used_at = Some(used);
-    let fails = |at: &AtBalancer| {
-        at.unusable.is_some() || at.unused.iter().any(|it| it.cause == UnusedCause::Failing)
-    };
-    if used == 0 && row.balancers.iter().all(fails) {
+    row.used_at = Some(used_count);
+
+    if used_count == 0 && row.balancers.iter().all(reports_failure) {
         if row.state == BackendState::Ready {
             row.state = BackendState::Down;
-            row.why = listed(places.keys());
+            row.why = listed(locations_by_reason.keys());
         }
         return;
     }
-    let mut parts = vec![format!("at {used} of {}", row.balancers.len())];
-    parts.extend(
-        places
-            .iter()
-            .map(|(why, places)| format!("{}: {why}", listed(places))),
-    );
+
+    let mut parts = vec![format!("at {used_count} of {}", row.balancers.len())];
+    for (reason, locations) in locations_by_reason.iter() {
+        parts.push(format!("{}: {reason}", listed(locations)));
+    }
     if !row.why.is_empty() {
         parts.push(row.why.clone());
     }
     row.why = parts.join("; ");
 }
 
+/// Whether the backend is unusable at a balancer, or fails in any of its pools there.
+fn reports_failure(balancer: &AtBalancer) -> bool {
+    let mut causes = balancer.unused.iter().map(|unused| unused.cause);
+    balancer.unusable.is_some() || causes.any(|cause| cause == UnusedCause::Failing)
+}
+
 /// A backend with each node's observation.
 fn whole(view: &BackendView) -> BackendRow {
     let mut row: BackendRow = readable_as(view);
-    for (shown, opinion) in row
-        .health
-        .opinions
-        .iter_mut()
-        .flatten()
-        .zip(&view.health.opinions)
-    {
+
+    let parts = row.health.opinions.iter_mut().flatten();
+    for (part, opinion) in parts.zip(&view.health.opinions) {
         // Records store this time as a number.
-        let checked = opinion.health.last_check;
-        shown.health.last_check = moment(checked).into();
-        shown.health.checked_ago = Some(millis(checked.elapsed().unwrap_or_default()));
+        let checked_at = opinion.health.last_check;
+        part.health.last_check = moment(checked_at).into();
+        part.health.checked_ago = Some(millis(checked_at.elapsed().unwrap_or_default()));
     }
+
     row
 }
 

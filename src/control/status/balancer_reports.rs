@@ -29,7 +29,7 @@ pub(in crate::control) struct BalancerReports {
 }
 
 impl OpenCache {
-    /// Drops the result, which is from before an order.
+    /// Drops the cached result, which predates an order.
     pub(in crate::control) async fn clear(&self) {
         *self.0.lock().await = None;
     }
@@ -44,6 +44,7 @@ impl OpenCache {
         {
             return Ok(Arc::clone(reports));
         }
+
         let reports = Arc::new(BalancerReports::ask(fleet).await?);
         *cache = Some((clock::monotonic(), Arc::clone(&reports)));
         Ok(reports)
@@ -69,6 +70,7 @@ impl BalancerReports {
                 Err(_) => reports.silent.push(node),
             }
         }
+
         Ok(reports)
     }
 
@@ -80,8 +82,8 @@ impl BalancerReports {
             .flat_map(|(node, views)| views.iter().map(move |(name, view)| (node, name, view)))
     }
 
-    /// Says why a node's balancers obey no order, if the node observes or is frozen. Its record may
-    /// lag behind this.
+    /// The reason why a node's balancers apply no order, if the node observes or is frozen. Its
+    /// record may lag behind this.
     pub(in crate::control) fn why_ignoring(&self, node: &NodeId) -> Option<String> {
         let mut statuses = self.nodes.get(node)?.values().map(BalancerView::status);
         statuses.find_map(|status| hold_of_all_drains(status.condition))
@@ -103,8 +105,8 @@ impl BalancerReports {
             .flat_map(|(.., view)| view.carried.keys().cloned())
     }
 
-    /// The balancers that have a backend. With its `drain`, each has its answer, and those that may
-    /// have it count too.
+    /// The balancers that have a backend. If a `drain` is passed, each has its answer to the drain,
+    /// and the balancers that may have the backend are included too.
     pub(in crate::control) fn of(
         &self,
         backend: &str,
@@ -112,6 +114,7 @@ impl BalancerReports {
     ) -> Vec<AtBalancer> {
         let mut balancers = Vec::new();
         let order = drain.and_then(|drain| drain.orders.last());
+
         for (node, balancer, view) in self.balancers() {
             let is_concerned =
                 order.is_some_and(|order| !view.is_unconcerned(backend, &order.drain));
@@ -120,16 +123,19 @@ impl BalancerReports {
             } else {
                 None
             };
+
             let load = match view.carried.get(backend) {
-                Some(carried) => *carried,
+                Some(load) => *load,
                 None if answer.is_some() => Carried::default(),
                 None => continue,
             };
+
             let mut unused = view.unused.get(backend).cloned().unwrap_or_default();
             // Only an agent's `obeys` is false without an order.
             if load.obeys && view.knows_scopes && drain.is_none() {
                 unused.push(Unused::by_order());
             }
+
             balancers.push(AtBalancer {
                 node_id: node.to_string(),
                 balancer: balancer.clone(),
@@ -144,6 +150,7 @@ impl BalancerReports {
                 answer,
             });
         }
+
         balancers
     }
 }

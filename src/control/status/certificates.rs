@@ -14,7 +14,7 @@ use crate::{
     util::shown,
 };
 
-/// The most characters of a finding that an error or a list of nodes has made long.
+/// The maximum number of characters of a finding that an error or a list of nodes has made long.
 #[cfg(feature = "authority")]
 const FINDING_MAX: usize = 400;
 
@@ -24,62 +24,65 @@ pub(super) fn findings(cluster: &Cluster) -> Vec<(Level, String)> {
     findings
 }
 
-/// Judges this node's own certificate. Once that is of no use, its peers look dead to the node.
+/// Evaluates this node's own certificate. Once that is unusable, its peers look dead to the node.
 fn of_own(cluster: &Cluster) -> Option<(Level, String)> {
     let identity = cluster.driver().identity()?;
     let now = clock::wall_now();
+
     if cluster.driver().is_revoked() {
-        return Some((
-            Level::Bad,
-            "this node's certificate is revoked, so no peer accepts it".into(),
-        ));
+        let text = "this node's certificate is revoked, so no peer accepts it";
+        return Some((Level::Bad, text.into()));
     }
     if now >= identity.not_after() {
-        return Some((
-            Level::Bad,
-            "this node's certificate has expired, so no peer accepts it".into(),
-        ));
+        let text = "this node's certificate has expired, so no peer accepts it";
+        return Some((Level::Bad, text.into()));
     }
     if now < identity.renew_by() {
         return None;
     }
+
     let end = utc(identity.not_after());
-    Some((
-        Level::Warn,
-        format!("this node's certificate ends at {end}: {}", identity.cure()),
-    ))
+    let text = format!("this node's certificate ends at {end}: {}", identity.cure());
+    Some((Level::Warn, text))
 }
 
 #[cfg(feature = "authority")]
 fn of_issuers(cluster: &Cluster) -> Vec<(Level, String)> {
     let mut texts = Vec::from_iter(cluster.driver().renewal_fault());
-    let records = cluster
-        .states(&BuiltIn::IssuerNotice.state_type())
-        .into_iter();
-    for record in records.filter(|record| cluster.is_alive(&record.source_node)) {
-        if let Ok(notice) = record.value.decode_compact() {
+
+    for record in cluster.states(&BuiltIn::IssuerNotice.state_type()) {
+        if cluster.is_alive(&record.source_node)
+            && let Ok(notice) = record.value.decode_compact()
+        {
             texts.extend(of_notice(&notice, &record.source_node, &cluster.node_id()));
         }
     }
+
     // A semicolon separates the parts of the summary.
     let part = |text: &String| shown::beginning(text, FINDING_MAX).replace("; ", ": ");
     texts.iter().map(|text| (Level::Warn, part(text))).collect()
 }
 
-/// Words a notice. Any member can write one, so the sentences are our own, and name the node.
+/// Describes a notice. Any member can write one, so the description quotes none of its text, and
+/// names the node.
 #[cfg(feature = "authority")]
 fn of_notice(notice: &IssuerNotice, node: &NodeId, local_node: &NodeId) -> Vec<String> {
     let mut texts = Vec::new();
+
     if notice.ending.is_some() {
         let end = notice
             .ends_at_ms
             .and_then(|ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms)));
-        let when = end.map_or_else(|| "within 60 days".into(), |end| format!("at {}", utc(end)));
+        let when = match end {
+            Some(end) => format!("at {}", utc(end)),
+            None => "within 60 days".into(),
+        };
         texts.push(format!(
             "the issuer at {node} reports its end {when}, with all its certificates: {}",
             notice.cure()
         ));
     }
+
     if !notice.absent.is_empty() {
         let hosts = shown::listed(notice.absent.iter().map(NodeId::as_str));
         let reporter = if node == local_node {
@@ -89,6 +92,7 @@ fn of_notice(notice: &IssuerNotice, node: &NodeId, local_node: &NodeId) -> Vec<S
         };
         texts.push(format!("enrolled, but not joined: {hosts}{reporter}"));
     }
+
     texts
 }
 
@@ -118,15 +122,16 @@ mod tests {
                 name: forged_text,
                 absent: vec![host.clone()],
             };
+
             let text = of_notice(&notice, &node, &local_node).concat();
+
+            let prefix = format!("the issuer at lb-7 reports its end {when}");
+            assert!(text.starts_with(&prefix), "{text}");
             assert!(
-                text.starts_with(&format!("the issuer at lb-7 reports its end {when}")),
+                text.ends_with("not joined: new (reported by lb-7)"),
                 "{text}"
             );
-            assert!(
-                text.ends_with("not joined: new (reported by lb-7)") && !text.contains("curl"),
-                "{text}"
-            );
+            assert!(!text.contains("curl"), "{text}");
         }
     }
 }

@@ -36,45 +36,45 @@ pub(in crate::control) struct History {
 }
 
 impl History {
-    /// Records the cluster's events, and signals `end` when the node is handed over to another
+    /// Records the cluster's events, and signals `closed` when the node is handed over to another
     /// process.
     pub(in crate::control) fn of(cluster: &Cluster, closed: Arc<watch::Sender<bool>>) -> Self {
-        let kept = Kept::default();
-        let events = Arc::clone(&kept);
-        let subscription =
-            cluster
-                .driver()
-                .subscribe_without_records(Box::new(move |event: &ClusterEvent| {
-                    keep(&events, of_event(event));
-                    if event.kind == EventKind::ClusterHandedOver {
-                        closed.send_replace(true);
-                    }
-                }));
+        let buffer = Kept::default();
+
+        let callback_buffer = Arc::clone(&buffer);
+        let callback = Box::new(move |event: &ClusterEvent| {
+            keep(&callback_buffer, of_event(event));
+            if event.kind == EventKind::ClusterHandedOver {
+                closed.send_replace(true);
+            }
+        });
+        let subscription = cluster.driver().subscribe_without_records(callback);
+
         Self {
-            kept,
+            kept: buffer,
             subscriptions: vec![subscription],
         }
     }
 
     /// Also records changes of backend state.
     pub(in crate::control) fn follow(&mut self, fleet: &Fleet) {
-        let kept = Arc::clone(&self.kept);
-        self.subscriptions.push(follow(
-            fleet.look_at_changes(),
-            move |change: &Change<BackendView>| {
-                if let Change::Changed { old, new, .. } = change
-                    && let Some(event) = event(old.as_deref(), new.as_deref())
-                {
-                    keep(&kept, event);
-                }
-            },
-        ));
+        let buffer = Arc::clone(&self.kept);
+        let subscription = follow(fleet.look_at_changes(), move |change| {
+            if let Change::Changed { old, new, .. } = change
+                && let Some(event) = event(old.as_deref(), new.as_deref())
+            {
+                keep(&buffer, event);
+            }
+        });
+
+        self.subscriptions.push(subscription);
     }
 
     /// The last `limit` events, the oldest first.
     pub(in crate::control) fn last(&self, limit: usize) -> Vec<EventRow> {
-        let Events { kept, .. } = &*lock(&self.kept);
-        let mut events: Vec<_> = kept.iter().cloned().collect();
+        let buffer = lock(&self.kept);
+        let mut events: Vec<_> = buffer.kept.iter().cloned().collect();
+
         // An order is added once its author is known, and belongs before its effects.
         events.cold_sort_by_cached_key(|event| (event.timestamp.clone(), event.kind != "order"));
         events.split_off(events.len().saturating_sub(limit))
@@ -84,17 +84,14 @@ impl History {
         keep(&self.kept, event);
     }
 
-    /// Returns the total count, and the retained events that follow the first `place`.
+    /// Returns the total count, and the retained events that follow the first `offset`.
     pub(in crate::control) fn after(&self, offset: usize) -> (usize, Vec<EventRow>) {
-        let Events { kept, count } = &*lock(&self.kept);
-        let new = count.saturating_sub(offset);
-        (
-            *count,
-            kept.iter()
-                .skip(kept.len().saturating_sub(new))
-                .cloned()
-                .collect(),
-        )
+        let buffer = lock(&self.kept);
+        let new_count = buffer.count.saturating_sub(offset);
+        let first_new = buffer.kept.len().saturating_sub(new_count);
+
+        let events = buffer.kept.iter().skip(first_new).cloned().collect();
+        (buffer.count, events)
     }
 }
 
@@ -106,13 +103,14 @@ impl Drop for History {
     }
 }
 
-fn keep(events: &Kept, event: EventRow) {
-    let Events { kept, count } = &mut *lock(events);
-    if kept.len() == EVENTS_MAX {
-        kept.pop_front();
+fn keep(buffer: &Kept, event: EventRow) {
+    let mut buffer = lock(buffer);
+    if buffer.kept.len() == EVENTS_MAX {
+        buffer.kept.pop_front();
     }
-    kept.push_back(event);
-    *count += 1;
+
+    buffer.kept.push_back(event);
+    buffer.count += 1;
 }
 
 /// The event for a backend's change, or `None` if its state is unchanged.
@@ -123,6 +121,7 @@ fn event(old: Option<&BackendView>, new: Option<&BackendView>) -> Option<EventRo
     if old_state == new_state {
         return None;
     }
+
     let view = new.or(old)?;
     let text = match new {
         None => format!("backend {} is no longer known", view.name),
@@ -134,6 +133,7 @@ fn event(old: Option<&BackendView>, new: Option<&BackendView>) -> Option<EventRo
         state: new_state,
         was: old_state,
     };
+
     Some(EventRow {
         kind: "backend".into(),
         timestamp: moment(clock::wall_now()),
@@ -176,13 +176,19 @@ mod tests {
         for number in 0..EVENTS_MAX + 3 {
             history.add(numbered(number));
         }
-        let (offset, all) = history.after(0);
-        assert_eq!((all.len(), numbers(&all)[0]), (EVENTS_MAX, 3));
+
+        let (offset, events) = history.after(0);
+        assert_eq!(events.len(), EVENTS_MAX);
+        assert_eq!(numbers(&events)[0], 3);
         assert_eq!(numbers(&history.last(2)), [EVENTS_MAX + 1, EVENTS_MAX + 2]);
-        let (same, none) = history.after(offset);
-        assert_eq!((same, none.len()), (offset, 0));
+
+        let (count, events) = history.after(offset);
+        assert_eq!(count, offset);
+        assert!(events.is_empty());
+
         history.add(numbered(0));
-        let (next, new) = history.after(offset);
-        assert_eq!((next, numbers(&new)), (offset + 1, vec![0]));
+        let (count, events) = history.after(offset);
+        assert_eq!(count, offset + 1);
+        assert_eq!(numbers(&events), [0]);
     }
 }

@@ -32,6 +32,7 @@ pub(in crate::control) fn rows(
     for (writer, latency) in samples {
         writers.entry(writer).or_default().push(latency);
     }
+
     writers
         .into_iter()
         .map(|(writer, latencies)| row(&writer, latencies))
@@ -40,11 +41,14 @@ pub(in crate::control) fn rows(
 
 fn row(writer: &NodeId, mut latencies: Vec<Duration>) -> LatencyRow {
     latencies.cold_sort();
-    let percentile =
-        |percent: usize| millis(latencies[(latencies.len() * percent).div_ceil(100) - 1]);
+
+    // The nearest-rank method.
+    let count = latencies.len();
+    let percentile = |percent: usize| millis(latencies[(count * percent).div_ceil(100) - 1]);
+
     LatencyRow {
         node_id: writer.as_str().into(),
-        changes: latencies.len(),
+        changes: count,
         median: Some(percentile(50)),
         p99: Some(percentile(99)),
         rest: Map::new(),
@@ -59,17 +63,18 @@ mod tests {
 
     #[test]
     fn median_and_p99_are_reported_per_writer() {
-        let name = |name| NodeId::new(name).unwrap();
-        let of_b = (1..=200)
-            .rev()
-            .map(|ms| (name("b"), Duration::from_millis(ms)));
-        let row = json!(rows(of_b.chain([(name("a"), Duration::from_millis(7))])));
+        let sample = |name, ms| (NodeId::new(name).unwrap(), Duration::from_millis(ms));
+        let mut samples: Vec<_> = (1..=200).rev().map(|ms| sample("b", ms)).collect();
+        samples.push(sample("a", 7));
+
+        let answer = json!(rows(samples));
+
         assert_eq!(
-            row[0],
+            answer[0],
             json!({ "node_id": "a", "changes": 1, "median": 7, "p99": 7 })
         );
         assert_eq!(
-            row[1],
+            answer[1],
             json!({ "node_id": "b", "changes": 200, "median": 100, "p99": 198 })
         );
     }

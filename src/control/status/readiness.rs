@@ -13,10 +13,10 @@ use crate::{
     util::shown,
 };
 
-/// Failures lead the summary once one backend in this many has them. With fewer, a dead node
-/// matters more.
+/// Failures lead the summary once at least one in `WIDESPREAD` backends fails. With fewer, a dead
+/// node matters more.
 const WIDESPREAD: usize = 10;
-/// The most characters of a name in a headline.
+/// The maximum number of characters of a name in a headline.
 const NAME_MAX: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl BackendRow {
         self.readiness() == Readiness::Ready
     }
 
-    /// The state for people. It is `failing` or `partly down` if the state is `ready`, but the
+    /// The state for display. It is `failing` or `partly down` if the state is `ready`, but the
     /// backend does not count.
     #[must_use]
     pub fn condition(&self) -> String {
@@ -64,19 +64,19 @@ impl BackendRow {
         if by_state == Readiness::Out {
             return by_state;
         }
+
         // `held` has no type, so that a newer agent's cause cannot make the list unreadable.
-        let is_kept = self
-            .rest
-            .get("held")
-            .is_some_and(|held| held["cause"] == "health");
+        let hold = self.rest.get("held");
+        let is_kept_by_floor = hold.is_some_and(|hold| hold["cause"] == "health");
         let fails_somewhere = self.balancers.iter().any(AtBalancer::is_failing);
         let works_somewhere = self
             .balancers
             .iter()
             .any(|balancer| !balancer.silent && !balancer.is_failing());
+
         if fails_somewhere && works_somewhere {
             Readiness::PartlyDown
-        } else if fails_somewhere || is_kept {
+        } else if fails_somewhere || is_kept_by_floor {
             Readiness::Down
         } else {
             by_state
@@ -89,14 +89,16 @@ impl AtBalancer {
     /// use.
     #[must_use]
     pub fn is_failing(&self) -> bool {
-        if self.unused.is_empty() {
-            return self.kept || self.unusable.is_some();
+        if self.kept {
+            return true;
         }
-        self.kept
-            || self
-                .unused
-                .iter()
-                .any(|it| it.cause == UnusedCause::Failing && !it.is_used_elsewhere)
+        if self.unused.is_empty() {
+            return self.unusable.is_some();
+        }
+
+        self.unused
+            .iter()
+            .any(|unused| unused.cause == UnusedCause::Failing && !unused.is_used_elsewhere)
     }
 }
 
@@ -120,11 +122,8 @@ impl BackendCensus {
     pub(super) fn of(rows: &[BackendRow]) -> Self {
         let mut totals = Self::default();
         for row in rows {
-            totals.add(
-                row.readiness(),
-                row.pools.iter().map(String::as_str),
-                row.entry.zone.as_deref(),
-            );
+            let pools = row.pools.iter().map(String::as_str);
+            totals.add(row.readiness(), pools, row.entry.zone.as_deref());
         }
         totals
     }
@@ -152,7 +151,7 @@ impl BackendCensus {
         self.all.ready
     }
 
-    /// The backends that fail at some balancer, or at all.
+    /// The backends that fail at some balancer, or at all of them.
     pub(super) const fn failing(&self) -> usize {
         self.all.down + self.all.partly_down
     }
@@ -164,8 +163,8 @@ impl BackendCensus {
             .is_some_and(ReadinessCounts::has_working)
     }
 
-    /// Says in one sentence where no backend works. `empty_at` has the pools that some nodes report
-    /// as empty.
+    /// Describes in one sentence where no backend works. `empty_at` has the pools that some nodes
+    /// report as empty.
     pub(super) fn outage(&self, empty_at: &BTreeMap<String, BTreeSet<NodeId>>) -> Option<String> {
         let ReadinessCounts { total, down, .. } = self.all;
         if total > 1 && down == total {
@@ -174,47 +173,53 @@ impl BackendCensus {
         if total > 0 && !self.all.has_working() {
             return Some("no backend is ready".into());
         }
-        // Orders may have emptied a pool that no balancer misses.
-        let missed = self
+
+        // Orders may have emptied a pool that no balancer needs, which is not an outage.
+        let failed_pools = self
             .pools
             .iter()
-            .filter(|(pool, counts)| counts.down > 0 || empty_at.contains_key(*pool));
-        let lost = missed
+            .filter(|(pool, counts)| counts.down > 0 || empty_at.contains_key(*pool))
             .filter(|(_, counts)| !counts.has_working())
             .map(|(pool, _)| pool);
-        if let Some(pools) = named_or_counted("pool", lost) {
+        if let Some(pools) = named_or_counted("pool", failed_pools) {
             return Some(format!("no backend is ready in {pools}"));
         }
-        let pools = named_or_counted("pool", empty_at.keys().filter(|pool| !pool.is_empty()))?;
+
+        let empty_pools = empty_at.keys().filter(|pool| !pool.is_empty());
+        let pools = named_or_counted("pool", empty_pools)?;
         let nodes: BTreeSet<_> = empty_at.values().flatten().map(NodeId::as_str).collect();
-        Some(format!(
-            "no backend is ready in {pools} at {}",
-            named_or_counted("node", nodes)?
-        ))
+        let nodes = named_or_counted("node", nodes)?;
+        Some(format!("no backend is ready in {pools} at {nodes}"))
     }
 
-    /// Says in one sentence how many backends fail, if those are a whole zone or a large share.
+    /// Describes in one sentence how many backends fail, if those are a whole zone or a large
+    /// share.
     pub(super) fn widespread_failure(&self) -> Option<String> {
         let ReadinessCounts { total, down, .. } = self.all;
-        let is_lost = |counts: &ReadinessCounts| counts.total > 1 && counts.down == counts.total;
-        if let Some((zone, _)) = self
-            .zones
-            .iter()
-            .find(|(_, counts)| is_lost(counts) && counts.down == down)
-        {
-            return Some(format!(
-                "all {down} backends in zone {} are down",
-                shown::beginning(zone, NAME_MAX)
-            ));
+
+        for (zone, counts) in &self.zones {
+            let is_zone_down = counts.total > 1 && counts.down == counts.total;
+            let has_all_failures = counts.down == down;
+            if is_zone_down && has_all_failures {
+                let zone = shown::beginning(zone, NAME_MAX);
+                return Some(format!("all {down} backends in zone {zone} are down"));
+            }
         }
-        // A single failure is better said with its name.
+
+        // A single failure is better reported with its name.
         let is_widespread = |count: usize| count > 1 && count.saturating_mul(WIDESPREAD) >= total;
         if is_widespread(down) {
             return Some(format!("{down} of {total} backends are down"));
         }
+
         let failing = self.failing();
-        is_widespread(failing)
-            .then(|| format!("{failing} of {total} backends are down at some balancers"))
+        if is_widespread(failing) {
+            return Some(format!(
+                "{failing} of {total} backends are down at some balancers"
+            ));
+        }
+
+        None
     }
 }
 
@@ -238,6 +243,7 @@ impl ReadinessCounts {
 fn named_or_counted(noun: &str, names: impl IntoIterator<Item: AsRef<str>>) -> Option<String> {
     let mut names = names.into_iter();
     let first = names.next()?;
+
     Some(match names.count() {
         0 => format!("{noun} {}", shown::beginning(first.as_ref(), NAME_MAX)),
         more => format!("{} {noun}s", more + 1),
@@ -253,44 +259,29 @@ mod tests {
     fn a_backend_is_ready_only_if_it_fails_at_no_balancer() {
         use BackendState::{Down, Drained, Ready};
 
-        let works = AtBalancer::default;
-        let unused = |unused| AtBalancer {
-            unused: vec![unused],
-            ..works()
-        };
+        let working = AtBalancer::default;
         let refused = || Unused::new("web", UnusedCause::Failing, "refused");
-        let kept = AtBalancer {
-            kept: true,
-            ..works()
+        let backup = Unused::new("web", UnusedCause::Backup, "a backup");
+        let used_elsewhere = Unused {
+            is_used_elsewhere: true,
+            ..refused()
         };
+        let kept_by_floor = AtBalancer {
+            kept: true,
+            ..working()
+        };
+        let silent = AtBalancer {
+            silent: true,
+            ..working()
+        };
+
         for (state, balancers, condition) in [
-            (Ready, vec![works()], "ready"),
-            (
-                Ready,
-                vec![unused(Unused::new("web", UnusedCause::Backup, "a backup"))],
-                "ready",
-            ),
-            (
-                Ready,
-                vec![unused(Unused {
-                    is_used_elsewhere: true,
-                    ..refused()
-                })],
-                "ready",
-            ),
-            (Ready, vec![unused(refused()), works()], "partly down"),
-            (Ready, vec![unused(refused()), kept], "failing"),
-            (
-                Ready,
-                vec![
-                    unused(refused()),
-                    AtBalancer {
-                        silent: true,
-                        ..works()
-                    },
-                ],
-                "failing",
-            ),
+            (Ready, vec![working()], "ready"),
+            (Ready, vec![unused(backup)], "ready"),
+            (Ready, vec![unused(used_elsewhere)], "ready"),
+            (Ready, vec![unused(refused()), working()], "partly down"),
+            (Ready, vec![unused(refused()), kept_by_floor], "failing"),
+            (Ready, vec![unused(refused()), silent], "failing"),
             (Down, vec![unused(refused())], "down"),
             (Drained, vec![unused(refused())], "drained"),
         ] {
@@ -301,6 +292,14 @@ mod tests {
             };
             assert_eq!(row.condition(), condition);
             assert_eq!(row.is_ready(), condition == "ready");
+        }
+    }
+
+    /// A balancer that does not use the backend.
+    fn unused(reason: Unused) -> AtBalancer {
+        AtBalancer {
+            unused: vec![reason],
+            ..AtBalancer::default()
         }
     }
 
@@ -340,10 +339,9 @@ mod tests {
         ] {
             assert_eq!(totals.outage(&empty_at).unwrap(), outage);
         }
-        assert_eq!(
-            census(&[(4, PartlyDown, "web", "fra")]).outage(&BTreeMap::new()),
-            None
-        );
+
+        let partly_down = census(&[(4, PartlyDown, "web", "fra")]);
+        assert_eq!(partly_down.outage(&BTreeMap::new()), None);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Finds the places where members' settings of `roles` do not fit together, so that an order or a
-//! report is lost.
+//! Finds the members whose settings of `roles` do not fit together, so that an order or a report is
+//! lost.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -10,10 +10,10 @@ use crate::{
     util::{clock, shown::listed},
 };
 
-/// A member's setting has arrived within this time after its start.
+/// A member's setting is expected to arrive within this time after its start.
 const SETTING_ARRIVES: Duration = Duration::from_secs(10);
 
-/// The node's account of roles, with the sources that `enforce` would stop.
+/// The node's status of roles, with the sources that `enforce` would stop.
 pub(in crate::control) fn status(cluster: &Cluster) -> Result<RolesStatus, Error> {
     let mut status = cluster.roles()?;
     for source in sources::without_grant(cluster, &status) {
@@ -27,75 +27,84 @@ pub(in crate::control) fn status(cluster: &Cluster) -> Result<RolesStatus, Error
 /// Refuses an order that enforcing members would ignore. A node that enforces has refused it by
 /// itself.
 pub(in crate::control) fn check_obeyed(cluster: &Cluster, state_type: &str) -> Result<(), String> {
-    let Some(status) = where_enforced(cluster).filter(|status| status.roles != Roles::Enforce)
-    else {
+    let Some(status) = where_enforced(cluster) else {
         return Ok(());
     };
-    // Such a node signs its own orders, and adopts those of others.
-    let signs = |member: &MemberRole| {
-        member.roles == Some(Roles::Report) && member.grants.may_write(state_type)
-    };
-    if status
-        .members
-        .values()
-        .any(|member| member.is_live && signs(member))
-    {
+    if status.roles == Roles::Enforce {
         return Ok(());
     }
+
+    let mut members = status.members.values();
+    if members.any(|member| member.is_live && signs_orders(member, state_type)) {
+        return Ok(());
+    }
+
+    let enforcing = listed(enforcing_members(&status).map(NodeId::as_str));
     Err(format!(
-        "this node lacks the grant or has roles off, so the nodes that enforce roles would ignore the order: {}; give \
-         it at an operator; nothing was changed",
-        listed(with_setting(&status, |roles| roles == Some(Roles::Enforce)).map(NodeId::as_str))
+        "this node lacks the grant or has roles off, so the nodes that enforce roles would ignore the order: {enforcing}; give \
+         it at an operator; nothing was changed"
     ))
 }
 
-/// The live members that have roles off while others enforce them. They obey anybody, and drains
-/// wait for them in vain.
+/// Whether a member that only reports signs its own orders of this type, and adopts those of
+/// others.
+fn signs_orders(member: &MemberRole, state_type: &str) -> bool {
+    member.roles == Some(Roles::Report) && member.grants.may_write(state_type)
+}
+
+/// The live members that have roles off while others enforce them. Such members apply orders from
+/// any node, and drains wait for them unsuccessfully.
 pub(super) fn unguarded(cluster: &Cluster) -> Vec<NodeId> {
     let Some(status) = where_enforced(cluster) else {
         return Vec::new();
     };
     if !cluster.driver().is_synced() {
-        return Vec::new(); // the settings may still be on their way
+        // The settings may still be in flight.
+        return Vec::new();
     }
+
     let started_by = clock::wall_now() - SETTING_ARRIVES;
     let nodes = cluster.all_nodes();
-    let is_known = |node: &&NodeId| {
-        let start = nodes
-            .get(*node)
+
+    // The setting of a member that has just started may not have arrived yet.
+    let mut members = Vec::new();
+    for node in with_setting(&status, |roles| roles <= Some(Roles::Off)) {
+        let started_at = nodes
+            .get(node)
             .map(|info| UNIX_EPOCH + Duration::from_millis(info.epoch));
-        **node == cluster.node_id() || start.is_some_and(|start| start <= started_by)
-    };
-    with_setting(&status, |roles| roles <= Some(Roles::Off))
-        .filter(is_known)
-        .cloned()
-        .collect()
+        let had_time_to_arrive = started_at.is_some_and(|time| time <= started_by);
+        if *node == cluster.node_id() || had_time_to_arrive {
+            members.push(node.clone());
+        }
+    }
+    members
 }
 
-/// The node's account of roles, if a live member enforces them.
+/// The node's status of roles, if a live member enforces them.
 fn where_enforced(cluster: &Cluster) -> Option<RolesStatus> {
-    // The account costs a look at each member's certificate, which a cluster without roles is
-    // spared.
-    if cluster
-        .states(&BuiltIn::RoleSetting.state_type())
-        .is_empty()
-    {
+    // Computing the status reads each member's certificate. A cluster without roles avoids that
+    // cost.
+    let settings = cluster.states(&BuiltIn::RoleSetting.state_type());
+    if settings.is_empty() {
         return None;
     }
+
     let status = cluster.roles().ok()?;
-    let is_enforced = with_setting(&status, |roles| roles == Some(Roles::Enforce))
-        .next()
-        .is_some();
+    let is_enforced = enforcing_members(&status).next().is_some();
     is_enforced.then_some(status)
+}
+
+fn enforcing_members(status: &RolesStatus) -> impl Iterator<Item = &NodeId> {
+    with_setting(status, |roles| roles == Some(Roles::Enforce))
 }
 
 fn with_setting(
     status: &RolesStatus,
-    fits: fn(Option<Roles>) -> bool,
+    is_selected: fn(Option<Roles>) -> bool,
 ) -> impl Iterator<Item = &NodeId> {
-    let members = status
+    status
         .members
         .iter()
-        .filter(move |(_, member)| member.is_live && fits(member.roles));
-    members.map(|(node, _)| node)
+        .filter(move |(_, member)| member.is_live && is_selected(member.roles))
+        .map(|(node, _)| node)
 }

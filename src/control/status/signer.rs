@@ -8,7 +8,7 @@ impl OrderSigner {
     /// The signer of the record that gives a key this value, or of its tombstone if `value` is
     /// `None`.
     ///
-    /// The store may be ahead of the table that reported the order. If it holds another value, no
+    /// The store may be ahead of the table that reported the order. If it has another value, no
     /// signer is named, because the later writer must not be blamed. An expired record keeps its
     /// signer, who has signed the time to live.
     pub(super) fn of<V: DeserializeOwned + PartialEq>(
@@ -25,12 +25,15 @@ impl OrderSigner {
             value: stored,
             ..
         } = cluster.driver().last_write(&state_type, key)?;
+
         // Tables treat an unreadable record as removed.
         let stored = if deleted {
             None
         } else {
             stored.decode_compact::<V>().ok()
         };
-        (source_node == node_id && stored.as_ref() == value).then_some(Self { node_id, serial })
+
+        let is_same_write = source_node == node_id && stored.as_ref() == value;
+        is_same_write.then_some(Self { node_id, serial })
     }
 }

@@ -1,0 +1,270 @@
+//! Tests of the summary's text, level and headline.
+
+use super::*;
+
+/// Numbered nodes, from groups that each have a status, a size and a zone.
+fn nodes(groups: &[(NodeStatus, usize, &str)]) -> Vec<NodeEntry> {
+    let mut nodes = Vec::new();
+    for &(status, size, zone) in groups {
+        for _ in 0..size {
+            nodes.push(NodeEntry {
+                name: format!("lb-{}", nodes.len()),
+                status,
+                zone: zone.into(),
+            });
+        }
+    }
+    nodes
+}
+
+fn totals(backends: &[(&str, BackendState)]) -> BackendCensus {
+    let mut totals = BackendCensus::default();
+    for (_, state) in backends {
+        totals.add(Readiness::of_state(*state), ["web"], None);
+    }
+    totals
+}
+
+fn input(
+    nodes: Vec<NodeEntry>,
+    unreachable_zones: &[&str],
+    backends: &[(&str, BackendState)],
+) -> SummaryInput {
+    SummaryInput {
+        nodes,
+        unreachable_zones: unreachable_zones.iter().map(ToString::to_string).collect(),
+        totals: totals(backends),
+        backends: backends
+            .iter()
+            .map(|(name, state)| ((*name).into(), *state))
+            .collect(),
+        ..SummaryInput::default()
+    }
+}
+
+fn with_warning() -> SummaryInput {
+    SummaryInput {
+        certificates: vec![(Level::Warn, "its certificate ends".into())],
+        nodes: nodes(&[(NodeStatus::Alive, 2, "fra")]),
+        ..SummaryInput::default()
+    }
+}
+
+fn with_unreachable_zone() -> SummaryInput {
+    SummaryInput {
+        nodes: nodes(&[(NodeStatus::Alive, 2, "fra"), (NodeStatus::Dead, 2, "lon")]),
+        unreachable_zones: ["lon".into()].into(),
+        ..with_warning()
+    }
+}
+
+#[test]
+fn the_headline_is_the_worst_fact_without_its_detail() {
+    let all_down = totals(&[("a", BackendState::Down), ("b", BackendState::Down)]);
+    let left_by_rolls = vec!["web-1 (roll 0a1b2c3d of alice)".into()];
+
+    for (input, headline) in [
+        (
+            SummaryInput {
+                certificates: Vec::new(),
+                ..with_warning()
+            },
+            "All 2 nodes alive",
+        ),
+        (with_warning(), "Its certificate ends"),
+        (
+            SummaryInput {
+                nodes: nodes(&[(NodeStatus::Dead, 1, "")]),
+                ..with_warning()
+            },
+            "1 node dead: lb-0",
+        ),
+        (
+            with_unreachable_zone(),
+            "Zone lon does not answer (2 nodes)",
+        ),
+        (
+            SummaryInput {
+                is_isolated: true,
+                ..with_unreachable_zone()
+            },
+            "This node is cut off from most of its cluster",
+        ),
+        (
+            SummaryInput {
+                totals: all_down,
+                ..with_unreachable_zone()
+            },
+            "All 2 backends are down",
+        ),
+        (
+            SummaryInput {
+                left_by_rolls,
+                certificates: Vec::new(),
+                ..with_warning()
+            },
+            "1 backend left drained by a stopped roll: web-1",
+        ),
+    ] {
+        assert_eq!(input.summary().headline, headline);
+    }
+}
+
+#[test]
+fn a_pool_that_is_empty_at_one_node_names_that_node() {
+    let mut input = SummaryInput {
+        totals: totals(&[("a", BackendState::Ready)]),
+        ..SummaryInput::default()
+    };
+    let node = NodeId::new("lb-7").unwrap();
+    input.local.empty_pools.insert("web".into());
+    input.reported.empty_at.insert("web".into(), [node].into());
+
+    assert_eq!(
+        input.summary().faults,
+        ["No backend takes requests in pool web (web at lb-7)"]
+    );
+}
+
+#[test]
+fn failures_that_no_record_names_are_not_green() {
+    let input = SummaryInput {
+        totals: totals(&[("a", BackendState::Down), ("b", BackendState::Ready)]),
+        ..SummaryInput::default()
+    };
+
+    let summary = input.summary();
+
+    assert_eq!(summary.level, Level::Bad);
+    assert_eq!(summary.headline, "1 backend failing");
+}
+
+#[test]
+fn the_summary_says_who_is_reached_through_whom() {
+    let reached_through = ["lb-1", "lb-2", "lb-3"].map(|name| (name.into(), "lb-0".into()));
+    let input = SummaryInput {
+        nodes: nodes(&[(NodeStatus::Alive, 2, "fra"), (NodeStatus::Alive, 2, "lon")]),
+        reached_through: reached_through.into(),
+        ..SummaryInput::default()
+    };
+
+    let summary = input.summary();
+
+    assert_eq!(summary.level, Level::Warn);
+    assert_eq!(
+        summary.text,
+        "1 zone reached only through lb-0: lon; 1 node reached only through lb-0: lb-1; all 4 nodes alive"
+    );
+}
+
+#[test]
+fn a_summary_that_begins_with_a_letter_of_several_bytes_stays_whole() {
+    let input = SummaryInput {
+        nodes: nodes(&[(NodeStatus::Alive, 2, "")]),
+        certificates: vec![(Level::Warn, "émetteur".into())],
+        ..SummaryInput::default()
+    };
+
+    assert_eq!(input.summary().text, "Émetteur; all 2 nodes alive");
+}
+
+#[test]
+fn one_line_says_what_is_wrong_and_how_much_is_well() {
+    use NodeStatus::{Alive, Dead, Suspect};
+
+    for (input, level, text) in [
+        (
+            input(nodes(&[(Alive, 30, "fra")]), &[], &[]),
+            Level::Ok,
+            "All 30 nodes alive",
+        ),
+        (
+            input(nodes(&[(Alive, 1, "")]), &[], &[]),
+            Level::Ok,
+            "1 node alive, and no other is known",
+        ),
+        (
+            input(
+                nodes(&[(Alive, 18, "fra"), (Dead, 2, "fra"), (Suspect, 10, "lon")]),
+                &["lon"],
+                &[],
+            ),
+            Level::Bad,
+            "Zone lon does not answer (10 nodes); 2 nodes dead: lb-18, lb-19; 18 of 30 nodes alive",
+        ),
+        (
+            input(nodes(&[(Alive, 2, ""), (Suspect, 7, "")]), &[], &[]),
+            Level::Warn,
+            "7 nodes suspected: lb-2, lb-3, lb-4, lb-5, lb-6 and 2 more; 2 of 9 nodes alive",
+        ),
+        (
+            input(
+                nodes(&[(Alive, 3, "")]),
+                &[],
+                &[
+                    ("a", BackendState::Ready),
+                    ("b", BackendState::Down),
+                    ("c", BackendState::Drained),
+                ],
+            ),
+            Level::Bad,
+            "1 backend down: b; all 3 nodes alive, 1 of 3 backends ready",
+        ),
+        (
+            input(
+                nodes(&[(Alive, 2, "")]),
+                &[],
+                &[("a", BackendState::Drained)],
+            ),
+            Level::Bad,
+            "No backend takes requests; all 2 nodes alive, 0 of 1 backend ready",
+        ),
+    ] {
+        let summary = input.summary();
+        assert_eq!((summary.level, summary.text.as_str()), (level, text));
+    }
+}
+
+#[test]
+fn a_problem_with_a_balancer_pool_or_certificate_is_named() {
+    let refusing = BalancerRow {
+        node_id: "lb-1".into(),
+        balancer: "haproxy".into(),
+        condition: BalancerCondition::Refusing,
+        level: Level::Bad,
+        ..BalancerRow::default()
+    };
+
+    for (input, words) in [
+        (
+            SummaryInput {
+                balancers: vec![refusing],
+                ..healthy()
+            },
+            "lb-1/haproxy",
+        ),
+        (
+            SummaryInput {
+                unused_pools: ["wbe".into()].into(),
+                ..healthy()
+            },
+            "wbe",
+        ),
+        (
+            SummaryInput {
+                certificates: vec![(Level::Warn, "its certificate ends".into())],
+                ..healthy()
+            },
+            "certificate",
+        ),
+    ] {
+        let Summary { level, text, .. } = input.summary();
+        assert!(level > Level::Ok, "{text}");
+        assert!(text.contains(words), "{text}");
+    }
+}
+
+fn healthy() -> SummaryInput {
+    let nodes = nodes(&[(NodeStatus::Alive, 2, "")]);
+    input(nodes, &[], &[("a", BackendState::Ready)])
+}
