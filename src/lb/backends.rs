@@ -158,11 +158,11 @@ impl Backend {
             .as_ref()
             .filter(|address| human::is_mistyped_ip(address))
         {
-            let fault = "an IPv4 address has four numbers from 0 to 255, without leading zeros";
+            let reason = "an IPv4 address has four numbers from 0 to 255, without leading zeros";
             return Err(validate::refused(
                 "the address",
                 shown::quoted(address),
-                fault,
+                reason,
             ));
         }
         self.check_pools()?;
@@ -191,8 +191,8 @@ impl Backend {
     fn check_pools(&self) -> Result<(), Error> {
         let count = self.pools().count();
         if count > OWN_POOLS_MAX {
-            let fault = format!("a backend is in at most {OWN_POOLS_MAX} pools");
-            return Err(validate::refused("a count", count.to_string(), &fault));
+            let reason = format!("a backend is in at most {OWN_POOLS_MAX} pools");
+            return Err(validate::refused("a count", count.to_string(), &reason));
         }
         if count > 1 && self.pools().any(str::is_empty) {
             return Err(validate::refused(
@@ -224,11 +224,11 @@ impl Backend {
 
     fn check(&self) -> Result<(), Error> {
         if let Some(address) = self.address.as_ref().filter(|address| !is_address(address)) {
-            let fault = "use ip:port, [ipv6]:port or host:port";
+            let reason = "use ip:port, [ipv6]:port or host:port";
             return Err(validate::refused(
                 "the address",
                 shown::quoted(address),
-                fault,
+                reason,
             ));
         }
         validate::text("the zone", self.zone.as_deref().unwrap_or_default())?;
@@ -408,12 +408,12 @@ impl Backends {
             return Ok(());
         }
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
-        let past = self.0.look(|list| list.past(name));
+        let prior = self.0.look(|list| list.past(name));
         let stamp = |editor: &mut RecordEditor<'_>| {
-            let last = editor.last_write(&TYPE, name);
+            let last_write = editor.last_write(&TYPE, name);
             editor.version_above(
-                past.current(last.as_ref(), self.0.node()).latest(),
-                last.as_ref(),
+                prior.current(last_write.as_ref(), self.0.node()).latest(),
+                last_write.as_ref(),
             )
         };
         let version = driver.edit_records(stamp).ok_or(Error::NotRunning)?;
@@ -462,11 +462,11 @@ impl Backends {
 }
 
 /// Refuses a local write that the table could not read.
-pub(super) fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected =
         r#"10.0.0.4:80 or {"address":"10.0.0.4:80","weight":50}, as phalanx::lb::Backend has it"#;
     value
         .decode::<Backend>()
         .map(drop)
-        .map_err(|cause| record_check::refusal(of, key, &cause, expected))
+        .map_err(|cause| record_check::refusal(state_type, key, &cause, expected))
 }

@@ -124,7 +124,7 @@ impl Streak {
     }
 
     /// Counts a further error of a failing backend, at a time when the others succeed.
-    pub(super) fn note_lone_error(&self, blame: Blame) {
+    pub(super) fn note_lone_error(&self, origin: Blame) {
         let now = clock::monotonic();
         let mut errors = lock(&self.details.lone_errors);
         let errors = errors.get_or_insert(LoneErrors {
@@ -133,7 +133,7 @@ impl Streak {
         });
         errors.count = errors.count.saturating_add(1);
 
-        let has_key = matches!(blame, Blame::Request(Some(_)));
+        let has_key = matches!(origin, Blame::Request(Some(_)));
         let has_waited = !has_key || now >= errors.first_at + KEYED_PROOF_TIME;
         if errors.count >= LONE_ERRORS_MAX && has_waited && !self.is_proven() {
             self.details.is_proven.store(true, Relaxed);
@@ -148,10 +148,10 @@ impl Streak {
     }
 
     /// Returns whether that error was one too many.
-    pub(super) fn note_error(&self, blame: Blame) -> bool {
+    pub(super) fn note_error(&self, origin: Blame) -> bool {
         let one_more = |errors: u32| Some(errors.saturating_add(1).min(ERRORS_MAX));
         let (Ok(before) | Err(before)) = self.errors.fetch_update(Relaxed, Relaxed, one_more);
-        let has_other_key = self.note_key(blame, before == 0);
+        let has_other_key = self.note_key(origin, before == 0);
         if before < ERRORS_MAX - 1 {
             return false;
         }
@@ -159,7 +159,7 @@ impl Streak {
         if is_one_too_many {
             self.plan_trial(Duration::ZERO, REQUESTS_PER_TRIAL);
         }
-        let rank = match blame {
+        let rank = match origin {
             Blame::Backend => 0,
             Blame::Request(_) if is_one_too_many => REVISION.fetch_add(1, Release) + 1,
             Blame::Request(_) => self.rank(),
@@ -171,8 +171,8 @@ impl Streak {
     }
 
     /// Returns whether the errors are no longer those of a single key.
-    fn note_key(&self, blame: Blame, is_first: bool) -> bool {
-        let key = if let Blame::Request(Some(key)) = blame {
+    fn note_key(&self, origin: Blame, is_first: bool) -> bool {
+        let key = if let Blame::Request(Some(key)) = origin {
             key
         } else {
             0
@@ -191,11 +191,11 @@ impl Streak {
     /// Returns whether a warning is due, and notes it.
     pub(super) fn take_warning(&self) -> bool {
         let now = clock::monotonic();
-        let mut warned = lock(&self.details.warned);
-        let is_due =
-            warned.is_none_or(|warned| now.saturating_duration_since(warned) >= WARNING_INTERVAL);
+        let mut warned_at = lock(&self.details.warned);
+        let is_due = warned_at
+            .is_none_or(|warned| now.saturating_duration_since(warned) >= WARNING_INTERVAL);
         if is_due {
-            *warned = Some(now);
+            *warned_at = Some(now);
         }
         is_due
     }
@@ -265,10 +265,10 @@ impl Streak {
         }
     }
 
-    fn plan_trial(&self, pause: Duration, requests: u64) {
+    fn plan_trial(&self, delay: Duration, requests: u64) {
         *lock(&self.details.trial) = Some(NextTrial {
             since: clock::monotonic(),
-            pause,
+            pause: delay,
             requests,
         });
     }

@@ -195,7 +195,7 @@ impl Health {
         match result {
             Ok(_) => Self::healthy(),
             // 256 characters fit in the 1,024 bytes of a reason.
-            Err(fault) => Self::unhealthy(fault.to_string().chars().take(256).collect::<String>()),
+            Err(error) => Self::unhealthy(error.to_string().chars().take(256).collect::<String>()),
         }
     }
 
@@ -354,7 +354,7 @@ impl HealthRules {
 
     fn check(&self) -> Result<(), Error> {
         match self.rule {
-            HealthRule::AtLeast(least) => validate::count("the rule AtLeast", least)?,
+            HealthRule::AtLeast(min) => validate::count("the rule AtLeast", min)?,
             HealthRule::Fraction(share) => validate::share("the rule Fraction", share)?,
             _ => {}
         }
@@ -456,16 +456,16 @@ impl HealthTable {
         rules: HealthRules,
     ) -> Result<(HealthLogic, impl FnOnce(AttachedTable<HealthLogic>) -> Self), Error> {
         rules.check()?;
-        let turns = Arc::new(Subscribers::new(Arc::clone(cluster.driver().threads())));
-        let subscribers = Arc::clone(&turns);
+        let assignments = Arc::new(Subscribers::new(Arc::clone(cluster.driver().threads())));
+        let subscribers = Arc::clone(&assignments);
         let sink = Box::new(move |targets: Vec<_>| subscribers.publish(CheckTurns(targets.into())));
         let logic = HealthLogic::new(rules, cluster.node_id(), sink);
-        let judge = Arc::clone(logic.judge());
+        let evaluator = Arc::clone(logic.judge());
         Ok((logic, |table| {
             Self(Arc::new(Inner {
                 table,
-                judge,
-                turns,
+                judge: evaluator,
+                turns: assignments,
             }))
         }))
     }
@@ -499,14 +499,14 @@ impl HealthTable {
         validate::text("the reason", &health.reason)?;
         validate::text("the pool", health.pool.as_deref().unwrap_or_default())?;
         check_times(rise, fall)?;
-        let wanted = if health.status == HealthStatus::Healthy {
+        let required_checks = if health.status == HealthStatus::Healthy {
             rise
         } else {
             fall
         };
-        self.0
-            .table
-            .act(|logic, _, changes| logic.report(target.as_ref(), health, wanted, changes));
+        self.0.table.act(|logic, _, changes| {
+            logic.report(target.as_ref(), health, required_checks, changes)
+        });
         Ok(())
     }
 
@@ -653,8 +653,8 @@ impl HealthTable {
     /// # }
     /// ```
     pub fn on_turn(&self, callback: impl Fn(&str) + Send + Sync + 'static) -> Subscription {
-        self.0.turns.subscribe(Box::new(move |turns| {
-            for target in &*turns.0 {
+        self.0.turns.subscribe(Box::new(move |assignments| {
+            for target in &*assignments.0 {
                 callback(target);
             }
         }))
@@ -691,10 +691,10 @@ impl HealthTable {
 }
 
 /// Refuses a local write that the table could not read.
-pub(super) fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected =
         r#"{"status":"healthy"}, "unhealthy" or "unknown", as phalanx::lb::Health has it"#;
-    read_strictly(value).map_err(|cause| record_check::refusal(of, key, &cause, expected))
+    read_strictly(value).map_err(|cause| record_check::refusal(state_type, key, &cause, expected))
 }
 
 /// Tables read an unrecognised status as `Unknown`; in a local write it is a typo.
@@ -703,9 +703,9 @@ fn read_strictly(value: &Value) -> Result<(), Error> {
     struct Named {
         status: String,
     }
-    let read = decode::<Health>(value)?;
+    let health = decode::<Health>(value)?;
     let Named { status } = decode(value)?;
-    if read.status == HealthStatus::Unknown && status != "unknown" {
+    if health.status == HealthStatus::Unknown && status != "unknown" {
         return Err(Error::Decode {
             source: format!("there is no status {status:?}").into(),
         });

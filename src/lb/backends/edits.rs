@@ -35,7 +35,7 @@ impl EntryWrite {
 impl SharedList<Backend> {
     pub(in crate::lb) fn listings(&self) -> impl Iterator<Item = (&str, &Listing)> {
         self.pasts()
-            .map(|(name, past)| (name, &past.merged.listing))
+            .map(|(name, prior)| (name, &prior.merged.listing))
     }
 }
 
@@ -52,8 +52,8 @@ impl Backends {
     /// Whether an entry's weight was written with the whole entry, as earlier releases write an
     /// operator's order.
     pub(crate) fn has_weight_of_unknown_origin(&self, name: &str) -> bool {
-        let stamped = self.0.look(|list| list.past(name)).merged;
-        stamped.listing.entry.weight.is_some() && !stamped.is_edited(EntryField::Weight)
+        let versioned = self.0.look(|list| list.past(name)).merged;
+        versioned.listing.entry.weight.is_some() && !versioned.is_edited(EntryField::Weight)
     }
 
     /// Maps the listings in the order of their names, without copying the list. `select` runs under
@@ -94,11 +94,11 @@ impl Backends {
                 ("pools", pools.len(), new_pools, POOLS_MAX),
             ]
         });
-        for (what, size, growth, max) in sizes {
+        for (label, size, growth, max) in sizes {
             let size = size.saturating_add_signed(growth);
             if growth > 0 && size > max {
                 return Err(format!(
-                    "the list would have {size} {what}, and its limit is {max}; nothing was changed: remove some, or split the cluster"
+                    "the list would have {size} {label}, and its limit is {max}; nothing was changed: remove some, or split the cluster"
                 ));
             }
         }

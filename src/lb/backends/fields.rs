@@ -140,19 +140,19 @@ impl Stamped {
         self.edits[field as usize] > 0
     }
 
-    fn take(&mut self, field: EntryField, from: &Listing, version: u64) {
-        field.copy(from, &mut self.listing);
+    fn take(&mut self, field: EntryField, source: &Listing, version: u64) {
+        field.copy(source, &mut self.listing);
         self.edits[field as usize] = version;
     }
 
     /// Sets fields with the version `stamp`, or a later one if they have that already.
-    pub(super) fn edited(&self, fields: &[EntryField], values: &Listing, stamp: u64) -> Self {
+    pub(super) fn edited(&self, fields: &[EntryField], values: &Listing, min_version: u64) -> Self {
         let mut new = self.clone();
         for field in fields {
             new.take(
                 *field,
                 values,
-                stamp.max(self.version(*field).saturating_add(1)),
+                min_version.max(self.version(*field).saturating_add(1)),
             );
         }
         new
@@ -187,15 +187,19 @@ pub(crate) struct EntryPast {
 impl EntryPast {
     /// The entry to edit, given the store's record or tombstone, which the table may not have seen
     /// yet.
-    pub(super) fn current(mut self, last: Option<&SyncableState>, me: &NodeId) -> Stamped {
-        let Some(last) = last else {
+    pub(super) fn current(
+        mut self,
+        last_write: Option<&SyncableState>,
+        local_node: &NodeId,
+    ) -> Stamped {
+        let Some(last) = last_write else {
             return Stamped::default();
         };
         // No field from before a removal may return.
         if last.deleted {
             return Stamped::whole(Backend::default(), last.version);
         }
-        match self.merge(last, last.source_node == *me) {
+        match self.merge(last, last.source_node == *local_node) {
             Ok(_) => self.merged,
             Err(_) => Stamped::whole(Backend::default(), last.version),
         }
@@ -275,31 +279,32 @@ impl EntryPast {
             new.take(EntryField::Weight, &written, new.base); // as `weight default` does
         }
         // A node that has seen only this record must prefer the repair.
-        let lacking = written.differences(&new.listing);
-        for field in &lacking {
+        let missing_fields = written.differences(&new.listing);
+        for field in &missing_fields {
             new.edits[*field as usize] = new.version(*field).max(new.base.saturating_add(1));
         }
-        !lacking.is_empty()
+        !missing_fields.is_empty()
     }
 
     /// Adds the fields that earlier releases drop.
     fn with_unknown_fields(&self, written: &Listing) -> Listing {
-        let known = &self.merged.listing;
+        let previous = &self.merged.listing;
         let mut new = written.clone();
-        EntryField::Owner.copy(known, &mut new);
+        EntryField::Owner.copy(previous, &mut new);
         if new.entry.labels.is_empty() {
-            EntryField::Labels.copy(known, &mut new);
+            EntryField::Labels.copy(previous, &mut new);
         }
-        if new.entry.other_pools.is_empty() && new.entry.pool == known.entry.pool {
-            EntryField::Pool.copy(known, &mut new);
+        if new.entry.other_pools.is_empty() && new.entry.pool == previous.entry.pool {
+            EntryField::Pool.copy(previous, &mut new);
         }
-        if known.operator_weight.is_some() {
+        if previous.operator_weight.is_some() {
             // An earlier release has one weight. It ends the operator's by writing the declared
             // one, or none.
             let weight = written.entry.weight;
-            let is_operators = weight == known.operator_weight || weight != known.entry.weight;
+            let is_operators =
+                weight == previous.operator_weight || weight != previous.entry.weight;
             new.operator_weight = if is_operators { weight } else { None };
-            new.entry.weight = known.entry.weight;
+            new.entry.weight = previous.entry.weight;
         }
         new
     }
@@ -307,10 +312,10 @@ impl EntryPast {
     /// Adds the edits that the writer of an entry without versions has not known, or has left as
     /// they are.
     fn keep_unknown_edits(&self, new: &mut Stamped) {
-        let known = &self.merged;
-        let written = new.base;
+        let previous = &self.merged;
+        let record_version = new.base;
         let unset = Listing::default();
-        let changed = known.listing.differences(&new.listing);
+        let changed = previous.listing.differences(&new.listing);
         // Earlier releases drop `below_floor` unasked.
         let is_one_command = changed
             .iter()
@@ -319,7 +324,7 @@ impl EntryPast {
             == 1;
         for field in EntryField::ALL
             .into_iter()
-            .filter(|field| known.is_edited(*field))
+            .filter(|field| previous.is_edited(*field))
         {
             let mut earlier = self.replaced.as_deref().into_iter().chain([&unset]);
             let is_unknown = match field {
@@ -328,10 +333,10 @@ impl EntryPast {
                     !is_one_command && earlier.any(|earlier| !field.differs(earlier, &new.listing))
                 }
             };
-            if !changed.contains(&field) || known.version(field) > written {
-                new.take(field, &known.listing, known.version(field));
+            if !changed.contains(&field) || previous.version(field) > record_version {
+                new.take(field, &previous.listing, previous.version(field));
             } else if is_unknown {
-                new.take(field, &known.listing, written.saturating_add(1));
+                new.take(field, &previous.listing, record_version.saturating_add(1));
             }
         }
     }
@@ -353,18 +358,18 @@ impl ListEntry for Backend {
     fn read(
         record: &SyncableState,
         is_own: bool,
-        past: &mut EntryPast,
+        prior: &mut EntryPast,
     ) -> Result<ReadEntry<Self>, Error> {
-        let needs_repair = past.merge(record, is_own)?;
+        let needs_repair = prior.merge(record, is_own)?;
         let repair = if needs_repair {
-            Some(past.merged.record()?)
+            Some(prior.merged.record()?)
         } else {
             None
         };
-        let entry = if past.merged.is_emptied() {
+        let entry = if prior.merged.is_emptied() {
             None
         } else {
-            Some(past.merged.listing.effective())
+            Some(prior.merged.listing.effective())
         };
         Ok(ReadEntry { entry, repair })
     }

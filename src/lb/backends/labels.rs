@@ -30,12 +30,12 @@ impl BackendLabels {
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&String> {
         self.iter()
-            .find_map(|(known, text)| (known == name).then_some(text))
+            .find_map(|(key, value)| (key == name).then_some(value))
     }
 
     /// The names with their texts, in the order of the names.
     pub fn iter(&self) -> impl Iterator<Item = (&String, &String)> {
-        self.0.iter().map(|(name, text)| (name, text))
+        self.0.iter().map(|(name, value)| (name, value))
     }
 
     /// The names, in order.
@@ -56,39 +56,39 @@ impl BackendLabels {
     }
 
     /// Adds or replaces a label.
-    pub fn insert(&mut self, name: String, text: String) {
-        self.extend([(name, text)]);
+    pub fn insert(&mut self, name: String, value: String) {
+        self.extend([(name, value)]);
     }
 
     /// Keeps only the labels whose name passes a test.
-    pub fn retain(&mut self, mut keeps: impl FnMut(&str) -> bool) {
+    pub fn retain(&mut self, mut predicate: impl FnMut(&str) -> bool) {
         *self = self
             .0
             .iter()
-            .filter(|(name, _)| keeps(name))
+            .filter(|(name, _)| predicate(name))
             .cloned()
             .collect();
     }
 
     pub(super) fn check(&self) -> Result<(), Error> {
         if self.len() > LABELS_MAX {
-            let fault = format!("a backend has at most {LABELS_MAX} labels");
-            return Err(refused("a count", self.len().to_string(), &fault));
+            let reason = format!("a backend has at most {LABELS_MAX} labels");
+            return Err(refused("a count", self.len().to_string(), &reason));
         }
-        for (name, text) in self.iter() {
+        for (name, value) in self.iter() {
             let is_plain = name
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte));
             if !is_plain || !(1..=NAME_LEN_MAX).contains(&name.len()) {
-                let fault = format!("use 1 to {NAME_LEN_MAX} of A-Z a-z 0-9 . _ - /");
-                return Err(refused("a label name", shown::quoted(name), &fault));
+                let reason = format!("use 1 to {NAME_LEN_MAX} of A-Z a-z 0-9 . _ - /");
+                return Err(refused("a label name", shown::quoted(name), &reason));
             }
-            if text.len() > TEXT_LEN_MAX || text.contains(char::is_control) {
-                let fault = format!("use at most {TEXT_LEN_MAX} bytes without control characters");
+            if value.len() > TEXT_LEN_MAX || value.contains(char::is_control) {
+                let reason = format!("use at most {TEXT_LEN_MAX} bytes without control characters");
                 return Err(refused(
                     "the text",
                     format!("label {}", shown::quoted(name)),
-                    &fault,
+                    &reason,
                 ));
             }
         }

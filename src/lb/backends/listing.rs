@@ -175,16 +175,16 @@ impl EntryField {
     }
 
     pub(super) fn differs(self, first: &Listing, second: &Listing) -> bool {
-        let one = &first.entry;
-        let other = &second.entry;
+        let left = &first.entry;
+        let right = &second.entry;
         match self {
-            Self::Address => one.address != other.address,
-            Self::Weight => one.weight != other.weight,
-            Self::Zone => one.zone != other.zone,
-            Self::Pool => one.pools().ne(other.pools()),
-            Self::Disabled => one.disabled != other.disabled,
-            Self::BelowFloor => one.below_floor != other.below_floor,
-            Self::Labels => one.labels != other.labels,
+            Self::Address => left.address != right.address,
+            Self::Weight => left.weight != right.weight,
+            Self::Zone => left.zone != right.zone,
+            Self::Pool => left.pools().ne(right.pools()),
+            Self::Disabled => left.disabled != right.disabled,
+            Self::BelowFloor => left.below_floor != right.below_floor,
+            Self::Labels => left.labels != right.labels,
             Self::OperatorWeight => first.operator_weight != second.operator_weight,
             Self::Owner => first.owner != second.owner,
         }

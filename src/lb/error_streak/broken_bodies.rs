@@ -48,11 +48,11 @@ impl BodyErrors {
 impl BrokenBodies {
     /// The age at which an open response counts as a success.
     fn lasting_age(&self) -> Duration {
-        let past_point = self.min_age * 3 / 2;
-        if past_point > LASTING_MAX {
+        let age_with_margin = self.min_age * 3 / 2;
+        if age_with_margin > LASTING_MAX {
             return LASTING_MIN; // a point that late is not worth the wait
         }
-        past_point.max(LASTING_MIN)
+        age_with_margin.max(LASTING_MIN)
     }
 
     fn has_lasting_response(&self) -> bool {
@@ -76,8 +76,8 @@ impl Streak {
         bodies.open_since.get_or_insert(started_at);
 
         // Trials whose bodies nobody reads neither break nor succeed.
-        let is_forgotten = self.is_failing() && bodies.counted_at.elapsed() >= LASTING_MAX;
-        is_forgotten || bodies.has_lasting_response()
+        let is_expired = self.is_failing() && bodies.counted_at.elapsed() >= LASTING_MAX;
+        is_expired || bodies.has_lasting_response()
     }
 
     /// Handles an error before a body, after which a good head is a success again.

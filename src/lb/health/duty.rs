@@ -71,9 +71,9 @@ pub(crate) struct HealthLogic {
 }
 
 impl HealthLogic {
-    pub(crate) fn new(rules: HealthRules, me: NodeId, sink: TurnSink) -> Self {
+    pub(crate) fn new(rules: HealthRules, local_node: NodeId, sink: TurnSink) -> Self {
         Self {
-            observations: Observations::new(Judge::new(rules), me),
+            observations: Observations::new(Judge::new(rules), local_node),
             duties: BTreeMap::new(),
             due: BTreeSet::new(),
             outdated: BTreeSet::new(),
@@ -135,8 +135,8 @@ impl HealthLogic {
     }
 
     /// Sets whether this node checks a target even if it is not its turn.
-    pub(crate) fn check_here(&mut self, target: &Arc<str>, is_wanted: bool) {
-        if !is_wanted {
+    pub(crate) fn check_here(&mut self, target: &Arc<str>, is_enabled: bool) {
+        if !is_enabled {
             self.checked_here.remove(target);
         } else if self.checked_here.insert(Arc::clone(target)) {
             (self.sink)(vec![Arc::clone(target)]);
@@ -147,27 +147,27 @@ impl HealthLogic {
     pub(crate) fn report(
         &mut self,
         target: &str,
-        found: Health,
-        wanted: u32,
+        health: Health,
+        required_checks: u32,
         changes: &mut Changes<HealthView>,
     ) {
-        if let Some(duty) = self.duties.get_mut(target) {
-            duty.is_notified = true;
-            duty.is_rechecking = false;
+        if let Some(check) = self.duties.get_mut(target) {
+            check.is_notified = true;
+            check.is_rechecking = false;
         }
-        if let Some((_, checked)) = &mut self.stopped {
-            checked.insert(target.into());
+        if let Some((_, checked_targets)) = &mut self.stopped {
+            checked_targets.insert(target.into());
         }
-        let Some(found) = self.settle(target, found, wanted) else {
+        let Some(health) = self.settle(target, health, required_checks) else {
             return;
         };
-        if self.is_news(target, &found) {
-            self.observations.report(target, found, None, changes);
+        if self.is_news(target, &health) {
+            self.observations.report(target, health, None, changes);
         }
     }
 
     /// Applies rise and fall; `None` while the previous report stays.
-    fn settle(&mut self, target: &str, mut found: Health, wanted: u32) -> Option<Health> {
+    fn settle(&mut self, target: &str, mut health: Health, required_checks: u32) -> Option<Health> {
         let previous = match self.reported(target) {
             Some(report) => report.status,
             // A new checker, too, needs more than one check to contradict the others.
@@ -178,39 +178,39 @@ impl HealthLogic {
                 .unwrap_or_default(),
         };
         let is_either_unknown =
-            previous == HealthStatus::Unknown || found.status == HealthStatus::Unknown;
-        if wanted <= 1 || previous == found.status || is_either_unknown {
+            previous == HealthStatus::Unknown || health.status == HealthStatus::Unknown;
+        if required_checks <= 1 || previous == health.status || is_either_unknown {
             self.streaks.remove(target);
-            return Some(found);
+            return Some(health);
         }
-        let times = match self.streaks.remove(target) {
-            Some((status, times)) if status == found.status => times + 1,
+        let count = match self.streaks.remove(target) {
+            Some((status, times)) if status == health.status => times + 1,
             _ => 1,
         };
-        if times < wanted {
-            self.streaks.insert(target.into(), (found.status, times));
+        if count < required_checks {
+            self.streaks.insert(target.into(), (health.status, count));
             return None;
         }
-        let in_a_row = match found.status {
-            HealthStatus::Healthy => &mut found.consecutive_successes,
-            _ => &mut found.consecutive_failures,
+        let counter = match health.status {
+            HealthStatus::Healthy => &mut health.consecutive_successes,
+            _ => &mut health.consecutive_failures,
         };
-        *in_a_row = times.max(*in_a_row);
-        Some(found)
+        *counter = count.max(*counter);
+        Some(health)
     }
 
     /// Whether a report needs to be written.
-    fn is_news(&self, target: &str, found: &Health) -> bool {
+    fn is_news(&self, target: &str, health: &Health) -> bool {
         let live = &self.observations.live;
         let rule = &self.observations.rules.rules.rule;
         let Some(own) = self.present_report(target, &live.me) else {
             return true;
         };
-        if !own.value.has_same_result(found) {
+        if !own.value.has_same_result(health) {
             return true;
         }
         // A custom rule may use the streak counters.
-        if matches!(rule, HealthRule::Custom(_)) && !own.value.has_same_streak(found) {
+        if matches!(rule, HealthRule::Custom(_)) && !own.value.has_same_streak(health) {
             return true;
         }
         // Versions order the checks, so write again to supersede a differing report. Of two live
@@ -224,11 +224,11 @@ impl HealthLogic {
             .flatten()
         {
             let disagrees =
-                *node != live.me && is_known(report) && report.value.status != found.status;
+                *node != live.me && is_known(report) && report.value.status != health.status;
             if !disagrees || report.version < own.version {
                 continue;
             }
-            if found.status == HealthStatus::Healthy || matches!(rule, HealthRule::Latest) {
+            if health.status == HealthStatus::Healthy || matches!(rule, HealthRule::Latest) {
                 return true;
             }
             if self.present_report(target, node).is_none() && !self.awaits_successor(target) {
@@ -259,9 +259,9 @@ impl HealthLogic {
     /// Lets the duty for a backend that has left the list lapse, even if the program has asked for
     /// it only once.
     pub(crate) fn note_unlisted(&mut self, target: &str, now: Moment) {
-        if let Some((target, mut duty)) = self.take_duty(target) {
-            duty.interval.get_or_insert(Duration::ZERO);
-            self.keep(target, duty, Turn::After(now)); // the feeder revises it
+        if let Some((target, mut check)) = self.take_duty(target) {
+            check.interval.get_or_insert(Duration::ZERO);
+            self.keep(target, check, Turn::After(now)); // the feeder revises it
         }
     }
 
@@ -272,20 +272,20 @@ impl HealthLogic {
         now: Moment,
         changes: &mut Changes<HealthView>,
     ) -> bool {
-        let (target, mut duty) = match self.take_duty(target) {
-            Some((target, duty)) => (
+        let (target, mut check) = match self.take_duty(target) {
+            Some((target, check)) => (
                 target,
                 Duty {
                     asked: now,
-                    interval: Some(now.saturating_sub(duty.asked)),
-                    ..duty
+                    interval: Some(now.saturating_sub(check.asked)),
+                    ..check
                 },
             ),
             None => (target.into(), Duty::new(now)),
         };
         let outdated = self.in_question(&target).cloned();
-        let was_in_question = duty.is_rechecking;
-        duty.is_rechecking = outdated.is_some();
+        let was_in_question = check.is_rechecking;
+        check.is_rechecking = outdated.is_some();
         if was_in_question && let Some(own) = outdated {
             // Many programs report only changes, so no report since the last call confirms the old
             // one.
@@ -299,14 +299,14 @@ impl HealthLogic {
                 changes,
             );
         }
-        let turn = self.turn(&target, &mut duty.vacant, now);
-        if turn == Turn::Rest {
+        let assignment = self.turn(&target, &mut check.vacant, now);
+        if assignment == Turn::Rest {
             self.streaks.remove(&target);
             self.observations.withdraw(&target, changes);
         }
-        duty.is_notified = turn == Turn::Check;
-        self.keep(target, duty, turn);
-        turn == Turn::Check
+        check.is_notified = assignment == Turn::Check;
+        self.keep(target, check, assignment);
+        assignment == Turn::Check
     }
 
     /// This node's report, if it is outdated or the later report of an absent node contradicts it.
@@ -328,8 +328,8 @@ impl HealthLogic {
     /// Marks this node's reports as outdated after an absence, and has all its targets checked
     /// again.
     fn mark_outdated(&mut self, except: &BTreeSet<Arc<str>>, changes: &mut Changes<HealthView>) {
-        for duty in self.duties.values_mut() {
-            duty.is_notified = false;
+        for check in self.duties.values_mut() {
+            check.is_notified = false;
         }
         let reports = self
             .observations
@@ -417,38 +417,38 @@ impl HealthLogic {
     }
 
     fn take_duty(&mut self, target: &str) -> Option<(Arc<str>, Duty)> {
-        let (target, duty) = self.duties.remove_entry(target)?;
-        self.due.remove(&(duty.due, Arc::clone(&target)));
-        Some((target, duty))
+        let (target, check) = self.duties.remove_entry(target)?;
+        self.due.remove(&(check.due, Arc::clone(&target)));
+        Some((target, check))
     }
 
     /// Stores a duty, with when it is revised next.
-    fn keep(&mut self, target: Arc<str>, mut duty: Duty, turn: Turn) {
-        let lapses = duty.lapses();
-        duty.due = match turn {
+    fn keep(&mut self, target: Arc<str>, mut check: Duty, assignment: Turn) {
+        let lapses = check.lapses();
+        check.due = match assignment {
             Turn::After(at) => lapses.map_or(at, |lapses| lapses.min(at)),
             Turn::Check | Turn::Rest => lapses.unwrap_or(Moment::MAX),
         };
-        self.due.insert((duty.due, Arc::clone(&target)));
-        self.duties.insert(target, duty);
+        self.due.insert((check.due, Arc::clone(&target)));
+        self.duties.insert(target, check);
     }
 
     /// Reassigns a target, and notifies the program if this node became a checker.
     fn revise(&mut self, target: &str, now: Moment, changes: &mut Changes<HealthView>) {
-        let Some((target, mut duty)) = self.take_duty(target) else {
+        let Some((target, mut check)) = self.take_duty(target) else {
             return;
         };
-        if duty.lapses().is_some_and(|lapses| lapses <= now) {
+        if check.lapses().is_some_and(|lapses| lapses <= now) {
             self.streaks.remove(&target);
             self.observations.withdraw(&target, changes);
             return;
         }
-        let turn = self.turn(&target, &mut duty.vacant, now);
-        if turn == Turn::Check && !duty.is_notified {
+        let assignment = self.turn(&target, &mut check.vacant, now);
+        if assignment == Turn::Check && !check.is_notified {
             self.turned.push(Arc::clone(&target));
         }
-        duty.is_notified = turn == Turn::Check;
-        self.keep(target, duty, turn);
+        check.is_notified = assignment == Turn::Check;
+        self.keep(target, check, assignment);
     }
 
     fn process_page(&mut self, now: Moment, changes: &mut Changes<HealthView>) {
@@ -480,11 +480,11 @@ impl HealthLogic {
         }
         if self.observations.live.sight == Sight::None {
             self.stopped.get_or_insert((now, BTreeSet::new()));
-        } else if let Some((since, checked)) = self.stopped.take()
+        } else if let Some((since, checked_targets)) = self.stopped.take()
             && now >= since + PATIENCE
         {
             // A start writes all reports again, as if they were new.
-            self.mark_outdated(&checked, changes);
+            self.mark_outdated(&checked_targets, changes);
         }
         if has_settled {
             self.observations.withdraw_earlier_epochs(changes);

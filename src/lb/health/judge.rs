@@ -106,7 +106,7 @@ impl Judge {
         &self,
         target: &str,
         opinions: &[Opinion],
-        lines: &mut DeferredLogs<'_>,
+        after_unlock: &mut DeferredLogs<'_>,
     ) -> (HealthStatus, String) {
         let known: Vec<_> = opinions
             .iter()
@@ -147,7 +147,7 @@ impl Judge {
                     Ok(status) => status,
                     Err(payload) => {
                         // `guarded` logs the panic, once the table's lock is released.
-                        lines.push(move || {
+                        after_unlock.push(move || {
                             _ = guarded::<()>("a health table's own rule", || {
                                 resume_unwind(payload)
                             });
@@ -221,7 +221,7 @@ impl ViewRule for Judge {
         key: &str,
         reports: &NodeReports<Health>,
         live: &Live,
-        lines: &mut DeferredLogs<'_>,
+        after_unlock: &mut DeferredLogs<'_>,
     ) -> Option<HealthView> {
         let mut present = Vec::new();
         let mut back = Vec::new();
@@ -290,7 +290,7 @@ impl ViewRule for Judge {
             return None;
         }
         opinions.shrink_to_fit();
-        let (verdict, reason) = self.verdict(key, &deciding, lines);
+        let (verdict, reason) = self.verdict(key, &deciding, after_unlock);
         Some(HealthView {
             status: verdict,
             verdict,
@@ -310,8 +310,8 @@ impl ViewRule for Judge {
 }
 
 /// Updates a count after one target has begun or ceased to be part of it.
-fn change(count: &AtomicUsize, old: bool, new: bool) {
-    match (old, new) {
+fn change(count: &AtomicUsize, was_counted: bool, is_counted: bool) {
+    match (was_counted, is_counted) {
         (false, true) => _ = count.fetch_add(1, SeqCst),
         (true, false) => _ = count.fetch_sub(1, SeqCst),
         _ => {}

@@ -24,13 +24,13 @@ const INTERVAL_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
 pub(super) type Probe =
     dyn Fn(SocketAddr) -> Pin<Box<dyn Future<Output = ProbeResult> + Send>> + Send + Sync;
 
-pub(super) async fn run(fleet: Fleet, pool: Arc<str>, every: Duration, probe: Box<Probe>) {
+pub(super) async fn run(fleet: Fleet, pool: Arc<str>, interval: Duration, probe: Box<Probe>) {
     fleet.keep_resolving();
-    let every = every.clamp(INTERVAL_MIN, INTERVAL_MAX);
+    let interval = interval.clamp(INTERVAL_MIN, INTERVAL_MAX);
     let plan = PoolChecks {
         names: Names::new(&fleet),
         pool,
-        every,
+        every: interval,
         probe,
     };
     run_checks(fleet, Arc::new(plan)).await;
@@ -73,8 +73,8 @@ impl CheckPlan for PoolChecks {
         address: SocketAddr,
     ) -> Probing<'a> {
         Box::pin(async move {
-            let found = timeout(self.every, self.ask_program(address)).await;
-            let mut health = found.unwrap_or_else(|_| hung(self.every));
+            let result = timeout(self.every, self.ask_program(address)).await;
+            let mut health = result.unwrap_or_else(|_| hung(self.every));
             health.address = Some(address);
             if health.status == HealthStatus::Healthy {
                 self.names.note_reached(name, address);

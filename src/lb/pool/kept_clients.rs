@@ -49,12 +49,12 @@ impl KeptClients {
     /// Drops the clients, whose connections may be dead without having ended. Their successors stay
     /// for long enough to connect.
     pub(super) fn replace(&self) {
-        let mut replaced_at = lock(&self.replaced_at);
-        if replaced_at.is_some_and(|time| time.elapsed() < DIAL_TIMEOUT) {
+        let mut evicted_at = lock(&self.replaced_at);
+        if evicted_at.is_some_and(|time| time.elapsed() < DIAL_TIMEOUT) {
             return;
         }
-        *replaced_at = Some(clock::monotonic());
-        drop(replaced_at); // dropping a client runs the program's code
+        *evicted_at = Some(clock::monotonic());
+        drop(evicted_at); // dropping a client runs the program's code
 
         self.by_id.store(Arc::default());
     }
@@ -74,7 +74,7 @@ impl KeptClients {
     /// Counts a request that cannot be repeated. Returns whether it should have a new connection.
     pub(super) fn take_wary_request(&self) -> bool {
         self.wary_requests
-            .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+            .fetch_update(Relaxed, Relaxed, |remaining| remaining.checked_sub(1))
             .is_ok()
     }
 

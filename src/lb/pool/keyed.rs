@@ -101,7 +101,7 @@ impl WeightClass {
     /// The backends by their distance from a point of a ring, in either direction.
     fn around(&self, ring: u32, point: u32) -> impl Iterator<Item = (&Arc<Slot>, u32)> {
         let order = self.rings[ring as usize].get_or_init(|| self.sorted(ring));
-        let point_at = move |place: usize| point_of(self.hashes[order[place] as usize], ring);
+        let point_at = move |position: usize| point_of(self.hashes[order[position] as usize], ring);
         let last = order.len() - 1;
         let first_after = search(order.len(), point, point_at);
         let mut after = if first_after > last { 0 } else { first_after };
@@ -109,13 +109,13 @@ impl WeightClass {
         (0..order.len()).map(move |_| {
             let ahead = point_at(after).wrapping_sub(point);
             let behind = point.wrapping_sub(point_at(before));
-            let place = if ahead <= behind { after } else { before };
+            let position = if ahead <= behind { after } else { before };
             if ahead <= behind {
                 after = if after == last { 0 } else { after + 1 };
             } else {
                 before = before.checked_sub(1).unwrap_or(last);
             }
-            (&self.slots[order[place] as usize], ahead.min(behind))
+            (&self.slots[order[position] as usize], ahead.min(behind))
         })
     }
 
@@ -134,20 +134,20 @@ impl WeightClass {
 /// The first of `len` places whose point is not below `point`, or `len`. Points are uniform, so it
 /// interpolates.
 fn search(len: usize, point: u32, point_at: impl Fn(usize) -> u32) -> usize {
-    let expected = |point: u32| ((u64::from(point) * len as u64) >> 32) as usize;
-    let mut place = expected(point);
+    let expected_position = |point: u32| ((u64::from(point) * len as u64) >> 32) as usize;
+    let mut position = expected_position(point);
     for _ in 0..JUMPS {
-        place = (place + expected(point))
-            .saturating_sub(expected(point_at(place)))
+        position = (position + expected_position(point))
+            .saturating_sub(expected_position(point_at(position)))
             .min(len - 1);
     }
-    while place < len && point_at(place) < point {
-        place += 1;
+    while position < len && point_at(position) < point {
+        position += 1;
     }
-    while place > 0 && point_at(place - 1) >= point {
-        place -= 1;
+    while position > 0 && point_at(position - 1) >= point {
+        position -= 1;
     }
-    place
+    position
 }
 
 /// The ring and the point of a key's hash.
@@ -156,9 +156,9 @@ const fn place_of(key: u64) -> (u32, u32) {
     (key as u32 % RINGS, (key >> 32) as u32)
 }
 
-fn point_of(backend: u64, ring: u32) -> u32 {
+fn point_of(backend_hash: u64, ring: u32) -> u32 {
     const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
-    (mix(backend.wrapping_add(GOLDEN_RATIO.wrapping_mul(ring.into()))) >> 32) as u32
+    (mix(backend_hash.wrapping_add(GOLDEN_RATIO.wrapping_mul(ring.into()))) >> 32) as u32
 }
 
 /// Turns a distance, which is uniform up to half of the ring, into an exponential one. The least of

@@ -35,14 +35,14 @@ pub struct NoBackend {
 }
 
 impl NoBackend {
-    pub(super) fn new(pool: &Arc<str>, headcount: Headcount) -> Self {
+    pub(super) fn new(pool: &Arc<str>, counts: Headcount) -> Self {
         let Headcount {
             ready,
             drained,
             disabled,
             down,
             without_address,
-        } = headcount;
+        } = counts;
         Self {
             pool: Arc::clone(pool),
             drained,

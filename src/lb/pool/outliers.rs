@@ -32,39 +32,39 @@ impl Clone for Outliers {
 
 impl Outliers {
     #[inline]
-    pub(super) fn renew(&self, all: &Weighted, near: &Weighted) {
+    pub(super) fn renew(&self, all: &Weighted, local: &Weighted) {
         let revision = revision();
         if self.revision.load(Relaxed) != revision {
-            self.count(all, near, revision);
+            self.count(all, local, revision);
         }
     }
 
     #[cold]
-    fn count(&self, all: &Weighted, near: &Weighted, revision: u64) {
-        let Ok(_counting) = self.counting.try_lock() else {
+    fn count(&self, all: &Weighted, local: &Weighted, revision: u64) {
+        let Ok(_guard) = self.counting.try_lock() else {
             return;
         };
 
         let streaks = all.slots().map(|slot| &slot.count.streak);
-        let working = streaks
+        let working_count = streaks
             .filter(|streak| !streak.is_failing_for(None))
             .count();
-        self.has_working.store(working > 0, Relaxed);
+        self.has_working.store(working_count > 0, Relaxed);
         self.first_kept
-            .store(first_kept(all, working).unwrap_or(0), Relaxed);
+            .store(first_kept(all, working_count).unwrap_or(0), Relaxed);
 
-        let set_aside = near.slots().filter(|slot| self.is_set_aside(slot, None));
+        let set_aside = local.slots().filter(|slot| self.is_set_aside(slot, None));
         self.near_weight
             .store(set_aside.map(|slot| slot.weight).sum(), Relaxed);
         self.revision.store(revision, Relaxed);
     }
 
     pub(super) fn is_set_aside(&self, slot: &Slot, key: Option<u64>) -> bool {
-        let streak = &slot.count.streak;
-        let first_kept = self.first_kept.load(Relaxed);
-        let is_within_cap = first_kept == 0 || streak.rank() < first_kept;
-        let is_proven = streak.is_proven() && self.has_working.load(Relaxed);
-        streak.is_failing_for(key) && (is_within_cap || is_proven)
+        let errors = &slot.count.streak;
+        let first_retained_rank = self.first_kept.load(Relaxed);
+        let is_within_cap = first_retained_rank == 0 || errors.rank() < first_retained_rank;
+        let is_proven = errors.is_proven() && self.has_working.load(Relaxed);
+        errors.is_failing_for(key) && (is_within_cap || is_proven)
     }
 
     pub(super) fn near_weight(&self) -> u64 {
@@ -74,9 +74,9 @@ impl Outliers {
 
 /// The backends that failed first stay aside, so that a visitor cannot bring a broken one back. If
 /// all fail, none is an outlier.
-fn first_kept(all: &Weighted, working: usize) -> Option<u64> {
+fn first_kept(all: &Weighted, working_count: usize) -> Option<u64> {
     let is_capped = |streak: &&Streak| {
-        let is_proven = streak.is_proven() && working > 0;
+        let is_proven = streak.is_proven() && working_count > 0;
         streak.is_failing_for(None) && streak.rank() > 0 && !is_proven
     };
     let ranks = || {
@@ -84,14 +84,14 @@ fn first_kept(all: &Weighted, working: usize) -> Option<u64> {
         streaks.filter(is_capped).map(Streak::rank)
     };
 
-    if ranks().count() <= working {
+    if ranks().count() <= working_count {
         return None;
     }
-    if working == 0 {
+    if working_count == 0 {
         return ranks().min();
     }
 
     let mut ranks: Vec<_> = ranks().collect();
     ranks.sort_unstable();
-    ranks.get(working.midpoint(ranks.len())).copied()
+    ranks.get(working_count.midpoint(ranks.len())).copied()
 }

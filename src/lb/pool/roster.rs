@@ -65,7 +65,7 @@ impl Rosters {
         let snapshots: Vec<_> = self
             .all()
             .iter()
-            .map(|roster| roster.snapshot.load_full())
+            .map(|backend_set| backend_set.snapshot.load_full())
             .collect();
         let ready = snapshots
             .iter()
@@ -81,8 +81,8 @@ impl Rosters {
         Arc::clone(&self.new_host)
     }
 
-    pub(in crate::lb) fn add(&self, roster: &Arc<PoolRoster>) {
-        write(&self.by_pool).insert(Arc::clone(roster.name()), Arc::clone(roster));
+    pub(in crate::lb) fn add(&self, backend_set: &Arc<PoolRoster>) {
+        write(&self.by_pool).insert(Arc::clone(backend_set.name()), Arc::clone(backend_set));
         self.new_host.notify_one();
     }
 
@@ -93,8 +93,9 @@ impl Rosters {
         if !by_pool.len().is_multiple_of(ROSTERS_KEPT) {
             return Vec::new();
         }
-        let is_unused =
-            |roster: &&Arc<PoolRoster>| Arc::strong_count(roster) == 1 && roster.is_empty();
+        let is_unused = |backend_set: &&Arc<PoolRoster>| {
+            Arc::strong_count(backend_set) == 1 && backend_set.is_empty()
+        };
         let unused: Vec<_> = by_pool
             .values()
             .filter(is_unused)
@@ -112,7 +113,7 @@ impl Rosters {
         name: &Arc<str>,
         old: Option<&Arc<Backend>>,
         entry: Option<&Arc<Backend>>,
-        standing: impl Fn(&str) -> PoolStanding,
+        status_in: impl Fn(&str) -> PoolStanding,
         after_lock: &mut DeferredLogs<'_>,
     ) {
         let pools: BTreeSet<&str> = old
@@ -120,13 +121,13 @@ impl Rosters {
             .chain(entry)
             .flat_map(|entry| pools_of(entry))
             .collect();
-        for roster in pools.into_iter().filter_map(|pool| self.get(pool)) {
-            let slot = lock(&roster.members)
+        for backend_set in pools.into_iter().filter_map(|pool| self.get(pool)) {
+            let slot = lock(&backend_set.members)
                 .get(name)
                 .and_then(|member| member.slot.clone());
             after_lock.push(|| drop(slot)); // it may have clients of the program
-            roster.update(name, entry, standing(roster.name()));
-            if roster.awaits_lookup() {
+            backend_set.update(name, entry, status_in(backend_set.name()));
+            if backend_set.awaits_lookup() {
                 self.new_host.notify_one();
             }
         }
@@ -189,9 +190,9 @@ struct Snapshot {
 }
 
 impl PoolRoster {
-    pub(in crate::lb) fn new(terms: RosterTerms) -> Self {
+    pub(in crate::lb) fn new(params: RosterTerms) -> Self {
         Self {
-            terms,
+            terms: params,
             members: Mutex::default(),
             snapshot: ArcSwap::default(),
             successes: Arc::default(),
@@ -260,31 +261,31 @@ impl PoolRoster {
         &self,
         name: &Arc<str>,
         entry: Option<&Arc<Backend>>,
-        standing: PoolStanding,
+        status: PoolStanding,
     ) {
         let mut members = lock(&self.members);
         let old = members.get(name).map(|member| &member.facts);
         let entry = entry.filter(|entry| pools_of(entry).any(|pool| pool == &*self.terms.name));
-        let facts = entry.map(|entry| Facts::new(entry, standing, old));
-        self.replace(&mut members, name, facts);
+        let info = entry.map(|entry| Facts::new(entry, status, old));
+        self.replace(&mut members, name, info);
     }
 
     /// Notes the result of a lookup, unless the backend has another address than `listed` by now.
     pub(in crate::lb) fn resolve(
         &self,
         name: &Arc<str>,
-        listed: Option<&str>,
-        found: Option<SocketAddr>,
+        listed_address: Option<&str>,
+        resolved: Option<SocketAddr>,
     ) {
         let mut members = lock(&self.members);
         let old = members.get(name).map(|member| &member.facts);
-        if let Some(old) = old.filter(|old| old.entry.address.as_deref() == listed) {
-            let facts = Facts {
-                address: found.or(old.address),
+        if let Some(old) = old.filter(|old| old.entry.address.as_deref() == listed_address) {
+            let info = Facts {
+                address: resolved.or(old.address),
                 awaits_lookup: false,
                 ..old.clone()
             };
-            self.replace(&mut members, name, Some(facts));
+            self.replace(&mut members, name, Some(info));
         }
     }
 
@@ -292,9 +293,9 @@ impl PoolRoster {
         &self,
         members: &mut BTreeMap<Arc<str>, RosterMember>,
         name: &Arc<str>,
-        facts: Option<Facts>,
+        info: Option<Facts>,
     ) {
-        if members.get(name).map(|member| &member.facts) == facts.as_ref() {
+        if members.get(name).map(|member| &member.facts) == info.as_ref() {
             return;
         }
         let mut snapshot = Snapshot::clone(&self.snapshot.load());
@@ -302,11 +303,11 @@ impl PoolRoster {
         if let Some(old) = &old {
             self.remove_from(&mut snapshot, old);
         }
-        let is_ordered_out = facts.as_ref().is_none_or(Facts::is_ordered_out);
-        if let Some(facts) = facts {
+        let is_ordered_out = info.as_ref().is_none_or(Facts::is_ordered_out);
+        if let Some(info) = info {
             members.insert(
                 Arc::clone(name),
-                self.add_to(&mut snapshot, name, facts, old.as_ref()),
+                self.add_to(&mut snapshot, name, info, old.as_ref()),
             );
         }
         self.snapshot.store(Arc::new(snapshot));
@@ -323,32 +324,30 @@ impl PoolRoster {
         &self,
         snapshot: &mut Snapshot,
         name: &str,
-        facts: Facts,
+        info: Facts,
         old: Option<&RosterMember>,
     ) -> RosterMember {
         let old = old.filter(|old| !old.facts.is_ordered_out());
         let is_ordered_out = old
             .map(|old| old.is_ordered_out.clone())
             .unwrap_or_default();
-        *facts.count_in(&mut snapshot.headcount) += 1;
-        snapshot.awaited_lookups += usize::from(facts.awaits_lookup);
-        snapshot.zone_weight += self.weight_in_zone(&facts.entry);
-        let sets: &[Set] = match facts.standing {
-            _ if weight_of(&facts.entry) == 0 => &[],
-            PoolStanding::Ready | PoolStanding::Doubted
-                if self.weight_in_zone(&facts.entry) > 0 =>
-            {
+        *info.count_in(&mut snapshot.headcount) += 1;
+        snapshot.awaited_lookups += usize::from(info.awaits_lookup);
+        snapshot.zone_weight += self.weight_in_zone(&info.entry);
+        let sets: &[Set] = match info.standing {
+            _ if weight_of(&info.entry) == 0 => &[],
+            PoolStanding::Ready | PoolStanding::Doubted if self.weight_in_zone(&info.entry) > 0 => {
                 &[Set::Ready, Set::Near]
             }
             PoolStanding::Ready | PoolStanding::Doubted | PoolStanding::Spared => &[Set::Ready],
             PoolStanding::Down if !self.terms.may_be_emptied => &[Set::Down],
             PoolStanding::Down | PoolStanding::Drained | PoolStanding::Disabled => &[],
         };
-        let address = match facts.address {
+        let address = match info.address {
             Some(address) if !sets.is_empty() => address,
             _ => {
                 return RosterMember {
-                    facts,
+                    facts: info,
                     slot: None,
                     is_ordered_out,
                     places: Vec::new(),
@@ -357,9 +356,9 @@ impl PoolRoster {
         };
         let count = self.terms.program.counter(name);
         let reporter = Arc::clone(&self.terms.reporter);
-        facts.revise(&count.streak, old.map(|old| &old.facts));
-        let mut slot = Slot::new(Arc::clone(&facts.entry), address, count, reporter);
-        slot.is_spared = facts.standing == PoolStanding::Spared;
+        info.revise(&count.streak, old.map(|old| &old.facts));
+        let mut slot = Slot::new(Arc::clone(&info.entry), address, count, reporter);
+        slot.is_spared = info.standing == PoolStanding::Spared;
         slot.pool_successes = Arc::clone(&self.successes);
         slot.is_ordered_out = is_ordered_out.clone();
         #[cfg(feature = "tower")]
@@ -372,7 +371,7 @@ impl PoolRoster {
             places.push((*set, snapshot.sets[*set as usize].insert(&slot)));
         }
         RosterMember {
-            facts,
+            facts: info,
             slot: Some(slot),
             is_ordered_out,
             places,
@@ -384,31 +383,31 @@ impl PoolRoster {
         snapshot.awaited_lookups -= usize::from(member.facts.awaits_lookup);
         snapshot.zone_weight -= self.weight_in_zone(&member.facts.entry);
         let Some(slot) = &member.slot else { return };
-        for (set, place) in &member.places {
-            snapshot.sets[*set as usize].remove(*place, slot);
+        for (subset, chunk_index) in &member.places {
+            snapshot.sets[*subset as usize].remove(*chunk_index, slot);
         }
     }
 
     fn weight_in_zone(&self, entry: &Backend) -> u64 {
-        let is_near = entry.zone.is_some() && entry.zone == self.terms.zone;
-        if is_near { weight_of(entry) } else { 0 }
+        let is_local = entry.zone.is_some() && entry.zone == self.terms.zone;
+        if is_local { weight_of(entry) } else { 0 }
     }
 }
 
 impl Facts {
-    fn new(entry: &Arc<Backend>, standing: PoolStanding, old: Option<&Self>) -> Self {
-        let mut facts = Self {
+    fn new(entry: &Arc<Backend>, status: PoolStanding, old: Option<&Self>) -> Self {
+        let mut info = Self {
             entry: Arc::clone(entry),
-            standing,
+            standing: status,
             address: literal(entry),
             awaits_lookup: false,
         };
         if has_host_name(entry) {
-            facts.address = old.and_then(|old| old.address);
-            facts.awaits_lookup =
+            info.address = old.and_then(|old| old.address);
+            info.awaits_lookup =
                 old.is_none_or(|old| old.awaits_lookup || old.entry.address != entry.address);
         }
-        facts
+        info
     }
 
     fn is_ordered_out(&self) -> bool {
@@ -419,32 +418,30 @@ impl Facts {
     }
 
     /// Adapts a backend's errors to its new standing. `old` is `None` if it was not in the pool.
-    fn revise(&self, streak: &Streak, old: Option<&Self>) {
-        let before = old.map(|old| old.standing);
-        let has_recovered = matches!(before, Some(PoolStanding::Down | PoolStanding::Spared))
+    fn revise(&self, errors: &Streak, old: Option<&Self>) {
+        let old_status = old.map(|old| old.standing);
+        let has_recovered = matches!(old_status, Some(PoolStanding::Down | PoolStanding::Spared))
             && self.standing == PoolStanding::Ready;
         if self.standing != PoolStanding::Doubted {
-            streak.end_doubt();
+            errors.end_doubt();
         }
         if has_recovered || old.is_none_or(|old| old.address != self.address) {
-            streak.pardon();
+            errors.pardon();
         }
-        if self.standing == PoolStanding::Doubted && before != Some(PoolStanding::Doubted) {
-            streak.doubt();
+        if self.standing == PoolStanding::Doubted && old_status != Some(PoolStanding::Doubted) {
+            errors.doubt();
         }
     }
 
-    fn count_in<'a>(&self, headcount: &'a mut Headcount) -> &'a mut usize {
+    fn count_in<'a>(&self, counts: &'a mut Headcount) -> &'a mut usize {
         match self.standing {
-            PoolStanding::Drained => &mut headcount.drained,
-            PoolStanding::Disabled => &mut headcount.disabled,
+            PoolStanding::Drained => &mut counts.drained,
+            PoolStanding::Disabled => &mut counts.disabled,
             // Only a node that observes calls such a backend ready.
-            _ if weight_of(&self.entry) == 0 => &mut headcount.disabled,
-            _ if self.address.is_none() => &mut headcount.without_address,
-            PoolStanding::Down => &mut headcount.down,
-            PoolStanding::Ready | PoolStanding::Doubted | PoolStanding::Spared => {
-                &mut headcount.ready
-            }
+            _ if weight_of(&self.entry) == 0 => &mut counts.disabled,
+            _ if self.address.is_none() => &mut counts.without_address,
+            PoolStanding::Down => &mut counts.down,
+            PoolStanding::Ready | PoolStanding::Doubted | PoolStanding::Spared => &mut counts.ready,
         }
     }
 }

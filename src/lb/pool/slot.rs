@@ -158,8 +158,8 @@ impl Picked {
 
     /// Reports that the request succeeded.
     pub fn succeeded(&self) {
-        let is_back = self.slot.count.streak.note_success();
-        if is_back {
+        let has_recovered = self.slot.count.streak.note_success();
+        if has_recovered {
             self.log_return();
         }
         self.slot.pool_successes.extend();
@@ -196,23 +196,23 @@ impl Picked {
     }
 
     /// Reports an error that says nothing about the backend's circuit, for it or against it.
-    pub(super) fn note_error(&self, blame: Blame, error: &dyn fmt::Display) {
+    pub(super) fn note_error(&self, origin: Blame, error: &dyn fmt::Display) {
         #[cfg(feature = "tower")]
         self.slot.count.streak.on_failed_head();
-        self.count_error(blame, error);
+        self.count_error(origin, error);
     }
 
     /// Counts an error, wherever in the response it was.
-    pub(super) fn count_error(&self, blame: Blame, error: &dyn fmt::Display) {
-        let streak = &self.slot.count.streak;
-        if !streak.is_failing() {
+    pub(super) fn count_error(&self, origin: Blame, error: &dyn fmt::Display) {
+        let errors = &self.slot.count.streak;
+        if !errors.is_failing() {
             self.slot.pool_successes.end();
         } else if self.slot.pool_successes.is_long() {
-            streak.note_lone_error(blame);
+            errors.note_lone_error(origin);
         }
 
-        let is_one_too_many = streak.note_error(blame);
-        if is_one_too_many && streak.take_warning() {
+        let reaches_limit = errors.note_error(origin);
+        if reaches_limit && errors.take_warning() {
             tracing::warn!(
                 backend = self.name(),
                 error = %OneLine(&error),

@@ -84,13 +84,13 @@ impl Weighted {
         &self,
         key: Option<u64>,
         accept: &impl Fn(&Slot) -> bool,
-        is_set_aside: impl Fn(&Slot) -> bool,
+        is_ejected: impl Fn(&Slot) -> bool,
     ) -> Option<&Arc<Slot>> {
         let chosen = self.choose(key, accept)?;
-        if !is_set_aside(chosen) || chosen.count.streak.take_trial(self.total() / chosen.weight) {
+        if !is_ejected(chosen) || chosen.count.streak.take_trial(self.total() / chosen.weight) {
             return Some(chosen);
         }
-        self.choose(key, &|slot: &Slot| !is_set_aside(slot) && accept(slot))
+        self.choose(key, &|slot: &Slot| !is_ejected(slot) && accept(slot))
     }
 
     /// Chooses an accepted backend: by the hash of a key, or else by weight and load.
@@ -124,8 +124,8 @@ impl Weighted {
         }
         // Beside one heavy backend, a canary would be every second draw. This keeps it within three
         // times its share.
-        let others = total - first.weight;
-        if others < first.weight && fastrand::u64(..total) >= 2 * others {
+        let other_weight = total - first.weight;
+        if other_weight < first.weight && fastrand::u64(..total) >= 2 * other_weight {
             return Some(first.slot);
         }
         let second = (0..DRAWS)
@@ -177,9 +177,9 @@ impl Weighted {
             }
             #[expect(clippy::cast_precision_loss, reason = "a weight has 32 bits")]
             let key = -(1.0 - fastrand::f64()).ln() / slot.weight as f64;
-            if first.is_none_or(|(least, _)| key < least) {
+            if first.is_none_or(|(lowest, _)| key < lowest) {
                 second = first.replace((key, drawn));
-            } else if second.is_none_or(|(least, _)| key < least) {
+            } else if second.is_none_or(|(lowest, _)| key < lowest) {
                 second = Some((key, drawn));
             }
         }
@@ -200,19 +200,19 @@ impl Weighted {
         place
     }
 
-    pub(super) fn remove(&mut self, place: usize, slot: &Arc<Slot>) {
-        self.change(place, |slots| {
+    pub(super) fn remove(&mut self, chunk_index: usize, slot: &Arc<Slot>) {
+        self.change(chunk_index, |slots| {
             slots.retain(|other| !Arc::ptr_eq(other, slot));
         });
     }
 
-    fn change(&mut self, place: usize, change: impl FnOnce(&mut Vec<Arc<Slot>>)) {
+    fn change(&mut self, chunk_index: usize, edit: impl FnOnce(&mut Vec<Arc<Slot>>)) {
         self.rings.take();
-        let mut slots = self.chunks[place].slots.clone();
-        change(&mut slots);
+        let mut slots = self.chunks[chunk_index].slots.clone();
+        edit(&mut slots);
         let counts = slots.iter().map(|slot| Arc::clone(&slot.count)).collect();
         let sums = running_sums(slots.iter().map(|slot| slot.weight));
-        self.chunks[place] = Arc::new(Chunk {
+        self.chunks[chunk_index] = Arc::new(Chunk {
             slots,
             counts,
             sums,

@@ -55,14 +55,14 @@ pub(crate) struct DrainOrder {
 }
 
 impl Fact {
-    pub(crate) fn of_health(view: Option<&HealthView>, me: &NodeId) -> Self {
+    pub(crate) fn of_health(view: Option<&HealthView>, local_node: &NodeId) -> Self {
         let Some(view) = view else {
             return Self::Health(Results::default());
         };
         let own = view
             .opinions
             .iter()
-            .find(|opinion| opinion.node == *me && !opinion.is_past);
+            .find(|opinion| opinion.node == *local_node && !opinion.is_past);
         Self::Health(Results {
             fleet: view.verdict,
             own: own.map(|own| own.health.status).unwrap_or_default(),
@@ -70,23 +70,22 @@ impl Fact {
         })
     }
 
-    pub(crate) fn of_pool_check(pool: &str, found: Option<&Health>) -> Self {
-        let results = found.map(|it| Results {
-            fleet: it.status,
-            own: it.status,
-            is_unreachable: it.is_unreachable,
+    pub(crate) fn of_pool_check(pool: &str, result: Option<&Health>) -> Self {
+        let results = result.map(|health| Results {
+            fleet: health.status,
+            own: health.status,
+            is_unreachable: health.is_unreachable,
         });
         Self::PoolCheck(pool.into(), results)
     }
 
-    pub(crate) fn of_circuit(view: Option<&CircuitView>, me: &NodeId) -> Self {
-        let Some(view) = view.filter(|view| !view.lets_pass(me)) else {
+    pub(crate) fn of_circuit(view: Option<&CircuitView>, local_node: &NodeId) -> Self {
+        let Some(view) = view.filter(|view| !view.lets_pass(local_node)) else {
             return Self::Circuit(Results::default());
         };
-        let is_own = view
-            .opinions
-            .iter()
-            .any(|it| it.node == *me && it.breaker.state != CircuitState::Closed);
+        let is_own = view.opinions.iter().any(|opinion| {
+            opinion.node == *local_node && opinion.breaker.state != CircuitState::Closed
+        });
         let own = if is_own {
             HealthStatus::Unhealthy
         } else {

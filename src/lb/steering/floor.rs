@@ -197,16 +197,16 @@ impl BackendCounts {
 
     /// The backends that would work without those that are `taken`. HAProxy uses only one backup,
     /// unless told otherwise.
-    fn remaining(self, taken: Self) -> usize {
-        match self.working.saturating_sub(taken.working) {
-            0 => usize::from(self.backups > taken.backups),
+    fn remaining(self, excluded: Self) -> usize {
+        match self.working.saturating_sub(excluded.working) {
+            0 => usize::from(self.backups > excluded.backups),
             working => working,
         }
     }
 
     /// Tests an order against the floor. Commands and balancers both decide by this.
-    pub(crate) fn margin(self, pool: &str, floor: MinReady, taken: Self) -> PoolMargin {
-        let remaining = self.remaining(taken);
+    pub(crate) fn margin(self, pool: &str, floor: MinReady, excluded: Self) -> PoolMargin {
+        let remaining = self.remaining(excluded);
         let is_loss = remaining < self.remaining(Self::default());
         let mut margin = PoolMargin {
             pool: pool.into(),
@@ -214,7 +214,7 @@ impl BackendCounts {
             floor: 0,
             remaining,
             crosses_floor: false,
-            is_last: remaining == 0 && (is_loss || taken.allowed == self.allowed),
+            is_last: remaining == 0 && (is_loss || excluded.allowed == self.allowed),
             loses_nothing: !is_loss,
         };
         margin.raise_floor(floor);
@@ -310,12 +310,12 @@ impl Tally {
     }
 
     /// `new` backends have never passed a check. They do not raise the floor.
-    pub(super) fn trusted(self, floor: HealthFloor, new: usize, is_frozen: bool) -> Trusted {
+    pub(super) fn trusted(self, floor: HealthFloor, new_count: usize, is_frozen: bool) -> Trusted {
         let needed = match floor {
             // Orders may already have left less than the floor; a verdict then may take nothing
             // more.
             HealthFloor::Of(floor) if floor.is_on() => floor
-                .of(self.size.saturating_sub(new))
+                .of(self.size.saturating_sub(new_count))
                 .max(1)
                 .min(self.allowed),
             HealthFloor::Of(_) => 0,

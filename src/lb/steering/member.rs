@@ -62,7 +62,7 @@ impl Orders {
     }
 
     /// Removes the drain, `disabled` and a weight of 0, for which `weight` stands in.
-    pub(super) fn without_exclusions(mut self, weight: Option<u32>) -> Self {
+    pub(super) fn without_exclusions(mut self, fallback_weight: Option<u32>) -> Self {
         self.is_drained = false;
         if let Some(entry) = &mut self.entry
             && (entry.off().is_some() || entry.below_floor)
@@ -71,7 +71,7 @@ impl Orders {
             entry.disabled = None;
             entry.below_floor = false;
             if entry.weight == Some(0) {
-                entry.weight = weight;
+                entry.weight = fallback_weight;
             }
         }
         self
@@ -138,28 +138,28 @@ impl PoolBackend {
     }
 
     /// The part of `wanted` that takes the backend out of no pool.
-    pub(super) fn harmless_part(&self, wanted: Orders) -> Orders {
-        if self.leaves(&wanted) {
+    pub(super) fn harmless_part(&self, desired: Orders) -> Orders {
+        if self.leaves(&desired) {
             return self.obeyed.clone();
         }
-        wanted.without_exclusions(self.obeyed.entry.as_ref().and_then(|entry| entry.weight))
+        desired.without_exclusions(self.obeyed.entry.as_ref().and_then(|entry| entry.weight))
     }
 
     /// Whether `wanted` removes the backend from a pool, or takes its address.
-    pub(super) fn leaves(&self, wanted: &Orders) -> bool {
-        !self.served(&self.obeyed).is_subset(&self.served(wanted))
+    pub(super) fn leaves(&self, desired: &Orders) -> bool {
+        !self.served(&self.obeyed).is_subset(&self.served(desired))
     }
 
     /// The pools that `wanted` would take the backend out of.
-    pub(super) fn taken_from<'a>(&'a self, wanted: &'a Orders) -> BTreeSet<&'a str> {
-        match (self.obeyed.excludes(), wanted.excludes()) {
+    pub(super) fn taken_from<'a>(&'a self, desired: &'a Orders) -> BTreeSet<&'a str> {
+        match (self.obeyed.excludes(), desired.excludes()) {
             (true, _) => BTreeSet::new(),
             (false, true) => self
                 .served(&self.obeyed)
                 .into_iter()
                 .filter(|pool| !self.is_ordered_in(pool))
                 .collect(),
-            (false, false) => &self.served(&self.obeyed) - &self.served(wanted),
+            (false, false) => &self.served(&self.obeyed) - &self.served(desired),
         }
     }
 
@@ -172,14 +172,18 @@ impl PoolBackend {
     pub(super) fn is_ordered_in(&self, pool: &str) -> bool {
         self.configured
             .iter()
-            .any(|((of, _), state)| of == pool && *state == PoolMember::Ordered)
+            .any(|((name, _), state)| name == pool && *state == PoolMember::Ordered)
     }
 
     /// Whether the floor lets the orders pass in any case.
-    pub(super) fn may_cross_floor(&self, wanted: &Orders) -> bool {
+    pub(super) fn may_cross_floor(&self, desired: &Orders) -> bool {
         self.drain.is_some_and(|drain| drain.below_floor)
-            || (wanted.is_off() && wanted.entry.as_ref().is_some_and(|entry| entry.below_floor))
-            || (self.leaves(wanted) && self.is_waived)
+            || (desired.is_off()
+                && desired
+                    .entry
+                    .as_ref()
+                    .is_some_and(|entry| entry.below_floor))
+            || (self.leaves(desired) && self.is_waived)
     }
 
     pub(super) fn ordered_at(&self) -> SystemTime {
@@ -241,7 +245,7 @@ impl PoolBackend {
     pub(super) fn health_in(&self, pool: &str) -> Results {
         self.pool_checks
             .iter()
-            .find(|(of, _)| *of == pool)
+            .find(|(name, _)| *name == pool)
             .map_or(self.health, |(_, results)| *results)
     }
 
@@ -269,7 +273,7 @@ impl PoolBackend {
         let mut own = self
             .configured
             .iter()
-            .filter(|((of, _), _)| of == pool)
+            .filter(|((name, _), _)| name == pool)
             .map(|(_, state)| *state);
         own.find(|state| *state != PoolMember::Unchecked)
             .map(|state| state == PoolMember::Passing)
@@ -282,7 +286,7 @@ impl PoolBackend {
         {
             return StateInPool::Ordered;
         }
-        if let Some((_, state)) = self.unused.iter().find(|(of, _)| of == pool) {
+        if let Some((_, state)) = self.unused.iter().find(|(name, _)| name == pool) {
             return *state;
         }
         // This node's own check is the last word. A verdict from another section's checks is about
@@ -313,8 +317,8 @@ impl PoolBackend {
     }
 
     pub(super) fn current_pool_entries(&self, networks: &[IpNetwork]) -> Box<[PoolEntry]> {
-        let wanted = self.wanted(networks);
-        let wanted_in = self.served(&wanted);
+        let desired = self.wanted(networks);
+        let wanted_in = self.served(&desired);
         let health_pools = self.health_pools();
         let mut pools = &self.served(&self.obeyed) | &wanted_in;
         pools.extend(&health_pools);
@@ -325,7 +329,7 @@ impl PoolBackend {
         let pool_entry = |pool: &str| PoolEntry {
             pool: pool.into(),
             is_wanted: wanted_in.contains(pool),
-            is_listed: has_address && wanted.pools().any(|own| own == pool),
+            is_listed: has_address && desired.pools().any(|own| own == pool),
             is_new: self.awaits_check.is_some(),
             state: self.state_in(pool),
             waits_since: (self.held_by.as_deref() == Some(pool)).then(|| self.ordered_at()),

@@ -27,10 +27,10 @@ impl Memory {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let memory: Self =
+        let saved: Self =
             decoder::from_slice(bytes).map_err(|_| "it is damaged, or another program's")?;
-        match memory.format {
-            FORMAT => Ok(memory),
+        match saved.format {
+            FORMAT => Ok(saved),
             other => Err(format!(
                 "it has format {other}, and this version reads format {FORMAT}"
             )),
@@ -62,19 +62,19 @@ impl Steering {
     }
 
     /// Resumes from a saved state, before any fact is known.
-    pub(crate) fn restore(&mut self, memory: Memory, now: Moment) {
-        self.frozen = memory.frozen;
+    pub(crate) fn restore(&mut self, saved: Memory, now: Moment) {
+        self.frozen = saved.frozen;
         if !self.may_deviate() {
             return;
         }
         self.is_restored = true;
-        for (name, mut obeyed) in memory.obeyed {
+        for (name, mut applied) in saved.obeyed {
             let member = self.members.entry(Arc::from(name)).or_default();
             // The networks may have been narrowed since.
-            member.listed = obeyed.entry.take();
-            obeyed.entry = member.wanted(&self.rules.networks).entry;
+            member.listed = applied.entry.take();
+            applied.entry = member.wanted(&self.rules.networks).entry;
             member.listed = None;
-            member.obeyed = obeyed;
+            member.obeyed = applied;
         }
         self.revise_all(self.members.keys().cloned().collect(), now);
     }

@@ -121,15 +121,15 @@ impl Steering {
         self.frozen.unwrap_or(self.has_synced)
     }
 
-    pub(crate) fn learn(&mut self, name: &Arc<str>, fact: Fact, now: Moment) {
-        let awaits_check = self.first_check_of(name, &fact, now);
+    pub(crate) fn learn(&mut self, name: &Arc<str>, input: Fact, now: Moment) {
+        let first_check_deadline = self.first_check_of(name, &input, now);
         let member = self.members.entry(Arc::clone(name)).or_default();
-        if let Some(until) = awaits_check {
+        if let Some(until) = first_check_deadline {
             self.awaited.insert((until, Arc::clone(name)));
             member.awaits_check = Some(until);
         }
-        match fact {
-            Fact::Listed(entry, at) => {
+        match input {
+            Fact::Listed(entry, changed_at) => {
                 if let Some(new) = &entry {
                     // A waiver is for a removal, or for a move to other pools.
                     member.is_waived &= member
@@ -140,7 +140,7 @@ impl Steering {
                     member.awaits_check = None;
                 }
                 member.listed = entry;
-                member.listed_at = Some(at);
+                member.listed_at = Some(changed_at);
                 member.resolved_outside = None;
             }
             Fact::Waived(is_waived) => member.is_waived = is_waived,
@@ -158,17 +158,17 @@ impl Steering {
 
     /// The end of the wait for a first check, if the fact lists a new backend in a pool that
     /// somebody checks.
-    fn first_check_of(&self, name: &str, fact: &Fact, now: Moment) -> Option<Moment> {
-        let Fact::Listed(Some(entry), _) = fact else {
+    fn first_check_of(&self, name: &str, input: &Fact, now: Moment) -> Option<Moment> {
+        let Fact::Listed(Some(entry), _) = input else {
             return None;
         };
-        let wait = self.rules.first_check?;
+        let timeout = self.rules.first_check?;
         let is_known = self
             .members
             .get(name)
             .is_some_and(|member| member.is_known_to_balancers());
         let is_new = self.has_synced && entry.address.is_some() && !is_known;
-        (is_new && pools_of(entry).any(|pool| self.is_checked(pool))).then(|| now + wait)
+        (is_new && pools_of(entry).any(|pool| self.is_checked(pool))).then(|| now + timeout)
     }
 
     /// Whether a backend passes the program's check in a pool other than this one.
@@ -229,7 +229,7 @@ impl Steering {
     pub(crate) fn is_configured(&self, balancer: &str, pools: &Pools) -> bool {
         self.configured
             .get(balancer)
-            .map_or(pools.is_empty(), |known| known == pools)
+            .map_or(pools.is_empty(), |stored| stored == pools)
     }
 
     /// Notes whether the program picks from a pool, which gives that a floor for health.
@@ -349,32 +349,32 @@ impl Steering {
         let Some(member) = self.members.get(name) else {
             return;
         };
-        let wanted = member.wanted(&self.rules.networks);
-        if wanted == member.obeyed && member.held_by.is_none() {
+        let desired = member.wanted(&self.rules.networks);
+        if desired == member.obeyed && member.held_by.is_none() {
             return;
         }
-        let held_by = self.holding_pool(member, &wanted).map(Box::from);
-        let obeyed = if held_by.is_some() {
-            member.harmless_part(wanted)
+        let held_by = self.holding_pool(member, &desired).map(Box::from);
+        let applied = if held_by.is_some() {
+            member.harmless_part(desired)
         } else {
-            wanted
+            desired
         };
-        if obeyed != member.obeyed {
+        if applied != member.obeyed {
             self.revision += 1;
         }
         if let Some(member) = self.members.get_mut(name) {
             member.held_by = held_by;
-            member.obeyed = obeyed;
+            member.obeyed = applied;
         }
         self.recount(name);
     }
 
     /// The first pool that has no room for a backend's orders.
-    fn holding_pool<'a>(&self, member: &'a PoolBackend, wanted: &Orders) -> Option<&'a str> {
-        if self.rules.has_no_balancer || member.may_cross_floor(wanted) {
+    fn holding_pool<'a>(&self, member: &'a PoolBackend, desired: &Orders) -> Option<&'a str> {
+        if self.rules.has_no_balancer || member.may_cross_floor(desired) {
             return None;
         }
-        let pools = member.taken_from(wanted);
+        let pools = member.taken_from(desired);
         let mut pool_entries = member
             .pool_entries
             .iter()
@@ -394,9 +394,9 @@ impl Steering {
                 && counts.all.working == 0
                 && (floor.is_on() || counts.new > 0);
         }
-        let mut taken = BackendCounts::default();
-        taken.count(pool_entry.state, 1);
-        let margin = counts.all.margin("", floor, taken);
+        let mut excluded = BackendCounts::default();
+        excluded.count(pool_entry.state, 1);
+        let margin = counts.all.margin("", floor, excluded);
         // One failed check of the last backend must not turn a held order into an outage.
         margin.crosses_floor
             || (margin.is_last && member.held_by.as_deref() == Some(&pool_entry.pool))
@@ -479,11 +479,11 @@ impl Steering {
     /// Applies the floor for health to the servers of a balancer's own pool. Returns which of them
     /// health excludes.
     pub(crate) fn excluded_by_health(&self, pool: &str, servers: &[Evidence]) -> Vec<bool> {
-        let mut tally = Tally::default();
+        let mut counts = Tally::default();
         for server in servers {
-            tally.count(*server, 1);
+            counts.count(*server, 1);
         }
-        let trusted = tally.trusted(self.health_floor(pool), 0, self.is_frozen());
+        let trusted = counts.trusted(self.health_floor(pool), 0, self.is_frozen());
         servers
             .iter()
             .map(|server| trusted.excludes(*server))

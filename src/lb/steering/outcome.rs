@@ -169,7 +169,7 @@ impl Steering {
         let Some(member) = self.members.get(name) else {
             return SteeringDecision::default();
         };
-        let wanted = member.wanted(&self.rules.networks);
+        let desired = member.wanted(&self.rules.networks);
         let pools = member.health_pools();
         let (failed, kept): (Vec<&str>, Vec<_>) =
             pools.iter().partition(|pool| self.fails_in(member, pool));
@@ -181,8 +181,8 @@ impl Steering {
         let is_undecided = !self.is_frozen() && !self.follows_orders();
         let mut decision = SteeringDecision {
             entry: member.obeyed.entry.clone(),
-            is_drained: member.obeyed.is_drained || (is_undecided && wanted.is_drained),
-            is_disabled: member.obeyed.is_off() || (is_undecided && wanted.is_off()),
+            is_drained: member.obeyed.is_drained || (is_undecided && desired.is_drained),
+            is_disabled: member.obeyed.is_off() || (is_undecided && desired.is_off()),
             is_down: trusted.excludes(member.health_in(deciding).evidence(awaits_check)),
             is_broken: trusted.excludes(member.circuit.evidence(false)),
             is_broken_here: member.circuit.own == HealthStatus::Unhealthy,
@@ -212,9 +212,9 @@ impl Steering {
             .any(|it| it.evidence(false).fails_for_fleet);
         let is_spared =
             fails && !(decision.is_down || decision.is_broken || member.obeyed.excludes());
-        decision.hold = self.hold(member, &wanted, is_spared.then_some(deciding));
+        decision.hold = self.hold(member, &desired, is_spared.then_some(deciding));
         decision.drain_hold = match &decision.hold {
-            _ if !wanted.is_drained => None,
+            _ if !desired.is_drained => None,
             _ if self.rules.observe => Some(OBSERVES.into()),
             _ if member.obeyed.is_drained => None,
             Some(hold) if !is_undecided => Some(hold.why.clone()),
@@ -236,15 +236,20 @@ impl Steering {
             .excludes(member.evidence(pool))
     }
 
-    fn hold(&self, member: &PoolBackend, wanted: &Orders, spared_by: Option<&str>) -> Option<Hold> {
+    fn hold(
+        &self,
+        member: &PoolBackend,
+        desired: &Orders,
+        spared_by: Option<&str>,
+    ) -> Option<Hold> {
         let outside = member
             .listed_outside(&self.rules.networks)
             .or(member.resolved_outside);
-        let (cause, why) = if self.is_frozen() && (*wanted != member.obeyed || spared_by.is_some())
+        let (cause, why) = if self.is_frozen() && (*desired != member.obeyed || spared_by.is_some())
         {
             (HoldCause::Frozen, FROZEN.into())
         } else if let Some(pool) = member.held_by.as_deref().map(pool_named) {
-            let cause = if member.leaves(wanted) {
+            let cause = if member.leaves(desired) {
                 HoldCause::Removal
             } else {
                 HoldCause::Order
@@ -271,9 +276,9 @@ impl Steering {
 
     /// The margins of the pools that these backends would be taken out of, or removed from, all at
     /// once. A backend that an obeyed order excludes already is taken out of none.
-    pub(crate) fn margins_of(&self, taken: &[Taken], removed: &[Taken]) -> Vec<PoolMargin> {
+    pub(crate) fn margins_of(&self, excluded: &[Taken], removed: &[Taken]) -> Vec<PoolMargin> {
         let mut pool_entries = BTreeMap::new();
-        for (names, is_removal) in [(taken, false), (removed, true)] {
+        for (names, is_removal) in [(excluded, false), (removed, true)] {
             for (name, only) in names {
                 let Some(member) = self.members.get(name.as_str()) else {
                     continue;
@@ -322,17 +327,19 @@ impl Steering {
             .pool_entries
             .iter()
             .any(|pool_entry| pool_entry.pool == pool && pool_entry.state != StateInPool::Ordered);
-        if !is_allowed || member.unused.iter().any(|(of, _)| of == pool) {
+        if !is_allowed || member.unused.iter().any(|(name, _)| name == pool) {
             return false;
         }
         if let Some(passes) = member.passes_in(pool) {
             return passes;
         }
-        let judging = member.health_pools();
-        if judging.is_empty() || judging.contains(&pool) {
+        let health_pools = member.health_pools();
+        if health_pools.is_empty() || health_pools.contains(&pool) {
             return !self.fails_in(member, pool);
         }
-        judging.iter().any(|other| !self.fails_in(member, other))
+        health_pools
+            .iter()
+            .any(|other| !self.fails_in(member, other))
     }
 
     /// The number of backends in each pool that has any.

@@ -70,9 +70,9 @@ impl Node {
         node
     }
 
-    fn act<R>(&mut self, act: impl FnOnce(&mut Steering, Moment) -> R) -> R {
+    fn act<R>(&mut self, change: impl FnOnce(&mut Steering, Moment) -> R) -> R {
         self.now += Duration::from_secs(1);
-        let result = act(&mut self.steering, self.now);
+        let result = change(&mut self.steering, self.now);
         for name in std::mem::take(&mut self.steering.changed) {
             self.decisions
                 .insert(name.to_string(), Arc::new(self.steering.decision(&name)));
@@ -80,8 +80,8 @@ impl Node {
         result
     }
 
-    fn wait(&mut self, span: Duration) {
-        self.now += span;
+    fn wait(&mut self, duration: Duration) {
+        self.now += duration;
         assert!(
             self.steering
                 .next_timeout()
@@ -90,8 +90,8 @@ impl Node {
         self.act(Steering::handle_timeout);
     }
 
-    fn learn(&mut self, name: char, fact: Fact) {
-        self.act(|steering, now| steering.learn(&name.to_string().into(), fact, now));
+    fn learn(&mut self, name: char, input: Fact) {
+        self.act(|steering, now| steering.learn(&name.to_string().into(), input, now));
     }
 
     fn list(&mut self, name: char, entry: Option<Backend>) {
@@ -138,8 +138,8 @@ impl Node {
     }
 
     fn margin(&self, names: &str) -> PoolMargin {
-        let taken: Vec<_> = names.chars().map(|name| (name.to_string(), None)).collect();
-        self.steering.margins_of(&taken, &[]).remove(0)
+        let excluded: Vec<_> = names.chars().map(|name| (name.to_string(), None)).collect();
+        self.steering.margins_of(&excluded, &[]).remove(0)
     }
 
     fn of(&self, name: char) -> Arc<SteeringDecision> {

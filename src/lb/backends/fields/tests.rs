@@ -25,18 +25,19 @@ fn entry(address: &str, weight: Option<u32>, disabled: Option<&str>) -> Backend 
 
 /// A node that has seen the address `a:1` at version 10, the weight 5 at 20, and `disable` at 30.
 fn disabled() -> EntryPast {
-    let (mut past, values) = (
+    let (mut prior, values) = (
         EntryPast::default(),
         entry("a:1", Some(5), Some("why")).into(),
     );
     for (field, version) in [(Address, 10), (Weight, 20), (Disabled, 30)] {
-        past.merge(
-            &record(&past.merged.edited(&[field], &values, version), version),
-            false,
-        )
-        .unwrap();
+        prior
+            .merge(
+                &record(&prior.merged.edited(&[field], &values, version), version),
+                false,
+            )
+            .unwrap();
     }
-    past
+    prior
 }
 
 #[test]
@@ -73,10 +74,10 @@ fn a_record_of_an_earlier_release_changes_only_what_its_command_named() {
             entry("a:1", Some(5), Some("why")),
         ),
     ] {
-        let mut past = disabled();
-        let is_repaired = past.merge(&record(&written, version), false).unwrap();
+        let mut prior = disabled();
+        let is_repaired = prior.merge(&record(&written, version), false).unwrap();
         assert_eq!(
-            (&past.merged.listing.effective(), is_repaired),
+            (&prior.merged.listing.effective(), is_repaired),
             (&merged, merged != written),
             "{what}"
         );
@@ -103,16 +104,17 @@ fn no_field_returns_from_before_a_removal() {
         ..record(&(), 40)
     };
     let added = disabled().current(Some(&tombstone), &tombstone.source_node);
-    let mut away = disabled();
-    away.merge(
-        &record(
-            &added.edited(&[Address], &Backend::at("b:1").into(), 50),
-            50,
-        ),
-        false,
-    )
-    .unwrap();
-    assert_eq!(away.merged.listing.effective(), Backend::at("b:1"));
+    let mut absent_node = disabled();
+    absent_node
+        .merge(
+            &record(
+                &added.edited(&[Address], &Backend::at("b:1").into(), 50),
+                50,
+            ),
+            false,
+        )
+        .unwrap();
+    assert_eq!(absent_node.merged.listing.effective(), Backend::at("b:1"));
 }
 
 /// A node that has a file's entry with two pools, a label and the weight 5, which an operator has
@@ -127,14 +129,15 @@ fn declared() -> EntryPast {
         owner: EntryOwner::File,
         ..Listing::default()
     };
-    let mut past = EntryPast::default();
-    past.merge(
-        &record(&past.merged.edited(&EntryField::ALL, &listing, 10), 10),
-        false,
-    )
-    .unwrap();
-    assert_eq!(past.merged.listing, listing);
-    past
+    let mut prior = EntryPast::default();
+    prior
+        .merge(
+            &record(&prior.merged.edited(&EntryField::ALL, &listing, 10), 10),
+            false,
+        )
+        .unwrap();
+    assert_eq!(prior.merged.listing, listing);
+    prior
 }
 
 #[test]
@@ -147,13 +150,13 @@ fn one_repair_restores_the_fields_that_an_earlier_release_drops() {
             },
             40,
         );
-        let (mut past, mut newcomer, mut wanted) =
+        let (mut prior, mut newcomer, mut wanted) =
             (declared(), EntryPast::default(), declared().merged.listing);
         wanted.operator_weight = weight;
         wanted.entry.disabled = disabled.map(Into::into);
-        assert!(past.merge(&written, false).unwrap() && !newcomer.merge(&written, false).unwrap());
-        let repair = record(&past.merged, 41);
-        for mut node in [past, newcomer, declared()] {
+        assert!(prior.merge(&written, false).unwrap() && !newcomer.merge(&written, false).unwrap());
+        let repair = record(&prior.merged, 41);
+        for mut node in [prior, newcomer, declared()] {
             assert!(!node.merge(&repair, false).unwrap());
             assert_eq!(node.merged.listing, wanted);
         }
@@ -162,13 +165,13 @@ fn one_repair_restores_the_fields_that_an_earlier_release_drops() {
 
 #[test]
 fn an_operators_weight_outranks_a_later_declaration_that_has_not_seen_it() {
-    let mut past = declared();
+    let mut prior = declared();
     let blind = Stamped::default().edited(&[Weight], &entry("a:1", Some(8), None).into(), 40);
-    past.merge(&record(&blind, 40), false).unwrap();
+    prior.merge(&record(&blind, 40), false).unwrap();
     assert_eq!(
         (
-            past.merged.listing.weight(),
-            past.merged.listing.entry.weight
+            prior.merged.listing.weight(),
+            prior.merged.listing.entry.weight
         ),
         (Some(3), Some(8))
     );
@@ -177,9 +180,9 @@ fn an_operators_weight_outranks_a_later_declaration_that_has_not_seen_it() {
 #[test]
 fn an_entry_whose_new_fields_have_another_meaning_stays_readable() {
     let stored = serde_json::json!({ "address": "a:1", "labels": ["x"], "other_pools": 7, "owner": "alice" });
-    let mut past = EntryPast::default();
-    assert!(!past.merge(&record(&stored, 10), false).unwrap());
-    assert_eq!(past.merged.listing, Backend::at("a:1").into());
+    let mut prior = EntryPast::default();
+    assert!(!prior.merge(&record(&stored, 10), false).unwrap());
+    assert_eq!(prior.merged.listing, Backend::at("a:1").into());
 }
 
 proptest! {
@@ -194,17 +197,17 @@ proptest! {
             disabled: value.map(|why| why.to_string()),
             ..Backend::default()
         });
-        let (fields, mut past, mut latest) = ([Address, Weight, Disabled], EntryPast::default(), Listing::default());
+        let (fields, mut prior, mut latest) = ([Address, Weight, Disabled], EntryPast::default(), Listing::default());
         for ((field, value), version) in &edits {
             let blind = Stamped::default().edited(&[fields[*field]], &values(*value), *version);
-            past.merge(&record(&blind, 100), false).unwrap();
+            prior.merge(&record(&blind, 100), false).unwrap();
         }
         let mut in_order = edits;
         in_order.sort_by_key(|(_, version)| *version);
         for ((field, value), _) in in_order {
             fields[field].copy(&values(value), &mut latest);
         }
-        prop_assert_eq!(past.merged.listing, latest);
+        prop_assert_eq!(prior.merged.listing, latest);
     }
 }
 
@@ -218,16 +221,19 @@ fn the_author_of_an_order_merges_with_its_field_and_is_not_blamed_for_an_earlier
         disabled_by: bob.clone(),
         ..entry("a:1", None, Some("disk")).into()
     };
-    let mut past = EntryPast::default();
-    past.merge(
-        &record(&past.merged.edited(&[Address, Disabled], &by_bob, 10), 10),
-        false,
-    )
-    .unwrap();
-    past.merge(&record(&entry("a:1", Some(5), Some("disk")), 20), false)
+    let mut prior = EntryPast::default();
+    prior
+        .merge(
+            &record(&prior.merged.edited(&[Address, Disabled], &by_bob, 10), 10),
+            false,
+        )
         .unwrap();
-    assert_eq!(past.merged.listing.disabled_by, bob);
-    past.merge(&record(&entry("a:1", Some(5), Some("fan")), 30), false)
+    prior
+        .merge(&record(&entry("a:1", Some(5), Some("disk")), 20), false)
         .unwrap();
-    assert_eq!(past.merged.listing.disabled_by, None);
+    assert_eq!(prior.merged.listing.disabled_by, bob);
+    prior
+        .merge(&record(&entry("a:1", Some(5), Some("fan")), 30), false)
+        .unwrap();
+    assert_eq!(prior.merged.listing.disabled_by, None);
 }

@@ -45,8 +45,8 @@ impl Unanswered {
             AttemptFailure::NotConnected => picked.note_error(Blame::Backend, error),
             AttemptFailure::Later => picked.erred_with(error),
             AttemptFailure::Unprocessed => {
-                let is_silent = slot.clients.answers.note_dropped(self.start);
-                if !is_silent {
+                let is_unresponsive = slot.clients.answers.note_dropped(self.start);
+                if !is_unresponsive {
                     return;
                 }
                 picked.note_error(picked.blame_of_request(), error);
@@ -82,18 +82,18 @@ impl Answering {
     pub(super) fn new(
         picked: Picked,
         started_at: Instant,
-        fault: Option<&dyn Display>,
+        error: Option<&dyn Display>,
         stream: Option<StreamPlace>,
     ) -> Self {
         let count = &picked.slot().count;
-        match fault {
-            Some(fault) => picked.erred_with(fault),
+        match error {
+            Some(error) => picked.erred_with(error),
             None if count.streak.on_good_head(started_at) => picked.succeeded(),
             None => count.failures.note_success(), // it has accepted the connection
         }
 
         Self {
-            errors_at_head: fault.is_none().then(|| count.streak.errors()),
+            errors_at_head: error.is_none().then(|| count.streak.errors()),
             picked,
             started_at,
             _stream: stream,
@@ -122,8 +122,8 @@ impl Answering {
 
 impl Drop for Answering {
     fn drop(&mut self) {
-        let streak = &self.picked.slot().count.streak;
-        if self.errors_at_head.is_some() && streak.on_dropped_body(self.started_at) {
+        let errors = &self.picked.slot().count.streak;
+        if self.errors_at_head.is_some() && errors.on_dropped_body(self.started_at) {
             self.picked.succeeded();
         }
     }

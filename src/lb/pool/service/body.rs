@@ -22,7 +22,7 @@ pin_project! {
         #[pin]
         inner: Option<B>,
         // A request's body, until it is first read.
-        loan: Option<Arc<Loan<B>>>,
+        shared_body: Option<Arc<Loan<B>>>,
         answering: Option<Answering>,
     }
 }
@@ -57,9 +57,9 @@ impl<B> Loan<B> {
         lock(&self.body).take()
     }
 
-    fn look<R>(&self, look: impl FnOnce(&B) -> R) -> Option<R> {
+    fn look<R>(&self, read: impl FnOnce(&B) -> R) -> Option<R> {
         self.was_seen.store(true, SeqCst);
-        lock(&self.body).as_ref().map(look)
+        lock(&self.body).as_ref().map(read)
     }
 }
 
@@ -67,29 +67,31 @@ impl<B> PoolBody<B> {
     /// The pick that a response holds until its body has ended. With [`Picked::draining`], a
     /// program can end a long response when its backend is drained.
     pub fn picked(&self) -> Option<&Picked> {
-        self.answering.as_ref().map(|answering| &answering.picked)
+        self.answering
+            .as_ref()
+            .map(|open_response| &open_response.picked)
     }
 
-    pub(super) fn of_request(loan: &Arc<Loan<B>>) -> Self {
+    pub(super) fn of_request(shared_body: &Arc<Loan<B>>) -> Self {
         Self {
             inner: None,
-            loan: Some(Arc::clone(loan)),
+            loan: Some(Arc::clone(shared_body)),
             answering: None,
         }
     }
 
-    pub(super) const fn of_response(body: B, answering: Option<Answering>) -> Self {
+    pub(super) const fn of_response(body: B, open_response: Option<Answering>) -> Self {
         Self {
             inner: Some(body),
             loan: None,
-            answering,
+            answering: open_response,
         }
     }
 
-    fn look<R>(&self, look: impl FnOnce(&B) -> R) -> Option<R> {
+    fn look<R>(&self, read: impl FnOnce(&B) -> R) -> Option<R> {
         match &self.loan {
-            Some(loan) => loan.look(look),
-            None => self.inner.as_ref().map(look),
+            Some(shared_body) => shared_body.look(read),
+            None => self.inner.as_ref().map(read),
         }
     }
 }
@@ -120,8 +122,8 @@ impl<B: Body> Body for PoolBody<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let mut this = self.project();
-        if let Some(loan) = this.loan.take() {
-            this.inner.set(loan.take());
+        if let Some(shared_body) = this.loan.take() {
+            this.inner.set(shared_body.take());
         }
         let Some(mut inner) = this.inner.as_pin_mut() else {
             return Poll::Ready(None);

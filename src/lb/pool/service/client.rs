@@ -59,14 +59,14 @@ impl Pool {
             make: Box::new(make),
             fresh: Semaphore::new(FRESH_MAX).into(),
         };
-        let rules = Rules {
+        let options = Rules {
             scheme: Scheme::HTTP,
             key: None,
             limit: None,
         };
         PoolClient(Arc::new(Sender {
             clients: Arc::new(clients),
-            rules,
+            rules: options,
         }))
     }
 }
@@ -163,10 +163,10 @@ impl<S> PoolClient<S> {
         })
     }
 
-    fn with(&self, rules: Rules) -> Self {
+    fn with(&self, options: Rules) -> Self {
         Self(Arc::new(Sender {
             clients: Arc::clone(&self.0.clients),
-            rules,
+            rules: options,
         }))
     }
 }
@@ -285,8 +285,8 @@ fn fail(
         drop(attempt.end()); // the fault is the caller's
         return false;
     }
-    let was_seen = upload.end_attempt();
-    let failure = AttemptFailure::of(&*error.source, was_seen);
+    let was_accessed = upload.end_attempt();
+    let failure = AttemptFailure::of(&*error.source, was_accessed);
     // Only HTTP/1 closes a connection without saying which requests it has taken.
     if failure == AttemptFailure::Later
         && causes(&*error.source).any(<dyn Error>::is::<legacy::Error>)
@@ -305,15 +305,15 @@ async fn within<T>(
     let Some(limit) = limit else {
         return answer.await;
     };
-    let mut rest = limit;
+    let mut remaining = limit;
     loop {
-        if let Ok(answer) = timeout(rest, answer.as_mut()).await {
+        if let Ok(answer) = timeout(remaining, answer.as_mut()).await {
             return answer;
         }
-        rest = upload
+        remaining = upload
             .last_read()
             .map_or(Duration::ZERO, |read| limit.saturating_sub(read.elapsed()));
-        if rest.is_zero() {
+        if remaining.is_zero() {
             return Err(Silence(limit).into());
         }
     }

@@ -56,12 +56,12 @@ pub(super) struct Silence(pub(super) Duration);
 pub(super) fn is_turned_away(error: &(dyn Error + 'static)) -> bool {
     if let Some(error) = error.downcast_ref::<h2::Error>() {
         // h2 passes a GOAWAY only to the streams after the last one that the backend has taken.
-        let harmless = if error.is_go_away() {
+        let harmless_reason = if error.is_go_away() {
             h2::Reason::NO_ERROR
         } else {
             h2::Reason::REFUSED_STREAM
         };
-        return error.is_remote() && error.reason() == Some(harmless);
+        return error.is_remote() && error.reason() == Some(harmless_reason);
     }
     error.is::<HandedBack>()
 }

@@ -98,29 +98,29 @@ where
     }
 
     fn call(&mut self, mut request: Request<RequestBody>) -> Self::Future {
-        let link = Arc::clone(&self.0);
+        let inner = Arc::clone(&self.0);
         Box::pin(async move {
             let size_class = size_class(&request);
-            let (place, mut sender) = loop {
-                let (place, ahead) = link.take_place(size_class);
-                let connected = place.0.connection(|| {
-                    let adjust = Arc::clone(&link.adjust);
-                    Http2Connection::open(link.connector.clone(), request.uri().clone(), adjust)
+            let (lease, mut sender) = loop {
+                let (lease, streams_ahead) = inner.take_place(size_class);
+                let connecting = lease.0.connection(|| {
+                    let adjust = Arc::clone(&inner.adjust);
+                    Http2Connection::open(inner.connector.clone(), request.uri().clone(), adjust)
                 });
 
-                let connection = connected.await?;
-                if ahead > 0 {
+                let connection = connecting.await?;
+                if streams_ahead > 0 {
                     connection.settings().await;
                 }
-                if ahead < connection.streams_max() {
+                if streams_ahead < connection.streams_max() {
                     let sender = connection.sender.clone();
-                    break (place, sender);
+                    break (lease, sender);
                 }
             };
             move_host_to_uri(&mut request)?;
             match sender.try_send_request(request).await {
                 Ok(mut response) => {
-                    response.extensions_mut().insert(place);
+                    response.extensions_mut().insert(lease);
                     Ok(response)
                 }
                 Err(error) if error.message().is_some() => {

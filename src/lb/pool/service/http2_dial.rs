@@ -50,25 +50,25 @@ impl Drop for Http2Dial {
 }
 
 async fn dial(
-    opening: impl Future<Output = Result<Http2Connection, BoxError>>,
+    connecting: impl Future<Output = Result<Http2Connection, BoxError>>,
     result: PendingResult,
 ) {
-    let opened = timeout(DIAL_TIMEOUT, opening).await.unwrap_or_else(|_| {
+    let connection = timeout(DIAL_TIMEOUT, connecting).await.unwrap_or_else(|_| {
         let reason = format!("no connection within {DIAL_TIMEOUT:?}");
         Err(io::Error::new(io::ErrorKind::TimedOut, reason).into())
     });
-    result.set(opened);
+    result.set(connection);
 }
 
 /// Fails the waiting requests if the task ends without a result, as after a connector's panic.
 struct PendingResult(Arc<SetOnce<DialResult>>);
 
 impl PendingResult {
-    fn set(&self, opened: Result<Http2Connection, BoxError>) {
+    fn set(&self, connection: Result<Http2Connection, BoxError>) {
         // Only the first result counts.
         let _ = self
             .0
-            .set(opened.map_err(|error| NotConnected(error.into())));
+            .set(connection.map_err(|error| NotConnected(error.into())));
     }
 }
 

@@ -19,7 +19,7 @@ const EXPANSION_MAX: usize = 4;
 
 pub(super) fn size_class<B>(request: &Request<B>) -> usize {
     // Most heads are small enough whatever their bytes, which then need not be read.
-    if head_len(request, |text| text.len() * EXPANSION_MAX) <= HEAD_LEN_MAX {
+    if head_len(request, |bytes| bytes.len() * EXPANSION_MAX) <= HEAD_LEN_MAX {
         return 0;
     }
 
@@ -33,16 +33,16 @@ fn head_len<B>(request: &Request<B>, len_of: impl Fn(&[u8]) -> usize) -> usize {
         .uri()
         .path_and_query()
         .map_or("", |path| path.as_str());
-    let fields = request.headers().iter().map(|(name, value)| {
+    let field_lens = request.headers().iter().map(|(name, value)| {
         len_of(name.as_str().as_bytes()) + len_of(value.as_bytes()) + FIELD_OVERHEAD
     });
-    PSEUDO_FIELDS_LEN + len_of(path.as_bytes()) + fields.sum::<usize>()
+    PSEUDO_FIELDS_LEN + len_of(path.as_bytes()) + field_lens.sum::<usize>()
 }
 
-fn max_encoded_len(text: &[u8]) -> usize {
+fn max_encoded_len(bytes: &[u8]) -> usize {
     let is_common = |byte: &&u8| byte.is_ascii_alphanumeric() || b" %&*,-./:;=_".contains(byte);
-    let common = text.iter().filter(is_common).count();
-    common + (text.len() - common) * EXPANSION_MAX
+    let common_count = bytes.iter().filter(is_common).count();
+    common_count + (bytes.len() - common_count) * EXPANSION_MAX
 }
 
 #[cfg(test)]

@@ -169,8 +169,8 @@ where
                 (Stage::Sending(attempt, _), Some(Ok(response))) => {
                     return Poll::Ready(Ok(exchange.attempts.answer(attempt, response)));
                 }
-                (Stage::Sending(attempt, loan), Some(Err(error))) => {
-                    exchange.fail(attempt, loan, error.into())?;
+                (Stage::Sending(attempt, shared_body), Some(Err(error))) => {
+                    exchange.fail(attempt, shared_body, error.into())?;
                 }
                 (Stage::Waiting(body, error), _) => {
                     let Ok(attempt) = exchange.attempts.pick(&exchange.pool) else {
@@ -199,9 +199,9 @@ impl<S, In> Exchange<S, In> {
         body: In,
     ) -> Result<Request<PoolBody<In>>, BoxError> {
         let head = self.attempts.head_for(&attempt, original)?;
-        let loan = Loan::new(body);
-        let request = Request::from_parts(head, PoolBody::of_request(&loan));
-        self.stage = Stage::Sending(attempt, loan);
+        let shared_body = Loan::new(body);
+        let request = Request::from_parts(head, PoolBody::of_request(&shared_body));
+        self.stage = Stage::Sending(attempt, shared_body);
         Ok(request)
     }
 
@@ -209,18 +209,18 @@ impl<S, In> Exchange<S, In> {
     fn fail(
         &mut self,
         attempt: Unanswered,
-        loan: Arc<Loan<In>>,
+        shared_body: Arc<Loan<In>>,
         error: BoxError,
     ) -> Result<(), BoxError> {
         let may_repeat = self.attempts.fail(
             attempt,
-            AttemptFailure::of(&*error, loan.was_seen()),
+            AttemptFailure::of(&*error, shared_body.was_seen()),
             &*error,
         );
         if !may_repeat {
             return Err(error);
         }
-        let Some(body) = loan.take_back() else {
+        let Some(body) = shared_body.take_back() else {
             return Err(error);
         };
         self.stage = Stage::Waiting(body, error);

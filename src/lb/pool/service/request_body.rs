@@ -96,8 +96,8 @@ impl Upload {
         };
         let mut recording = lock(recording);
         recording.attempt += 1;
-        if let Some(replaced) = recording.waiting.take() {
-            replaced.wake();
+        if let Some(waker) = recording.waiting.take() {
+            waker.wake();
         }
         std::mem::take(&mut recording.was_seen)
     }
@@ -142,9 +142,9 @@ impl Recording {
     }
 
     fn keep(&mut self, frame: &Frame<Bytes>) {
-        let Some(kept) = &mut self.kept else { return };
-        kept.push(copy_of(frame));
-        if kept.len() > FRAMES_MAX || len_of(kept) > KEPT_MAX {
+        let Some(frames) = &mut self.kept else { return };
+        frames.push(copy_of(frame));
+        if frames.len() > FRAMES_MAX || len_of(frames) > KEPT_MAX {
             self.kept = None;
         }
     }
@@ -152,7 +152,7 @@ impl Recording {
     fn kept_from(&self, first: usize) -> &[Frame<Bytes>] {
         self.kept
             .as_ref()
-            .and_then(|kept| kept.get(first..))
+            .and_then(|frames| frames.get(first..))
             .unwrap_or_default()
     }
 }
@@ -175,7 +175,7 @@ impl Body for RequestBody {
         }
         recording.was_seen = true;
         let frame = match recording.kept_from(this.replayed).first() {
-            Some(kept) => Some(Ok(copy_of(kept))),
+            Some(frame) => Some(Ok(copy_of(frame))),
             None => ready!(recording.poll_source(cx)),
         };
         this.replayed = this.replayed.saturating_add(1);

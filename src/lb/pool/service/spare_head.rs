@@ -26,19 +26,19 @@ impl SpareHead {
             .iter()
             .map(|(name, value)| name.as_str().len() + value.len() + 3)
             .sum();
-        let mut text = Vec::with_capacity(path.len() + headers_len);
-        text.extend_from_slice(path.as_bytes());
+        let mut encoded = Vec::with_capacity(path.len() + headers_len);
+        encoded.extend_from_slice(path.as_bytes());
         for (name, value) in &head.headers {
-            text.push(END);
-            text.extend_from_slice(name.as_ref());
-            text.extend_from_slice(&[END, value.is_sensitive().into()]);
-            text.extend_from_slice(value.as_bytes());
+            encoded.push(END);
+            encoded.extend_from_slice(name.as_ref());
+            encoded.extend_from_slice(&[END, value.is_sensitive().into()]);
+            encoded.extend_from_slice(value.as_bytes());
         }
         Self {
             method: head.method.clone(),
             version: head.version,
             extensions: head.extensions.clone(),
-            text,
+            text: encoded,
         }
     }
 
