@@ -30,7 +30,6 @@ pub(crate) use self::{
 };
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, list::SharedList, record_check, validate};
-use crate::driver::RecordEditor;
 use crate::{
     Cluster, Error, StateType, Subscription, Value,
     types::built_in::BuiltIn,
@@ -39,7 +38,7 @@ use crate::{
 
 /// The type of the list's records.
 pub(super) const TYPE: StateType = BuiltIn::Backend.state_type();
-/// The most pools of one backend.
+/// The maximum number of pools that one backend is in.
 const OWN_POOLS_MAX: usize = 16;
 
 /// An entry of the shared backend list. For a missing field, each balancer keeps its configured
@@ -74,8 +73,8 @@ pub struct Backend {
     /// The backend's pools besides `pool`, up to 15. Releases up to 0.1.0 know only `pool`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_pools: Vec<String>,
-    /// Up to 32 facts about the backend, which templates see. A name has 1 to 128 of
-    /// `A-Z a-z 0-9 . _ - /`, and a text up to 256 bytes without control characters.
+    /// Up to 32 attributes of the backend, which templates see. A name has 1 to 128 of
+    /// `A-Z a-z 0-9 . _ - /`, and a value up to 256 bytes without control characters.
     #[serde(skip_serializing_if = "BackendLabels::is_empty")]
     pub labels: BackendLabels,
     /// If set, the reason why no balancer may send the backend new requests.
@@ -108,12 +107,13 @@ impl Backend {
     /// Puts the backend into exactly these pools. A repeated name counts once.
     pub fn set_pools(&mut self, pools: impl IntoIterator<Item = impl Into<String>>) {
         let mut seen = BTreeSet::<String>::new();
-        let mut pools = pools
+        let mut unique_pools = pools
             .into_iter()
             .map(Into::into)
             .filter(|pool: &String| seen.insert(pool.clone()));
-        self.pool = pools.next();
-        self.other_pools = pools.collect();
+
+        self.pool = unique_pools.next();
+        self.other_pools = unique_pools.collect();
     }
 
     /// The entry as a server of each of its pools; none if it has no address.
@@ -122,22 +122,24 @@ impl Backend {
         let Some(text) = &self.address else {
             return Vec::new();
         };
+
         let address = text.parse().ok();
         let host = if address.is_none() {
             text.rsplit_once(':').map(|(host, _)| host)
         } else {
             None
         };
-        let server = |pool: &str| super::PoolServer {
-            pool: pool.into(),
-            name: name.into(),
-            address,
-            host: host.map(Into::into),
-            ..super::PoolServer::default()
-        };
+
+        let unnamed_pool = self.pool.is_none().then_some("");
         self.pools()
-            .chain(self.pool.is_none().then_some(""))
-            .map(server)
+            .chain(unnamed_pool)
+            .map(|pool| super::PoolServer {
+                pool: pool.into(),
+                name: name.into(),
+                address,
+                host: host.map(Into::into),
+                ..super::PoolServer::default()
+            })
             .collect()
     }
 
@@ -153,29 +155,27 @@ impl Backend {
     /// Validates a new entry. Unlike a stored record, it must have no mistyped IPv4 address and no
     /// invalid pool or label.
     pub(crate) fn check_new(&self) -> Result<(), Error> {
-        if let Some(address) = self
-            .address
-            .as_ref()
-            .filter(|address| human::is_mistyped_ip(address))
+        if let Some(address) = &self.address
+            && human::is_mistyped_ip(address)
         {
+            let quoted_address = shown::quoted(address);
             let reason = "an IPv4 address has four numbers from 0 to 255, without leading zeros";
-            return Err(validate::refused(
-                "the address",
-                shown::quoted(address),
-                reason,
-            ));
+            return Err(validate::refused("the address", quoted_address, reason));
         }
+
         self.check_pools()?;
         self.labels.check()?;
         self.check()
     }
 
-    /// Refuses a pool or a zone that a person cannot have meant, with its key. The library and
-    /// sources accept any name.
+    /// Refuses a pool or a zone whose name is clearly mistyped. The error has the field's key and a
+    /// message. The library and sources accept any name.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn check_typed(&self) -> Result<(), (&'static str, String)> {
         let pools = self.pools().map(|pool| ("pool", pool));
-        for (key, name) in pools.chain(self.zone.as_deref().map(|zone| ("zone", zone))) {
+        let zone = self.zone.as_deref().map(|zone| ("zone", zone));
+
+        for (key, name) in pools.chain(zone) {
             let remedy = if name.trim() != name {
                 "take the white space around it out"
             } else if key == "pool" && name.contains(',') {
@@ -185,6 +185,7 @@ impl Backend {
             };
             return Err((key, format!("the {key} {}: {remedy}", shown::quoted(name))));
         }
+
         Ok(())
     }
 
@@ -194,55 +195,58 @@ impl Backend {
             let reason = format!("a backend is in at most {OWN_POOLS_MAX} pools");
             return Err(validate::refused("a count", count.to_string(), &reason));
         }
+
         if count > 1 && self.pools().any(str::is_empty) {
-            return Err(validate::refused(
-                "a pool name",
-                "0 bytes".into(),
-                "each of several pools needs a name",
-            ));
+            let reason = "each of several pools needs a name";
+            return Err(validate::refused("a pool name", "0 bytes".into(), reason));
         }
+
         for pool in &self.other_pools {
             validate::text("the pool", pool)?;
         }
+
         Ok(())
     }
 
-    /// Drops further pools and labels that are invalid. Earlier releases ignore them, and so go on
-    /// using the backend.
+    /// Drops `other_pools` and `labels` if they are invalid. Earlier releases ignore these fields,
+    /// and so continue to use the backend.
     fn normalised(mut self) -> Self {
         if self.labels.check().is_err() {
             self.labels = BackendLabels::default();
         }
-        let is_valid = self.check_pools().is_ok();
-        let others = std::mem::take(&mut self.other_pools);
-        if is_valid && !others.is_empty() {
-            let first = self.pool.take();
-            self.set_pools(first.into_iter().chain(others));
+
+        let are_pools_valid = self.check_pools().is_ok();
+        let other_pools = std::mem::take(&mut self.other_pools);
+        if are_pools_valid && !other_pools.is_empty() {
+            let first_pool = self.pool.take();
+            self.set_pools(first_pool.into_iter().chain(other_pools));
         }
+
         self
     }
 
     fn check(&self) -> Result<(), Error> {
-        if let Some(address) = self.address.as_ref().filter(|address| !is_address(address)) {
+        if let Some(address) = &self.address
+            && !is_address(address)
+        {
+            let quoted_address = shown::quoted(address);
             let reason = "use ip:port, [ipv6]:port or host:port";
-            return Err(validate::refused(
-                "the address",
-                shown::quoted(address),
-                reason,
-            ));
+            return Err(validate::refused("the address", quoted_address, reason));
         }
+
         validate::text("the zone", self.zone.as_deref().unwrap_or_default())?;
         validate::text("the pool", self.pool.as_deref().unwrap_or_default())?;
         validate::text("the reason", self.disabled.as_deref().unwrap_or_default())
     }
 }
 
-/// Whether a text is a host and port. Addresses end up in other programs' files, so spaces and
+/// Whether a string is a host and port. Addresses end up in other programs' files, so spaces and
 /// quotes must not pass.
 fn is_address(text: &str) -> bool {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return address.port() > 0;
     }
+
     let Some((host, port)) = text.rsplit_once(':') else {
         return false;
     };
@@ -261,16 +265,16 @@ fn or_default<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum Field<T> {
+        /// The field has the expected type.
         Ours(T),
+        /// The field has any other type.
         Foreign(de::IgnoredAny),
     }
-    Ok(
-        if let Field::Ours(value) = Field::deserialize(deserializer)? {
-            value
-        } else {
-            T::default()
-        },
-    )
+
+    match Field::deserialize(deserializer)? {
+        Field::Ours(value) => Ok(value),
+        Field::Foreign(_) => Ok(T::default()),
+    }
 }
 
 impl<'de> Deserialize<'de> for Backend {
@@ -303,6 +307,8 @@ impl<'de> Deserialize<'de> for Backend {
                     disabled: Option<String>,
                     below_floor: bool,
                 }
+
+                let deserializer = de::value::MapAccessDeserializer::new(fields);
                 let Fields {
                     address,
                     weight,
@@ -312,8 +318,9 @@ impl<'de> Deserialize<'de> for Backend {
                     labels,
                     disabled,
                     below_floor,
-                } = Fields::deserialize(de::value::MapAccessDeserializer::new(fields))?;
-                Ok(Backend {
+                } = Fields::deserialize(deserializer)?;
+
+                let backend = Backend {
                     address,
                     weight,
                     zone,
@@ -322,23 +329,21 @@ impl<'de> Deserialize<'de> for Backend {
                     labels,
                     disabled,
                     below_floor,
-                }
-                .normalised())
+                };
+                Ok(backend.normalised())
             }
         }
 
         let backend = deserializer.deserialize_any(Written)?;
-        match backend.check() {
-            Ok(()) => Ok(backend),
-            Err(error) => Err(de::Error::custom(error)),
-        }
+        backend.check().map_err(de::Error::custom)?;
+        Ok(backend)
     }
 }
 
 /// The shared list of backends, by name. An entry outlives the node through which it was written.
 ///
-/// With [`enabled = false`](crate::Config::enabled) the list takes writes too, and belongs to this
-/// process alone. If the node is switched on later, the cluster's list replaces it.
+/// With [`enabled = false`](crate::Config::enabled) the list accepts writes too, and belongs to
+/// this process alone. If the node is switched on later, the cluster's list replaces it.
 ///
 /// Clones are cheap. The table is detached when the last clone is dropped.
 ///
@@ -383,11 +388,9 @@ impl Backends {
     /// # Errors
     /// [`Error::TableAttached`] if such a table is attached already; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
-        Ok(Self(Arc::new(AttachedTable::attach(
-            cluster,
-            SharedList::new(cluster.node_id()),
-            check_record,
-        )?)))
+        let list = SharedList::new(cluster.node_id());
+        let table = AttachedTable::attach(cluster, list, check_record)?;
+        Ok(Self(Arc::new(table)))
     }
 
     /// Adds or replaces a backend.
@@ -396,29 +399,30 @@ impl Backends {
     ///
     /// # Errors
     /// [`Error::NotRunning`]; [`Error::InvalidKey`] unless the name has 1 to 479 bytes;
-    /// [`Error::InvalidReport`] if the address has no port or is a mistyped IPv4 address, a text
+    /// [`Error::InvalidReport`] if the address has no port or is a mistyped IPv4 address, a string
     /// has more than 1,024 bytes, or the pools or labels are beyond their bounds;
     /// [`Error::Forbidden`].
     pub fn set(&self, name: impl AsRef<str>, backend: Backend) -> Result<(), Error> {
         let name = name.as_ref();
         Self::check_name(name)?;
         backend.check_new()?;
+
         if self.0.is_private() {
             self.0.set_private(name, Some(backend.normalised()));
             return Ok(());
         }
+
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
         let prior = self.0.look(|list| list.past(name));
-        let stamp = |editor: &mut RecordEditor<'_>| {
+        let version = driver.edit_records(|editor| {
             let last_write = editor.last_write(&TYPE, name);
-            editor.version_above(
-                prior.current(last_write.as_ref(), self.0.node()).latest(),
-                last_write.as_ref(),
-            )
-        };
-        let version = driver.edit_records(stamp).ok_or(Error::NotRunning)?;
-        self.0
-            .put(name, &Stamped::whole(backend.normalised(), version))
+            let current = prior.current(last_write.as_ref(), self.0.node());
+            editor.version_above(current.latest(), last_write.as_ref())
+        });
+        let version = version.ok_or(Error::NotRunning)?;
+
+        let versioned = Stamped::whole(backend.normalised(), version);
+        self.0.put(name, &versioned)
     }
 
     /// Removes a backend. Returns whether it was listed.
@@ -454,7 +458,7 @@ impl Backends {
         self.0.changes()
     }
 
-    /// How many records could not be read, and were left out.
+    /// The number of records that could not be read, and were left out.
     #[must_use]
     pub fn unreadable(&self) -> u64 {
         self.0.look(TableLogic::unreadable)

@@ -1,5 +1,5 @@
-//! Counts a backend's errors in a row at this node. After too many, pools set it aside, and give it
-//! only trial requests.
+//! Counts a backend's consecutive errors at this node. After too many, pools eject the backend (the
+//! manual says "set aside"), and send it only trial requests.
 //!
 //! Nothing of this is shared, so a client that provokes errors cannot affect another balancer.
 
@@ -17,30 +17,32 @@ use tokio::time::Instant;
 use self::broken_bodies::BodyErrors;
 use crate::util::{clock, sync::lock};
 
-/// The errors in a row that set a backend aside. Envoy's outlier detection has the same default.
+/// The number of consecutive errors that eject a backend. Envoy's outlier detection has the same
+/// default.
 const ERRORS_MAX: u32 = 5;
-/// The further errors, while the other backends succeed, that prove a fault of the backend.
+/// The number of further errors, while the other backends succeed, that prove the backend faulty.
 const LONE_ERRORS_MAX: u32 = 5;
-/// The minimum time for that proof if requests have keys. With keys, a visitor can send errors to
-/// one backend and successes to another, so other visitors need time to reach the first.
+/// The minimum time for that proof if requests have keys. With keys, a client can send errors to
+/// one backend and successes to another, so other clients need time to reach the first.
 const KEYED_PROOF_TIME: Duration = Duration::from_secs(1);
-/// Stands for the errors of a peer, which has opened the backend's circuit.
+/// The error count that represents a peer's errors, which have opened the backend's circuit.
 const DOUBTED: u32 = u32::MAX;
-/// The pool's requests between two trials, which leaves a failing backend half a percent of them.
+/// The number of the pool's requests between two trials. A failing backend thus gets half a percent
+/// of them.
 const REQUESTS_PER_TRIAL: u64 = 200;
-/// The least pause after a trial doubles between these. The first trial has none, so that a brief
-/// fault ends soon.
+/// The delay after a trial doubles between these bounds. The first trial has no delay, so that a
+/// backend returns soon after a brief failure.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 /// The longest time between two trials, however few the requests.
 const WAIT_MAX: Duration = Duration::from_secs(15);
-/// How long a peer's circuit keeps a backend from its first trial.
+/// The delay before the first trial of a backend whose circuit a peer has opened.
 const DOUBT: Duration = Duration::from_secs(1);
-/// The least time between two warnings about one backend, since visitors can provoke them.
+/// The minimum time between two warnings about one backend, since clients can provoke them.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Counts how often any backend was set aside or has returned. A backend does not know its pools,
-/// so they compare this.
+/// Counts how often any backend was ejected or has returned. A backend does not know its pools, so
+/// they detect changes by this counter.
 static REVISION: AtomicU64 = AtomicU64::new(0);
 
 pub(super) fn revision() -> u64 {
@@ -52,7 +54,7 @@ pub(super) fn revision() -> u64 {
 pub(super) enum Blame {
     /// No connection could be made.
     Backend,
-    /// The request may have provoked the error. This is the hash of its key.
+    /// The request may have provoked the error. The field is the hash of its key.
     Request(Option<u64>),
 }
 
@@ -67,7 +69,7 @@ pub(super) struct Streak {
 struct StreakDetails {
     /// See [`Streak::rank`].
     rank: AtomicU64,
-    /// The key of all requests that have failed, or else 0.
+    /// The key that all failed requests have in common, or else 0.
     sole_key: AtomicU64,
     /// See [`Streak::is_proven`].
     is_proven: AtomicBool,
@@ -87,7 +89,7 @@ struct LoneErrors {
 struct NextTrial {
     since: Instant,
     pause: Duration,
-    /// The pool's requests that must still pass the backend by.
+    /// The number of the pool's requests that must still go to other backends.
     requests: u64,
 }
 
@@ -101,23 +103,28 @@ impl Streak {
         self.errors() > 0
     }
 
-    /// Whether the errors are too many. A pool may have to use the backend all the same.
+    /// Whether the backend has too many errors. A pool may have to use it nevertheless.
     pub(super) fn is_failing(&self) -> bool {
         self.errors() >= ERRORS_MAX
     }
 
     /// Like `is_failing`, but the errors of a single key count only for that key.
     pub(super) fn is_failing_for(&self, key: Option<u64>) -> bool {
-        self.is_failing() && [0, key.unwrap_or(0)].contains(&self.details.sole_key.load(Relaxed))
+        if !self.is_failing() {
+            return false;
+        }
+
+        let sole_key = self.details.sole_key.load(Relaxed);
+        sole_key == 0 || Some(sole_key) == key
     }
 
-    /// Orders failing backends by when they began to fail. It is 0 if no request can have provoked
-    /// that.
+    /// Orders failing backends by when they began to fail. The rank is 0 if no request can have
+    /// provoked the errors.
     pub(super) fn rank(&self) -> u64 {
         self.details.rank.load(Relaxed)
     }
 
-    /// Whether a failing backend has gone on failing while the others succeeded. A request that
+    /// Whether a failing backend has continued to fail while the others succeeded. A request that
     /// provokes errors would have failed those too.
     pub(super) fn is_proven(&self) -> bool {
         self.details.is_proven.load(Relaxed)
@@ -141,73 +148,86 @@ impl Streak {
         }
     }
 
-    /// Returns whether that ends the backend's time aside.
+    /// Handles a success. Returns whether it ends the backend's ejection.
     pub(super) fn note_success(&self) -> bool {
         // Only a change writes, so that cores keep sharing the cache line.
-        self.has_erred() && self.lower_to(0)
+        if !self.has_erred() {
+            return false;
+        }
+
+        self.lower_to(0)
     }
 
-    /// Returns whether that error was one too many.
+    /// Handles an error. Returns whether the backend has reached the limit with it.
     pub(super) fn note_error(&self, origin: Blame) -> bool {
-        let one_more = |errors: u32| Some(errors.saturating_add(1).min(ERRORS_MAX));
-        let (Ok(before) | Err(before)) = self.errors.fetch_update(Relaxed, Relaxed, one_more);
+        let increment = |errors: u32| Some(errors.saturating_add(1).min(ERRORS_MAX));
+        let (Ok(before) | Err(before)) = self.errors.fetch_update(Relaxed, Relaxed, increment);
         let has_other_key = self.note_key(origin, before == 0);
         if before < ERRORS_MAX - 1 {
             return false;
         }
-        let is_one_too_many = before == ERRORS_MAX - 1;
-        if is_one_too_many {
+
+        let reaches_limit = before == ERRORS_MAX - 1;
+        if reaches_limit {
             self.plan_trial(Duration::ZERO, REQUESTS_PER_TRIAL);
         }
+
         let rank = match origin {
             Blame::Backend => 0,
-            Blame::Request(_) if is_one_too_many => REVISION.fetch_add(1, Release) + 1,
+            Blame::Request(_) if reaches_limit => REVISION.fetch_add(1, Release) + 1,
             Blame::Request(_) => self.rank(),
         };
-        if is_one_too_many || has_other_key || rank != self.rank() {
+        if reaches_limit || has_other_key || rank != self.rank() {
             self.set_rank(rank);
         }
-        is_one_too_many
+
+        reaches_limit
     }
 
-    /// Returns whether the errors are no longer those of a single key.
+    /// Tracks the key of a failed request. Returns whether the errors are no longer those of a
+    /// single key.
     fn note_key(&self, origin: Blame, is_first: bool) -> bool {
-        let key = if let Blame::Request(Some(key)) = origin {
-            key
-        } else {
-            0
+        let key = match origin {
+            Blame::Request(Some(key)) => key,
+            Blame::Request(None) | Blame::Backend => 0,
         };
+
         let sole_key = &self.details.sole_key;
         if is_first {
             sole_key.store(key, Relaxed);
         }
-        let is_other = ![0, key].contains(&sole_key.load(Relaxed));
-        if is_other {
+
+        let stored_key = sole_key.load(Relaxed);
+        let is_other_key = stored_key != 0 && stored_key != key;
+        if is_other_key {
             sole_key.store(0, Relaxed);
         }
-        is_other
+        is_other_key
     }
 
-    /// Returns whether a warning is due, and notes it.
+    /// Returns whether a warning is due, and if so restarts the interval.
     pub(super) fn take_warning(&self) -> bool {
         let now = clock::monotonic();
         let mut warned_at = lock(&self.details.warned);
-        let is_due = warned_at
-            .is_none_or(|warned| now.saturating_duration_since(warned) >= WARNING_INTERVAL);
+
+        let elapsed = warned_at.map(|time| now.saturating_duration_since(time));
+        let is_due = elapsed.is_none_or(|elapsed| elapsed >= WARNING_INTERVAL);
         if is_due {
             *warned_at = Some(now);
         }
         is_due
     }
 
-    /// Sets the backend aside for a peer's failures, until a request of this node succeeds.
+    /// Ejects the backend for a peer's failures, until a request of this node succeeds.
     pub(super) fn doubt(&self) {
-        if !self.is_failing_for(None) {
-            self.plan_trial(DOUBT, 0);
-            self.errors.store(DOUBTED, Relaxed);
-            self.note_key(Blame::Backend, true);
-            self.set_rank(0);
+        if self.is_failing_for(None) {
+            return;
         }
+
+        self.plan_trial(DOUBT, 0);
+        self.errors.store(DOUBTED, Relaxed);
+        self.note_key(Blame::Backend, true);
+        self.set_rank(0);
     }
 
     /// Undoes `doubt`, unless a trial has failed.
@@ -220,11 +240,15 @@ impl Streak {
     /// Uses the backend again until its next error, because it may have been repaired. Returns
     /// whether it was failing.
     pub(super) fn pardon(&self) -> bool {
-        self.is_failing() && self.lower_to(ERRORS_MAX - 1)
+        if !self.is_failing() {
+            return false;
+        }
+
+        self.lower_to(ERRORS_MAX - 1)
     }
 
-    /// Counts a draw of the backend, which stands for that many of the pool's requests. Returns
-    /// whether it is a trial.
+    /// Counts a draw of the backend, which represents `requests` of the pool's requests. Returns
+    /// whether the draw is a trial.
     pub(super) fn take_trial(&self, requests: u64) -> bool {
         #[cfg(feature = "tower")]
         if self.has_lasting_response() {
@@ -238,7 +262,9 @@ impl Streak {
         let Some(trial) = &mut *trial else {
             return false;
         };
+
         trial.requests = trial.requests.saturating_sub(requests);
+
         let now = clock::monotonic();
         let wait = if trial.requests == 0 {
             trial.pause
@@ -248,17 +274,18 @@ impl Streak {
         if now.saturating_duration_since(trial.since) < wait {
             return false;
         }
-        let pause = (trial.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+
+        let delay = (trial.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
         *trial = NextTrial {
             since: now,
-            pause,
+            pause: delay,
             requests: REQUESTS_PER_TRIAL,
         };
         true
     }
 
-    /// Ends the pause before the next trial. When all backends fail, the fault may be none of
-    /// theirs, and the first to recover must not have all requests for long.
+    /// Ends the delay before the next trial. When all backends fail, the cause may lie elsewhere,
+    /// and the first to recover must not get all requests for long.
     pub(super) fn hurry(&self) {
         if let Some(trial) = &mut *lock(&self.details.trial) {
             trial.pause = Duration::ZERO;
@@ -278,7 +305,7 @@ impl Streak {
         REVISION.fetch_add(1, Release);
     }
 
-    /// Returns whether the backend was failing.
+    /// Lowers the error count to at most `errors`. Returns whether the backend was failing.
     fn lower_to(&self, errors: u32) -> bool {
         let was_failing = self.errors.fetch_min(errors, Relaxed) >= ERRORS_MAX;
         #[cfg(feature = "tower")]

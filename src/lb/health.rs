@@ -1,9 +1,9 @@
 //! Shared health checks: a few nodes check each target, and all nodes compute a verdict from their
 //! reports.
 //!
-//! A program with a pool only needs [`Pool::check_every`](super::Pool::check_every). For checks of
-//! your own, take the [`HealthTable`] from [`Fleet::health`](super::Fleet::health), or attach one
-//! alone.
+//! An application with a pool only needs [`Pool::check_every`](super::Pool::check_every). For
+//! checks of your own, take the [`HealthTable`] from [`Fleet::health`](super::Fleet::health), or
+//! attach one alone.
 //!
 //! | to | use |
 //! |---|---|
@@ -102,12 +102,12 @@ pub struct Health {
     /// use, it prefers those that accept connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unreachable: bool,
-    /// The observer was away since, and has not checked again.
+    /// The observer has been away since the check, and has not checked again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_outdated: bool,
 }
 
-/// An address as text, which serde would write as numbers in MessagePack.
+/// An address as a string, which serde would write as numbers in MessagePack.
 mod address {
     use std::net::SocketAddr;
 
@@ -126,18 +126,19 @@ mod address {
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<SocketAddr>, D::Error> {
-        Ok(Option::<String>::deserialize(deserializer)?.and_then(|text| text.parse().ok()))
+        let text = Option::<String>::deserialize(deserializer)?;
+        Ok(text.and_then(|text| text.parse().ok()))
     }
 }
 
-/// The time limit of [`HealthTable::check_with`]. It is long, so that it cuts short no limit of the
-/// check's own.
+/// The time limit of [`HealthTable::check_with`]. It is long, so that a check's own time limit
+/// normally expires first.
 const CHECK_MAX: Duration = Duration::from_secs(30);
 
 const SERVICE: &str = "service:";
 
-/// Returns the target under which to report on one service, if one backend name stands for several
-/// services. A [`Fleet`](super::Fleet) does not take such a target for a backend.
+/// Returns the target under which to report on one service, if one backend name represents several
+/// services. A [`Fleet`](super::Fleet) does not treat such a target as a backend.
 ///
 /// # Examples
 /// ```
@@ -190,12 +191,15 @@ impl Health {
         Self::new(HealthStatus::Unhealthy, reason)
     }
 
-    /// The result of a program's check.
+    /// The result of an application's check.
     pub(super) fn of<T>(result: Result<T, impl fmt::Display>) -> Self {
         match result {
             Ok(_) => Self::healthy(),
-            // 256 characters fit in the 1,024 bytes of a reason.
-            Err(error) => Self::unhealthy(error.to_string().chars().take(256).collect::<String>()),
+            Err(error) => {
+                // 256 characters fit in the 1,024 bytes of a reason.
+                let reason: String = error.to_string().chars().take(256).collect();
+                Self::unhealthy(reason)
+            }
         }
     }
 
@@ -203,7 +207,7 @@ impl Health {
         Self::unhealthy(format!("no answer within {limit:?}"))
     }
 
-    /// Whether two reports are equal apart from their times and streak counters.
+    /// Whether two reports are equal apart from their times and counters of consecutive checks.
     fn has_same_result(&self, other: &Self) -> bool {
         self.status == other.status
             && self.check == other.check
@@ -232,7 +236,7 @@ pub struct Opinion {
     pub version: u64,
     /// The report.
     pub health: Health,
-    /// The node is gone, or was away and has not checked since. Its last report stands in until
+    /// The node is gone, or was away and has not checked since. Its last report counts until
     /// other nodes have checked.
     #[serde(default)]
     pub is_past: bool,
@@ -246,10 +250,10 @@ pub struct HealthView {
     pub status: HealthStatus,
     /// The result of applying the [`HealthRule`] to the reports.
     pub verdict: HealthStatus,
-    /// More targets are unhealthy than [`HealthRules::unhealthy_max`] allows: the fault is then
+    /// More targets are unhealthy than [`HealthRules::unhealthy_max`] allows: the problem is then
     /// more likely with the checks than with the targets, and an unhealthy one counts as healthy.
     pub fails_open: bool,
-    /// The live nodes' reports and the past reports that stand in for missing checkers, ordered by
+    /// The live nodes' reports and the past reports that replace missing checkers, ordered by
     /// node.
     pub opinions: Vec<Opinion>,
     /// A human-readable explanation of the verdict.
@@ -266,7 +270,7 @@ pub enum HealthRule {
     /// Unhealthy if more than half of the nodes with an opinion say so. The default.
     #[default]
     Majority,
-    /// Unhealthy if at least this many nodes say so. A target with fewer checkers is never
+    /// Unhealthy if at least the given number of nodes say so. A target with fewer checkers is never
     /// unhealthy.
     AtLeast(usize),
     /// Unhealthy if at least this share of the nodes with an opinion says so.
@@ -315,9 +319,9 @@ impl fmt::Debug for HealthRule {
 pub struct HealthRules {
     /// The rule that turns reports into a verdict. Default: [`HealthRule::Majority`].
     pub rule: HealthRule,
-    /// Whether each zone checks and judges a target for itself, so that a broken path in one zone
-    /// does not take the target from the others. With `false`, the reports of all zones make one
-    /// verdict. Default: `true`.
+    /// Whether each zone checks and evaluates a target for itself, so that a broken path in one
+    /// zone does not take the target from the others. With `false`, the reports of all zones make
+    /// one verdict. Default: `true`.
     pub per_zone: bool,
     /// The share of targets that may be unhealthy; beyond it, unhealthy ones count as healthy
     /// (Envoy's panic threshold). 1 never fails open. Default: 1.
@@ -358,6 +362,7 @@ impl HealthRules {
             HealthRule::Fraction(share) => validate::share("the rule Fraction", share)?,
             _ => {}
         }
+
         validate::share("unhealthy-max", self.unhealthy_max)?;
         validate::count("checkers", self.checkers)?;
         check_times(self.rise, self.fall)
@@ -446,8 +451,9 @@ impl HealthTable {
     /// # Errors
     /// [`Error::InvalidReport`] if a rule is out of range; any error of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: HealthRules) -> Result<Self, Error> {
-        let (logic, wrap) = Self::prepare(cluster, rules)?;
-        AttachedTable::attach(cluster, logic, check_record).map(wrap)
+        let (logic, make_handle) = Self::prepare(cluster, rules)?;
+        let table = AttachedTable::attach(cluster, logic, check_record)?;
+        Ok(make_handle(table))
     }
 
     /// Returns the logic, and the function that makes the handle once that is attached.
@@ -456,9 +462,12 @@ impl HealthTable {
         rules: HealthRules,
     ) -> Result<(HealthLogic, impl FnOnce(AttachedTable<HealthLogic>) -> Self), Error> {
         rules.check()?;
-        let assignments = Arc::new(Subscribers::new(Arc::clone(cluster.driver().threads())));
+
+        let threads = Arc::clone(cluster.driver().threads());
+        let assignments = Arc::new(Subscribers::new(threads));
         let subscribers = Arc::clone(&assignments);
         let sink = Box::new(move |targets: Vec<_>| subscribers.publish(CheckTurns(targets.into())));
+
         let logic = HealthLogic::new(rules, cluster.node_id(), sink);
         let evaluator = Arc::clone(logic.judge());
         Ok((logic, |table| {
@@ -499,13 +508,15 @@ impl HealthTable {
         validate::text("the reason", &health.reason)?;
         validate::text("the pool", health.pool.as_deref().unwrap_or_default())?;
         check_times(rise, fall)?;
+
         let required_checks = if health.status == HealthStatus::Healthy {
             rise
         } else {
             fall
         };
+
         self.0.table.act(|logic, _, changes| {
-            logic.report(target.as_ref(), health, required_checks, changes)
+            logic.report(target.as_ref(), health, required_checks, changes);
         });
         Ok(())
     }
@@ -521,19 +532,17 @@ impl HealthTable {
     /// Returns the verdict on a target; `Unknown` if there are no reports.
     #[must_use]
     pub fn status(&self, target: impl AsRef<str>) -> HealthView {
-        self.0
-            .judge
-            .shown(self.0.table.views().get(target.as_ref()).as_deref())
+        let view = self.0.table.views().get(target.as_ref());
+        self.0.judge.shown(view.as_deref())
     }
 
     /// Returns `false` if the target is known to be unhealthy. This does not take the table's lock,
     /// so it can be called for each request.
     #[must_use]
     pub fn is_usable(&self, target: impl AsRef<str>) -> bool {
-        let is_down = |view: Option<&HealthView>| {
-            view.is_some_and(|view| view.verdict == HealthStatus::Unhealthy)
-        };
-        !self.0.table.views().look(target.as_ref(), is_down) || self.0.judge.fails_open()
+        let views = self.0.table.views();
+        let is_down = views.look(target.as_ref(), has_unhealthy_verdict);
+        !is_down || self.0.judge.fails_open()
     }
 
     /// Returns this node's own report. After the node was declared dead, or restarted after a stop
@@ -561,9 +570,8 @@ impl HealthTable {
     #[must_use]
     pub fn assigned(&self, target: impl AsRef<str>) -> bool {
         self.0.table.look(|logic| {
-            logic
-                .checkers(target.as_ref())
-                .contains(&logic.observations.live.me)
+            let checkers = logic.checkers(target.as_ref());
+            checkers.contains(&logic.observations.live.me)
         })
     }
 
@@ -623,12 +631,14 @@ impl HealthTable {
         if !self.should_check(target) {
             return Ok(());
         }
+
         let expiry = Driver::expiry(self.0.table.driver().as_deref(), CHECK_MAX);
         let health = tokio::select! {
             biased;
             result = check => Health::of(result),
             () = expiry => Health::timed_out(CHECK_MAX),
         };
+
         self.report(target, health)
     }
 
@@ -640,8 +650,9 @@ impl HealthTable {
     }
 
     /// Calls `callback` with a target's name when this node becomes its checker, or must check it
-    /// again after an absence. Checking at once shortens the time for which the fleet relies on an
-    /// old report. Only covers targets for which [`should_check`](Self::should_check) was called.
+    /// again after an absence. Checking immediately shortens the time for which the fleet relies on
+    /// an old report. Only covers targets for which [`should_check`](Self::should_check) was
+    /// called.
     ///
     /// # Examples
     /// ```
@@ -661,7 +672,7 @@ impl HealthTable {
     }
 
     /// Calls `callback` with every change of a verdict or its reports, in order, on a dedicated
-    /// thread. Failing open affects all targets at once and is not delivered;
+    /// thread. Failing open affects all targets together and is not delivered;
     /// [`status`](Self::status) shows it.
     pub fn on_change(
         &self,
@@ -690,6 +701,10 @@ impl HealthTable {
     }
 }
 
+fn has_unhealthy_verdict(view: Option<&HealthView>) -> bool {
+    view.is_some_and(|view| view.verdict == HealthStatus::Unhealthy)
+}
+
 /// Refuses a local write that the table could not read.
 pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected =
@@ -703,8 +718,10 @@ fn read_strictly(value: &Value) -> Result<(), Error> {
     struct Named {
         status: String,
     }
+
     let health = decode::<Health>(value)?;
     let Named { status } = decode(value)?;
+
     if health.status == HealthStatus::Unknown && status != "unknown" {
         return Err(Error::Decode {
             source: format!("there is no status {status:?}").into(),

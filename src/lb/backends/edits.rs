@@ -1,16 +1,16 @@
 //! Edits single fields of many entries in one step, and bounds the size of the list.
 
 use super::listing::{EntryField, Listing};
-use super::{Backend, Backends, TYPE};
+use super::{Backend, Backends, TYPE, fields::EntryPast};
 use crate::driver::RecordEditor;
 use crate::lb::{drain::TARGET_LEN_MAX, list::SharedList, validate};
-use crate::{Error, Options, util::small_map::SmallMap};
+use crate::{Error, Options, SyncableState, util::small_map::SmallMap};
 
-/// The most entries that commands and sources list: twice the size at which the agent's cost is
-/// measured.
+/// The maximum number of entries that commands and sources list: twice the size at which the
+/// agent's cost is measured.
 pub(crate) const BACKENDS_MAX: usize = 20_000;
-/// The most pools that commands and sources list. A node's record of its pools then still fits one
-/// value.
+/// The maximum number of pools that commands and sources list. A node's record of its pools then
+/// still fits one value.
 pub(crate) const POOLS_MAX: usize = 2_000;
 
 /// A change of one entry. A missing entry is the default.
@@ -68,32 +68,37 @@ impl Backends {
 
     /// Refuses writes that would make the list grow beyond its limits.
     pub(crate) fn check_room(&self, writes: &[EntryWrite]) -> Result<(), String> {
-        let mut added = 0_isize;
-        let mut joined = SmallMap::<&str, isize>::new();
-        for (listing, step) in writes
+        let mut backend_growth = 0_isize;
+        let mut growth_by_pool = SmallMap::<&str, isize>::new();
+        let steps = writes
             .iter()
-            .flat_map(|write| [(&write.old, -1), (&write.new, 1)])
-        {
-            if listing.entry != Backend::default() || listing.weight().is_some() {
-                added += step;
+            .flat_map(|write| [(&write.old, -1), (&write.new, 1)]);
+        for (listing, step) in steps {
+            let is_listed = listing.entry != Backend::default() || listing.weight().is_some();
+            if is_listed {
+                backend_growth += step;
             }
             for pool in listing.entry.pools() {
-                *joined.entry(pool).or_default() += step;
+                *growth_by_pool.entry(pool).or_default() += step;
             }
         }
+
         let sizes = self.0.look(|list| {
             let pools = &list.index.pools;
             let mut new_pools = 0_isize;
-            for (pool, step) in &joined {
-                let before = pools.get(*pool).copied().unwrap_or(0);
-                let after = before.saturating_add_signed(*step);
-                new_pools += isize::from(after > 0) - isize::from(before > 0);
+            for (pool, growth) in &growth_by_pool {
+                let old_size = pools.get(*pool).copied().unwrap_or(0);
+                let new_size = old_size.saturating_add_signed(*growth);
+                new_pools += isize::from(new_size > 0) - isize::from(old_size > 0);
             }
+
+            let backends = list.index.backends;
             [
-                ("backends", list.index.backends, added, BACKENDS_MAX),
+                ("backends", backends, backend_growth, BACKENDS_MAX),
                 ("pools", pools.len(), new_pools, POOLS_MAX),
             ]
         });
+
         for (label, size, growth, max) in sizes {
             let size = size.saturating_add_signed(growth);
             if growth > 0 && size > max {
@@ -102,11 +107,12 @@ impl Backends {
                 ));
             }
         }
+
         Ok(())
     }
 
-    /// Performs validated writes in their order, in one step of the core. A refusal hits the first
-    /// write, or none.
+    /// Performs validated writes in their order, in one step of the core. Either the first write is
+    /// refused, or none is.
     pub(crate) fn write_all(&self, writes: &[EntryWrite]) -> Result<(), Error> {
         self.0
             .attachment
@@ -115,43 +121,16 @@ impl Backends {
 
     fn write_and_note(&self, writes: &[EntryWrite]) -> Result<(), Error> {
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
-        let pasts: Vec<_> = self
-            .0
-            .look(|list| writes.iter().map(|write| list.past(&write.name)).collect());
-        // A tombstone is never urgent, so urgent records would overtake it on their way to the
-        // peers.
-        let urgent = writes.iter().all(|write| !write.fields.is_empty());
-        let write = |editor: &mut RecordEditor<'_>| {
-            editor.check_grant(&TYPE)?;
-            let mut records = Vec::with_capacity(writes.len());
-            for (
-                EntryWrite {
-                    name, new, fields, ..
-                },
-                past,
-            ) in writes.iter().zip(pasts)
-            {
-                if fields.is_empty() {
-                    records.push(editor.remove(&TYPE, name));
-                    continue;
-                }
-                let last = editor.last_write(&TYPE, name);
-                let old = past.current(last.as_ref(), self.0.node());
-                let stamp = editor.version_above(old.latest(), last.as_ref());
-                let (value, options) = old.edited(fields, new, stamp).record()?;
-                // With the next version, a concurrent write of an earlier release wins, and so is
-                // seen and merged.
-                let version = last
-                    .filter(|last| !last.deleted)
-                    .map(|last| last.version.saturating_add(1));
-                let mut put = |options| editor.write(&TYPE, name, value.clone(), version, options);
-                // A backlog refuses no urgent record.
-                records.push(put(Options { urgent, ..options }).or_else(|_| put(options))?);
-            }
-            Ok::<_, Error>(records)
-        };
-        let records = driver.edit_records(write).ok_or(Error::NotRunning)??;
-        // One step for each, so that a drain does not wait for thousands.
+        let priors = self.0.look(|list| {
+            let names = writes.iter().map(|write| &write.name);
+            names.map(|name| list.past(name)).collect()
+        });
+
+        let records = driver
+            .edit_records(|editor| self.write_records(editor, writes, priors))
+            .ok_or(Error::NotRunning)??;
+
+        // The lock is taken once for each record, so that a drain does not wait for thousands.
         for (write, record) in writes.iter().zip(records) {
             self.0.act(|list, _, changes| match record {
                 Some(record) if write.fields.is_empty() => list.remove(&record, false, changes),
@@ -159,6 +138,49 @@ impl Backends {
                 None => {}
             });
         }
+
         Ok(())
+    }
+
+    /// Writes to the store. Returns the resulting record or tombstone of each write, if any.
+    fn write_records(
+        &self,
+        editor: &mut RecordEditor<'_>,
+        writes: &[EntryWrite],
+        priors: Vec<EntryPast>,
+    ) -> Result<Vec<Option<SyncableState>>, Error> {
+        editor.check_grant(&TYPE)?;
+
+        // A tombstone is never urgent, so urgent records would reach the peers before it.
+        let urgent = writes.iter().all(|write| !write.fields.is_empty());
+
+        let mut records = Vec::with_capacity(writes.len());
+        for (write, prior) in writes.iter().zip(priors) {
+            let name = &write.name;
+            if write.fields.is_empty() {
+                records.push(editor.remove(&TYPE, name));
+                continue;
+            }
+
+            let last_write = editor.last_write(&TYPE, name);
+            let current = prior.current(last_write.as_ref(), self.0.node());
+            let field_version = editor.version_above(current.latest(), last_write.as_ref());
+            let edited = current.edited(&write.fields, &write.new, field_version);
+            let (value, options) = edited.record()?;
+
+            // With the next version, a concurrent write of an earlier release wins, and so is
+            // seen and merged.
+            let version = last_write
+                .filter(|record| !record.deleted)
+                .map(|record| record.version.saturating_add(1));
+
+            // If the write is refused, retry with the record's own options. These are urgent, and
+            // a backlog refuses no urgent record.
+            let mut put = |options| editor.write(&TYPE, name, value.clone(), version, options);
+            let record = put(Options { urgent, ..options }).or_else(|_| put(options))?;
+            records.push(record);
+        }
+
+        Ok(records)
     }
 }

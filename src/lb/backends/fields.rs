@@ -6,9 +6,9 @@
 //! entry, and uses that meanwhile.
 //!
 //! Earlier releases write whole entries without versions, and drop the fields that they do not
-//! know. Each of their commands changes one thing, so a record that changes more and takes back a
-//! command's value was written without knowledge of that command. They never repair a record, so
-//! one repair ends the matter.
+//! know. Each of their commands changes one field. So a record that changes several fields and
+//! reverts a command's value was written without knowledge of that command. Earlier releases never
+//! repair a record, so one repair is enough.
 
 #[cfg(test)]
 mod tests;
@@ -23,11 +23,11 @@ use super::{Backend, or_default};
 use crate::lb::list::{ListEntry, ReadEntry};
 use crate::{Error, NodeId, Options, StateType, SyncableState, Value, util::cold::CollectMap as _};
 
-/// An entry whose last field was unset stays as a record for this long. A removal would win over
-/// concurrent edits.
+/// The time to live of an entry whose last field was unset. It stays as a record, because a removal
+/// would win over concurrent edits.
 const EMPTY_STAYS: Duration = Duration::from_secs(24 * 3_600);
 
-/// The part of a record that stands beside the fields of [`Backend`].
+/// The fields that a record has in addition to those of [`Backend`].
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Bookkeeping {
@@ -82,12 +82,13 @@ impl Serialize for Stamped {
             #[serde(flatten)]
             bookkeeping: Bookkeeping,
         }
-        let edited = EntryField::ALL
+
+        let edits = EntryField::ALL
             .into_iter()
-            .filter(|field| self.is_edited(*field));
-        let edits = edited
+            .filter(|field| self.is_edited(*field))
             .map(|field| (field.name().into(), self.version(field)))
             .collect_map();
+
         let Listing {
             entry,
             operator_weight,
@@ -106,20 +107,44 @@ impl Serialize for Stamped {
             disabled_by: entry.disabled.as_ref().and(disabled_by.clone()),
             weight_by: operator_weight.and(weight_by.clone()),
         };
-        Written {
+
+        let record = Written {
             entry: self.listing.effective(),
             bookkeeping,
-        }
-        .serialize(serializer)
+        };
+        record.serialize(serializer)
     }
 }
 
 impl Stamped {
+    /// Creates a listing whose fields all have the same version.
     pub(super) fn whole(entry: Backend, version: u64) -> Self {
         Self {
             listing: entry.into(),
             base: version,
             ..Self::default()
+        }
+    }
+
+    /// Applies the versions and the other bookkeeping of a record, if it has versions.
+    fn apply_bookkeeping(&mut self, bookkeeping: Bookkeeping) {
+        let Some(versions) = bookkeeping.versions else {
+            return;
+        };
+
+        self.base = versions.base;
+        self.edits = EntryField::ALL.map(|field| {
+            let version = versions.edits.get(field.name());
+            version.copied().unwrap_or(0)
+        });
+
+        let listing = &mut self.listing;
+        listing.owner = bookkeeping.owner;
+        listing.disabled_by = bookkeeping.disabled_by;
+        listing.weight_by = bookkeeping.weight_by;
+        if bookkeeping.overridden {
+            listing.operator_weight = listing.entry.weight;
+            listing.entry.weight = bookkeeping.declared_weight;
         }
     }
 
@@ -145,19 +170,18 @@ impl Stamped {
         self.edits[field as usize] = version;
     }
 
-    /// Sets fields with the version `stamp`, or a later one if they have that already.
+    /// Returns a copy in which `fields` are set from `values`. They get `min_version`, or a later
+    /// version if they have reached that already.
     pub(super) fn edited(&self, fields: &[EntryField], values: &Listing, min_version: u64) -> Self {
         let mut new = self.clone();
         for field in fields {
-            new.take(
-                *field,
-                values,
-                min_version.max(self.version(*field).saturating_add(1)),
-            );
+            let next_version = self.version(*field).saturating_add(1);
+            new.take(*field, values, min_version.max(next_version));
         }
         new
     }
 
+    /// Whether commands have unset all fields.
     fn is_emptied(&self) -> bool {
         self.listing.entry == Backend::default()
             && self.listing.operator_weight.is_none()
@@ -165,13 +189,12 @@ impl Stamped {
     }
 
     pub(super) fn record(&self) -> Result<(Value, Options), Error> {
-        Ok((
-            Value::encode(self)?,
-            Options {
-                ttl: self.is_emptied().then_some(EMPTY_STAYS),
-                urgent: true,
-            },
-        ))
+        let value = Value::encode(self)?;
+        let options = Options {
+            ttl: self.is_emptied().then_some(EMPTY_STAYS),
+            urgent: true,
+        };
+        Ok((value, options))
     }
 }
 
@@ -180,7 +203,7 @@ impl Stamped {
 pub(crate) struct EntryPast {
     pub(super) merged: Stamped,
     /// The value that each field had before its last change. Most entries never change, and need no
-    /// room for this.
+    /// memory for this.
     replaced: Option<Box<Listing>>,
 }
 
@@ -192,67 +215,69 @@ impl EntryPast {
         last_write: Option<&SyncableState>,
         local_node: &NodeId,
     ) -> Stamped {
-        let Some(last) = last_write else {
+        let Some(last_write) = last_write else {
             return Stamped::default();
         };
+
         // No field from before a removal may return.
-        if last.deleted {
-            return Stamped::whole(Backend::default(), last.version);
+        if last_write.deleted {
+            return Stamped::whole(Backend::default(), last_write.version);
         }
-        match self.merge(last, last.source_node == *local_node) {
+
+        let is_own = last_write.source_node == *local_node;
+        match self.merge(last_write, is_own) {
             Ok(_) => self.merged,
-            Err(_) => Stamped::whole(Backend::default(), last.version),
+            Err(_) => Stamped::whole(Backend::default(), last_write.version),
         }
     }
 
     /// Merges the record that has won. Returns whether it must be written again.
     fn merge(&mut self, record: &SyncableState, is_own: bool) -> Result<bool, Error> {
-        let known = &self.merged;
         let mut new = Stamped::whole(record.value.decode_compact()?, record.version);
-        let mut needs_repair = false;
-        match record.value.decode_compact() {
-            Ok(Bookkeeping {
-                versions: Some(versions),
-                overridden,
-                declared_weight,
-                owner,
-                disabled_by,
-                weight_by,
-            }) => {
-                new.base = versions.base;
-                new.listing = Listing {
-                    owner,
-                    disabled_by,
-                    weight_by,
-                    ..new.listing
-                };
-                new.edits = EntryField::ALL
-                    .map(|field| versions.edits.get(field.name()).copied().unwrap_or(0));
-                if overridden {
-                    new.listing.operator_weight = new.listing.entry.weight;
-                    new.listing.entry.weight = declared_weight;
-                }
-                for field in EntryField::ALL {
-                    if known.version(field) > new.version(field) {
-                        needs_repair |= field.differs(&known.listing, &new.listing);
-                        new.take(field, &known.listing, known.version(field));
-                    }
-                }
+
+        let needs_repair = match record.value.decode_compact::<Bookkeeping>() {
+            Ok(bookkeeping) if bookkeeping.versions.is_some() => {
+                new.apply_bookkeeping(bookkeeping);
+                self.restore_later_fields(&mut new)
             }
-            Ok(_) if !is_own => needs_repair = self.merge_unversioned(&mut new),
-            // This node has replaced the entry on purpose. Without versions, its peers would keep
-            // the edits.
-            Ok(_) => {
-                let drops_unknown_fields = self.with_unknown_fields(&new.listing) != new.listing;
-                let changed = known.listing.differences(&new.listing);
-                needs_repair =
-                    drops_unknown_fields || changed.into_iter().any(|field| known.is_edited(field));
-                new.base = record.version.saturating_add(2); // above the edits that they have kept
-            }
-            Err(_) => {} // a bare address, which no command writes
-        }
+            Ok(_) if is_own => self.merge_own_unversioned(&mut new),
+            Ok(_) => self.merge_unversioned(&mut new),
+            Err(_) => false, // a plain address, which no command writes
+        };
+
         self.replace(new);
         Ok(needs_repair)
+    }
+
+    /// Restores the fields of which this node has a later version. Returns whether that changes a
+    /// value.
+    fn restore_later_fields(&self, new: &mut Stamped) -> bool {
+        let previous = &self.merged;
+
+        let mut has_changed = false;
+        for field in EntryField::ALL {
+            if previous.version(field) > new.version(field) {
+                has_changed |= field.differs(&previous.listing, &new.listing);
+                new.take(field, &previous.listing, previous.version(field));
+            }
+        }
+        has_changed
+    }
+
+    /// Merges a record without versions, with which this node has replaced the entry on purpose.
+    /// Returns whether it needs a repair: without versions, the peers would keep the edits.
+    fn merge_own_unversioned(&self, new: &mut Stamped) -> bool {
+        let previous = &self.merged;
+        let drops_unknown_fields = self.with_unknown_fields(&new.listing) != new.listing;
+        let changed_fields = previous.listing.differences(&new.listing);
+        let replaces_edit = changed_fields
+            .iter()
+            .any(|field| previous.is_edited(*field));
+
+        // The new version must be above those of the edits that the peers have kept.
+        new.base = new.base.saturating_add(2);
+
+        drops_unknown_fields || replaces_edit
     }
 
     fn replace(&mut self, mut new: Stamped) {
@@ -262,27 +287,34 @@ impl EntryPast {
                 field.copy(old, self.replaced.get_or_insert_default());
             }
         }
+
+        // Reuse equal labels, so that the tables continue to share one map.
         if old.entry.labels == new.listing.entry.labels {
-            EntryField::Labels.copy(old, &mut new.listing); // the tables go on sharing one map
+            EntryField::Labels.copy(old, &mut new.listing);
         }
+
         self.merged = new;
     }
 
-    /// Merges the record of an earlier release. Returns whether that lacks something.
+    /// Merges the record of an earlier release. Returns whether that record is missing something.
     fn merge_unversioned(&self, new: &mut Stamped) -> bool {
         let written = std::mem::take(&mut new.listing);
         new.listing = self.with_unknown_fields(&written);
         self.keep_unknown_edits(new);
-        let ends_override =
-            self.merged.listing.operator_weight.is_some() && new.listing.operator_weight.is_none();
+
+        let had_override = self.merged.listing.operator_weight.is_some();
+        let ends_override = had_override && new.listing.operator_weight.is_none();
         if ends_override && new.listing.owner.is_hand() && written.entry.weight.is_none() {
             new.take(EntryField::Weight, &written, new.base); // as `weight default` does
         }
+
         // A node that has seen only this record must prefer the repair.
         let missing_fields = written.differences(&new.listing);
         for field in &missing_fields {
-            new.edits[*field as usize] = new.version(*field).max(new.base.saturating_add(1));
+            let above_record = new.base.saturating_add(1);
+            new.edits[*field as usize] = new.version(*field).max(above_record);
         }
+
         !missing_fields.is_empty()
     }
 
@@ -290,6 +322,7 @@ impl EntryPast {
     fn with_unknown_fields(&self, written: &Listing) -> Listing {
         let previous = &self.merged.listing;
         let mut new = written.clone();
+
         EntryField::Owner.copy(previous, &mut new);
         if new.entry.labels.is_empty() {
             EntryField::Labels.copy(previous, &mut new);
@@ -297,48 +330,58 @@ impl EntryPast {
         if new.entry.other_pools.is_empty() && new.entry.pool == previous.entry.pool {
             EntryField::Pool.copy(previous, &mut new);
         }
+
         if previous.operator_weight.is_some() {
             // An earlier release has one weight. It ends the operator's by writing the declared
             // one, or none.
             let weight = written.entry.weight;
-            let is_operators =
-                weight == previous.operator_weight || weight != previous.entry.weight;
-            new.operator_weight = if is_operators { weight } else { None };
+            let is_override = weight == previous.operator_weight || weight != previous.entry.weight;
+            new.operator_weight = if is_override { weight } else { None };
             new.entry.weight = previous.entry.weight;
         }
+
         new
     }
 
-    /// Adds the edits that the writer of an entry without versions has not known, or has left as
-    /// they are.
+    /// Restores the edits that the writer of an entry without versions has not seen, or has left
+    /// unchanged.
     fn keep_unknown_edits(&self, new: &mut Stamped) {
         let previous = &self.merged;
         let record_version = new.base;
-        let unset = Listing::default();
-        let changed = previous.listing.differences(&new.listing);
-        // Earlier releases drop `below_floor` unasked.
-        let is_one_command = changed
+        let changed_fields = previous.listing.differences(&new.listing);
+
+        // Earlier releases drop `below_floor` with any command.
+        let deliberate_changes = changed_fields
             .iter()
-            .filter(|field| **field != EntryField::BelowFloor)
-            .count()
-            == 1;
-        for field in EntryField::ALL
-            .into_iter()
-            .filter(|field| previous.is_edited(*field))
-        {
-            let mut earlier = self.replaced.as_deref().into_iter().chain([&unset]);
-            let is_unknown = match field {
+            .filter(|field| **field != EntryField::BelowFloor);
+        let is_one_command = deliberate_changes.count() == 1;
+
+        for field in EntryField::ALL {
+            if !previous.is_edited(field) {
+                continue;
+            }
+
+            let is_unseen = match field {
                 EntryField::BelowFloor => new.listing.is_off(),
-                _ => {
-                    !is_one_command && earlier.any(|earlier| !field.differs(earlier, &new.listing))
-                }
+                _ => !is_one_command && self.is_reverted(field, &new.listing),
             };
-            if !changed.contains(&field) || previous.version(field) > record_version {
+            if !changed_fields.contains(&field) || previous.version(field) > record_version {
                 new.take(field, &previous.listing, previous.version(field));
-            } else if is_unknown {
+            } else if is_unseen {
                 new.take(field, &previous.listing, record_version.saturating_add(1));
             }
         }
+    }
+
+    /// Whether a field of `listing` is unset, or has the value from before its last change.
+    fn is_reverted(&self, field: EntryField, listing: &Listing) -> bool {
+        if let Some(replaced) = &self.replaced
+            && !field.differs(replaced, listing)
+        {
+            return true;
+        }
+
+        !field.differs(&Listing::default(), listing)
     }
 }
 
@@ -366,17 +409,20 @@ impl ListEntry for Backend {
         } else {
             None
         };
+
         let entry = if prior.merged.is_emptied() {
             None
         } else {
             Some(prior.merged.listing.effective())
         };
+
         Ok(ReadEntry { entry, repair })
     }
 
     fn update_index(sizes: &mut ListSizes, _: &Arc<str>, old: Option<&Self>, new: Option<&Self>) {
         sizes.backends += usize::from(new.is_some());
         sizes.backends -= usize::from(old.is_some());
+
         for pool in new.into_iter().flat_map(Self::pools) {
             *sizes.pools.entry(pool.into()).or_default() += 1;
         }

@@ -12,7 +12,7 @@ const TEXT_LEN_MAX: usize = 256;
 
 type Pairs = BTreeMap<String, String>;
 
-/// The labels of a [`Backend`](super::Backend): a map from names to texts that is cheap to clone.
+/// The labels of a [`Backend`](super::Backend): a map from names to values that is cheap to clone.
 ///
 /// # Examples
 /// ```
@@ -26,14 +26,14 @@ type Pairs = BTreeMap<String, String>;
 pub struct BackendLabels(Arc<[(String, String)]>);
 
 impl BackendLabels {
-    /// The text of a label.
+    /// The value of a label.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&String> {
         self.iter()
             .find_map(|(key, value)| (key == name).then_some(value))
     }
 
-    /// The names with their texts, in the order of the names.
+    /// The names with their values, in the order of the names.
     pub fn iter(&self) -> impl Iterator<Item = (&String, &String)> {
         self.0.iter().map(|(name, value)| (name, value))
     }
@@ -62,12 +62,8 @@ impl BackendLabels {
 
     /// Keeps only the labels whose name passes a test.
     pub fn retain(&mut self, mut predicate: impl FnMut(&str) -> bool) {
-        *self = self
-            .0
-            .iter()
-            .filter(|(name, _)| predicate(name))
-            .cloned()
-            .collect();
+        let retained = self.0.iter().filter(|(name, _)| predicate(name));
+        *self = retained.cloned().collect();
     }
 
     pub(super) fn check(&self) -> Result<(), Error> {
@@ -75,23 +71,23 @@ impl BackendLabels {
             let reason = format!("a backend has at most {LABELS_MAX} labels");
             return Err(refused("a count", self.len().to_string(), &reason));
         }
+
         for (name, value) in self.iter() {
-            let is_plain = name
+            let has_valid_bytes = name
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte));
-            if !is_plain || !(1..=NAME_LEN_MAX).contains(&name.len()) {
+            if !has_valid_bytes || !(1..=NAME_LEN_MAX).contains(&name.len()) {
                 let reason = format!("use 1 to {NAME_LEN_MAX} of A-Z a-z 0-9 . _ - /");
                 return Err(refused("a label name", shown::quoted(name), &reason));
             }
+
             if value.len() > TEXT_LEN_MAX || value.contains(char::is_control) {
                 let reason = format!("use at most {TEXT_LEN_MAX} bytes without control characters");
-                return Err(refused(
-                    "the text",
-                    format!("label {}", shown::quoted(name)),
-                    &reason,
-                ));
+                let label = format!("label {}", shown::quoted(name));
+                return Err(refused("the text", label, &reason));
             }
         }
+
         Ok(())
     }
 }

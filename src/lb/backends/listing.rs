@@ -1,5 +1,5 @@
-//! An entry with its bookkeeping: who has declared it, and an operator's weight apart from the
-//! declared one.
+//! An entry with its bookkeeping: the writer that has declared it, and an operator's weight, which
+//! is separate from the declared one.
 //!
 //! Balancers need none of this, so it is not part of [`Backend`], of which each table holds a copy.
 
@@ -14,11 +14,12 @@ use super::Backend;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum EntryOwner {
-    /// Single commands, or a program.
+    /// Individual commands, or an application.
     #[default]
     Hand,
     /// `phalanx apply`.
     File,
+    /// A source of backends.
     Source(String),
 }
 
@@ -48,6 +49,7 @@ impl Author {
     }
 }
 
+/// An entry of the shared list with its bookkeeping.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Listing {
     /// The entry with its declared weight.
@@ -92,10 +94,9 @@ impl Listing {
         if self.entry.address.is_none() || self.is_off() {
             return BTreeSet::new();
         }
-        self.entry
-            .pools()
-            .chain(self.entry.pool.is_none().then_some(""))
-            .collect()
+
+        let unnamed_pool = self.entry.pool.is_none().then_some("");
+        self.entry.pools().chain(unnamed_pool).collect()
     }
 
     /// The fields in which `other` differs.
@@ -152,6 +153,7 @@ impl EntryField {
     pub(crate) fn copy(self, source: &Listing, target: &mut Listing) {
         let from = &source.entry;
         let to = &mut target.entry;
+
         match self {
             Self::Address => to.address.clone_from(&from.address),
             Self::Weight => to.weight = from.weight,
@@ -177,6 +179,7 @@ impl EntryField {
     pub(super) fn differs(self, first: &Listing, second: &Listing) -> bool {
         let left = &first.entry;
         let right = &second.entry;
+
         match self {
             Self::Address => left.address != right.address,
             Self::Weight => left.weight != right.weight,

@@ -1,8 +1,8 @@
-//! Decides when a backend whose last error was in a body works again. A good head does not show
-//! that: a response must get past the point at which the others broke.
+//! Decides when a backend whose last error was in a response body works again. A good response head
+//! does not show that: a response must outlive the age at which the others broke.
 //!
-//! A restart breaks responses of all ages, and slow readers report that late. So the point is the
-//! lowest age of a broken response, and only a younger response can refute an open one.
+//! A restart breaks responses of all ages, and slow readers report that late. So the age to outlive
+//! is the lowest age of a broken response, and only a younger response can refute an open one.
 
 use std::time::Duration;
 
@@ -13,18 +13,19 @@ use crate::util::{clock, sync::lock};
 
 /// The minimum age at which an open response counts as a success. A stream may never end.
 const LASTING_MIN: Duration = Duration::from_secs(15);
-/// The longest wait for a response to get past the point.
+/// The longest wait for a response to outlive the broken ones.
 const LASTING_MAX: Duration = Duration::from_secs(120);
-/// The minimum age at which a response that its visitor drops counts as a success.
+/// The minimum age at which a response that its client drops counts as a success.
 const DROPPED_MIN: Duration = Duration::from_secs(1);
-/// Open responses that break within this time have one cause.
+/// Open responses that break within this time have the same cause.
 const ONE_BREAK: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct BodyErrors {
     /// Present if the backend's last error was in a body, and no success has followed.
     current: Option<BrokenBodies>,
-    /// The last break before a success. Responses that began earlier are no further errors.
+    /// The time of the last break before a success. Responses that began earlier do not count as
+    /// further errors.
     overcome_at: Option<Instant>,
 }
 
@@ -50,7 +51,7 @@ impl BrokenBodies {
     fn lasting_age(&self) -> Duration {
         let age_with_margin = self.min_age * 3 / 2;
         if age_with_margin > LASTING_MAX {
-            return LASTING_MIN; // a point that late is not worth the wait
+            return LASTING_MIN; // an age that high is not worth the wait
         }
         age_with_margin.max(LASTING_MIN)
     }
@@ -85,12 +86,12 @@ impl Streak {
         lock(&self.details.body_errors).current = None;
     }
 
-    /// Whether the last error was in a body, so that a whole response is the next success.
+    /// Whether the last error was in a body, so that a complete response is the next success.
     pub(in crate::lb) fn has_broken_body(&self) -> bool {
         self.has_erred() && lock(&self.details.body_errors).current.is_some()
     }
 
-    /// Handles a response that its visitor drops before the end. Returns whether it is a success.
+    /// Handles a response that its client drops before the end. Returns whether it is a success.
     pub(in crate::lb) fn on_dropped_body(&self, started_at: Instant) -> bool {
         if !self.has_erred() {
             return false;
@@ -120,7 +121,7 @@ impl Streak {
         }
 
         let Some(bodies) = &mut errors.current else {
-            // If errors in heads have followed, the backend has gone, and those decide.
+            // If errors in heads have followed, the backend is down, and those errors decide.
             if !has_erred_since_head {
                 errors.current = Some(BrokenBodies {
                     min_age: age,
@@ -136,6 +137,7 @@ impl Streak {
         if has_erred_since_head && now < bodies.counted_at + ONE_BREAK {
             return false;
         }
+
         bodies.counted_at = now;
         true
     }
@@ -146,9 +148,8 @@ impl Streak {
         let Ok(errors) = self.details.body_errors.try_lock() else {
             return false;
         };
-        errors
-            .current
-            .as_ref()
-            .is_some_and(BrokenBodies::has_lasting_response)
+
+        let current = errors.current.as_ref();
+        current.is_some_and(BrokenBodies::has_lasting_response)
     }
 }

@@ -15,11 +15,11 @@ use crate::{NodeId, StateType};
 
 /// How long a node waits for reports on a target from nodes of higher rank, before it concludes
 /// that they do not have it. The lower its own rank, the longer it waits, up to twice as long:
-/// otherwise all would check the target at once.
+/// otherwise all would check the target concurrently.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// A program that skips this many intervals for a target is assumed to have dropped it.
+/// An application that skips this number of intervals for a target is assumed to have dropped it.
 const MISSED: u32 = 3;
-/// The most targets whose duties are revised in one call.
+/// The maximum number of targets that are reassigned in one call.
 const PAGE: usize = 128;
 
 /// Receives the targets that this node has become a checker of.
@@ -34,19 +34,19 @@ enum Turn {
     Rest,
 }
 
-/// A target for which the program calls `should_check`.
+/// A target for which the application calls `should_check`.
 struct Duty {
     /// The time of the last call; `interval` is the gap before it.
     asked: Moment,
     interval: Option<Duration>,
-    /// Since when reports of nodes of higher rank have been missing.
+    /// The time since which reports of higher-ranked nodes have been missing.
     vacant: Option<Moment>,
-    /// The program knows that it is to check.
+    /// The application knows that it is to check.
     is_notified: bool,
-    /// The program has asked while its report was in question, and has not reported on the target
-    /// since then.
+    /// The application has called while its report was unconfirmed, and has not reported on the
+    /// target since then.
     is_rechecking: bool,
-    /// When the duty is revised next.
+    /// The time at which the assignment is next recomputed.
     due: Moment,
 }
 
@@ -54,12 +54,12 @@ pub(crate) struct HealthLogic {
     pub(in crate::lb) observations: Observations<Judge>,
     duties: BTreeMap<Arc<str>, Duty>,
     due: BTreeSet<(Moment, Arc<str>)>,
-    /// Targets whose duties are older than the present view of the members.
+    /// Targets whose assignments are older than the current view of the members.
     outdated: BTreeSet<Arc<str>>,
     outdated_since: Moment,
     /// Until this time, nodes may still be taking over checks after the last change of the members.
     succession_until: Option<Moment>,
-    /// The targets that this node checks even if it is not its turn.
+    /// The targets that this node checks even if it is not assigned to them.
     checked_here: BTreeSet<Arc<str>>,
     turned: Vec<Arc<str>>,
     sink: TurnSink,
@@ -97,23 +97,26 @@ impl HealthLogic {
             .values()
             .map(|peer| peer.zone.as_deref())
             .collect();
-        let first = |zone| chosen(self.candidates(zone), target.as_bytes(), rules.checkers);
-        zones.into_iter().flat_map(first).cloned().collect()
+
+        let checkers_of_zone =
+            |zone| chosen(self.candidates(zone), target.as_bytes(), rules.checkers);
+        zones
+            .into_iter()
+            .flat_map(checkers_of_zone)
+            .cloned()
+            .collect()
     }
 
-    /// The alive nodes among which the checks for a zone are shared out.
+    /// The alive nodes among which the checks for a zone are distributed.
     fn candidates(&self, zone: Option<&str>) -> impl Iterator<Item = &NodeId> {
-        self.observations
-            .live
-            .alive_where(move |other| self.observations.rules.rules.joins(zone, other))
+        let rules = &self.observations.rules.rules;
+        let live = &self.observations.live;
+        live.alive_where(move |other| rules.joins(zone, other))
     }
 
     pub(crate) fn reported(&self, target: &str) -> Option<&Health> {
-        Some(
-            &self
-                .present_report(target, &self.observations.live.me)?
-                .value,
-        )
+        let report = self.present_report(target, &self.observations.live.me)?;
+        Some(&report.value)
     }
 
     /// A node's report on a target, unless that node is gone or has not checked since it was away.
@@ -123,27 +126,39 @@ impl HealthLogic {
         is_present(report, peer).then_some(report)
     }
 
+    /// The reports of all nodes on a target.
+    fn reports_on(&self, target: &str) -> impl Iterator<Item = &(NodeId, Register<Health>)> {
+        self.observations
+            .registers
+            .get(target)
+            .into_iter()
+            .flatten()
+    }
+
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn status(&self, target: &str) -> HealthView {
-        self.observations
-            .rules
-            .shown(self.observations.view(target).as_deref())
+        let view = self.observations.view(target);
+        self.observations.rules.shown(view.as_deref())
     }
 
     pub(crate) fn judge(&self) -> &Arc<Judge> {
         &self.observations.rules
     }
 
-    /// Sets whether this node checks a target even if it is not its turn.
+    /// Sets whether this node checks a target even if it is not assigned to it.
     pub(crate) fn check_here(&mut self, target: &Arc<str>, is_enabled: bool) {
         if !is_enabled {
             self.checked_here.remove(target);
-        } else if self.checked_here.insert(Arc::clone(target)) {
+            return;
+        }
+
+        let is_new = self.checked_here.insert(Arc::clone(target));
+        if is_new {
             (self.sink)(vec![Arc::clone(target)]);
         }
     }
 
-    /// Records a check's result. A change of status needs `wanted` consecutive results.
+    /// Records a check's result. A change of status needs `required_checks` consecutive results.
     pub(crate) fn report(
         &mut self,
         target: &str,
@@ -158,6 +173,7 @@ impl HealthLogic {
         if let Some((_, checked_targets)) = &mut self.stopped {
             checked_targets.insert(target.into());
         }
+
         let Some(health) = self.settle(target, health, required_checks) else {
             return;
         };
@@ -168,35 +184,41 @@ impl HealthLogic {
 
     /// Applies rise and fall; `None` while the previous report stays.
     fn settle(&mut self, target: &str, mut health: Health, required_checks: u32) -> Option<Health> {
-        let previous = match self.reported(target) {
-            Some(report) => report.status,
-            // A new checker, too, needs more than one check to contradict the others.
-            None => self
-                .observations
-                .views()
-                .look(target, |view| view.map(|view| view.verdict))
-                .unwrap_or_default(),
-        };
+        let previous = self.previous_status(target);
         let is_either_unknown =
             previous == HealthStatus::Unknown || health.status == HealthStatus::Unknown;
         if required_checks <= 1 || previous == health.status || is_either_unknown {
             self.streaks.remove(target);
             return Some(health);
         }
+
         let count = match self.streaks.remove(target) {
-            Some((status, times)) if status == health.status => times + 1,
+            Some((status, count)) if status == health.status => count + 1,
             _ => 1,
         };
         if count < required_checks {
             self.streaks.insert(target.into(), (health.status, count));
             return None;
         }
+
         let counter = match health.status {
             HealthStatus::Healthy => &mut health.consecutive_successes,
             _ => &mut health.consecutive_failures,
         };
         *counter = count.max(*counter);
         Some(health)
+    }
+
+    /// The status that a new result is compared with.
+    fn previous_status(&self, target: &str) -> HealthStatus {
+        if let Some(report) = self.reported(target) {
+            return report.status;
+        }
+
+        // A new checker, too, needs more than one check to contradict the others.
+        let views = self.observations.views();
+        let verdict = views.look(target, |view| view.map(|view| view.verdict));
+        verdict.unwrap_or_default()
     }
 
     /// Whether a report needs to be written.
@@ -209,25 +231,22 @@ impl HealthLogic {
         if !own.value.has_same_result(health) {
             return true;
         }
-        // A custom rule may use the streak counters.
+
+        // A custom rule may use the counters of consecutive checks.
         if matches!(rule, HealthRule::Custom(_)) && !own.value.has_same_streak(health) {
             return true;
         }
+
         // Versions order the checks, so write again to supersede a differing report. Of two live
         // nodes that disagree, only the one that finds the target healthy does: its report then
         // still counts after it has gone.
-        for (node, report) in self
-            .observations
-            .registers
-            .get(target)
-            .into_iter()
-            .flatten()
-        {
+        for (node, report) in self.reports_on(target) {
             let disagrees =
                 *node != live.me && is_known(report) && report.value.status != health.status;
             if !disagrees || report.version < own.version {
                 continue;
             }
+
             if health.status == HealthStatus::Healthy || matches!(rule, HealthRule::Latest) {
                 return true;
             }
@@ -235,33 +254,37 @@ impl HealthLogic {
                 return true;
             }
         }
+
         false
     }
 
     /// Whether another node may be about to replace a checker that has just gone. Until then this
-    /// node's failing check must not overrule that checker: the fault may be in this node's own
+    /// node's failing check must not overrule that checker: the problem may be in this node's own
     /// route.
     fn awaits_successor(&self, target: &str) -> bool {
+        if self.succession_until.is_none() {
+            return false;
+        }
+
         let live = &self.observations.live;
-        let is_awaited =
-            |node: &NodeId| *node != live.me && self.present_report(target, node).is_none();
-        self.succession_until.is_some() && self.candidates(live.my_zone()).any(is_awaited)
+        self.candidates(live.my_zone())
+            .any(|node| *node != live.me && self.present_report(target, node).is_none())
     }
 
-    /// Withdraws this node's report on a target that the program does not have any more. Returns
-    /// whether there was one.
+    /// Withdraws this node's report on a target that the application does not have any more.
+    /// Returns whether there was one.
     pub(crate) fn withdraw(&mut self, target: &str, changes: &mut Changes<HealthView>) -> bool {
         self.streaks.remove(target);
         self.take_duty(target);
         self.observations.withdraw(target, changes)
     }
 
-    /// Lets the duty for a backend that has left the list lapse, even if the program has asked for
-    /// it only once.
+    /// Lets the check of a backend that has left the list expire, even if the application has
+    /// queried it only once.
     pub(crate) fn note_unlisted(&mut self, target: &str, now: Moment) {
         if let Some((target, mut check)) = self.take_duty(target) {
             check.interval.get_or_insert(Duration::ZERO);
-            self.keep(target, check, Turn::After(now)); // the feeder revises it
+            self.keep(target, check, Turn::After(now)); // the feeder reassigns it
         }
     }
 
@@ -273,37 +296,30 @@ impl HealthLogic {
         changes: &mut Changes<HealthView>,
     ) -> bool {
         let (target, mut check) = match self.take_duty(target) {
-            Some((target, check)) => (
-                target,
-                Duty {
-                    asked: now,
-                    interval: Some(now.saturating_sub(check.asked)),
-                    ..check
-                },
-            ),
+            Some((target, mut check)) => {
+                check.interval = Some(now.saturating_sub(check.asked));
+                check.asked = now;
+                (target, check)
+            }
             None => (target.into(), Duty::new(now)),
         };
-        let outdated = self.in_question(&target).cloned();
-        let was_in_question = check.is_rechecking;
-        check.is_rechecking = outdated.is_some();
-        if was_in_question && let Some(own) = outdated {
-            // Many programs report only changes, so no report since the last call confirms the old
-            // one.
-            self.observations.report(
-                &target,
-                Health {
-                    is_outdated: false,
-                    ..own
-                },
-                None,
-                changes,
-            );
+
+        // Many applications report only changes, so the absence of a report since the last call
+        // confirms the old one.
+        let unconfirmed = self.in_question(&target).cloned();
+        let was_rechecking = check.is_rechecking;
+        check.is_rechecking = unconfirmed.is_some();
+        if was_rechecking && let Some(mut health) = unconfirmed {
+            health.is_outdated = false;
+            self.observations.report(&target, health, None, changes);
         }
+
         let assignment = self.turn(&target, &mut check.vacant, now);
         if assignment == Turn::Rest {
             self.streaks.remove(&target);
             self.observations.withdraw(&target, changes);
         }
+
         check.is_notified = assignment == Turn::Check;
         self.keep(target, check, assignment);
         assignment == Turn::Check
@@ -314,15 +330,21 @@ impl HealthLogic {
         let live = &self.observations.live;
         let reports = self.observations.registers.get(target)?;
         let own = reports.get(&live.me)?;
-        let contradicts = |(node, report): (&NodeId, &Register<Health>)| {
-            report.version >= own.version
-                && report.value.status != own.value.status
-                && live.get(node).is_some_and(|peer| !peer.is_here())
-        };
-        let is_contradicted = reports.iter().any(contradicts)
-            && self.reported(target).is_some()
-            && (own.value.status == HealthStatus::Healthy || !self.awaits_successor(target));
-        (own.value.is_outdated || is_contradicted).then_some(&own.value)
+        if own.value.is_outdated {
+            return Some(&own.value);
+        }
+
+        let is_contradicted = reports.iter().any(|(node, report)| {
+            let is_absent = live.get(node).is_some_and(|peer| !peer.is_here());
+            is_absent && report.version >= own.version && report.value.status != own.value.status
+        });
+        if !is_contradicted || self.reported(target).is_none() {
+            return None;
+        }
+
+        let may_overrule =
+            own.value.status == HealthStatus::Healthy || !self.awaits_successor(target);
+        may_overrule.then_some(&own.value)
     }
 
     /// Marks this node's reports as outdated after an absence, and has all its targets checked
@@ -331,89 +353,93 @@ impl HealthLogic {
         for check in self.duties.values_mut() {
             check.is_notified = false;
         }
-        let reports = self
-            .observations
-            .registers
-            .own_reports()
-            .map(|(target, own)| (Arc::clone(target), own.clone()));
-        let reports: Vec<_> = reports
-            .filter(|(target, own)| !own.is_outdated && !except.contains(target))
+
+        let own_reports = self.observations.registers.own_reports();
+        let reports: Vec<_> = own_reports
+            .filter(|(target, health)| !health.is_outdated && !except.contains(*target))
+            .map(|(target, health)| (Arc::clone(target), health.clone()))
             .collect();
-        for (target, own) in reports {
-            self.observations.report(
-                &target,
-                Health {
-                    is_outdated: true,
-                    ..own
-                },
-                None,
-                changes,
-            );
+
+        for (target, mut health) in reports {
+            health.is_outdated = true;
+            self.observations.report(&target, health, None, changes);
         }
     }
 
-    /// Decides whether this node checks a target. `vacant` is the start of its wait for other
-    /// nodes' reports.
-    fn turn(&self, target: &str, vacant: &mut Option<Moment>, now: Moment) -> Turn {
-        let vacant_since = vacant.take(); // it is set again only if the wait goes on
+    /// Decides whether this node checks a target. `waiting_since` is the start of its wait for
+    /// other nodes' reports.
+    fn turn(&self, target: &str, waiting_since: &mut Option<Moment>, now: Moment) -> Turn {
+        let previous_start = waiting_since.take(); // it is set again only if the wait continues
         if self.checked_here.contains(target) {
             return Turn::Check;
         }
+
         let live: &Live = &self.observations.live;
-        let rules = &self.observations.rules.rules;
-        let zone = live.my_zone();
-        let count = rules.checkers;
-        let own = self.observations.registers.own(target);
-        let me = rank(&live.me, target.as_bytes());
-        let stands_before = |node: &NodeId| *node != live.me && rank(node, target.as_bytes()) > me;
+        let checkers = self.observations.rules.rules.checkers;
+        let own_report = self.observations.registers.own(target);
+        let own_rank = rank(&live.me, target.as_bytes());
+        let ranks_higher =
+            |node: &NodeId| *node != live.me && rank(node, target.as_bytes()) > own_rank;
+
         let mut reporters = 0;
-        let mut before = 0;
-        for (node, report) in self
-            .observations
-            .registers
-            .get(target)
-            .into_iter()
-            .flatten()
-        {
-            if *node == live.me || !is_known(report) {
+        let mut higher_reporters = 0;
+        for (node, report) in self.reports_on(target) {
+            if !self.is_peer_report_for_zone(node, report) {
                 continue;
             }
-            let Some(peer) = live.get(node) else { continue };
-            if !rules.joins(peer.zone.as_deref(), zone) || !is_present(report, peer) {
-                continue;
-            }
+
             reporters += 1;
-            if stands_before(node) && own.is_none_or(|own| takes_over(report, own)) {
-                before += 1;
+            if ranks_higher(node) && own_report.is_none_or(|own| takes_over(report, own)) {
+                higher_reporters += 1;
             }
         }
-        if before >= count {
+
+        // A node that checks already continues until enough higher-ranked nodes replace it.
+        if higher_reporters >= checkers {
             return Turn::Rest;
         }
-        if own.is_some() {
+        if own_report.is_some() {
             return Turn::Check;
         }
-        let place = self
+
+        let zone = live.my_zone();
+        let position = self
             .candidates(zone)
-            .filter(|node| stands_before(node))
+            .filter(|node| ranks_higher(node))
             .count();
-        if place < count {
+        if position < checkers {
             return Turn::Check;
         }
-        if reporters >= count {
+        if reporters >= checkers {
             return Turn::Rest;
         }
-        // Stagger by rank, or all nodes would start checking at once.
-        let of = self.candidates(zone).count().max(1);
-        let share = u32::try_from(place * 1_000 / of).unwrap_or(1_000);
-        let since = vacant_since.unwrap_or(now);
-        *vacant = Some(since);
-        let at = since + PATIENCE + PATIENCE * share / 1_000;
-        if now >= at {
+
+        let wait_start = previous_start.unwrap_or(now);
+        *waiting_since = Some(wait_start);
+
+        // Stagger by rank, or all nodes would start checking concurrently.
+        let candidate_count = self.candidates(zone).count().max(1);
+        let per_mille = u32::try_from(position * 1_000 / candidate_count).unwrap_or(1_000);
+        let takeover_at = wait_start + PATIENCE + PATIENCE * per_mille / 1_000;
+        if now >= takeover_at {
             Turn::Check
         } else {
-            Turn::After(at)
+            Turn::After(takeover_at)
         }
+    }
+
+    /// Whether a report is another node's current result, and counts in this node's zone.
+    fn is_peer_report_for_zone(&self, node: &NodeId, report: &Register<Health>) -> bool {
+        let live = &self.observations.live;
+        if *node == live.me || !is_known(report) {
+            return false;
+        }
+        let Some(peer) = live.get(node) else {
+            return false;
+        };
+
+        let rules = &self.observations.rules.rules;
+        rules.joins(peer.zone.as_deref(), live.my_zone()) && is_present(report, peer)
     }
 
     fn take_duty(&mut self, target: &str) -> Option<(Arc<str>, Duty)> {
@@ -422,31 +448,35 @@ impl HealthLogic {
         Some((target, check))
     }
 
-    /// Stores a duty, with when it is revised next.
+    /// Stores a check, and schedules its next review.
     fn keep(&mut self, target: Arc<str>, mut check: Duty, assignment: Turn) {
-        let lapses = check.lapses();
+        let expires_at = check.lapses().unwrap_or(Moment::MAX);
         check.due = match assignment {
-            Turn::After(at) => lapses.map_or(at, |lapses| lapses.min(at)),
-            Turn::Check | Turn::Rest => lapses.unwrap_or(Moment::MAX),
+            Turn::After(takeover_at) => expires_at.min(takeover_at),
+            Turn::Check | Turn::Rest => expires_at,
         };
+
         self.due.insert((check.due, Arc::clone(&target)));
         self.duties.insert(target, check);
     }
 
-    /// Reassigns a target, and notifies the program if this node became a checker.
+    /// Reassigns a target, and notifies the application if this node became a checker.
     fn revise(&mut self, target: &str, now: Moment, changes: &mut Changes<HealthView>) {
         let Some((target, mut check)) = self.take_duty(target) else {
             return;
         };
-        if check.lapses().is_some_and(|lapses| lapses <= now) {
+
+        if check.lapses().is_some_and(|expires_at| expires_at <= now) {
             self.streaks.remove(&target);
             self.observations.withdraw(&target, changes);
             return;
         }
+
         let assignment = self.turn(&target, &mut check.vacant, now);
         if assignment == Turn::Check && !check.is_notified {
             self.turned.push(Arc::clone(&target));
         }
+
         check.is_notified = assignment == Turn::Check;
         self.keep(target, check, assignment);
     }
@@ -458,42 +488,61 @@ impl HealthLogic {
             };
             self.revise(&target, now, changes);
         }
+
         for _ in 0..PAGE {
-            let Some((_, target)) = self.due.first().filter(|(at, _)| *at <= now).cloned() else {
+            let Some((review_at, target)) = self.due.first() else {
                 break;
             };
+            if *review_at > now {
+                break;
+            }
+
+            let target = Arc::clone(target);
             self.revise(&target, now, changes);
         }
+
         if !self.turned.is_empty() {
             (self.sink)(std::mem::take(&mut self.turned));
         }
     }
 
     fn apply_members(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<HealthView>) {
-        let is_new = |live: &Live| live.get(&live.me).is_some_and(|me| me.is_recent);
-        let has_settled = is_new(&self.observations.live) && !is_new(&live);
-        let returns = |live: &Live| live.get(&live.me).map_or(0, |me| me.returns);
-        let was_away = returns(&self.observations.live) < returns(&live);
+        let previous = &self.observations.live;
+        let is_no_longer_recent = is_local_node_recent(previous) && !is_local_node_recent(&live);
+        let was_away = local_node_returns(previous) < local_node_returns(&live);
+
         self.observations.apply_members(live, now, changes);
         if was_away {
             self.mark_outdated(&BTreeSet::new(), changes);
         }
+
         if self.observations.live.sight == Sight::None {
             self.stopped.get_or_insert((now, BTreeSet::new()));
-        } else if let Some((since, checked_targets)) = self.stopped.take()
-            && now >= since + PATIENCE
-        {
+        } else if let Some((stopped_at, checked_targets)) = self.stopped.take() {
             // A start writes all reports again, as if they were new.
-            self.mark_outdated(&checked_targets, changes);
+            if now >= stopped_at + PATIENCE {
+                self.mark_outdated(&checked_targets, changes);
+            }
         }
-        if has_settled {
+
+        if is_no_longer_recent {
             self.observations.withdraw_earlier_epochs(changes);
         }
+
         self.outdated = self.duties.keys().cloned().collect();
         self.outdated_since = now;
         self.succession_until = Some(now + 2 * PATIENCE);
         self.process_page(now, changes);
     }
+}
+
+fn is_local_node_recent(live: &Live) -> bool {
+    live.get(&live.me).is_some_and(|node| node.is_recent)
+}
+
+/// The number of times that this node has returned after an absence.
+fn local_node_returns(live: &Live) -> u32 {
+    live.get(&live.me).map_or(0, |node| node.returns)
 }
 
 fn is_known(report: &Register<Health>) -> bool {
@@ -517,9 +566,10 @@ impl Duty {
         }
     }
 
-    /// When the duty ends unless the program asks again.
+    /// The time at which the check is dropped, unless the application queries it again.
     fn lapses(&self) -> Option<Moment> {
-        Some(self.asked + (self.interval? * MISSED).max(ABSENCE))
+        let ttl = (self.interval? * MISSED).max(ABSENCE);
+        Some(self.asked + ttl)
     }
 }
 
@@ -537,6 +587,7 @@ impl TableLogic for HealthLogic {
             self.apply_members(Arc::clone(live), now, changes);
             return;
         }
+
         self.observations.handle(input, now, changes);
         if let Some(record) = input.record() {
             self.revise(&record.key, now, changes);
@@ -547,21 +598,20 @@ impl TableLogic for HealthLogic {
     }
 
     fn next_timeout(&self) -> Option<Moment> {
-        let outdated = (!self.outdated.is_empty()).then_some(self.outdated_since);
-        let due = self
+        let outdated_since = (!self.outdated.is_empty()).then_some(self.outdated_since);
+        let next_review_at = self
             .due
             .first()
-            .map(|(at, _)| *at)
-            .filter(|at| *at < Moment::MAX);
-        [
-            outdated,
-            due,
+            .map(|(review_at, _)| *review_at)
+            .filter(|review_at| *review_at < Moment::MAX);
+
+        let timeouts = [
+            outdated_since,
+            next_review_at,
             self.succession_until,
             self.observations.next_timeout(),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        ];
+        timeouts.into_iter().flatten().min()
     }
 
     fn has_writes(&self) -> bool {

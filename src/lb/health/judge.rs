@@ -3,7 +3,10 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
-use super::{Health, HealthRule, HealthRules, HealthStatus, HealthView, Opinion};
+use super::{
+    CustomRule, Health, HealthRule, HealthRules, HealthStatus, HealthView, Opinion,
+    has_unhealthy_verdict,
+};
 use crate::StateType;
 use crate::lb::live_nodes::{Live, LiveNode};
 use crate::lb::observations::ViewRule;
@@ -31,6 +34,7 @@ impl Judge {
     pub(in crate::lb) fn fails_open(&self) -> bool {
         let unhealthy = self.unhealthy.load(SeqCst);
         let targets = self.targets.load(SeqCst);
+
         // Whole numbers on both sides that a float holds exactly: the same at every node.
         #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 targets")]
         let share = unhealthy as f64 / targets.max(1) as f64;
@@ -42,19 +46,22 @@ impl Judge {
         self.shown_if(self.fails_open(), view)
     }
 
+    /// A target's view for readers, given whether the table fails open.
     pub(in crate::lb) fn shown_if(
         &self,
         fails_open: bool,
         view: Option<&HealthView>,
     ) -> HealthView {
-        let nobody = || HealthView {
-            reason: "nobody has an opinion".into(),
-            ..HealthView::default()
+        let Some(view) = view.cloned() else {
+            return HealthView {
+                reason: "nobody has an opinion".into(),
+                ..HealthView::default()
+            };
         };
-        let view = view.cloned().unwrap_or_else(nobody);
         if view.verdict != HealthStatus::Unhealthy || !fails_open {
             return view;
         }
+
         let unhealthy = self.unhealthy.load(SeqCst);
         let targets = self.targets.load(SeqCst);
         let reason = format!(
@@ -71,34 +78,34 @@ impl Judge {
 
     /// Selects the reports that decide: the current ones, plus for each missing checker the latest
     /// past report that no later check contradicts. Without current reports all past ones count, so
-    /// the last verdict stands.
+    /// the last verdict remains.
     fn deciding(
         &self,
-        present: &[Opinion],
+        current: &[Opinion],
         past: &[Opinion],
-        is_meant: impl Fn(&&Opinion) -> bool,
+        is_selected: impl Fn(&&Opinion) -> bool,
     ) -> Vec<Opinion> {
-        let mut deciding: Vec<_> = present.iter().filter(&is_meant).cloned().collect();
-        let known: Vec<_> = deciding
+        let mut deciding: Vec<_> = current.iter().filter(&is_selected).cloned().collect();
+        let with_status: Vec<_> = deciding
             .iter()
             .filter(|opinion| is_known(opinion))
-            .cloned()
             .collect();
-        let stands =
-            |past: &&Opinion| is_known(past) && !known.iter().any(|now| contradicts(now, past));
-        let mut past: Vec<_> = past
+
+        let mut substitutes: Vec<_> = past
             .iter()
-            .filter(&is_meant)
-            .filter(stands)
+            .filter(&is_selected)
+            .filter(|earlier| is_known(earlier))
+            .filter(|earlier| !with_status.iter().any(|later| contradicts(later, earlier)))
             .cloned()
             .collect();
-        past.cold_sort_by(|a, b| (b.version, &b.node).cmp(&(a.version, &a.node)));
-        let missing = if known.is_empty() {
-            past.len()
+        substitutes.cold_sort_by(|a, b| (b.version, &b.node).cmp(&(a.version, &a.node)));
+
+        let missing_checkers = if with_status.is_empty() {
+            substitutes.len()
         } else {
-            self.rules.checkers.saturating_sub(known.len())
+            self.rules.checkers.saturating_sub(with_status.len())
         };
-        deciding.extend(past.into_iter().take(missing));
+        deciding.extend(substitutes.into_iter().take(missing_checkers));
         deciding
     }
 
@@ -108,80 +115,146 @@ impl Judge {
         opinions: &[Opinion],
         after_unlock: &mut DeferredLogs<'_>,
     ) -> (HealthStatus, String) {
-        let known: Vec<_> = opinions
+        let with_status: Vec<_> = opinions
             .iter()
             .filter(|opinion| is_known(opinion))
             .collect();
-        let against: Vec<_> = known
-            .iter()
-            .filter(|opinion| opinion.health.status == HealthStatus::Unhealthy)
-            .collect();
-        if known.is_empty() {
+        if with_status.is_empty() {
             return (HealthStatus::Unknown, "nobody has an opinion".into());
         }
-        if names_several_services(&known) {
-            return (
-                HealthStatus::Unknown,
-                "the reports are about different pools or addresses".into(),
-            );
+        if names_several_services(&with_status) {
+            let reason = "the reports are about different pools or addresses";
+            return (HealthStatus::Unknown, reason.into());
         }
-        let unhealthy = match &self.rules.rule {
-            HealthRule::Any => !against.is_empty(),
-            HealthRule::Majority => against.len() * 2 > known.len(),
-            HealthRule::AtLeast(least) => against.len() >= *least,
+
+        let total = with_status.len();
+        let failures = with_status
+            .iter()
+            .filter(|opinion| is_unhealthy(opinion))
+            .count();
+        let is_down = match &self.rules.rule {
+            HealthRule::Any => failures > 0,
+            HealthRule::Majority => failures * 2 > total,
+            HealthRule::AtLeast(min) => failures >= *min,
             // A quotient is rounded as the share was. A product is not: 0.28 * 25.0 is over 7.
             #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 nodes")]
-            HealthRule::Fraction(share) => against.len() as f64 / known.len() as f64 >= *share,
-            HealthRule::Latest => {
-                let last = known
-                    .iter()
-                    .max_by_key(|opinion| (opinion.version, &opinion.node));
-                let status = last.map(|last| last.health.status).unwrap_or_default();
-                let who = last
-                    .map(|last| format!("{} spoke last", last.node))
-                    .unwrap_or_default();
-                return (status, who);
-            }
+            HealthRule::Fraction(share) => failures as f64 / total as f64 >= *share,
+            HealthRule::Latest => return latest_verdict(&with_status),
             HealthRule::Custom(rule) => {
-                let status = match catch_unwind(AssertUnwindSafe(|| rule(target, opinions))) {
-                    Ok(status) => status,
-                    Err(payload) => {
-                        // `guarded` logs the panic, once the table's lock is released.
-                        after_unlock.push(move || {
-                            _ = guarded::<()>("a health table's own rule", || {
-                                resume_unwind(payload)
-                            });
-                        });
-                        HealthStatus::Unknown
-                    }
-                };
+                let status = run_custom_rule(&**rule, target, opinions, after_unlock);
                 return (status, "by the program's own rule".into());
             }
         };
-        let status = if unhealthy {
+
+        let status = if is_down {
             HealthStatus::Unhealthy
         } else {
             HealthStatus::Healthy
         };
-        let mut reason = format!("{} of {} say it is unhealthy", against.len(), known.len());
-        if let Some(first) = against
-            .iter()
-            .find(|opinion| !opinion.health.reason.is_empty())
-        {
-            reason = format!("{reason}; {}: {}", first.node, first.health.reason);
-        }
-        if known.iter().all(|opinion| opinion.is_past) {
-            reason += "; nobody has checked it since";
-        }
-        (status, reason)
+        (status, explain_vote(&with_status, failures))
     }
+
+    /// Whether two nodes share their checks and their verdict.
+    fn share_verdict(&self, first: &Opinion, second: &Opinion) -> bool {
+        self.rules
+            .joins(first.zone.as_deref(), second.zone.as_deref())
+    }
+
+    /// Drops the reports of returned nodes that disagree with a current report, or with another
+    /// returned node's "unhealthy".
+    ///
+    /// Marking a report as outdated gives it a new version, so versions cannot show that it is the
+    /// older one.
+    fn drop_overruled_returned(&self, opinions: &mut OpinionGroups) {
+        if opinions.returned.is_empty() {
+            return;
+        }
+
+        let unhealthy_returned = opinions
+            .returned
+            .iter()
+            .filter(|opinion| is_unhealthy(opinion));
+        let overruling: Vec<_> = opinions
+            .current
+            .iter()
+            .chain(unhealthy_returned)
+            .filter(|opinion| is_known(opinion))
+            .cloned()
+            .collect();
+
+        opinions.returned.retain(|returned| {
+            !overruling.iter().any(|other| {
+                self.share_verdict(other, returned) && other.health.status != returned.health.status
+            })
+        });
+    }
+
+    /// Until a returned node checks again, its "unhealthy" overrules the earlier reports of nodes
+    /// that are still absent.
+    fn drop_overruled_absent(&self, opinions: &mut OpinionGroups) {
+        opinions.absent.retain(|absent| {
+            !opinions.returned.iter().any(|returned| {
+                is_unhealthy(returned)
+                    && self.share_verdict(returned, absent)
+                    && contradicts(returned, absent)
+            })
+        });
+    }
+}
+
+/// The verdict of [`HealthRule::Latest`], and its reason.
+fn latest_verdict(opinions: &[&Opinion]) -> (HealthStatus, String) {
+    let latest = opinions
+        .iter()
+        .max_by_key(|opinion| (opinion.version, &opinion.node));
+    match latest {
+        Some(latest) => (latest.health.status, format!("{} spoke last", latest.node)),
+        None => (HealthStatus::Unknown, String::new()),
+    }
+}
+
+/// Calls the application's rule. A panic makes the verdict `Unknown`.
+fn run_custom_rule(
+    rule: &CustomRule,
+    target: &str,
+    opinions: &[Opinion],
+    after_unlock: &mut DeferredLogs<'_>,
+) -> HealthStatus {
+    let payload = match catch_unwind(AssertUnwindSafe(|| rule(target, opinions))) {
+        Ok(status) => return status,
+        Err(payload) => payload,
+    };
+
+    // `guarded` logs the panic, once the table's lock is released.
+    after_unlock.push(move || {
+        _ = guarded::<()>("a health table's own rule", || resume_unwind(payload));
+    });
+    HealthStatus::Unknown
+}
+
+/// The reason for a verdict that was reached by counting reports.
+fn explain_vote(opinions: &[&Opinion], failures: usize) -> String {
+    let mut reason = format!("{} of {} say it is unhealthy", failures, opinions.len());
+
+    let first_with_reason = opinions
+        .iter()
+        .find(|opinion| is_unhealthy(opinion) && !opinion.health.reason.is_empty());
+    if let Some(first) = first_with_reason {
+        reason = format!("{reason}; {}: {}", first.node, first.health.reason);
+    }
+
+    if opinions.iter().all(|opinion| opinion.is_past) {
+        reason += "; nobody has checked it since";
+    }
+    reason
 }
 
 /// Whether the reports that name a pool differ in their pools or addresses.
 fn names_several_services(opinions: &[&Opinion]) -> bool {
-    let mut services = opinions
-        .iter()
-        .filter_map(|opinion| Some((opinion.health.pool.as_ref()?, opinion.health.address)));
+    let mut services = opinions.iter().filter_map(|opinion| {
+        let pool = opinion.health.pool.as_ref()?;
+        Some((pool, opinion.health.address))
+    });
     let Some(first) = services.next() else {
         return false;
     };
@@ -196,17 +269,63 @@ fn is_known(opinion: &Opinion) -> bool {
     opinion.health.status != HealthStatus::Unknown
 }
 
+fn is_unhealthy(opinion: &Opinion) -> bool {
+    opinion.health.status == HealthStatus::Unhealthy
+}
+
 /// Whether a report is current, and not marked as outdated by its own node.
 pub(super) fn is_present(report: &Register<Health>, peer: &LiveNode) -> bool {
     report.is_current(peer) && !report.value.is_outdated
 }
 
-/// Whether a past report may stand in for a checker that is missing.
+/// Whether a past report may replace a checker that is missing.
 fn stands(register: &Register<Health>, peer: &LiveNode) -> bool {
     // A node that has not checked again may be the only one that has the target. A report from an
     // earlier epoch counts only for the grace period, since the new process may not have the
     // target.
     (peer.may_live() && register.is_of(peer)) || peer.is_recent
+}
+
+/// The reports on a target that may count, grouped by the state of their nodes.
+#[derive(Default)]
+struct OpinionGroups {
+    current: Vec<Opinion>,
+    /// The past reports of nodes that were away, and have not checked again.
+    returned: Vec<Opinion>,
+    /// The past reports of nodes that are still away, or have restarted.
+    absent: Vec<Opinion>,
+}
+
+impl OpinionGroups {
+    fn new(reports: &NodeReports<Health>, live: &Live) -> Self {
+        let mut groups = Self::default();
+        for (node, register) in reports {
+            let Some(peer) = live.get(node) else { continue };
+            let is_current = is_present(register, peer);
+            if !is_current && !stands(register, peer) {
+                continue;
+            }
+
+            let opinion = Opinion {
+                node: node.clone(),
+                zone: peer.zone.clone(),
+                version: register.version,
+                health: register.value.clone(),
+                is_past: !is_current,
+            };
+
+            let has_returned =
+                register.value.is_outdated || (peer.is_here() && register.is_of(peer));
+            if is_current {
+                groups.current.push(opinion);
+            } else if has_returned {
+                groups.returned.push(opinion);
+            } else {
+                groups.absent.push(opinion);
+            }
+        }
+        groups
+    }
 }
 
 impl ViewRule for Judge {
@@ -223,73 +342,30 @@ impl ViewRule for Judge {
         live: &Live,
         after_unlock: &mut DeferredLogs<'_>,
     ) -> Option<HealthView> {
-        let mut present = Vec::new();
-        let mut back = Vec::new();
-        let mut past = Vec::new();
-        for (node, register) in reports {
-            let Some(peer) = live.get(node) else { continue };
-            let opinion = |is_past| Opinion {
-                node: node.clone(),
-                zone: peer.zone.clone(),
-                version: register.version,
-                health: register.value.clone(),
-                is_past,
-            };
-            if is_present(register, peer) {
-                present.push(opinion(false));
-            } else if stands(register, peer) {
-                let came_back =
-                    register.value.is_outdated || (peer.is_here() && register.is_of(peer));
-                if came_back {
-                    back.push(opinion(true));
-                } else {
-                    past.push(opinion(true));
-                }
-            }
-        }
-        // Marking a report as outdated gives it a new version, so versions cannot show that it is
-        // the older one.
-        let joins =
-            |a: &Opinion, b: &Opinion| self.rules.joins(a.zone.as_deref(), b.zone.as_deref());
-        if !back.is_empty() {
-            let down = back
-                .iter()
-                .filter(|back| back.health.status == HealthStatus::Unhealthy);
-            let stronger: Vec<_> = present
-                .iter()
-                .chain(down)
-                .filter(|other| is_known(other))
-                .cloned()
-                .collect();
-            back.retain(|back| {
-                stronger
-                    .iter()
-                    .all(|other| !joins(other, back) || other.health.status == back.health.status)
-            });
-        }
-        // Until a returning node checks again, its "unhealthy" beats the earlier reports of nodes
-        // that are still gone.
-        past.retain(|gone| {
-            let is_later = |back: &Opinion| joins(back, gone) && contradicts(back, gone);
-            !back
-                .iter()
-                .any(|back| back.health.status == HealthStatus::Unhealthy && is_later(back))
-        });
-        past.append(&mut back);
+        let mut groups = OpinionGroups::new(reports, live);
+        self.drop_overruled_returned(&mut groups);
+        self.drop_overruled_absent(&mut groups);
+
+        let current = groups.current;
+        let mut past = groups.absent;
+        past.append(&mut groups.returned);
+
         // A target that is unreachable from another zone may be reachable from this one.
-        let is_near =
+        let is_local =
             |opinion: &&Opinion| self.rules.joins(opinion.zone.as_deref(), live.my_zone());
-        let mut deciding = self.deciding(&present, &past, is_near);
+        let mut deciding = self.deciding(&current, &past, is_local);
         if !deciding.iter().any(is_known) {
-            deciding = self.deciding(&present, &past, |_| true);
+            deciding = self.deciding(&current, &past, |_| true);
         }
-        let mut opinions = present;
+
+        let mut opinions = current;
         opinions.extend(deciding.iter().filter(|opinion| opinion.is_past).cloned());
         opinions.cold_sort_by(|a, b| a.node.cmp(&b.node));
         if opinions.is_empty() {
             return None;
         }
         opinions.shrink_to_fit();
+
         let (verdict, reason) = self.verdict(key, &deciding, after_unlock);
         Some(HealthView {
             status: verdict,
@@ -301,11 +377,11 @@ impl ViewRule for Judge {
     }
 
     fn count(&self, old: Option<&HealthView>, new: Option<&HealthView>) {
-        let is_bad = |view: Option<&HealthView>| {
-            view.is_some_and(|view| view.verdict == HealthStatus::Unhealthy)
-        };
         change(&self.targets, old.is_some(), new.is_some());
-        change(&self.unhealthy, is_bad(old), is_bad(new));
+
+        let was_unhealthy = has_unhealthy_verdict(old);
+        let is_unhealthy = has_unhealthy_verdict(new);
+        change(&self.unhealthy, was_unhealthy, is_unhealthy);
     }
 }
 

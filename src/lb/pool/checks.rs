@@ -1,4 +1,4 @@
-//! Runs a program's health check for each backend of a pool, with a time limit.
+//! Runs an application's health check for each backend of a pool, with a time limit.
 
 use std::{any::Any, error::Error, fmt, io, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 
@@ -9,12 +9,12 @@ use crate::driver::core_clock;
 use crate::lb::checks::{BackendCheck, CheckPlan, Probing, run_checks};
 use crate::lb::{Backend, Fleet, Health, HealthStatus, fleet::Names, steering::pools_of};
 
-/// The consecutive checks that mark a backend up, and down. The agent has the same defaults, and so
-/// has HAProxy.
+/// The numbers of consecutive checks that mark a backend up, and down. The agent has the same
+/// defaults, and so has HAProxy.
 const RISE: u32 = 2;
 const FALL: u32 = 3;
-/// The most checks of one pool at a time. More could use up a process's 1,024 file descriptors, and
-/// fail for that.
+/// The maximum number of concurrent checks of one pool. More could use up a process's 1,024 file
+/// descriptors, and fail for that reason.
 const CONCURRENT_MAX: usize = 256;
 /// The resolution of tokio's timers.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
@@ -26,6 +26,7 @@ pub(super) type Probe =
 
 pub(super) async fn run(fleet: Fleet, pool: Arc<str>, interval: Duration, probe: Box<Probe>) {
     fleet.keep_resolving();
+
     let interval = interval.clamp(INTERVAL_MIN, INTERVAL_MAX);
     let plan = PoolChecks {
         names: Names::new(&fleet),
@@ -49,7 +50,11 @@ impl CheckPlan for PoolChecks {
     }
 
     fn check_of(&self, _: &str, entry: &Backend) -> Option<BackendCheck> {
-        pools_of(entry).find(|pool| *pool == &*self.pool)?;
+        if !pools_of(entry).any(|pool| pool == &*self.pool) {
+            return None;
+        }
+
+        let has_several_pools = entry.pools().count() > 1;
         Some(BackendCheck {
             address: entry.address.clone()?,
             is_listed: true,
@@ -58,7 +63,7 @@ impl CheckPlan for PoolChecks {
             rise: RISE,
             fall: FALL,
             group: (0, None),
-            own_pool: (entry.pools().count() > 1).then(|| Arc::clone(&self.pool)),
+            own_pool: has_several_pools.then(|| Arc::clone(&self.pool)),
         })
     }
 
@@ -76,6 +81,7 @@ impl CheckPlan for PoolChecks {
             let result = timeout(self.every, self.ask_program(address)).await;
             let mut health = result.unwrap_or_else(|_| hung(self.every));
             health.address = Some(address);
+
             if health.status == HealthStatus::Healthy {
                 self.names.note_reached(name, address);
             } else {
@@ -92,11 +98,11 @@ impl PoolChecks {
             mut health,
             hides_cause,
         } = (self.probe)(address).await;
-        // The addresses of a cluster in memory lead nowhere.
+
+        // The addresses of an in-memory cluster are not real, so no connection is tried.
         if hides_cause && core_clock::paused().is_none() {
-            health.is_unreachable = TcpStream::connect(address)
-                .await
-                .is_err_and(|error| is_unreachable(error.kind()));
+            let connection = TcpStream::connect(address).await;
+            health.is_unreachable = connection.is_err_and(|error| is_unreachable(error.kind()));
         }
         health
     }
@@ -106,7 +112,7 @@ impl PoolChecks {
 pub(super) struct ProbeResult {
     health: Health,
     /// The check has failed with an error that does not show whether it had connected, such as a
-    /// text or `anyhow`'s.
+    /// string or an `anyhow` error.
     hides_cause: bool,
 }
 
@@ -114,6 +120,7 @@ impl ProbeResult {
     pub(super) fn of<T, E: fmt::Display + 'static>(result: Result<T, E>) -> Self {
         let kind = result.as_ref().err().and_then(|error| io_kind_in(error));
         let hides_cause = result.is_err() && kind.is_none();
+
         let mut health = Health::of(result);
         health.is_unreachable = kind.is_some_and(is_unreachable);
         Self {

@@ -1,8 +1,8 @@
-//! Looks through the errors that wrap a failed connection.
+//! Inspects the chain of errors that wrap a failed connection.
 
 use std::{error::Error, io, iter};
 
-/// An error and all that it wraps.
+/// An error and all the errors that it wraps.
 pub(super) fn causes<'a>(
     error: &'a (dyn Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
@@ -24,8 +24,7 @@ pub(super) fn io_kinds<'a>(
         .map(io::Error::kind)
 }
 
-/// Whether an attempt to connect that ends so has failed for the backend's sake, and not for this
-/// host's.
+/// Whether a failure to connect of this kind is caused by the backend, and not by this host.
 pub(super) const fn is_unreachable(kind: io::ErrorKind) -> bool {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
 

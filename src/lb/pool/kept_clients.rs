@@ -1,5 +1,5 @@
-//! The clients of one backend. Its slots own them, so they go with the last request after a drain
-//! or a removal.
+//! The cached clients of one backend. Its slots own them, so they are dropped with the last request
+//! after a drain or a removal.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -11,10 +11,10 @@ use tokio::time::Instant;
 use super::silence::AnswerCount;
 use crate::util::{clock, small_map::SmallMap, sync::lock};
 
-/// The requests that avoid kept connections after a reset. A time in place of this count could use
-/// up the host's ports.
+/// The number of requests that avoid reused connections after a reset. A duration in place of this
+/// count could use up the host's ports.
 const WARY_REQUESTS: u32 = 200;
-/// The time that a connection of HTTP/2 has to come about, with its TLS. Envoy allows half of it.
+/// The time limit for establishing an HTTP/2 connection, including TLS. Envoy allows half of it.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -27,34 +27,35 @@ pub(super) struct KeptClients {
 }
 
 impl KeptClients {
-    /// A clone of the kept client. If two threads make one at once, only one is kept.
+    /// Returns a clone of the cached client. If two threads make one concurrently, only one is
+    /// cached.
     pub(super) fn get_or<S: Clone + Send + Sync + 'static>(
         &self,
         id: u64,
         make: impl FnOnce() -> S,
     ) -> S {
-        if let Some(kept) = self
-            .by_id
-            .load()
-            .get(&id)
-            .and_then(|kept| kept.downcast_ref::<S>())
+        if let Some(cached) = self.by_id.load().get(&id)
+            && let Some(client) = cached.downcast_ref::<S>()
         {
-            return kept.clone();
+            return client.clone();
         }
+
         let client = make();
-        self.set(id, Some(&(Arc::new(client.clone()) as _)));
+        let cached: Arc<dyn Any + Send + Sync> = Arc::new(client.clone());
+        self.set(id, Some(&cached));
         client
     }
 
-    /// Drops the clients, whose connections may be dead without having ended. Their successors stay
-    /// for long enough to connect.
+    /// Drops the clients, whose connections may be dead without having closed. Their replacements
+    /// are not evicted before they have had time to connect.
     pub(super) fn replace(&self) {
         let mut evicted_at = lock(&self.replaced_at);
         if evicted_at.is_some_and(|time| time.elapsed() < DIAL_TIMEOUT) {
             return;
         }
+
         *evicted_at = Some(clock::monotonic());
-        drop(evicted_at); // dropping a client runs the program's code
+        drop(evicted_at); // dropping a client runs the application's code
 
         self.by_id.store(Arc::default());
     }
@@ -65,8 +66,8 @@ impl KeptClients {
         }
     }
 
-    /// Notes that the backend has ended a connection under a request. It may do so with every kept
-    /// one.
+    /// Handles a connection that the backend has closed during a request. The backend may do the
+    /// same with every reused connection.
     pub(super) fn note_reset(&self) {
         self.wary_requests.store(WARY_REQUESTS, Relaxed);
     }
@@ -82,7 +83,9 @@ impl KeptClients {
         self.by_id.rcu(|clients| {
             let mut clients = SmallMap::clone(clients);
             clients.remove(&id);
-            clients.extend(client.map(|client| (id, Arc::clone(client))));
+            if let Some(client) = client {
+                clients.insert(id, Arc::clone(client));
+            }
             clients
         });
     }

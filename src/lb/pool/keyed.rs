@@ -2,9 +2,9 @@
 //! (Schindelhauer and Schomaker, 2005).
 //!
 //! A key's hash names one of many rings, and a point on it. Each backend has one point on each
-//! ring. The backend with the least `-ln(1 - distance) / weight` wins. So a choice depends only on
-//! names and weights, and a backend that goes takes only its own keys along. Balancers of all
-//! releases must choose alike, so none of this may change.
+//! ring. The backend with the lowest `-ln(1 - distance) / weight` wins. So a choice depends only on
+//! names and weights, and removing a backend moves only its own keys. Balancers of all
+//! releases must make the same choice, so none of this may change.
 //!
 //! Unlike ketama, this needs no more points for a greater weight. A ring is sorted when a key first
 //! needs it, which spreads the cost of a change over many requests.
@@ -17,7 +17,7 @@ use crate::util::small_map::SmallMap;
 
 /// More rings spread the keys more evenly. Each costs four bytes for each backend.
 const RINGS: u32 = 512;
-/// Each jump towards a point leaves about the square root of the way.
+/// Each interpolation step reduces the distance to a point to about its square root.
 const JUMPS: usize = 2;
 
 /// The backends in classes whose weights differ by less than two times, so that a search in each
@@ -33,7 +33,7 @@ struct WeightClass {
     rings: Vec<OnceLock<Box<[u32]>>>,
 }
 
-/// The best backend so far.
+/// A backend, and its distance from a key's point.
 #[derive(Clone, Copy)]
 struct Nearest<'a> {
     slot: &'a Arc<Slot>,
@@ -44,47 +44,57 @@ impl KeyRings {
     pub(super) fn new<'a>(slots: impl Iterator<Item = &'a Arc<Slot>>) -> Self {
         let mut classes = SmallMap::<_, Vec<_>>::new();
         for slot in slots {
-            classes
-                .entry(slot.weight.ilog2())
-                .or_default()
-                .push(Arc::clone(slot));
+            let class = classes.entry(slot.weight.ilog2()).or_default();
+            class.push(Arc::clone(slot));
         }
+
         Self(classes.into_values().rev().map(WeightClass::new).collect())
     }
 
     /// The best of the accepted backends for a key's hash.
     pub(super) fn choose(&self, key: u64, accept: &dyn Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
         let (ring, point) = place_of(key);
+
         let mut best = None::<Nearest<'_>>;
         for class in &self.0 {
             for (slot, distance) in class.around(ring, point) {
                 if best.is_some_and(|best| best.beats(distance, class.heaviest)) {
                     break;
                 }
+
                 let candidate = Nearest { slot, distance };
                 if best.is_none_or(|best| candidate.replaces(best)) && accept(slot) {
                     best = Some(candidate);
                 }
             }
         }
+
         Some(best?.slot)
     }
 }
 
 impl Nearest<'_> {
+    /// Whether this candidate is strictly better than a backend with this distance and weight.
     fn beats(self, distance: u32, weight: u64) -> bool {
         if self.slot.weight == weight {
             return self.distance < distance;
         }
-        // In whole units, so that the last bit of a platform's logarithm hardly ever decides.
-        u128::from(height(self.distance)) * u128::from(weight)
-            < u128::from(height(distance)) * u128::from(self.slot.weight)
+
+        // Whole units are compared, so that the last bit of a platform's logarithm hardly ever
+        // decides.
+        let own_score = u128::from(height(self.distance)) * u128::from(weight);
+        let other_score = u128::from(height(distance)) * u128::from(self.slot.weight);
+        own_score < other_score
     }
 
-    /// The lesser name breaks a tie.
+    /// Whether this candidate is better than `best`. The lesser name breaks a tie.
     fn replaces(self, best: Self) -> bool {
-        self.beats(best.distance, best.slot.weight)
-            || (!best.beats(self.distance, self.slot.weight) && self.slot.name() < best.slot.name())
+        if self.beats(best.distance, best.slot.weight) {
+            return true;
+        }
+
+        let is_tie = !best.beats(self.distance, self.slot.weight);
+        is_tie && self.slot.name() < best.slot.name()
     }
 }
 
@@ -102,51 +112,56 @@ impl WeightClass {
     fn around(&self, ring: u32, point: u32) -> impl Iterator<Item = (&Arc<Slot>, u32)> {
         let order = self.rings[ring as usize].get_or_init(|| self.sorted(ring));
         let point_at = move |position: usize| point_of(self.hashes[order[position] as usize], ring);
+
+        // Two cursors move away from the point in opposite directions, and wrap around.
         let last = order.len() - 1;
         let first_after = search(order.len(), point, point_at);
         let mut after = if first_after > last { 0 } else { first_after };
         let mut before = first_after.checked_sub(1).unwrap_or(last);
+
         (0..order.len()).map(move |_| {
             let ahead = point_at(after).wrapping_sub(point);
             let behind = point.wrapping_sub(point_at(before));
+
             let position = if ahead <= behind { after } else { before };
             if ahead <= behind {
                 after = if after == last { 0 } else { after + 1 };
             } else {
                 before = before.checked_sub(1).unwrap_or(last);
             }
+
             (&self.slots[order[position] as usize], ahead.min(behind))
         })
     }
 
     fn sorted(&self, ring: u32) -> Box<[u32]> {
-        let mut points: Vec<_> = self
-            .hashes
-            .iter()
-            .map(|hash| point_of(*hash, ring))
-            .zip(0..)
-            .collect();
+        let points = self.hashes.iter().map(|hash| point_of(*hash, ring));
+        let mut points: Vec<_> = points.zip(0..).collect();
         points.sort_unstable_by_key(|(point, _)| *point);
         points.iter().map(|(_, index)| *index).collect()
     }
 }
 
-/// The first of `len` places whose point is not below `point`, or `len`. Points are uniform, so it
-/// interpolates.
+/// Returns the first of `len` positions whose point is not below `point`, or `len`. Points are
+/// uniform, so the search interpolates.
 fn search(len: usize, point: u32, point_at: impl Fn(usize) -> u32) -> usize {
     let expected_position = |point: u32| ((u64::from(point) * len as u64) >> 32) as usize;
+
     let mut position = expected_position(point);
     for _ in 0..JUMPS {
+        let actual_point = point_at(position);
         position = (position + expected_position(point))
-            .saturating_sub(expected_position(point_at(position)))
+            .saturating_sub(expected_position(actual_point))
             .min(len - 1);
     }
+
     while position < len && point_at(position) < point {
         position += 1;
     }
     while position > 0 && point_at(position - 1) >= point {
         position -= 1;
     }
+
     position
 }
 
@@ -158,19 +173,22 @@ const fn place_of(key: u64) -> (u32, u32) {
 
 fn point_of(backend_hash: u64, ring: u32) -> u32 {
     const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
-    (mix(backend_hash.wrapping_add(GOLDEN_RATIO.wrapping_mul(ring.into()))) >> 32) as u32
+
+    let offset = GOLDEN_RATIO.wrapping_mul(ring.into());
+    (mix(backend_hash.wrapping_add(offset)) >> 32) as u32
 }
 
-/// Turns a distance, which is uniform up to half of the ring, into an exponential one. The least of
-/// those falls to each backend in proportion to its weight.
+/// Turns a distance, which is uniform up to half of the ring, into an exponential one. Each backend
+/// then has the lowest weighted distance with a probability in proportion to its weight.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
     reason = "rounds a positive number, and saturates"
 )]
 fn height(distance: u32) -> u64 {
-    let half = f64::from(1_u32 << 31);
-    (-(1.0 - f64::from(distance) / half).ln() * half * 4.0).round() as u64
+    let half_ring = f64::from(1_u32 << 31);
+    let exponential = -(1.0 - f64::from(distance) / half_ring).ln();
+    (exponential * half_ring * 4.0).round() as u64
 }
 
 #[cfg(test)]
@@ -183,20 +201,43 @@ mod tests {
     #[test]
     fn a_search_finds_the_backend_that_a_scan_finds() {
         let weights = proptest::collection::vec(prop_oneof![1..20_u32, Just(u32::MAX)], 1..200);
-        proptest!(crate::dev::cases::proptest(256), |(weights in weights, keys: [u64; 20], refused in 0..4_u64)| {
+        let config = crate::dev::cases::proptest(256);
+        proptest!(config, |(weights in weights, keys: [u64; 20], refused_quarters in 0..4_u64)| {
             let program = ProgramLoad::default();
-            let slots: Vec<_> = weights.iter().enumerate().map(|(at, weight)| slot(&program, at, *weight)).collect();
+            let slots: Vec<_> = weights
+                .iter()
+                .enumerate()
+                .map(|(index, weight)| slot(&program, index, *weight))
+                .collect();
             let rings = KeyRings::new(slots.iter());
-            let accept = |slot: &Slot| slot.hash % 4 >= refused && (refused == 0 || slot.weight < 20);
+            let accept = |slot: &Slot| is_accepted(slot, refused_quarters);
+
             for key in keys.into_iter().chain([0, u64::MAX]) {
-                let (ring, point) = place_of(key);
-                let all = slots.iter().filter(|slot| accept(slot)).map(|slot| {
-                    let ahead = point_of(slot.hash, ring).wrapping_sub(point);
-                    Nearest { slot, distance: ahead.min(ahead.wrapping_neg()) }
-                });
-                let best = all.reduce(|best, other| if other.replaces(best) { other } else { best });
-                prop_assert_eq!(rings.choose(key, &accept).map(|slot| slot.name()), best.map(|best| best.slot.name()));
+                let chosen = rings.choose(key, &accept).map(|slot| slot.name());
+                prop_assert_eq!(chosen, scan(&slots, key, accept));
             }
         });
+    }
+
+    /// Refuses some quarters of the hashes and, unless that is none, the heavy backends too.
+    fn is_accepted(slot: &Slot, refused_quarters: u64) -> bool {
+        refused_quarters == 0 || (slot.hash % 4 >= refused_quarters && slot.weight < 20)
+    }
+
+    /// Finds the name of the best accepted backend by comparing all of them.
+    fn scan(slots: &[Arc<Slot>], key: u64, accept: impl Fn(&Slot) -> bool) -> Option<&str> {
+        let (ring, point) = place_of(key);
+
+        let mut best = None;
+        for slot in slots.iter().filter(|slot| accept(slot)) {
+            let ahead = point_of(slot.hash, ring).wrapping_sub(point);
+            let distance = ahead.min(ahead.wrapping_neg());
+            let candidate = Nearest { slot, distance };
+            if best.is_none_or(|best| candidate.replaces(best)) {
+                best = Some(candidate);
+            }
+        }
+
+        best.map(|best| best.slot.name())
     }
 }

@@ -10,7 +10,7 @@
 //! | keep a session or a cache key on one backend | [`Pool::pick_by`] |
 //! | check the backends' health | [`Pool::check_every`] |
 
-// `roster` keeps a pool's backends, `weighted` and `keyed` choose among them, and `slot` counts a
+// `roster` stores a pool's backends, `weighted` and `keyed` choose among them, and `slot` counts a
 // request. `checks` runs health checks. `service` does all of it for tower.
 
 mod checks;
@@ -47,7 +47,7 @@ pub use self::{no_backend::NoBackend, slot::Picked, upstream::Upstream};
 use super::{Backend, Fleet};
 use crate::{Error, types::members::owner_hash, util::shown};
 
-/// The interval at which `wait_ready` looks.
+/// The interval at which `wait_ready` tests its condition.
 const POLL: Duration = Duration::from_millis(10);
 
 impl Fleet {
@@ -56,7 +56,7 @@ impl Fleet {
     ///
     /// The first call for a name builds the pool, and later calls only look it up. The pool's
     /// [floor](super::FloorRules) for health is half of its backends, unless the rules set another.
-    /// From the first call on, drains wait for this program only while it has requests open.
+    /// From the first call on, drains wait for this application only while it has requests open.
     #[must_use]
     pub fn pool(&self, name: impl AsRef<str>) -> Pool {
         Pool {
@@ -140,34 +140,44 @@ impl Pool {
     /// or inherited state is enough. A pool without backends is ready too.
     ///
     /// # Errors
-    /// [`Error::Timeout`] after `limit`. The pool goes on following the fleet, so the caller may
-    /// serve all the same.
+    /// [`Error::Timeout`] after `limit`. The pool continues to follow the fleet, so the caller may
+    /// serve nevertheless.
     ///
     /// # Panics
     /// Outside a tokio runtime with timers.
     pub async fn wait_ready(&self, limit: Duration) -> Result<(), Error> {
         self.fleet.keep_resolving();
+
         let ready = async {
             while !self.fleet.is_synced() || self.roster.awaits_lookup() {
                 sleep(POLL).await;
             }
         };
-        timeout(limit, ready).await.map_err(|_| {
-            let remedy = if self.fleet.is_synced() {
-                "a host name of a backend has not been resolved yet; check the name server"
-            } else {
-                "start the node, and check that its seeds answer; with persist-state it can start while they are down"
-            };
-            let what = format!("the first sync of pool {}", shown::quoted(self.roster.name()));
-            Error::Timeout { what, limit, remedy: remedy.into() }
-        })
+        timeout(limit, ready)
+            .await
+            .map_err(|_| self.not_ready_error(limit))
+    }
+
+    fn not_ready_error(&self, limit: Duration) -> Error {
+        let remedy = if self.fleet.is_synced() {
+            "a host name of a backend has not been resolved yet; check the name server"
+        } else {
+            "start the node, and check that its seeds answer; with persist-state it can start while they are down"
+        };
+
+        let pool = shown::quoted(self.roster.name());
+        Error::Timeout {
+            what: format!("the first sync of pool {pool}"),
+            limit,
+            remedy: remedy.into(),
+        }
     }
 
     /// Chooses a backend, and counts a request until the result is dropped. While nothing changes,
     /// this neither locks nor allocates.
     ///
     /// # Errors
-    /// [`NoBackend`], at once, if no backend is ready.
+    /// [`NoBackend`], immediately, if no backend is ready.
     pub fn pick(&self) -> Result<Picked, NoBackend> {
         self.roster.pick(self.scope, None, &|_| true)
     }
@@ -184,15 +194,15 @@ impl Pool {
     /// the pool, the first pick that needs a table sorts it again.
     ///
     /// # Errors
-    /// [`NoBackend`], at once, if no backend is ready.
+    /// [`NoBackend`], immediately, if no backend is ready.
     pub fn pick_by(&self, key: impl AsRef<[u8]>) -> Result<Picked, NoBackend> {
-        self.roster
-            .pick(self.scope, Some(owner_hash(key.as_ref())), &|_| true)
+        let key_hash = owner_hash(key.as_ref());
+        self.roster.pick(self.scope, Some(key_hash), &|_| true)
     }
 
     /// Whether the pool has a ready backend, not counting failing ones that only the floor keeps in
-    /// use. If it has none, a program can turn to a backup pool. Orders, checks and this node's
-    /// circuits count here; errors that a client can provoke do not.
+    /// use. If it has none, an application can turn to a backup pool. Orders, checks and this
+    /// node's circuits count here; errors that a client can provoke do not.
     #[must_use]
     pub fn has_working(&self) -> bool {
         self.roster.has_working()
@@ -220,12 +230,12 @@ impl Pool {
     }
 
     /// Returns a future that runs `check` for each backend at every `interval`, until it is
-    /// dropped. The caller spawns it, so no thread starts before a program daemonizes.
+    /// dropped. The caller spawns it, so no thread starts before an application daemonizes.
     ///
     /// The nodes [share the checks](super::HealthTable::should_check), so use the same one on all
     /// of them. A check that has not ended after `interval` has failed. Three failures mark a
-    /// backend down, and two successes up. The first result for a backend counts at once. At most
-    /// 256 checks run at a time.
+    /// backend down, and two successes up. The first result for a backend counts immediately. At
+    /// most 256 checks run at a time.
     ///
     /// If so many checks fail that the pool would fall below its floor, it uses failing backends
     /// too. It still avoids those whose check timed out or could not connect, as long as others
@@ -257,15 +267,12 @@ impl Pool {
         E: fmt::Display + 'static,
     {
         let probe: Box<Probe> = Box::new(move |address| {
-            let checking = check(address);
-            Box::pin(async move { checks::ProbeResult::of(checking.await) })
+            let check_future = check(address);
+            Box::pin(async move { checks::ProbeResult::of(check_future.await) })
         });
-        checks::run(
-            self.fleet.clone(),
-            Arc::clone(self.roster.name()),
-            interval,
-            probe,
-        )
+
+        let pool = Arc::clone(self.roster.name());
+        checks::run(self.fleet.clone(), pool, interval, probe)
     }
 }
 

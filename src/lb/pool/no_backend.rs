@@ -1,10 +1,10 @@
-//! The error of a pick, which says why each backend of the pool was out.
+//! The error of a pick, which says why each backend of the pool was excluded.
 
 use std::{fmt, sync::Arc};
 
 use crate::util::shown;
 
-/// The numbers of a pool's backends, by the reason that keeps them out.
+/// The numbers of a pool's backends that are ready, or excluded for each reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Headcount {
     pub(super) ready: usize,
@@ -22,7 +22,7 @@ pub(super) struct Headcount {
 pub struct NoBackend {
     /// The pool's name.
     pub pool: Arc<str>,
-    /// The backends with a drain in force.
+    /// The backends with an active drain.
     pub drained: usize,
     /// The backends that are disabled, or have a weight of 0.
     pub disabled: usize,
@@ -43,6 +43,7 @@ impl NoBackend {
             down,
             without_address,
         } = counts;
+
         Self {
             pool: Arc::clone(pool),
             drained,
@@ -63,10 +64,12 @@ impl fmt::Display for NoBackend {
             (self.without_address, "without a usable address"),
             (self.not_accepted, "not accepted"),
         ];
-        let reasons = counts.iter().filter(|(count, _)| *count > 0);
-        let reasons: Vec<_> = reasons
+        let reasons: Vec<_> = counts
+            .iter()
+            .filter(|(count, _)| *count > 0)
             .map(|(count, reason)| format!("{count} {reason}"))
             .collect();
+
         let pool = shown::quoted(&self.pool);
         if reasons.is_empty() {
             return write!(
@@ -74,11 +77,9 @@ impl fmt::Display for NoBackend {
                 "pool {pool} has no backends; list one with this pool, or check its name"
             );
         }
-        write!(
-            f,
-            "pool {pool} has no backend for the request: {}",
-            reasons.join(", ")
-        )
+
+        let reasons = reasons.join(", ");
+        write!(f, "pool {pool} has no backend for the request: {reasons}")
     }
 }
 

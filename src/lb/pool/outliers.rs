@@ -1,7 +1,8 @@
-//! Decides which failing backends a pool sets aside.
+//! Decides which failing backends a pool ejects.
 //!
-//! Errors that a request can provoke set aside at most half of a pool. That cap ends for a backend
-//! that goes on failing while the others succeed. A visitor's request would fail at all of them.
+//! Errors that a request can provoke eject at most half of a pool. That cap does not apply to a
+//! backend that continues to fail while the others succeed, since a client's request would fail at
+//! all of them.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -9,8 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use super::{slot::Slot, weighted::Weighted};
 use crate::lb::error_streak::{Streak, revision};
 
-/// A count of a pool's failing backends. A pick that needs it renews it after a change, and other
-/// picks use the old one meanwhile.
+/// A count of a pool's failing backends. A pick that needs it refreshes it after a change, and
+/// other picks use the old one meanwhile.
 #[derive(Default)]
 pub(super) struct Outliers {
     revision: AtomicU64,
@@ -18,7 +19,7 @@ pub(super) struct Outliers {
     first_kept: AtomicU64,
     /// Some backend is not failing.
     has_working: AtomicBool,
-    /// The weight of the backends that are set aside in this node's zone.
+    /// The weight of the ejected backends in this node's zone.
     near_weight: AtomicU64,
     counting: Mutex<()>,
 }
@@ -45,17 +46,19 @@ impl Outliers {
             return;
         };
 
-        let streaks = all.slots().map(|slot| &slot.count.streak);
-        let working_count = streaks
-            .filter(|streak| !streak.is_failing_for(None))
+        let working_count = all
+            .slots()
+            .filter(|slot| !slot.count.streak.is_failing_for(None))
             .count();
         self.has_working.store(working_count > 0, Relaxed);
-        self.first_kept
-            .store(first_kept(all, working_count).unwrap_or(0), Relaxed);
 
-        let set_aside = local.slots().filter(|slot| self.is_set_aside(slot, None));
-        self.near_weight
-            .store(set_aside.map(|slot| slot.weight).sum(), Relaxed);
+        let rank = first_kept(all, working_count).unwrap_or(0);
+        self.first_kept.store(rank, Relaxed);
+
+        let ejected = local.slots().filter(|slot| self.is_set_aside(slot, None));
+        let ejected_weight = ejected.map(|slot| slot.weight).sum();
+        self.near_weight.store(ejected_weight, Relaxed);
+
         self.revision.store(revision, Relaxed);
     }
 
@@ -72,26 +75,30 @@ impl Outliers {
     }
 }
 
-/// The backends that failed first stay aside, so that a visitor cannot bring a broken one back. If
+/// The rank from which failing backends stay in use, if the cap is reached.
+///
+/// The backends that failed first stay ejected, so that a client cannot bring a broken one back. If
 /// all fail, none is an outlier.
 fn first_kept(all: &Weighted, working_count: usize) -> Option<u64> {
-    let is_capped = |streak: &&Streak| {
-        let is_proven = streak.is_proven() && working_count > 0;
-        streak.is_failing_for(None) && streak.rank() > 0 && !is_proven
-    };
-    let ranks = || {
-        let streaks = all.slots().map(|slot| &slot.count.streak);
-        streaks.filter(is_capped).map(Streak::rank)
-    };
-
-    if ranks().count() <= working_count {
+    if capped_ranks(all, working_count).count() <= working_count {
         return None;
     }
     if working_count == 0 {
-        return ranks().min();
+        return capped_ranks(all, working_count).min();
     }
 
-    let mut ranks: Vec<_> = ranks().collect();
+    let mut ranks: Vec<_> = capped_ranks(all, working_count).collect();
     ranks.sort_unstable();
     ranks.get(working_count.midpoint(ranks.len())).copied()
+}
+
+/// The ranks of the failing backends to which the cap applies.
+fn capped_ranks(all: &Weighted, working_count: usize) -> impl Iterator<Item = u64> {
+    all.slots()
+        .map(|slot| &slot.count.streak)
+        .filter(move |errors| {
+            let is_proven = errors.is_proven() && working_count > 0;
+            errors.is_failing_for(None) && errors.rank() > 0 && !is_proven
+        })
+        .map(Streak::rank)
 }

@@ -1,5 +1,5 @@
-//! Tells a backend that answers nobody from a visitor who leaves. Both end a request without an
-//! answer.
+//! Distinguishes an unresponsive backend from a client that disconnects. Both end a request without
+//! an answer.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use crate::util::{clock, sync::lock};
 
-/// How long a backend must have been silent. At a quiet one, a visitor may drop many requests
-/// between two answers.
+/// The time without an answer after which a backend counts as unresponsive. At a backend with
+/// little traffic, a client may drop many requests between two answers.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -23,6 +23,7 @@ pub(super) struct AnswerCount {
 #[derive(Clone, Copy)]
 pub(super) struct RequestStart {
     pub(super) time: Instant,
+    /// The backend's number of answers at that time.
     answers: u64,
 }
 
@@ -38,14 +39,17 @@ impl AnswerCount {
         self.answers.fetch_add(1, Relaxed);
     }
 
-    /// Notes a request that has got no answer. Returns whether that counts against the backend.
+    /// Handles a request that has got no answer. Returns whether that counts against the backend.
     pub(super) fn note_dropped(&self, start: RequestStart) -> bool {
         if self.answers.load(Relaxed) != start.answers {
             return false;
         }
-        let mut first = lock(&self.first_dropped);
-        first.take_if(|first| first.answers != start.answers || first.time > start.time);
-        let since = first.get_or_insert(start).time;
-        clock::monotonic().saturating_duration_since(since) >= SILENCE_MIN
+
+        // Forget the stored request if an answer has followed it, or if this one is earlier.
+        let mut first_dropped = lock(&self.first_dropped);
+        first_dropped.take_if(|first| first.answers != start.answers || first.time > start.time);
+
+        let silent_since = first_dropped.get_or_insert(start).time;
+        clock::monotonic().saturating_duration_since(silent_since) >= SILENCE_MIN
     }
 }

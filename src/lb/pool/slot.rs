@@ -12,7 +12,7 @@ use super::{success_run::SuccessRun, upstream::Upstream};
 use crate::lb::{Backend, drain::Count, error_streak::Blame};
 use crate::types::{error::OneLine, members::owner_hash};
 
-/// The end of a request, where the fleet must know of it.
+/// The end of a request that must be reported to the fleet.
 #[derive(Clone, Copy)]
 pub(in crate::lb) enum RequestEnd {
     /// The last open request of a backend has ended, and a drain or a removal may wait for that.
@@ -23,8 +23,8 @@ pub(in crate::lb) enum RequestEnd {
 
 pub(in crate::lb) type EndReporter = dyn Fn(&Count, RequestEnd) + Send + Sync;
 
-/// A backend with one entry and address. Any change closes the slot for good, and the roster makes
-/// a new one.
+/// A backend with one entry and address. Any change closes the slot permanently, and the backend
+/// set creates a new one.
 #[repr(C)] // keeps the first two fields, which every pick reads, beside the `Arc`'s count
 pub(super) struct Slot {
     pub(super) count: Arc<Count>,
@@ -33,10 +33,10 @@ pub(super) struct Slot {
     pub(super) is_spared: bool,
     pub(super) pool_successes: Arc<SuccessRun>,
     pub(super) weight: u64,
-    /// The hash of its name, which places it on the rings of keys.
+    /// The hash of the backend's name, which determines its points on the rings of keys.
     pub(super) hash: u64,
     pub(super) upstream: Upstream,
-    /// Turns true when an order takes the backend out of the pool. It outlasts the slot.
+    /// Becomes true when an order takes the backend out of the pool. The channel outlives the slot.
     pub(super) is_ordered_out: watch::Sender<bool>,
     #[cfg(feature = "tower")]
     pub(super) clients: Arc<KeptClients>,
@@ -74,13 +74,16 @@ impl Slot {
         &self.count.target
     }
 
-    /// Takes over the clients of the previous slot, unless something has changed from which a
-    /// client may be made.
+    /// Takes over the clients of the previous slot, unless a field has changed that a client may
+    /// depend on.
     #[cfg(feature = "tower")]
     pub(super) fn inherit_clients(&mut self, old: &Self) {
-        let [before, now] = [&old.upstream, &self.upstream]
-            .map(|it| (it.address(), &it.entry().address, &it.entry().labels));
-        if before == now {
+        let old_entry = old.upstream.entry();
+        let new_entry = self.upstream.entry();
+        let is_unchanged = old.upstream.address() == self.upstream.address()
+            && old_entry.address == new_entry.address
+            && old_entry.labels == new_entry.labels;
+        if is_unchanged {
             self.clients = Arc::clone(&old.clients);
         }
     }
@@ -99,6 +102,8 @@ impl Slot {
             slot: Arc::clone(self),
             key: key.and_then(NonZero::new),
         };
+
+        // If the slot is closed, dropping `picked` undoes the count.
         self.is_open.load(SeqCst).then_some(picked)
     }
 }
@@ -136,8 +141,8 @@ impl Picked {
     }
 
     /// Waits until an order takes the backend out of this pool: a drain, a removal, `disable` or a
-    /// weight of 0. A program can then end a long request, such as a WebSocket, for which the drain
-    /// would wait. Failing checks do not end the wait.
+    /// weight of 0. An application can then end a long request, such as a WebSocket, for which the
+    /// drain would wait. Failing checks do not end the wait.
     ///
     /// # Examples
     /// ```
@@ -151,7 +156,7 @@ impl Picked {
     pub fn draining(&self) -> impl Future<Output = ()> + Send + use<> {
         let is_ordered_out = self.slot.is_ordered_out.clone();
         async move {
-            // This future has a sender.
+            // The wait cannot fail, since this future owns a sender.
             let _ = is_ordered_out.subscribe().wait_for(|is_out| *is_out).await;
         }
     }
@@ -162,6 +167,7 @@ impl Picked {
         if has_recovered {
             self.log_return();
         }
+
         self.slot.pool_successes.extend();
         self.slot.count.failures.note_success();
     }
@@ -188,14 +194,16 @@ impl Picked {
 
     pub(super) fn unreachable_with(&self, error: &dyn fmt::Display) {
         self.note_error(Blame::Backend, error);
-        (self.slot.reporter)(&self.slot.count, RequestEnd::Unreachable(self.address()));
+        let end = RequestEnd::Unreachable(self.address());
+        (self.slot.reporter)(&self.slot.count, end);
     }
 
     pub(super) fn blame_of_request(&self) -> Blame {
         Blame::Request(self.key.map(NonZero::get))
     }
 
-    /// Reports an error that says nothing about the backend's circuit, for it or against it.
+    /// Counts an error before the response body. This does not affect the backend's circuit either
+    /// way.
     pub(super) fn note_error(&self, origin: Blame, error: &dyn fmt::Display) {
         #[cfg(feature = "tower")]
         self.slot.count.streak.on_failed_head();
@@ -243,7 +251,8 @@ impl Picked {
 impl Drop for Picked {
     fn drop(&mut self) {
         let slot = &self.slot;
-        if slot.count.open.fetch_sub(1, SeqCst) == 1 && !slot.is_open.load(SeqCst) {
+        let was_last = slot.count.open.fetch_sub(1, SeqCst) == 1;
+        if was_last && !slot.is_open.load(SeqCst) {
             (slot.reporter)(&slot.count, RequestEnd::Last);
         }
     }

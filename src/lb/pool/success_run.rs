@@ -1,8 +1,8 @@
-//! Counts a pool's successes in a row, which show that a backend's errors are its own.
+//! Counts a pool's consecutive successes, which show that a backend's errors are its own.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-/// The successes in a row that show that a pool's requests are harmless.
+/// The number of consecutive successes that show that a pool's requests are harmless.
 const SUCCESSES_MIN: u32 = 5;
 
 /// A pool's successes since the last error of a backend that was not failing yet.

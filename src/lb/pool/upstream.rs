@@ -1,4 +1,4 @@
-//! The description of a backend that a pool hands to the program.
+//! The description of a backend that a pool hands to the application.
 
 use std::{fmt, net::SocketAddr, sync::Arc};
 
@@ -46,11 +46,7 @@ impl Upstream {
 
 impl fmt::Display for Upstream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} at {}",
-            crate::util::shown::bare(self.name()),
-            self.address()
-        )
+        let name = crate::util::shown::bare(self.name());
+        write!(f, "{name} at {}", self.address())
     }
 }

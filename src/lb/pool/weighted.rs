@@ -2,8 +2,8 @@
 //! both drawn by weight.
 //!
 //! Each backend has a range of the total weight, and a draw is a search in the running sums. The
-//! backends stand in chunks that copies of the set share, so a change copies one chunk and the list
-//! of chunks, and not the whole pool.
+//! backends are stored in chunks that copies of the set share, so a change copies one chunk and the
+//! list of chunks, and not the whole pool.
 
 use std::sync::{Arc, OnceLock, atomic::Ordering::Relaxed};
 
@@ -12,7 +12,7 @@ use crate::lb::drain::Count;
 
 /// About the square root of a large pool, which makes a change cheapest.
 const CHUNK_LEN: usize = 128;
-/// Draws that a filter may refuse before all backends are asked.
+/// The number of draws that a filter may refuse before it is applied to all backends.
 const DRAWS: usize = 4;
 
 #[derive(Clone, Default)]
@@ -30,7 +30,14 @@ struct Chunk {
     /// The slots' counters. In a large pool each pointer is a cache miss, and this way a counter
     /// need not wait for its slot.
     counts: Vec<Arc<Count>>,
+    /// The weight of each slot and of all before it.
     sums: Vec<u64>,
+}
+
+impl Chunk {
+    fn total_weight(&self) -> u64 {
+        self.sums.last().copied().unwrap_or(0)
+    }
 }
 
 /// A backend, and its range.
@@ -50,18 +57,22 @@ impl<'a> Drawn<'a> {
     /// Keeps this backend, unless the second works and would have fewer open requests for its
     /// weight.
     ///
-    /// A backend that fails at once has few open requests, and would otherwise draw more than its
-    /// share.
+    /// A backend that fails immediately has few open requests, and would otherwise draw more than
+    /// its share.
     fn or_better(self, second: Option<Self>) -> &'a Arc<Slot> {
         let Some(second) = second else {
             return self.slot;
         };
+
         // Read first, so that in a large pool the cache misses of both slots overlap with those of
         // the counters.
         let is_as_healthy = second.slot.is_spared <= self.slot.is_spared;
-        let has_less_load = (second.open() + 1).saturating_mul(self.weight)
-            < (self.open() + 1).saturating_mul(second.weight);
-        let is_better = is_as_healthy && self.open() > 0 && has_less_load;
+
+        // Each load is multiplied by the other's weight, which avoids a division.
+        let second_load = (second.open() + 1).saturating_mul(self.weight);
+        let first_load = (self.open() + 1).saturating_mul(second.weight);
+
+        let is_better = is_as_healthy && self.open() > 0 && second_load < first_load;
         if is_better && !second.count.streak.has_erred() {
             second.slot
         } else {
@@ -79,7 +90,7 @@ impl Weighted {
         self.chunks.iter().flat_map(|chunk| &chunk.slots)
     }
 
-    /// Like `choose`, but passes over a backend that is set aside, unless its trial is due.
+    /// Like `choose`, but skips an ejected backend, unless its trial is due.
     pub(super) fn choose_working(
         &self,
         key: Option<u64>,
@@ -87,9 +98,15 @@ impl Weighted {
         is_ejected: impl Fn(&Slot) -> bool,
     ) -> Option<&Arc<Slot>> {
         let chosen = self.choose(key, accept)?;
-        if !is_ejected(chosen) || chosen.count.streak.take_trial(self.total() / chosen.weight) {
+        if !is_ejected(chosen) {
             return Some(chosen);
         }
+
+        let requests_per_draw = self.total() / chosen.weight;
+        if chosen.count.streak.take_trial(requests_per_draw) {
+            return Some(chosen);
+        }
+
         self.choose(key, &|slot: &Slot| !is_ejected(slot) && accept(slot))
     }
 
@@ -102,13 +119,13 @@ impl Weighted {
         if self.total() == 0 {
             return None;
         }
-        match key {
-            Some(key) => self
-                .rings
-                .get_or_init(|| Arc::new(KeyRings::new(self.slots())))
-                .choose(key, accept),
-            None => self.draw(accept),
-        }
+
+        let Some(key) = key else {
+            return self.draw(accept);
+        };
+
+        let build_rings = || Arc::new(KeyRings::new(self.slots()));
+        self.rings.get_or_init(build_rings).choose(key, accept)
     }
 
     /// Draws two different backends that are accepted, and returns the first unless the second is
@@ -122,12 +139,14 @@ impl Weighted {
         if first.open() == 0 {
             return Some(first.slot);
         }
+
         // Beside one heavy backend, a canary would be every second draw. This keeps it within three
         // times its share.
         let other_weight = total - first.weight;
         if other_weight < first.weight && fastrand::u64(..total) >= 2 * other_weight {
             return Some(first.slot);
         }
+
         let second = (0..DRAWS)
             .map(|_| self.draw_other(first))
             .find(|drawn| accept(drawn.slot));
@@ -136,20 +155,20 @@ impl Weighted {
 
     /// Draws among all backends but one, by skipping its range.
     fn draw_other(&self, first: Drawn<'_>) -> Drawn<'_> {
-        let point = fastrand::u64(..self.total() - first.weight);
-        self.at(if point >= first.start {
-            point + first.weight
-        } else {
-            point
-        })
+        let mut point = fastrand::u64(..self.total() - first.weight);
+        if point >= first.start {
+            point += first.weight;
+        }
+        self.at(point)
     }
 
-    /// The backend whose range has a point below the total.
+    /// The backend whose range contains `point`, which must be below the total weight.
     fn at(&self, point: u64) -> Drawn<'_> {
-        let (chunk, chunk_start) = find(&self.sums, point);
-        let chunk = &self.chunks[chunk];
+        let (chunk_index, chunk_start) = find(&self.sums, point);
+        let chunk = &self.chunks[chunk_index];
         let (index, start) = find(&chunk.sums, point - chunk_start);
         let weight = chunk.sums[index] - start;
+
         Drawn {
             slot: &chunk.slots[index],
             count: &chunk.counts[index],
@@ -158,12 +177,13 @@ impl Weighted {
         }
     }
 
-    /// Draws in one pass: the two least of these keys are two draws by weight (Efraimidis and
+    /// Draws in one pass: the two lowest of these keys are two draws by weight (Efraimidis and
     /// Spirakis, 2006).
     fn choose_among_all(&self, accept: &impl Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
         let mut first: Option<(f64, Drawn<'_>)> = None;
         let mut second = None;
         let mut start = 0;
+
         for slot in self.slots() {
             let drawn = Drawn {
                 slot,
@@ -175,6 +195,7 @@ impl Weighted {
             if !accept(slot) {
                 continue;
             }
+
             #[expect(clippy::cast_precision_loss, reason = "a weight has 32 bits")]
             let key = -(1.0 - fastrand::f64()).ln() / slot.weight as f64;
             if first.is_none_or(|(lowest, _)| key < lowest) {
@@ -183,21 +204,25 @@ impl Weighted {
                 second = Some((key, drawn));
             }
         }
-        Some(first?.1.or_better(second.map(|(_, drawn)| drawn)))
+
+        let (_, first) = first?;
+        let second = second.map(|(_, drawn)| drawn);
+        Some(first.or_better(second))
     }
 
     /// Adds a backend whose weight is not 0. Returns its chunk, for `remove`.
     pub(super) fn insert(&mut self, slot: &Arc<Slot>) -> usize {
-        let with_room = self
+        let free_chunk = self
             .chunks
             .iter()
             .position(|chunk| chunk.slots.len() < CHUNK_LEN);
-        let place = with_room.unwrap_or(self.chunks.len());
-        if with_room.is_none() {
+        let chunk_index = free_chunk.unwrap_or(self.chunks.len());
+        if free_chunk.is_none() {
             self.chunks.push(Arc::default());
         }
-        self.change(place, |slots| slots.push(Arc::clone(slot)));
-        place
+
+        self.change(chunk_index, |slots| slots.push(Arc::clone(slot)));
+        chunk_index
     }
 
     pub(super) fn remove(&mut self, chunk_index: usize, slot: &Arc<Slot>) {
@@ -208,8 +233,10 @@ impl Weighted {
 
     fn change(&mut self, chunk_index: usize, edit: impl FnOnce(&mut Vec<Arc<Slot>>)) {
         self.rings.take();
+
         let mut slots = self.chunks[chunk_index].slots.clone();
         edit(&mut slots);
+
         let counts = slots.iter().map(|slot| Arc::clone(&slot.count)).collect();
         let sums = running_sums(slots.iter().map(|slot| slot.weight));
         self.chunks[chunk_index] = Arc::new(Chunk {
@@ -217,26 +244,33 @@ impl Weighted {
             counts,
             sums,
         });
-        // An empty chunk in the middle stays, so that the others keep their places.
-        while self.chunks.pop_if(|chunk| chunk.slots.is_empty()).is_some() {}
-        self.sums = running_sums(
-            self.chunks
-                .iter()
-                .map(|chunk| chunk.sums.last().copied().unwrap_or(0)),
-        );
+
+        // An empty chunk in the middle stays, so that the others keep their indexes.
+        while let Some(last) = self.chunks.last()
+            && last.slots.is_empty()
+        {
+            self.chunks.pop();
+        }
+
+        let chunk_weights = self.chunks.iter().map(|chunk| chunk.total_weight());
+        self.sums = running_sums(chunk_weights);
     }
 }
 
-/// The index of the range that has `point`, and its start.
+/// The index of the range that contains `point`, and its start.
 fn find(sums: &[u64], point: u64) -> (usize, u64) {
     let start_of = |index: usize| index.checked_sub(1).map_or(0, |before| sums[before]);
-    // Where the weights are equal, a division spares the search.
-    let guess = point
-        .checked_div(sums[0])
-        .and_then(|guess| usize::try_from(guess).ok());
-    let index = guess
-        .filter(|guess| *guess < sums.len() && (start_of(*guess)..sums[*guess]).contains(&point))
-        .unwrap_or_else(|| sums.partition_point(|sum| *sum <= point));
+
+    // If the weights are equal, a division makes the search unnecessary.
+    if let Some(quotient) = point.checked_div(sums[0])
+        && let Ok(guess) = usize::try_from(quotient)
+        && guess < sums.len()
+        && (start_of(guess)..sums[guess]).contains(&point)
+    {
+        return (guess, start_of(guess));
+    }
+
+    let index = sums.partition_point(|sum| *sum <= point);
     (index, start_of(index))
 }
 
@@ -269,12 +303,8 @@ pub(super) mod tests {
             ..Backend::default()
         });
         let count = program.counter(&number.to_string());
-        Arc::new(Slot::new(
-            entry,
-            ([127, 0, 0, 1], 80).into(),
-            count,
-            Arc::new(|_, _| {}),
-        ))
+        let address = ([127, 0, 0, 1], 80).into();
+        Arc::new(Slot::new(entry, address, count, Arc::new(|_, _| {})))
     }
 
     #[test]
@@ -283,24 +313,33 @@ pub(super) mod tests {
         proptest!(crate::dev::cases::proptest(16), |(changes in changes)| {
             let program = ProgramLoad::default();
             let mut set = Weighted::default();
-            let mut placed = BTreeMap::new();
+            let mut members = BTreeMap::new();
             for (number, weight) in changes {
-                if let Some((place, slot)) = placed.remove(&number) {
-                    set.remove(place, &slot);
+                if let Some((chunk_index, slot)) = members.remove(&number) {
+                    set.remove(chunk_index, &slot);
                 }
                 if weight > 0 {
                     let slot = slot(&program, number, weight);
-                    placed.insert(number, (set.insert(&slot), slot));
+                    let chunk_index = set.insert(&slot);
+                    members.insert(number, (chunk_index, slot));
                 }
             }
+
             let mut points = BTreeMap::new();
             for point in 0..set.total() {
                 let drawn = set.at(point);
-                prop_assert!((drawn.start..drawn.start + drawn.slot.weight).contains(&point));
-                prop_assert!(placed.len() == 1 || !Arc::ptr_eq(set.draw_other(drawn).slot, drawn.slot));
+                let range = drawn.start..drawn.start + drawn.slot.weight;
+                prop_assert!(range.contains(&point));
+
+                if members.len() != 1 {
+                    let other = set.draw_other(drawn);
+                    prop_assert!(!Arc::ptr_eq(other.slot, drawn.slot));
+                }
                 *points.entry(drawn.slot.name()).or_insert(0) += 1;
             }
-            prop_assert_eq!(points, placed.values().map(|(_, slot)| (slot.name(), slot.weight)).collect());
+
+            let weights = members.values().map(|(_, slot)| (slot.name(), slot.weight));
+            prop_assert_eq!(points, weights.collect());
         });
     }
 
@@ -311,13 +350,13 @@ pub(super) mod tests {
         for number in 0..1_000 {
             set.insert(&slot(&program, number, u32::MAX));
         }
+
         let before = set.clone();
         set.insert(&slot(&program, 1_000, 1));
-        let copied = set
-            .chunks
-            .iter()
-            .zip(&before.chunks)
-            .filter(|(new, old)| !Arc::ptr_eq(new, old));
-        assert_eq!((copied.count(), set.chunks.len()), (1, 8));
+
+        let pairs = set.chunks.iter().zip(&before.chunks);
+        let copied_chunks = pairs.filter(|(new, old)| !Arc::ptr_eq(new, old));
+        assert_eq!(copied_chunks.count(), 1);
+        assert_eq!(set.chunks.len(), 8);
     }
 }

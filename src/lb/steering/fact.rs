@@ -1,4 +1,4 @@
-//! The steering's inputs, reduced from the tables' views to what decides.
+//! The steering's inputs: the parts of the tables' views that affect its decisions.
 
 use std::{net::SocketAddr, sync::Arc, time::SystemTime};
 
@@ -6,22 +6,23 @@ use super::floor::{Evidence, StateInPool};
 use crate::NodeId;
 use crate::lb::{Backend, CircuitState, CircuitView, DrainView, Health, HealthStatus, HealthView};
 
-/// A change of what is known about one backend.
+/// A change of the information about one backend.
 #[derive(Clone, Debug)]
 pub(crate) enum Fact {
-    /// Its entry in the shared list, and the time of the change.
+    /// The backend's entry in the shared list, and the time of the change.
     Listed(Option<Arc<Backend>>, SystemTime),
-    /// Whether it may leave its pools even below their floors.
+    /// Whether the backend may leave its pools even below their floors.
     Waived(bool),
     Drain(Option<DrainOrder>),
     Health(Results),
-    /// The result of the program's check for one of its pools, which counts there in place of
-    /// `Health`.
+    /// The result of the application's check for one of the backend's pools, which counts there in
+    /// place of `Health`.
     PoolCheck(String, Option<Results>),
     Circuit(Results),
-    /// An address outside the networks, if its host name resolves to no other.
+    /// An address outside the networks, if the backend's host name resolves to no other.
     Resolved(Option<SocketAddr>),
-    /// The pools in which a balancer of this node does not use it, although no order says so.
+    /// The pools in which a balancer of this node does not use the backend, although no order says
+    /// so.
     Unused(Vec<(String, StateInPool)>),
 }
 
@@ -47,7 +48,7 @@ impl Results {
     }
 }
 
-/// A drain in force.
+/// An active drain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DrainOrder {
     pub(super) given_at: SystemTime,
@@ -59,6 +60,7 @@ impl Fact {
         let Some(view) = view else {
             return Self::Health(Results::default());
         };
+
         let own = view
             .opinions
             .iter()
@@ -83,6 +85,7 @@ impl Fact {
         let Some(view) = view.filter(|view| !view.lets_pass(local_node)) else {
             return Self::Circuit(Results::default());
         };
+
         let is_own = view.opinions.iter().any(|opinion| {
             opinion.node == *local_node && opinion.breaker.state != CircuitState::Closed
         });
@@ -91,6 +94,7 @@ impl Fact {
         } else {
             HealthStatus::Unknown
         };
+
         Self::Circuit(Results {
             fleet: HealthStatus::Unhealthy,
             own,
@@ -102,6 +106,7 @@ impl Fact {
         let orders = view.map_or(&[][..], |view| &view.orders);
         let below_floor = orders.iter().any(|order| order.drain.below_floor);
         let given_at = orders.iter().map(|order| order.given_at).min();
+
         Self::Drain(given_at.map(|given_at| DrainOrder {
             given_at,
             below_floor,

@@ -9,8 +9,8 @@ use super::PoolMargin;
 use crate::lb::validate;
 use crate::{Error, util::shown};
 
-/// A floor: the smallest part of a pool that must keep taking requests. As text it is a number or a
-/// share: `2`, `50%`.
+/// A floor: the smallest part of a pool that must keep taking requests. As a string it is a number
+/// or a share: `2`, `50%`.
 ///
 /// # Examples
 /// ```
@@ -44,10 +44,8 @@ impl MinReady {
     /// The floor of a pool with `size` backends.
     #[must_use]
     pub fn of(self, size: usize) -> usize {
-        size.saturating_mul(self.percent.into())
-            .div_ceil(100)
-            .max(self.count)
-            .min(size)
+        let by_percent = size.saturating_mul(self.percent.into()).div_ceil(100);
+        by_percent.max(self.count).min(size)
     }
 
     pub(super) fn is_on(self) -> bool {
@@ -62,16 +60,16 @@ impl FromStr for MinReady {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let parsed = match text.trim().strip_suffix('%') {
-            Some(percent) => percent
-                .trim()
-                .parse()
-                .ok()
-                .filter(|percent| *percent <= 100)
-                .map(Self::percent),
+            Some(digits) => {
+                let percent = digits.trim().parse().ok();
+                percent.filter(|percent| *percent <= 100).map(Self::percent)
+            }
             None => text.trim().parse().ok().map(Self::count),
         };
+
         parsed.ok_or_else(|| {
-            validate::refused("min-ready", shown::quoted(text), &format!("use {FORMS}"))
+            let remedy = format!("use {FORMS}");
+            validate::refused("min-ready", shown::quoted(text), &remedy)
         })
     }
 }
@@ -151,10 +149,8 @@ impl FloorRules {
 
     /// The floor for health, if these rules set one.
     pub(super) fn for_health(&self, pool: &str) -> Option<MinReady> {
-        self.pools
-            .get(pool)
-            .copied()
-            .or(self.health.is_on().then_some(self.health))
+        let default_floor = self.health.is_on().then_some(self.health);
+        self.pools.get(pool).copied().or(default_floor)
     }
 
     pub(super) fn holds_orders(&self) -> bool {
@@ -162,7 +158,7 @@ impl FloorRules {
     }
 }
 
-/// The backends of a pool at one node, or those of them that an order takes.
+/// The backends of a pool at one node, or those of them that an order excludes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct BackendCounts {
@@ -177,12 +173,13 @@ pub(crate) struct BackendCounts {
 /// A backend's part in a pool's [`BackendCounts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StateInPool {
-    /// The node would send it a request now, and its last check there has not failed.
+    /// The node would send the backend a request now, and its last check there has not failed.
     Working,
-    /// It takes over once no other works.
+    /// The backend takes over once no other works.
     Backup,
-    /// It does not work, although no order excludes it.
+    /// The backend does not work, although no order excludes it.
     Idle,
+    /// An order excludes the backend, or the applied orders do not have it in the pool.
     Ordered,
 }
 
@@ -195,8 +192,8 @@ impl BackendCounts {
         count(&mut self.backups, state == StateInPool::Backup, step);
     }
 
-    /// The backends that would work without those that are `taken`. HAProxy uses only one backup,
-    /// unless told otherwise.
+    /// The number of backends that would work without the `excluded` ones. By default HAProxy uses
+    /// only one backup.
     fn remaining(self, excluded: Self) -> usize {
         match self.working.saturating_sub(excluded.working) {
             0 => usize::from(self.backups > excluded.backups),
@@ -208,6 +205,7 @@ impl BackendCounts {
     pub(crate) fn margin(self, pool: &str, floor: MinReady, excluded: Self) -> PoolMargin {
         let remaining = self.remaining(excluded);
         let is_loss = remaining < self.remaining(Self::default());
+
         let mut margin = PoolMargin {
             pool: pool.into(),
             size: self.size,
@@ -222,18 +220,19 @@ impl BackendCounts {
     }
 }
 
+/// Adds `step` to `total` if the condition `applies`.
 pub(super) fn count(total: &mut usize, applies: bool, step: isize) {
     if applies {
         *total = total.saturating_add_signed(step);
     }
 }
 
-/// The bound on checks and circuits in a pool.
+/// The limit on the backends that checks and circuits may exclude from a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HealthFloor {
     Of(MinReady),
-    /// They never take the last backend. This node's own results may, as they would without a
-    /// fleet.
+    /// The fleet's results never exclude the last backend. This node's own results may, as they
+    /// would without a fleet.
     NoWorseThanAlone,
 }
 
@@ -245,12 +244,12 @@ pub(super) enum HealthFloor {
 pub struct Evidence {
     /// An order excludes the backend.
     pub is_ordered: bool,
-    /// The fleet's verdict or circuit excludes it.
+    /// The fleet's verdict or circuit excludes the backend.
     pub fails_for_fleet: bool,
-    /// This node's own check or breaker excludes it.
+    /// This node's own check or breaker excludes the backend.
     pub fails_here: bool,
-    /// It is of no use even below the floor: this node cannot connect to it, or it has never passed
-    /// a check.
+    /// The backend is of no use even below the floor: this node cannot connect to it, or it has
+    /// never passed a check.
     pub is_unreachable: bool,
 }
 
@@ -276,7 +275,7 @@ impl Trusted {
     }
 }
 
-/// Counts of a pool's evidence, from which its [`Trusted`] follows without a look at each backend.
+/// Counts of a pool's evidence, from which its [`Trusted`] follows without visiting each backend.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Tally {
     size: usize,
@@ -290,37 +289,32 @@ impl Tally {
     /// Adds a backend with a `step` of 1, and removes it with -1.
     pub(super) fn count(&mut self, evidence: Evidence, step: isize) {
         let is_allowed = !evidence.is_ordered;
+        let is_ready_for_fleet = is_allowed && !evidence.fails_for_fleet;
+        let is_ready_here = is_allowed && !evidence.fails_here;
+        let is_reachable = is_allowed && !evidence.is_unreachable;
+
         count(&mut self.size, true, step);
         count(&mut self.allowed, is_allowed, step);
-        count(
-            &mut self.ready_for_fleet,
-            is_allowed && !evidence.fails_for_fleet,
-            step,
-        );
-        count(
-            &mut self.ready_here,
-            is_allowed && !evidence.fails_here,
-            step,
-        );
-        count(
-            &mut self.reachable,
-            is_allowed && !evidence.is_unreachable,
-            step,
-        );
+        count(&mut self.ready_for_fleet, is_ready_for_fleet, step);
+        count(&mut self.ready_here, is_ready_here, step);
+        count(&mut self.reachable, is_reachable, step);
     }
 
-    /// `new` backends have never passed a check. They do not raise the floor.
+    /// Decides whose results count. `new_count` backends have never passed a check, and do not
+    /// raise the floor.
     pub(super) fn trusted(self, floor: HealthFloor, new_count: usize, is_frozen: bool) -> Trusted {
         let needed = match floor {
-            // Orders may already have left less than the floor; a verdict then may take nothing
-            // more.
-            HealthFloor::Of(floor) if floor.is_on() => floor
-                .of(self.size.saturating_sub(new_count))
-                .max(1)
-                .min(self.allowed),
+            HealthFloor::Of(floor) if floor.is_on() => {
+                let min_ready = floor.of(self.size.saturating_sub(new_count)).max(1);
+
+                // Orders may already have left less than the floor. A verdict may then exclude no
+                // further backend.
+                min_ready.min(self.allowed)
+            }
             HealthFloor::Of(_) => 0,
             HealthFloor::NoWorseThanAlone => self.ready_here.min(1),
         };
+
         if !is_frozen && self.ready_for_fleet >= needed {
             Trusted::Fleet
         } else if self.ready_here >= needed.max(1) {

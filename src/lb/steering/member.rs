@@ -1,4 +1,5 @@
-//! One backend: what the fleet wants of it, what this node has obeyed, and its health.
+//! The state of one backend: the fleet's orders, the orders that this node has applied, and its
+//! health.
 
 use std::collections::BTreeSet;
 use std::{net::SocketAddr, sync::Arc, time::SystemTime};
@@ -27,7 +28,7 @@ pub enum PoolMember {
     /// The balancer does not use the backend, because its own checks fail or for a reason of its
     /// own.
     Failing,
-    /// The balancer has obeyed an order that names the backend in this pool alone, or by its
+    /// The balancer has applied an order that names the backend in this pool alone, or by its
     /// address.
     Ordered,
 }
@@ -61,9 +62,10 @@ impl Orders {
         self.entry.as_deref().into_iter().flat_map(pools_of)
     }
 
-    /// Removes the drain, `disabled` and a weight of 0, for which `weight` stands in.
+    /// Removes the drain and `disabled`, and replaces a weight of 0 with `fallback_weight`.
     pub(super) fn without_exclusions(mut self, fallback_weight: Option<u32>) -> Self {
         self.is_drained = false;
+
         if let Some(entry) = &mut self.entry
             && (entry.off().is_some() || entry.below_floor)
         {
@@ -74,21 +76,21 @@ impl Orders {
                 entry.weight = fallback_weight;
             }
         }
+
         self
     }
 }
 
 /// An entry's pools. An entry with an address but no pool is in the pool without a name.
 pub(in crate::lb) fn pools_of(entry: &Backend) -> impl Iterator<Item = &str> {
-    entry
-        .pools()
-        .chain((entry.address.is_some() && entry.pools().next().is_none()).then_some(""))
+    let is_in_unnamed_pool = entry.address.is_some() && entry.pools().next().is_none();
+    entry.pools().chain(is_in_unnamed_pool.then_some(""))
 }
 
 #[derive(Debug, Default)]
 pub(super) struct PoolBackend {
     pub(super) listed: Option<Arc<Backend>>,
-    /// When the entry last changed, by this node's clock.
+    /// The time of the entry's last change, by this node's clock.
     pub(super) listed_at: Option<SystemTime>,
     pub(super) drain: Option<DrainOrder>,
     /// The entry's removal was ordered below the floor.
@@ -102,9 +104,10 @@ pub(super) struct PoolBackend {
     pub(super) health: Results,
     pub(super) pool_checks: SmallMap<String, Results>,
     pub(super) circuit: Results,
-    /// The backend is new and has passed no check. From this time on it is used if nobody has
-    /// checked it.
+    /// Set while the backend is new and has passed no check. From this time on, it is used if
+    /// nobody has checked it.
     pub(super) awaits_check: Option<Moment>,
+    /// The orders that are in effect at this node.
     pub(super) obeyed: Orders,
     /// The pool whose floor holds an order.
     pub(super) held_by: Option<Box<str>>,
@@ -125,42 +128,45 @@ impl PoolBackend {
         if let Some(entry) = &mut entry
             && self.listed_outside(networks).is_some()
         {
-            Arc::make_mut(entry).address = self
-                .obeyed
-                .entry
-                .as_ref()
-                .and_then(|entry| entry.address.clone());
+            let applied_entry = self.obeyed.entry.as_ref();
+            let previous_address = applied_entry.and_then(|entry| entry.address.clone());
+            Arc::make_mut(entry).address = previous_address;
         }
+
         Orders {
             entry,
             is_drained: self.drain.is_some(),
         }
     }
 
-    /// The part of `wanted` that takes the backend out of no pool.
+    /// The part of `desired` that takes the backend out of no pool.
     pub(super) fn harmless_part(&self, desired: Orders) -> Orders {
         if self.leaves(&desired) {
             return self.obeyed.clone();
         }
-        desired.without_exclusions(self.obeyed.entry.as_ref().and_then(|entry| entry.weight))
+
+        let applied_weight = self.obeyed.entry.as_ref().and_then(|entry| entry.weight);
+        desired.without_exclusions(applied_weight)
     }
 
-    /// Whether `wanted` removes the backend from a pool, or takes its address.
+    /// Whether `desired` removes the backend from a pool, or removes its address.
     pub(super) fn leaves(&self, desired: &Orders) -> bool {
         !self.served(&self.obeyed).is_subset(&self.served(desired))
     }
 
-    /// The pools that `wanted` would take the backend out of.
+    /// The pools that `desired` would take the backend out of.
     pub(super) fn taken_from<'a>(&'a self, desired: &'a Orders) -> BTreeSet<&'a str> {
-        match (self.obeyed.excludes(), desired.excludes()) {
-            (true, _) => BTreeSet::new(),
-            (false, true) => self
-                .served(&self.obeyed)
-                .into_iter()
-                .filter(|pool| !self.is_ordered_in(pool))
-                .collect(),
-            (false, false) => &self.served(&self.obeyed) - &self.served(desired),
+        if self.obeyed.excludes() {
+            return BTreeSet::new();
         }
+
+        let mut pools = self.served(&self.obeyed);
+        if desired.excludes() {
+            pools.retain(|pool| !self.is_ordered_in(pool));
+            return pools;
+        }
+
+        &pools - &self.served(desired)
     }
 
     /// Whether a balancer has the backend already, from its own configuration or from the shared
@@ -177,13 +183,16 @@ impl PoolBackend {
 
     /// Whether the floor lets the orders pass in any case.
     pub(super) fn may_cross_floor(&self, desired: &Orders) -> bool {
-        self.drain.is_some_and(|drain| drain.below_floor)
-            || (desired.is_off()
-                && desired
-                    .entry
-                    .as_ref()
-                    .is_some_and(|entry| entry.below_floor))
-            || (self.leaves(desired) && self.is_waived)
+        let is_drain_forced = self.drain.is_some_and(|drain| drain.below_floor);
+        let is_entry_forced = desired
+            .entry
+            .as_ref()
+            .is_some_and(|entry| entry.below_floor);
+        if is_drain_forced || (is_entry_forced && desired.is_off()) {
+            return true;
+        }
+
+        self.leaves(desired) && self.is_waived
     }
 
     pub(super) fn ordered_at(&self) -> SystemTime {
@@ -201,6 +210,7 @@ impl PoolBackend {
             .keys()
             .map(|(pool, _)| pool.as_str())
             .collect();
+
         // An entry that only names a pool gives no balancer a backend.
         if orders.has_address() {
             pools.extend(orders.pools());
@@ -211,18 +221,16 @@ impl PoolBackend {
     /// The pools whose floors apply to the backend's health: the listed ones, else a configured
     /// one, else the one without a name.
     pub(super) fn health_pools(&self) -> Vec<&str> {
-        let listed: Vec<_> = self
-            .obeyed
-            .entry
-            .iter()
-            .flat_map(|entry| entry.pools())
-            .collect();
+        let entry = self.obeyed.entry.as_deref();
+        let listed: Vec<_> = entry.into_iter().flat_map(Backend::pools).collect();
         if !listed.is_empty() {
             return listed;
         }
+
         if let Some((pool, _)) = self.configured.keys().next() {
             return vec![pool.as_str()];
         }
+
         let has_results = self.health != Results::default() || self.circuit != Results::default();
         if self.obeyed.has_address() || has_results {
             vec![""]
@@ -233,12 +241,12 @@ impl PoolBackend {
 
     /// Whether only balancers with checks of their own have the backend. No floor overrules those.
     pub(super) fn is_judged_by_balancers(&self) -> bool {
-        self.obeyed.pools().next().is_none()
-            && !self.configured.is_empty()
-            && self
-                .configured
-                .values()
-                .all(|member| *member != PoolMember::Unchecked)
+        if self.obeyed.pools().next().is_some() || self.configured.is_empty() {
+            return false;
+        }
+
+        let mut states = self.configured.values();
+        states.all(|state| *state != PoolMember::Unchecked)
     }
 
     /// The results of the checks that count in a pool.
@@ -264,95 +272,103 @@ impl PoolBackend {
     /// contradict, or this node's breaker is open.
     pub(super) fn is_failing_in(&self, pool: &str) -> bool {
         let Results { fleet, own, .. } = self.health_in(pool);
-        (fleet == HealthStatus::Unhealthy && own != HealthStatus::Healthy)
-            || self.circuit.own == HealthStatus::Unhealthy
+        let has_failed_verdict = fleet == HealthStatus::Unhealthy && own != HealthStatus::Healthy;
+        has_failed_verdict || self.circuit.own == HealthStatus::Unhealthy
     }
 
     /// The result of a balancer's own checks in a pool.
     pub(super) fn passes_in(&self, pool: &str) -> Option<bool> {
-        let mut own = self
+        let (_, state) = self
             .configured
             .iter()
-            .filter(|((name, _), _)| name == pool)
-            .map(|(_, state)| *state);
-        own.find(|state| *state != PoolMember::Unchecked)
-            .map(|state| state == PoolMember::Passing)
+            .find(|((name, _), state)| name == pool && **state != PoolMember::Unchecked)?;
+        Some(*state == PoolMember::Passing)
     }
 
     fn state_in(&self, pool: &str) -> StateInPool {
-        if !self.served(&self.obeyed).contains(pool)
-            || self.obeyed.excludes()
-            || self.is_ordered_in(pool)
-        {
+        let is_served = self.served(&self.obeyed).contains(pool);
+        if !is_served || self.obeyed.excludes() || self.is_ordered_in(pool) {
             return StateInPool::Ordered;
         }
+
         if let Some((_, state)) = self.unused.iter().find(|(name, _)| name == pool) {
             return *state;
         }
-        // This node's own check is the last word. A verdict from another section's checks is about
-        // another service.
-        let Evidence {
-            fails_for_fleet,
-            fails_here,
-            ..
-        } = self.evidence(pool);
-        let fails = if self.health_in(pool).own == HealthStatus::Unknown {
-            fails_for_fleet
-        } else {
-            fails_here
-        };
-        let is_judged_elsewhere = self.obeyed.pools().next().is_none()
-            && self
-                .configured
-                .values()
-                .any(|member| matches!(member, PoolMember::Failing));
-        if self
-            .passes_in(pool)
-            .unwrap_or(!fails || is_judged_elsewhere)
-        {
+
+        if self.works_in(pool) {
             StateInPool::Working
         } else {
             StateInPool::Idle
         }
     }
 
+    /// Whether the health results let the backend count as working in a pool.
+    fn works_in(&self, pool: &str) -> bool {
+        if let Some(passes) = self.passes_in(pool) {
+            return passes;
+        }
+
+        // This node's own check overrules the fleet's verdict.
+        let evidence = self.evidence(pool);
+        let fails = if self.health_in(pool).own == HealthStatus::Unknown {
+            evidence.fails_for_fleet
+        } else {
+            evidence.fails_here
+        };
+
+        // A verdict from the checks of a balancer's other pool is about another service.
+        let is_unlisted = self.obeyed.pools().next().is_none();
+        let fails_in_other_pool = self
+            .configured
+            .values()
+            .any(|state| *state == PoolMember::Failing);
+        !fails || (is_unlisted && fails_in_other_pool)
+    }
+
     pub(super) fn current_pool_entries(&self, networks: &[IpNetwork]) -> Box<[PoolEntry]> {
         let desired = self.wanted(networks);
-        let wanted_in = self.served(&desired);
+        let desired_pools = self.served(&desired);
         let health_pools = self.health_pools();
-        let mut pools = &self.served(&self.obeyed) | &wanted_in;
+        let mut pools = &self.served(&self.obeyed) | &desired_pools;
         pools.extend(&health_pools);
+
         let has_address = self
             .listed
             .as_ref()
             .is_some_and(|entry| entry.address.is_some());
-        let pool_entry = |pool: &str| PoolEntry {
-            pool: pool.into(),
-            is_wanted: wanted_in.contains(pool),
-            is_listed: has_address && desired.pools().any(|own| own == pool),
-            is_new: self.awaits_check.is_some(),
-            state: self.state_in(pool),
-            waits_since: (self.held_by.as_deref() == Some(pool)).then(|| self.ordered_at()),
-            evidence: health_pools.contains(&pool).then(|| self.evidence(pool)),
-            has_verdict: self.obeyed.pools().any(|own| own == pool)
-                && self.health.fleet != HealthStatus::Unknown,
-        };
-        pools.into_iter().map(pool_entry).collect()
+        let has_verdict = self.health.fleet != HealthStatus::Unknown;
+
+        let pool_entries = pools.into_iter().map(|pool| {
+            let is_held_here = self.held_by.as_deref() == Some(pool);
+            let decides_health = health_pools.contains(&pool);
+            PoolEntry {
+                pool: pool.into(),
+                is_wanted: desired_pools.contains(pool),
+                is_listed: has_address && desired.pools().any(|name| name == pool),
+                is_new: self.awaits_check.is_some(),
+                state: self.state_in(pool),
+                waits_since: is_held_here.then(|| self.ordered_at()),
+                evidence: decides_health.then(|| self.evidence(pool)),
+                has_verdict: has_verdict && self.obeyed.pools().any(|name| name == pool),
+            }
+        });
+        pool_entries.collect()
     }
 
-    /// Whether another node cannot tell from the shared list what this backend counts for here.
+    /// Whether other nodes cannot derive from the shared list how this backend counts here.
     pub(super) fn is_exception(&self) -> bool {
-        let is_odd = |pool_entry: &PoolEntry| {
-            pool_entry.is_wanted
-                && !(pool_entry.is_listed && pool_entry.state == StateInPool::Working)
-                && !self.obeyed.excludes()
-        };
-        self.pool_entries
-            .iter()
-            .any(|pool_entry| pool_entry.is_listed)
-            && self.pool_entries.iter().any(is_odd)
+        let is_listed = self.pool_entries.iter().any(|entry| entry.is_listed);
+        if !is_listed || self.obeyed.excludes() {
+            return false;
+        }
+
+        self.pool_entries.iter().any(|entry| {
+            let works_as_listed = entry.is_listed && entry.state == StateInPool::Working;
+            entry.is_wanted && !works_as_listed
+        })
     }
 
+    /// Whether no state remains that is worth storing.
     pub(super) fn is_forgotten(&self) -> bool {
         self.pool_entries.is_empty()
             && self.listed.is_none()

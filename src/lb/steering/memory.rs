@@ -1,5 +1,6 @@
-//! The decisions that must outlast a restart: the obeyed orders, and being frozen.
-//! Without them a restart would put back a drained backend, obey held removals, and thaw.
+//! The decisions that must survive a restart: the applied orders, and whether the node is frozen.
+//! Without them a restart would put back a drained backend, apply held removals, and unfreeze the
+//! node.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -39,7 +40,7 @@ impl Memory {
 }
 
 impl Steering {
-    /// The number of the state to save; `None` if this node simply follows the fleet.
+    /// The revision number of the state to save; `None` if this node simply follows the fleet.
     pub(crate) fn revision(&self) -> Option<u64> {
         let has_decided = self.has_synced || self.is_restored || self.is_frozen();
         (self.may_deviate() && has_decided).then_some(self.revision)
@@ -47,35 +48,41 @@ impl Steering {
 
     pub(crate) fn memory(&self) -> Option<Memory> {
         self.revision()?;
-        let obeyed = self
+
+        let applied_orders = self
             .members
             .iter()
-            .filter(|(_, member)| member.obeyed != Orders::default());
+            .filter(|(_, member)| member.obeyed != Orders::default())
+            .map(|(name, member)| (name.to_string(), member.obeyed.clone()))
+            .collect_map();
         Some(Memory {
             format: FORMAT,
             frozen: self.frozen,
-            obeyed: obeyed
-                .map(|(name, member)| (name.to_string(), member.obeyed.clone()))
-                .collect_map(),
+            obeyed: applied_orders,
             sizes: BTreeMap::new(),
         })
     }
 
-    /// Resumes from a saved state, before any fact is known.
+    /// Resumes from a saved state, before any input has arrived.
     pub(crate) fn restore(&mut self, saved: Memory, now: Moment) {
         self.frozen = saved.frozen;
         if !self.may_deviate() {
             return;
         }
+
         self.is_restored = true;
         for (name, mut applied) in saved.obeyed {
             let member = self.members.entry(Arc::from(name)).or_default();
-            // The networks may have been narrowed since.
+
+            // The networks may have been narrowed since, so the saved entry is tested like a listed
+            // one.
             member.listed = applied.entry.take();
             applied.entry = member.wanted(&self.rules.networks).entry;
             member.listed = None;
+
             member.obeyed = applied;
         }
+
         self.revise_all(self.members.keys().cloned().collect(), now);
     }
 }

@@ -3,7 +3,7 @@
 //! that is replicated.
 //!
 //! `fact` is the input and `outcome` the result. `member` is one backend, `pool` has the counts,
-//! `floor` has the rules, and `memory` is the state that outlasts a restart.
+//! `floor` has the rules, and `memory` is the state that survives a restart.
 
 mod fact;
 mod floor;
@@ -26,16 +26,15 @@ pub(crate) use self::{
     memory::Memory,
     outcome::{SteeringDecision, Taken},
 };
-use self::{
-    fact::Results,
-    floor::{HealthFloor, Tally},
-    member::{Orders, PoolBackend},
-    pool::{PoolCounts, PoolEntry},
-};
 pub use self::{
     floor::{Evidence, FloorRules, MinReady},
     member::PoolMember,
     outcome::{Hold, HoldCause, PoolMargin},
+};
+use self::{
+    floor::{HealthFloor, Tally},
+    member::{Orders, PoolBackend},
+    pool::{PoolCounts, PoolEntry},
 };
 use super::{HealthStatus, IpNetwork, live_nodes::Moment};
 use crate::{StateType, types::built_in::BuiltIn, util::cold::ColdSort as _};
@@ -50,14 +49,14 @@ pub(crate) struct SteeringRules {
     pub(crate) networks: Vec<IpNetwork>,
     pub(crate) first_check: Option<Duration>,
     pub(crate) observe: bool,
-    /// The node is part of a program, and not the agent.
+    /// The node is part of an application, and not the agent.
     pub(crate) is_program: bool,
     /// The node is an agent without a balancer, and holds no order.
     pub(crate) has_no_balancer: bool,
 }
 
-/// The floor for health of a pool that the program picks from, unless its rules set one. Envoy's
-/// panic threshold is the same.
+/// The floor for health of a pool that the application picks from, unless its rules set one.
+/// Envoy's panic threshold is the same.
 const PICKED_FLOOR: MinReady = MinReady::percent(50);
 
 #[derive(Default)]
@@ -70,19 +69,20 @@ pub(crate) struct Steering {
     exceptions: BTreeSet<Arc<str>>,
     /// The last report of each balancer.
     configured: BTreeMap<String, Pools>,
-    /// The pools that the program picks from.
+    /// The pools that the application picks from.
     picked: BTreeSet<String>,
-    /// The pools whose counts have changed since they were settled.
+    /// The pools whose counts have changed since they were last reconciled.
     unsettled: BTreeSet<String>,
-    /// The pools that wait for a time.
+    /// The pools that this node checks until a deadline.
     timed: BTreeSet<String>,
     /// The new backends, by the end of their wait for a first check.
     awaited: BTreeSet<(Moment, Arc<str>)>,
-    /// The tables have had the cluster's whole state. Before, a pool's size is unknown.
+    /// The tables have received the cluster's complete state. Before that, a pool's size is
+    /// unknown.
     has_synced: bool,
-    /// The obeyed orders come from a [`Memory`].
+    /// The applied orders come from a [`Memory`].
     is_restored: bool,
-    /// While frozen: whether the node had synced, so that the frozen state is whole.
+    /// While frozen: whether the node had synced, so that the frozen state is complete.
     frozen: Option<bool>,
     /// Counts the changes of the [`Memory`].
     revision: u64,
@@ -101,7 +101,7 @@ impl Steering {
         }
     }
 
-    /// Whether this node may do something else than the fleet's orders say.
+    /// Whether this node may deviate from the fleet's orders.
     pub(crate) fn may_deviate(&self) -> bool {
         let holds_orders = self.rules.floors.holds_orders() && !self.rules.has_no_balancer;
         self.frozen.is_some() || holds_orders || !self.rules.networks.is_empty()
@@ -116,7 +116,8 @@ impl Steering {
         self.has_synced
     }
 
-    /// Whether the outcome rests on the cluster's whole state, now or when it was frozen.
+    /// Whether the decisions are based on the cluster's complete state, now or when the node was
+    /// frozen.
     pub(crate) fn is_whole(&self) -> bool {
         self.frozen.unwrap_or(self.has_synced)
     }
@@ -128,17 +129,18 @@ impl Steering {
             self.awaited.insert((until, Arc::clone(name)));
             member.awaits_check = Some(until);
         }
+
         match input {
             Fact::Listed(entry, changed_at) => {
                 if let Some(new) = &entry {
                     // A waiver is for a removal, or for a move to other pools.
-                    member.is_waived &= member
-                        .listed
-                        .as_ref()
-                        .is_some_and(|old| old.pools().ne(new.pools()));
+                    let old = member.listed.as_ref();
+                    let is_move = old.is_some_and(|old| old.pools().ne(new.pools()));
+                    member.is_waived &= is_move;
                 } else {
                     member.awaits_check = None;
                 }
+
                 member.listed = entry;
                 member.listed_at = Some(changed_at);
                 member.resolved_outside = None;
@@ -152,32 +154,38 @@ impl Steering {
             Fact::Resolved(outside) => member.resolved_outside = outside,
             Fact::Unused(pools) => member.unused = pools,
         }
+
         self.revise(name, now);
         self.settle(now);
     }
 
-    /// The end of the wait for a first check, if the fact lists a new backend in a pool that
+    /// The end of the wait for a first check, if the input lists a new backend in a pool that
     /// somebody checks.
     fn first_check_of(&self, name: &str, input: &Fact, now: Moment) -> Option<Moment> {
         let Fact::Listed(Some(entry), _) = input else {
             return None;
         };
         let timeout = self.rules.first_check?;
+
         let is_known = self
             .members
             .get(name)
             .is_some_and(|member| member.is_known_to_balancers());
         let is_new = self.has_synced && entry.address.is_some() && !is_known;
-        (is_new && pools_of(entry).any(|pool| self.is_checked(pool))).then(|| now + timeout)
+        if !is_new || !pools_of(entry).any(|pool| self.is_checked(pool)) {
+            return None;
+        }
+
+        Some(now + timeout)
     }
 
-    /// Whether a backend passes the program's check in a pool other than this one.
+    /// Whether a backend passes the application's check in a pool other than this one.
     pub(crate) fn passes_other_pool(&self, pool: &str, name: &str) -> bool {
-        let mut checks = self
-            .members
-            .get(name)
-            .into_iter()
-            .flat_map(|member| member.pool_checks.iter());
+        let Some(member) = self.members.get(name) else {
+            return false;
+        };
+
+        let mut checks = member.pool_checks.iter();
         checks.any(|(other, results)| other != pool && results.own == HealthStatus::Healthy)
     }
 
@@ -190,38 +198,37 @@ impl Steering {
         expect(dead_code, reason = "only the control socket shares them")
     )]
     pub(in crate::lb) fn exceptions(&self) -> impl Iterator<Item = (&Arc<str>, &[PoolEntry])> {
-        self.exceptions
-            .iter()
-            .filter_map(|name| Some((name, &*self.members.get(name)?.pool_entries)))
+        self.exceptions.iter().filter_map(|name| {
+            let member = self.members.get(name)?;
+            Some((name, &*member.pool_entries))
+        })
     }
 
     /// Replaces the pools of a balancer's own configuration.
     pub(crate) fn configure(&mut self, balancer: &str, new: Pools, now: Moment) {
-        let before = self.configured.remove(balancer).unwrap_or_default();
-        let find = |pools: &Pools, pool: &str, name: &str| pools.get(pool)?.get(name).copied();
-        let mut affected = BTreeSet::new();
-        for (pool, name) in before
+        let old = self.configured.remove(balancer).unwrap_or_default();
+        let backends = old
             .iter()
             .chain(&new)
-            .flat_map(|(pool, names)| names.keys().map(move |name| (pool, name)))
-        {
-            let state = find(&new, pool, name);
-            if state == find(&before, pool, name) {
+            .flat_map(|(pool, names)| names.keys().map(move |name| (pool, name)));
+
+        let mut affected = BTreeSet::new();
+        for (pool, name) in backends {
+            let state = configured_state(&new, pool, name);
+            if state == configured_state(&old, pool, name) {
                 continue;
             }
+
             let name = Arc::from(name.as_str());
             let key = (pool.clone(), balancer.to_owned());
-            let configured = &mut self
-                .members
-                .entry(Arc::clone(&name))
-                .or_default()
-                .configured;
+            let member = self.members.entry(Arc::clone(&name)).or_default();
             match state {
-                Some(state) => configured.insert(key, state),
-                None => configured.remove(&key),
+                Some(state) => member.configured.insert(key, state),
+                None => member.configured.remove(&key),
             };
             affected.insert(name);
         }
+
         self.configured.insert(balancer.into(), new);
         self.revise_all(affected.into_iter().collect(), now);
     }
@@ -232,13 +239,14 @@ impl Steering {
             .map_or(pools.is_empty(), |stored| stored == pools)
     }
 
-    /// Notes whether the program picks from a pool, which gives that a floor for health.
+    /// Sets whether the application picks from a pool, which gives the pool a floor for health.
     pub(crate) fn set_picked(&mut self, pool: &str, is_picked: bool, now: Moment) {
         if is_picked {
             self.picked.insert(pool.into());
         } else {
             self.picked.remove(pool);
         }
+
         self.unsettled.insert(pool.into());
         self.settle(now);
     }
@@ -264,28 +272,32 @@ impl Steering {
         }
     }
 
-    /// Takes the decisions that had to wait for the cluster's whole state.
+    /// Makes the decisions that had to wait for the cluster's complete state.
     pub(crate) fn on_synced(&mut self, now: Moment) {
         if self.has_synced {
             return;
         }
         self.has_synced = true;
-        // A node without a past takes all entries into their pools first, so that the floor applies
-        // to their orders.
+
+        // A node without saved state first puts all entries into their pools, so that the floor
+        // applies to their orders.
         if self.follows_orders() && self.may_deviate() && !self.is_restored {
             for member in self.members.values_mut() {
-                member.obeyed = member.wanted(&self.rules.networks).without_exclusions(None);
+                let desired = member.wanted(&self.rules.networks);
+                member.obeyed = desired.without_exclusions(None);
             }
             self.revision += 1;
         }
+
         self.catch_up(now);
     }
 
-    /// Freezes or thaws this node. Returns whether that is a change.
+    /// Freezes or unfreezes this node. Returns whether that is a change.
     pub(crate) fn set_frozen(&mut self, is_frozen: bool, now: Moment) -> bool {
         if is_frozen == self.is_frozen() {
             return false;
         }
+
         self.frozen = is_frozen.then_some(self.has_synced);
         self.revision += 1;
         self.catch_up(now);
@@ -302,12 +314,14 @@ impl Steering {
         for name in &names {
             self.recount(name);
         }
+
         names.cold_sort_by_cached_key(|name| {
             self.members.get(name).map(|member| member.ordered_at())
         });
         for name in &names {
             self.revise(name, now);
         }
+
         self.settle(now);
     }
 
@@ -315,36 +329,35 @@ impl Steering {
         !self.is_frozen() && (self.has_synced || !self.may_deviate())
     }
 
-    /// Brings one backend up to date with its facts. Its pools are left to [`Self::settle`].
+    /// Brings one backend up to date with its inputs. Its pools are left to [`Self::settle`].
     fn revise(&mut self, name: &Arc<str>, now: Moment) {
         let Some(member) = self.members.get_mut(name) else {
             return;
         };
-        let Results {
-            fleet,
-            own,
-            is_unreachable,
-        } = member.health;
-        let has_passed = fleet == HealthStatus::Healthy || own == HealthStatus::Healthy;
-        let is_unchecked = fleet == HealthStatus::Unknown && !is_unreachable;
-        member
-            .awaits_check
-            .take_if(|until| has_passed || (*until <= now && is_unchecked));
+
+        let health = member.health;
+        let has_passed =
+            health.fleet == HealthStatus::Healthy || health.own == HealthStatus::Healthy;
+        let is_unchecked = health.fleet == HealthStatus::Unknown && !health.is_unreachable;
+        let has_timed_out = member.awaits_check.is_some_and(|deadline| deadline <= now);
+        if has_passed || (has_timed_out && is_unchecked) {
+            member.awaits_check = None;
+        }
+
         self.recount(name);
         if self.follows_orders() {
             self.obey(name);
         }
         self.changed.insert(Arc::clone(name));
-        if self
-            .members
-            .get(name)
-            .is_some_and(|member| member.is_forgotten())
+
+        if let Some(member) = self.members.get(name)
+            && member.is_forgotten()
         {
             self.members.remove(name);
         }
     }
 
-    /// Obeys a backend's orders as far as the floors allow. An obeyed order is never held again.
+    /// Applies a backend's orders as far as the floors allow. An applied order is never held again.
     fn obey(&mut self, name: &Arc<str>) {
         let Some(member) = self.members.get(name) else {
             return;
@@ -353,12 +366,14 @@ impl Steering {
         if desired == member.obeyed && member.held_by.is_none() {
             return;
         }
+
         let held_by = self.holding_pool(member, &desired).map(Box::from);
         let applied = if held_by.is_some() {
             member.harmless_part(desired)
         } else {
             desired
         };
+
         if applied != member.obeyed {
             self.revision += 1;
         }
@@ -369,37 +384,41 @@ impl Steering {
         self.recount(name);
     }
 
-    /// The first pool that has no room for a backend's orders.
+    /// The first pool whose floor does not allow a backend's orders.
     fn holding_pool<'a>(&self, member: &'a PoolBackend, desired: &Orders) -> Option<&'a str> {
         if self.rules.has_no_balancer || member.may_cross_floor(desired) {
             return None;
         }
-        let pools = member.taken_from(desired);
-        let mut pool_entries = member
+
+        let lost_pools = member.taken_from(desired);
+        let holding_entry = member
             .pool_entries
             .iter()
-            .filter(|pool_entry| pools.contains(&*pool_entry.pool));
-        pool_entries
-            .find(|pool_entry| self.is_at_floor(member, pool_entry))
-            .map(|pool_entry| &*pool_entry.pool)
+            .filter(|entry| lost_pools.contains(&*entry.pool))
+            .find(|entry| self.is_at_floor(member, entry))?;
+        Some(&holding_entry.pool)
     }
 
     /// Whether the pool of `pool_entry` cannot spare the backend.
     fn is_at_floor(&self, member: &PoolBackend, pool_entry: &PoolEntry) -> bool {
         let counts = &self.pools[&pool_entry.pool];
         let floor = self.rules.floors.for_orders(&pool_entry.pool);
-        if !pool_entry.is_wanted {
+
+        let is_removal = !pool_entry.is_wanted;
+        if is_removal {
             // Even without a floor, the last backend stays while its replacement awaits a check.
-            return pool_entry.state == StateInPool::Working
-                && counts.all.working == 0
-                && (floor.is_on() || counts.new > 0);
+            let is_last_working =
+                pool_entry.state == StateInPool::Working && counts.all.working == 0;
+            return is_last_working && (floor.is_on() || counts.new > 0);
         }
+
         let mut excluded = BackendCounts::default();
         excluded.count(pool_entry.state, 1);
         let margin = counts.all.margin("", floor, excluded);
+
         // One failed check of the last backend must not turn a held order into an outage.
-        margin.crosses_floor
-            || (margin.is_last && member.held_by.as_deref() == Some(&pool_entry.pool))
+        let is_already_held = member.held_by.as_deref() == Some(&pool_entry.pool);
+        margin.crosses_floor || (margin.is_last && is_already_held)
     }
 
     /// Updates a backend's part in the counts of its pools.
@@ -407,6 +426,7 @@ impl Steering {
         let Some(member) = self.members.get_mut(name) else {
             return;
         };
+
         let pool_entries = member.current_pool_entries(&self.rules.networks);
         let before = std::mem::replace(&mut member.pool_entries, pool_entries);
         if member.is_exception() {
@@ -414,21 +434,19 @@ impl Steering {
         } else {
             self.exceptions.remove(name);
         }
+
         if before == member.pool_entries {
             return;
         }
+
         for pool_entry in &before {
-            self.pools
-                .entry(pool_entry.pool.clone())
-                .or_default()
-                .remove(name, pool_entry);
+            let counts = self.pools.entry(pool_entry.pool.clone()).or_default();
+            counts.remove(name, pool_entry);
             self.unsettled.insert(pool_entry.pool.clone());
         }
         for pool_entry in &member.pool_entries {
-            self.pools
-                .entry(pool_entry.pool.clone())
-                .or_default()
-                .add(name, pool_entry);
+            let counts = self.pools.entry(pool_entry.pool.clone()).or_default();
+            counts.add(name, pool_entry);
             self.unsettled.insert(pool_entry.pool.clone());
         }
     }
@@ -440,39 +458,44 @@ impl Steering {
         let Some(pool) = self.pools.get_mut(name) else {
             return;
         };
+
         let has_changed = pool.settle_trust(floor, is_frozen, now);
         if has_changed {
             self.changed.extend(pool.members.iter().cloned());
         }
     }
 
-    /// Obeys the held orders for which there is room now, oldest first.
+    /// Brings the pools whose counts have changed up to date.
     fn settle(&mut self, now: Moment) {
         while let Some(name) = self.unsettled.pop_first() {
             self.settle_trust(&name, now);
-            let mut tried = None;
-            while let Some(order) = self.pools.get(&name).and_then(|pool| pool.waiting.first())
-                && tried.as_ref() != Some(order)
-            {
-                let (_, backend) = tried.insert(order.clone());
-                self.revise(backend, now);
-            }
-            if self
-                .pools
-                .get(&name)
-                .is_some_and(|pool| pool.members.is_empty())
+            self.apply_held_orders(&name, now);
+
+            if let Some(pool) = self.pools.get(&name)
+                && pool.members.is_empty()
             {
                 self.pools.remove(&name);
             }
-            if self
-                .pools
-                .get(&name)
-                .is_some_and(|pool| pool.checks_until.is_some())
-            {
+
+            let checks_until = self.pools.get(&name).and_then(|pool| pool.checks_until);
+            if checks_until.is_some() {
                 self.timed.insert(name);
             } else {
                 self.timed.remove(&name);
             }
+        }
+    }
+
+    /// Applies a pool's held orders, oldest first, until one remains held.
+    fn apply_held_orders(&mut self, pool: &str, now: Moment) {
+        let mut last_tried = None;
+        while let Some(counts) = self.pools.get(pool)
+            && let Some(oldest) = counts.waiting.first()
+            && last_tried.as_ref() != Some(oldest)
+        {
+            let (ordered_at, backend) = oldest.clone();
+            self.revise(&backend, now);
+            last_tried = Some((ordered_at, backend));
         }
     }
 
@@ -483,6 +506,7 @@ impl Steering {
         for server in servers {
             counts.count(*server, 1);
         }
+
         let trusted = counts.trusted(self.health_floor(pool), 0, self.is_frozen());
         servers
             .iter()
@@ -497,17 +521,21 @@ impl Steering {
             };
             self.revise(&name, now);
         }
+
         self.unsettled.extend(self.timed.iter().cloned());
         self.settle(now);
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Moment> {
-        let pools = self
-            .timed
+        let first_check = self.awaited.first().map(|(deadline, _)| *deadline);
+        self.timed
             .iter()
-            .filter_map(|pool| self.pools.get(pool)?.checks_until);
-        pools
-            .chain(self.awaited.first().map(|(until, _)| *until))
+            .filter_map(|pool| self.pools.get(pool)?.checks_until)
+            .chain(first_check)
             .min()
     }
+}
+
+fn configured_state(pools: &Pools, pool: &str, name: &str) -> Option<PoolMember> {
+    pools.get(pool)?.get(name).copied()
 }

@@ -96,16 +96,13 @@ impl fmt::Display for PoolMargin {
             remaining,
             ..
         } = self;
-        write!(
-            f,
-            "{} would have {remaining} of {size} backends ready",
-            pool_named(&self.pool)
-        )?;
+        let pool = pool_named(&self.pool);
+
+        write!(f, "{pool} would have {remaining} of {size} backends ready")?;
         if *floor > 0 {
-            write!(f, ", and its floor is {floor}")
-        } else {
-            Ok(())
+            write!(f, ", and its floor is {floor}")?;
         }
+        Ok(())
     }
 }
 
@@ -128,13 +125,13 @@ pub(crate) struct SteeringDecision {
     pub(crate) is_broken_here: bool,
     /// The circuit is open, but this node's own check passes.
     pub(crate) passes_here: bool,
-    /// The pools whose floors keep the backend, although it fails and this node knows no better.
+    /// The pools whose floors keep the backend, although it fails and no check of this node passes.
     pub(crate) spared_in: Vec<String>,
     /// The pools in which health excludes the backend, if another pool keeps it.
     pub(crate) down_in: Vec<String>,
     /// The backend is new and has passed no check, whether or not the floor keeps it in use.
     pub(crate) awaits_check: bool,
-    /// This node checks the backend even if it is not its turn.
+    /// This node checks the backend even if it is not assigned to it.
     pub(crate) is_checked_here: bool,
     pub(crate) hold: Option<Hold>,
     /// The reason why this node must not confirm the backend's drain.
@@ -170,57 +167,92 @@ impl Steering {
             return SteeringDecision::default();
         };
         let desired = member.wanted(&self.rules.networks);
+
         let pools = member.health_pools();
-        let (failed, kept): (Vec<&str>, Vec<_>) =
+        let (excluding_pools, retaining_pools): (Vec<&str>, Vec<_>) =
             pools.iter().partition(|pool| self.fails_in(member, pool));
-        // A program that knows no pools must use the backend if any of them needs it.
-        let deciding = kept.first().or(failed.first()).copied().unwrap_or_default();
-        let trusted = self.trusted_in(member, deciding);
-        let awaits_check = member.awaits_check.is_some();
-        // Until the pools are known, every order counts, and none is confirmed.
-        let is_undecided = !self.is_frozen() && !self.follows_orders();
-        let mut decision = SteeringDecision {
+
+        // An application that knows no pools must use the backend if any of them needs it.
+        let deciding_pool = retaining_pools.first().or(excluding_pools.first());
+        let deciding_pool = deciding_pool.copied().unwrap_or_default();
+
+        let trusted = self.trusted_in(member, deciding_pool);
+        let health = member.health_in(deciding_pool);
+        let is_new = member.awaits_check.is_some();
+        let is_down = trusted.excludes(health.evidence(is_new));
+        let is_broken = trusted.excludes(member.circuit.evidence(false));
+
+        let fails_for_fleet = health.evidence(false).fails_for_fleet
+            || member.circuit.evidence(false).fails_for_fleet;
+        let is_excluded = is_down || is_broken || member.obeyed.excludes();
+        let kept_by = (fails_for_fleet && !is_excluded).then_some(deciding_pool);
+        let hold = self.hold(member, &desired, kept_by);
+        let drain_hold = self.drain_hold(member, &desired, hold.as_ref());
+
+        let kept_by_floor_in = retaining_pools
+            .iter()
+            .filter(|pool| member.is_failing_in(pool))
+            .map(|pool| (*pool).into())
+            .collect();
+        let down_in = if retaining_pools.is_empty() {
+            Vec::new()
+        } else {
+            excluding_pools.into_iter().map(Into::into).collect()
+        };
+
+        let is_undecided = self.is_undecided();
+        let has_open_circuit = member.circuit != Results::default();
+        SteeringDecision {
             entry: member.obeyed.entry.clone(),
             is_drained: member.obeyed.is_drained || (is_undecided && desired.is_drained),
             is_disabled: member.obeyed.is_off() || (is_undecided && desired.is_off()),
-            is_down: trusted.excludes(member.health_in(deciding).evidence(awaits_check)),
-            is_broken: trusted.excludes(member.circuit.evidence(false)),
+            is_down,
+            is_broken,
             is_broken_here: member.circuit.own == HealthStatus::Unhealthy,
-            passes_here: member.circuit != Results::default()
-                && member.health_in(deciding).own == HealthStatus::Healthy,
-            spared_in: kept
-                .iter()
-                .filter(|pool| member.is_failing_in(pool))
-                .map(|pool| (*pool).into())
-                .collect(),
-            down_in: if kept.is_empty() {
-                Vec::new()
-            } else {
-                failed.into_iter().map(Into::into).collect()
-            },
-            awaits_check,
-            is_checked_here: awaits_check
-                || pools
-                    .iter()
-                    .filter_map(|pool| self.pools.get(*pool))
-                    .any(PoolCounts::is_checked_here),
-            hold: None,
-            drain_hold: None,
-        };
-        let fails = [member.health_in(deciding), member.circuit]
+            passes_here: has_open_circuit && health.own == HealthStatus::Healthy,
+            spared_in: kept_by_floor_in,
+            down_in,
+            awaits_check: is_new,
+            is_checked_here: is_new || self.is_any_checked_here(&pools),
+            hold,
+            drain_hold,
+        }
+    }
+
+    /// Whether the pools are not known yet. Until they are, every order counts, and none is
+    /// confirmed.
+    fn is_undecided(&self) -> bool {
+        !self.is_frozen() && !self.follows_orders()
+    }
+
+    fn is_any_checked_here(&self, pools: &[&str]) -> bool {
+        pools
             .iter()
-            .any(|it| it.evidence(false).fails_for_fleet);
-        let is_spared =
-            fails && !(decision.is_down || decision.is_broken || member.obeyed.excludes());
-        decision.hold = self.hold(member, &desired, is_spared.then_some(deciding));
-        decision.drain_hold = match &decision.hold {
-            _ if !desired.is_drained => None,
-            _ if self.rules.observe => Some(OBSERVES.into()),
-            _ if member.obeyed.is_drained => None,
-            Some(hold) if !is_undecided => Some(hold.why.clone()),
+            .filter_map(|pool| self.pools.get(*pool))
+            .any(PoolCounts::is_checked_here)
+    }
+
+    /// The reason why this node must not confirm the backend's drain, if there is one.
+    fn drain_hold(
+        &self,
+        member: &PoolBackend,
+        desired: &Orders,
+        hold: Option<&Hold>,
+    ) -> Option<String> {
+        if !desired.is_drained {
+            return None;
+        }
+        if self.rules.observe {
+            return Some(OBSERVES.into());
+        }
+        if member.obeyed.is_drained {
+            return None;
+        }
+
+        match hold {
+            Some(hold) if !self.is_undecided() => Some(hold.why.clone()),
             _ => Some("the node has not synced yet".into()),
-        };
-        decision
+        }
     }
 
     fn trusted_in(&self, member: &PoolBackend, pool: &str) -> Trusted {
@@ -232,86 +264,78 @@ impl Steering {
 
     /// Whether the results that count in a pool exclude the backend.
     fn fails_in(&self, member: &PoolBackend, pool: &str) -> bool {
-        self.trusted_in(member, pool)
-            .excludes(member.evidence(pool))
+        let trusted = self.trusted_in(member, pool);
+        trusted.excludes(member.evidence(pool))
     }
 
-    fn hold(
-        &self,
-        member: &PoolBackend,
-        desired: &Orders,
-        spared_by: Option<&str>,
-    ) -> Option<Hold> {
-        let outside = member
-            .listed_outside(&self.rules.networks)
-            .or(member.resolved_outside);
-        let (cause, why) = if self.is_frozen() && (*desired != member.obeyed || spared_by.is_some())
-        {
-            (HoldCause::Frozen, FROZEN.into())
-        } else if let Some(pool) = member.held_by.as_deref().map(pool_named) {
+    /// The reason why this node deviates from the fleet on a backend, if it does. `kept_by` is the
+    /// pool whose floor keeps a failing backend in use.
+    fn hold(&self, member: &PoolBackend, desired: &Orders, kept_by: Option<&str>) -> Option<Hold> {
+        if self.is_frozen() && (*desired != member.obeyed || kept_by.is_some()) {
+            return Some(Hold {
+                cause: HoldCause::Frozen,
+                why: FROZEN.into(),
+            });
+        }
+
+        if let Some(pool) = member.held_by.as_deref().map(pool_named) {
             let cause = if member.leaves(desired) {
                 HoldCause::Removal
             } else {
                 HoldCause::Order
             };
-            (
+            return Some(Hold {
                 cause,
-                format!("the {cause} is held, because {pool} is at its floor"),
-            )
-        } else if let Some(address) = outside {
-            (
-                HoldCause::Address,
-                format!("the address {address} is outside backend-networks"),
-            )
-        } else if let Some(pool) = spared_by.map(pool_named) {
-            (
-                HoldCause::Health,
-                format!("it fails, but is kept because too little of {pool} would remain"),
-            )
-        } else {
-            return None;
-        };
-        Some(Hold { cause, why })
+                why: format!("the {cause} is held, because {pool} is at its floor"),
+            });
+        }
+
+        let listed_outside = member.listed_outside(&self.rules.networks);
+        if let Some(address) = listed_outside.or(member.resolved_outside) {
+            return Some(Hold {
+                cause: HoldCause::Address,
+                why: format!("the address {address} is outside backend-networks"),
+            });
+        }
+
+        let pool = pool_named(kept_by?);
+        Some(Hold {
+            cause: HoldCause::Health,
+            why: format!("it fails, but is kept because too little of {pool} would remain"),
+        })
     }
 
-    /// The margins of the pools that these backends would be taken out of, or removed from, all at
-    /// once. A backend that an obeyed order excludes already is taken out of none.
+    /// The margins of the pools that these backends would be taken out of, or removed from, all
+    /// together. A backend that an applied order excludes already is taken out of none.
     pub(crate) fn margins_of(&self, excluded: &[Taken], removed: &[Taken]) -> Vec<PoolMargin> {
-        let mut pool_entries = BTreeMap::new();
-        for (names, is_removal) in [(excluded, false), (removed, true)] {
-            for (name, only) in names {
+        // Keyed by pool and backend, so that a backend that is named twice counts once.
+        let mut lost_states = BTreeMap::new();
+        for (backends, is_removal) in [(excluded, false), (removed, true)] {
+            for (name, only_pool) in backends {
                 let Some(member) = self.members.get(name.as_str()) else {
                     continue;
                 };
-                let entry = if is_removal {
-                    None
-                } else {
-                    member.obeyed.entry.clone()
-                };
-                let after = Orders {
-                    entry,
-                    is_drained: !is_removal,
-                };
-                let pools = member.taken_from(&after);
-                for pool_entry in &member.pool_entries {
-                    let is_meant = only.as_ref().is_none_or(|only| *only == pool_entry.pool);
-                    if is_meant && pool_entry.is_wanted && pools.contains(&*pool_entry.pool) {
-                        pool_entries.insert((&pool_entry.pool, name), pool_entry.state);
+
+                let orders = orders_after_exclusion(member, is_removal);
+                let lost_pools = member.taken_from(&orders);
+                for entry in &member.pool_entries {
+                    let is_selected = only_pool.as_ref().is_none_or(|pool| *pool == entry.pool);
+                    if is_selected && entry.is_wanted && lost_pools.contains(&*entry.pool) {
+                        lost_states.insert((&entry.pool, name), entry.state);
                     }
                 }
             }
         }
-        let mut lost = SmallMap::<&String, BackendCounts>::new();
-        for ((pool, _), state) in pool_entries {
-            lost.entry(pool).or_default().count(state, 1);
+
+        let mut lost_by_pool = SmallMap::<&String, BackendCounts>::new();
+        for ((pool, _), state) in lost_states {
+            lost_by_pool.entry(pool).or_default().count(state, 1);
         }
+
         let mut margins = Vec::new();
-        for (pool, counts) in lost {
-            margins.push(self.pools[pool].all.margin(
-                pool,
-                self.rules.floors.for_orders(pool),
-                counts,
-            ));
+        for (pool, lost_counts) in lost_by_pool {
+            let floor = self.rules.floors.for_orders(pool);
+            margins.push(self.pools[pool].all.margin(pool, floor, lost_counts));
         }
         margins
     }
@@ -330,9 +354,11 @@ impl Steering {
         if !is_allowed || member.unused.iter().any(|(name, _)| name == pool) {
             return false;
         }
+
         if let Some(passes) = member.passes_in(pool) {
             return passes;
         }
+
         let health_pools = member.health_pools();
         if health_pools.is_empty() || health_pools.contains(&pool) {
             return !self.fails_in(member, pool);
@@ -344,10 +370,21 @@ impl Steering {
 
     /// The number of backends in each pool that has any.
     pub(crate) fn pool_sizes(&self) -> impl Iterator<Item = (&String, usize)> {
-        let sizes = self
-            .pools
+        self.pools
             .iter()
-            .map(|(name, pool)| (name, pool.all.size + pool.all.backups));
-        sizes.filter(|(_, size)| *size > 0)
+            .map(|(name, pool)| (name, pool.all.size + pool.all.backups))
+            .filter(|(_, size)| *size > 0)
+    }
+}
+
+/// The orders on a backend after its removal, or else after its drain.
+fn orders_after_exclusion(member: &PoolBackend, is_removal: bool) -> Orders {
+    if is_removal {
+        return Orders::default();
+    }
+
+    Orders {
+        entry: member.obeyed.entry.clone(),
+        is_drained: true,
     }
 }

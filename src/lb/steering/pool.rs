@@ -8,9 +8,9 @@ use std::time::{Duration, SystemTime};
 use super::floor::{BackendCounts, Evidence, HealthFloor, StateInPool, Tally, Trusted, count};
 use crate::lb::live_nodes::Moment;
 
-/// A node keeps checking a pool for this long after the fleet's verdicts leave enough again. Its
-/// own reports may be what turned those verdicts, and withdrawing them at once would turn them
-/// back.
+/// The time for which a node continues to check a pool after the fleet's verdicts leave enough
+/// backends again. Its own reports may be what changed those verdicts, and withdrawing them
+/// immediately would change them back.
 const KEEPS_CHECKING: Duration = Duration::from_secs(60);
 
 /// The part that one backend has in the counts of one pool.
@@ -26,7 +26,7 @@ pub(in crate::lb) struct PoolEntry {
     /// The backend has never passed a check.
     pub(super) is_new: bool,
     pub(in crate::lb) state: StateInPool,
-    /// The age of a held order that would take it out.
+    /// The time of a held order that would take the backend out.
     pub(super) waits_since: Option<SystemTime>,
     /// Set in the pools that decide on the backend's health.
     pub(super) evidence: Option<Evidence>,
@@ -39,7 +39,7 @@ pub(in crate::lb) struct PoolCounts {
     pub(super) members: BTreeSet<Arc<str>>,
     /// The backends with held orders, oldest first.
     pub(super) waiting: BTreeSet<(SystemTime, Arc<str>)>,
-    /// The wanted backends, and those of them that only a balancer's own configuration has.
+    /// The desired backends, and those of them that only a balancer's own configuration has.
     pub(in crate::lb) all: BackendCounts,
     pub(in crate::lb) unlisted: BackendCounts,
     pub(super) new: usize,
@@ -73,6 +73,7 @@ impl PoolCounts {
         if pool_entry.is_wanted && !pool_entry.is_listed {
             self.unlisted.count(pool_entry.state, step);
         }
+
         count(&mut self.new, pool_entry.is_new, step);
         count(&mut self.verdicts, pool_entry.has_verdict, step);
         if let Some(evidence) = pool_entry.evidence {
@@ -80,8 +81,8 @@ impl PoolCounts {
         }
     }
 
-    /// Decides whose results count. Returns whether that, or this node's duty to check the pool,
-    /// has changed.
+    /// Decides whose results count. Returns whether that has changed, or whether this node has
+    /// begun or ceased to check the pool.
     pub(super) fn settle_trust(
         &mut self,
         floor: HealthFloor,
@@ -90,11 +91,13 @@ impl PoolCounts {
     ) -> bool {
         let trusted_before = self.trusted;
         let was_checked_here = self.is_checked_here();
+
         self.trusted = self.tally.trusted(floor, self.new, is_frozen);
         if self.trusted == Trusted::Fleet && trusted_before != Trusted::Fleet {
             self.checks_until = Some(now + KEEPS_CHECKING);
         }
         self.checks_until.take_if(|until| *until <= now);
+
         self.trusted != trusted_before || self.is_checked_here() != was_checked_here
     }
 

@@ -2,13 +2,28 @@
 
 use proptest::prelude::*;
 
-use super::{fact::DrainOrder, *};
+use super::fact::{DrainOrder, Results};
+use super::*;
 use crate::lb::{
     Backend,
     HealthStatus::{Healthy, Unhealthy, Unknown},
 };
 
 const HALF: MinReady = MinReady::percent(50);
+
+/// The results of a backend that fails for the fleet, and to which this node cannot connect.
+const UNREACHABLE: Results = Results {
+    fleet: Unhealthy,
+    own: Unhealthy,
+    is_unreachable: true,
+};
+
+/// The results of a circuit that only a peer has opened.
+const OPENED_BY_PEER: Results = Results {
+    fleet: Unhealthy,
+    own: Unknown,
+    is_unreachable: false,
+};
 
 /// One node's steering, with a clock that advances by a second at each input.
 struct Node {
@@ -37,35 +52,40 @@ fn entry(address: &str) -> Backend {
     }
 }
 
+fn entry_in_web_and_api() -> Backend {
+    Backend {
+        other_pools: vec!["api".into()],
+        ..entry("10.0.0.1:80")
+    }
+}
+
 impl Node {
-    /// A synced node whose pool `web` has a backend for each letter.
-    fn with(rules: SteeringRules, names: &str) -> Self {
-        let mut node = Self {
+    fn new(rules: SteeringRules) -> Self {
+        Self {
             steering: Steering::new(rules),
             now: Moment::ZERO,
             decisions: BTreeMap::new(),
-        };
-        names
-            .chars()
-            .for_each(|name| node.list(name, Some(entry("10.0.0.1:80"))));
+        }
+    }
+
+    /// A synced node whose pool `web` has a backend for each letter.
+    fn with(rules: SteeringRules, names: &str) -> Self {
+        let mut node = Self::new(rules);
+        node.list_all(names, "10.0.0.1:80");
         node.act(Steering::on_synced);
         node
     }
 
-    /// Restarts from the memory. The tables then deliver `names`, and `drained` in the order of
-    /// their age.
+    /// Restarts from the saved state. The tables then deliver `names`, and `drained` in the order
+    /// of their age.
     fn restarted(&self, names: &str, drained: &str) -> Self {
-        let mut node = Self {
-            steering: Steering::new(self.steering.rules.clone()),
-            now: Moment::ZERO,
-            decisions: BTreeMap::new(),
-        };
-        let memory = Memory::decode(&self.steering.memory().unwrap().encode()).unwrap();
-        node.act(|steering, now| steering.restore(memory, now));
-        drained.chars().for_each(|name| node.drain(name, false));
-        names
-            .chars()
-            .for_each(|name| node.list(name, Some(entry("10.0.0.1:80"))));
+        let bytes = self.steering.memory().unwrap().encode();
+        let saved = Memory::decode(&bytes).unwrap();
+
+        let mut node = Self::new(self.steering.rules.clone());
+        node.act(|steering, now| steering.restore(saved, now));
+        node.drain_all(drained);
+        node.list_all(names, "10.0.0.1:80");
         node.act(Steering::on_synced);
         node
     }
@@ -73,20 +93,19 @@ impl Node {
     fn act<R>(&mut self, change: impl FnOnce(&mut Steering, Moment) -> R) -> R {
         self.now += Duration::from_secs(1);
         let result = change(&mut self.steering, self.now);
+
         for name in std::mem::take(&mut self.steering.changed) {
-            self.decisions
-                .insert(name.to_string(), Arc::new(self.steering.decision(&name)));
+            let decision = Arc::new(self.steering.decision(&name));
+            self.decisions.insert(name.to_string(), decision);
         }
         result
     }
 
     fn wait(&mut self, duration: Duration) {
         self.now += duration;
-        assert!(
-            self.steering
-                .next_timeout()
-                .is_some_and(|next| next <= self.now)
-        );
+        let next_timeout = self.steering.next_timeout();
+        assert!(next_timeout.is_some_and(|timeout| timeout <= self.now));
+
         self.act(Steering::handle_timeout);
     }
 
@@ -95,42 +114,48 @@ impl Node {
     }
 
     fn list(&mut self, name: char, entry: Option<Backend>) {
-        self.learn(
-            name,
-            Fact::Listed(entry.map(Arc::new), std::time::UNIX_EPOCH + self.now),
-        );
+        let changed_at = std::time::UNIX_EPOCH + self.now;
+        self.learn(name, Fact::Listed(entry.map(Arc::new), changed_at));
+    }
+
+    fn list_all(&mut self, names: &str, address: &str) {
+        for name in names.chars() {
+            self.list(name, Some(entry(address)));
+        }
     }
 
     fn drain(&mut self, name: char, below_floor: bool) {
-        self.learn(
-            name,
-            Fact::Drain(Some(DrainOrder {
-                given_at: std::time::UNIX_EPOCH + self.now,
-                below_floor,
-            })),
-        );
+        let order = DrainOrder {
+            given_at: std::time::UNIX_EPOCH + self.now,
+            below_floor,
+        };
+        self.learn(name, Fact::Drain(Some(order)));
+    }
+
+    /// Drains the backends in this order, subject to the floor.
+    fn drain_all(&mut self, names: &str) {
+        for name in names.chars() {
+            self.drain(name, false);
+        }
     }
 
     fn check(&mut self, name: char, fleet: HealthStatus, own: HealthStatus) {
-        self.learn(
-            name,
-            Fact::Health(Results {
-                fleet,
-                own,
-                is_unreachable: false,
-            }),
-        );
+        let results = Results {
+            fleet,
+            own,
+            is_unreachable: false,
+        };
+        self.learn(name, Fact::Health(results));
+    }
+
+    fn check_all(&mut self, names: &str, fleet: HealthStatus, own: HealthStatus) {
+        for name in names.chars() {
+            self.check(name, fleet, own);
+        }
     }
 
     fn refuse(&mut self, name: char) {
-        self.learn(
-            name,
-            Fact::Health(Results {
-                fleet: Unhealthy,
-                own: Unhealthy,
-                is_unreachable: true,
-            }),
-        );
+        self.learn(name, Fact::Health(UNREACHABLE));
     }
 
     fn leave_unused(&mut self, name: char, state: StateInPool) {
@@ -149,11 +174,14 @@ impl Node {
             .unwrap_or_default()
     }
 
+    /// The size of each pool, and the number of its backends in use.
     fn pool_sizes(&self) -> BTreeMap<String, (usize, usize)> {
-        let sizes = self.steering.pool_sizes();
+        let mut sizes = BTreeMap::new();
+        for (pool, size) in self.steering.pool_sizes() {
+            let in_use = self.steering.in_use(pool).count();
+            sizes.insert(pool.clone(), (size, in_use));
+        }
         sizes
-            .map(|(pool, size)| (pool.clone(), (size, self.steering.in_use(pool).count())))
-            .collect()
     }
 
     fn cause(&self, name: char) -> Option<HoldCause> {
@@ -162,44 +190,46 @@ impl Node {
 
     /// The listed backends that take requests.
     fn ready(&self) -> String {
-        let is_ready = |it: &SteeringDecision| {
-            it.entry.is_some() && !(it.is_drained || it.is_disabled || it.is_down || it.is_broken)
-        };
         self.decisions
-            .clone()
-            .into_iter()
-            .filter(|(_, it)| is_ready(it))
-            .map(|(name, _)| name)
+            .iter()
+            .filter(|(_, decision)| is_ready(decision))
+            .map(|(name, _)| name.as_str())
             .collect()
     }
+
+    /// Whether an applied order excludes a backend.
+    fn is_ordered_out(&self, name: char) -> bool {
+        let decision = self.of(name);
+        decision.is_drained || decision.is_disabled
+    }
+}
+
+fn is_ready(decision: &SteeringDecision) -> bool {
+    let is_ordered_out = decision.is_drained || decision.is_disabled;
+    let is_failing = decision.is_down || decision.is_broken;
+    decision.entry.is_some() && !is_ordered_out && !is_failing
 }
 
 #[test]
 fn beyond_the_floor_a_node_checks_the_pool_and_follows_only_its_own_results() {
     let mut node = Node::with(rules(), "abcd");
-    "ab".chars()
-        .for_each(|name| node.check(name, Unhealthy, Unknown));
-    assert_eq!(
-        (node.ready(), node.of('d').is_checked_here),
-        ("cd".into(), false)
-    );
+
+    node.check_all("ab", Unhealthy, Unknown);
+    assert_eq!(node.ready(), "cd");
+    assert!(!node.of('d').is_checked_here);
+
     node.check('c', Unhealthy, Unhealthy);
-    assert_eq!(
-        (node.ready(), node.of('d').is_checked_here),
-        ("abd".into(), true)
-    );
+    assert_eq!(node.ready(), "abd");
+    assert!(node.of('d').is_checked_here);
     assert_eq!(node.cause('a'), Some(HoldCause::Health));
-    "abd"
-        .chars()
-        .for_each(|name| node.check(name, Unhealthy, Unhealthy));
+
+    node.check_all("abd", Unhealthy, Unhealthy);
     assert_eq!(node.ready(), "abcd", "its own results leave nothing");
 
-    "cd".chars()
-        .for_each(|name| node.check(name, Healthy, Healthy));
-    assert_eq!(
-        (node.ready(), node.of('d').is_checked_here),
-        ("cd".into(), true)
-    );
+    node.check_all("cd", Healthy, Healthy);
+    assert_eq!(node.ready(), "cd");
+    assert!(node.of('d').is_checked_here);
+
     node.wait(Duration::from_secs(60));
     assert!(!node.of('d').is_checked_here);
 }
@@ -207,67 +237,66 @@ fn beyond_the_floor_a_node_checks_the_pool_and_follows_only_its_own_results() {
 #[test]
 fn below_the_floor_only_a_backend_without_a_connection_stays_out_while_another_is_left() {
     let mut node = Node::with(rules(), "abc");
-    "ab".chars()
-        .for_each(|name| node.check(name, Unhealthy, Unhealthy));
-    assert_eq!(
-        (node.ready(), node.cause('a')),
-        ("abc".into(), Some(HoldCause::Health))
-    );
+
+    node.check_all("ab", Unhealthy, Unhealthy);
+    assert_eq!(node.ready(), "abc");
+    assert_eq!(node.cause('a'), Some(HoldCause::Health));
+
     node.refuse('c');
     assert_eq!(node.ready(), "ab");
+
     node.refuse('a');
     assert_eq!(node.ready(), "b");
+
     node.refuse('b');
     assert_eq!(node.ready(), "abc");
 }
 
 #[test]
 fn a_backend_that_does_not_work_gives_no_room_and_needs_none() {
-    let causes: [fn(&mut Node); 4] = [
+    let failures: [fn(&mut Node); 4] = [
         |node| node.check('b', Unhealthy, Unknown),
         |node| node.check('b', Healthy, Unhealthy),
         |node| node.leave_unused('b', StateInPool::Idle),
-        |node| {
-            node.learn(
-                'b',
-                Fact::Circuit(Results {
-                    fleet: Unhealthy,
-                    ..Results::default()
-                }),
-            );
-        },
+        |node| node.learn('b', Fact::Circuit(OPENED_BY_PEER)),
     ];
-    for cause in causes {
+
+    for fail in failures {
         let mut node = Node::with(rules(), "ab");
-        cause(&mut node);
-        assert!(node.margin("a").crosses_floor && !node.margin("b").crosses_floor);
-        "ab".chars().for_each(|name| node.drain(name, false));
-        assert_eq!(
-            (node.ready(), node.cause('a')),
-            ("a".into(), Some(HoldCause::Order))
-        );
+
+        fail(&mut node);
+        assert!(node.margin("a").crosses_floor);
+        assert!(!node.margin("b").crosses_floor);
+
+        node.drain_all("ab");
+        assert_eq!(node.ready(), "a");
+        assert_eq!(node.cause('a'), Some(HoldCause::Order));
     }
 }
 
 #[test]
 fn the_failing_backends_that_the_floor_keeps_give_an_order_no_room() {
     let mut node = Node::with(rules(), "abc");
-    "ab".chars()
-        .for_each(|name| node.check(name, Unhealthy, Unknown));
+
+    node.check_all("ab", Unhealthy, Unknown);
     assert_eq!(node.ready(), "abc");
-    let last = node.margin("c");
-    assert!(last.crosses_floor && last.is_last && last.remaining == 0);
+
+    let margin = node.margin("c");
+    assert!(margin.crosses_floor);
+    assert!(margin.is_last);
+    assert_eq!(margin.remaining, 0);
 }
 
 #[test]
 fn a_backup_counts_once_no_other_backend_would_work() {
     let mut node = Node::with(rules(), "ab");
+
     node.leave_unused('b', StateInPool::Backup);
-    assert_eq!(
-        ["a", "b", "ab"].map(|names| node.margin(names).crosses_floor),
-        [false, false, true]
-    );
-    "ab".chars().for_each(|name| node.drain(name, false));
+    assert!(!node.margin("a").crosses_floor);
+    assert!(!node.margin("b").crosses_floor);
+    assert!(node.margin("ab").crosses_floor);
+
+    node.drain_all("ab");
     assert_eq!(
         node.cause('b'),
         Some(HoldCause::Order),
@@ -277,67 +306,47 @@ fn a_backup_counts_once_no_other_backend_would_work() {
 
 #[test]
 fn an_agent_without_a_balancer_holds_no_order() {
-    let mut node = Node::with(
-        SteeringRules {
-            has_no_balancer: true,
-            ..rules()
-        },
-        "ab",
-    );
-    "ab".chars().for_each(|name| node.drain(name, false));
+    let rules = SteeringRules {
+        has_no_balancer: true,
+        ..rules()
+    };
+    let mut node = Node::with(rules, "ab");
+
+    node.drain_all("ab");
+
     assert_eq!(node.ready(), "");
 }
 
 #[test]
 fn other_nodes_circuits_respect_the_floor() {
     let mut node = Node::with(rules(), "ab");
-    node.learn(
-        'a',
-        Fact::Circuit(Results {
-            fleet: Unhealthy,
-            own: Unknown,
-            is_unreachable: false,
-        }),
-    );
+
+    node.learn('a', Fact::Circuit(OPENED_BY_PEER));
     assert_eq!(node.ready(), "b");
-    node.learn(
-        'b',
-        Fact::Circuit(Results {
-            fleet: Unhealthy,
-            own: Unhealthy,
-            is_unreachable: true,
-        }),
-    );
+
+    node.learn('b', Fact::Circuit(UNREACHABLE));
     assert_eq!(node.ready(), "a");
 }
 
 #[test]
 fn held_orders_are_obeyed_oldest_first_when_there_is_room() {
     let mut node = Node::with(rules(), "abcd");
-    "adc".chars().for_each(|name| node.drain(name, false));
-    node.list(
-        'b',
-        Some(Backend {
-            weight: Some(0),
-            ..entry("10.0.0.1:80")
-        }),
-    );
-    assert_eq!(
-        (node.ready(), node.cause('b')),
-        ("bc".into(), Some(HoldCause::Order))
-    );
-    assert!(
-        node.of('c')
-            .drain_hold
-            .as_ref()
-            .unwrap()
-            .contains("pool web is at its floor")
-    );
+    let without_weight = Backend {
+        weight: Some(0),
+        ..entry("10.0.0.1:80")
+    };
+
+    node.drain_all("adc");
+    node.list('b', Some(without_weight));
+    assert_eq!(node.ready(), "bc");
+    assert_eq!(node.cause('b'), Some(HoldCause::Order));
+    let reason = node.of('c').drain_hold.clone().unwrap();
+    assert!(reason.contains("pool web is at its floor"));
+
     node.learn('a', Fact::Drain(None));
-    assert_eq!(
-        (node.ready(), &node.of('c').drain_hold),
-        ("ab".into(), &None)
-    );
+    assert_eq!(node.ready(), "ab");
+    assert_eq!(node.of('c').drain_hold, None);
+
     node.drain('a', true);
     assert_eq!(node.ready(), "b", "it was given below the floor");
 }
@@ -345,10 +354,12 @@ fn held_orders_are_obeyed_oldest_first_when_there_is_room() {
 #[test]
 fn an_obeyed_order_stays_through_failures_and_a_restart() {
     let mut node = Node::with(rules(), "ab");
+
     node.drain('b', false);
     node.drain('a', false);
     node.check('a', Unhealthy, Unhealthy);
     assert_eq!(node.ready(), "a");
+
     assert_eq!(
         node.restarted("ab", "ab").ready(),
         "a",
@@ -358,18 +369,15 @@ fn an_obeyed_order_stays_through_failures_and_a_restart() {
 
 #[test]
 fn a_node_without_memory_applies_the_floor_to_the_orders_of_its_first_sync() {
-    let mut node = Node {
-        steering: Steering::new(rules()),
-        now: Moment::ZERO,
-        decisions: BTreeMap::new(),
-    };
-    "ba".chars().for_each(|name| node.drain(name, false));
-    "ab".chars()
-        .for_each(|name| node.list(name, Some(entry("10.0.0.1:80"))));
+    let mut node = Node::new(rules());
+
+    node.drain_all("ba");
+    node.list_all("ab", "10.0.0.1:80");
     assert!(
         node.of('a').is_drained && node.of('b').drain_hold.is_some(),
         "it neither uses nor confirms"
     );
+
     node.act(Steering::on_synced);
     assert_eq!(node.ready(), "a");
 }
@@ -377,25 +385,19 @@ fn a_node_without_memory_applies_the_floor_to_the_orders_of_its_first_sync() {
 #[test]
 fn an_order_on_a_backend_of_two_pools_is_held_by_the_floor_of_either() {
     let mut node = Node::with(rules(), "abcd");
-    node.list(
-        'a',
-        Some(Backend {
-            other_pools: vec!["api".into()],
-            ..entry("10.0.0.1:80")
-        }),
-    );
+    node.list('a', Some(entry_in_web_and_api()));
+
     node.drain('a', false);
     assert_eq!(
         node.of('a').hold.as_ref().unwrap().why,
         "the order is held, because pool api is at its floor"
     );
-    node.list(
-        'e',
-        Some(Backend {
-            pool: Some("api".into()),
-            ..entry("10.0.0.1:80")
-        }),
-    );
+
+    let api_backend = Backend {
+        pool: Some("api".into()),
+        ..entry("10.0.0.1:80")
+    };
+    node.list('e', Some(api_backend));
     assert_eq!(node.ready(), "bcde");
     assert_eq!(
         node.pool_sizes(),
@@ -406,18 +408,12 @@ fn an_order_on_a_backend_of_two_pools_is_held_by_the_floor_of_either() {
 #[test]
 fn a_failing_backend_is_kept_only_in_the_pool_that_needs_it() {
     let mut node = Node::with(rules(), "abcd");
-    node.list(
-        'a',
-        Some(Backend {
-            other_pools: vec!["api".into()],
-            ..entry("10.0.0.1:80")
-        }),
-    );
+    node.list('a', Some(entry_in_web_and_api()));
+
     node.check('a', Unhealthy, Unhealthy);
-    assert_eq!(
-        (node.ready(), node.of('a').down_in.clone()),
-        ("abcd".into(), vec!["web".into()])
-    );
+
+    assert_eq!(node.ready(), "abcd");
+    assert_eq!(node.of('a').down_in, ["web"]);
     assert_eq!(
         node.pool_sizes(),
         [("api".into(), (1, 1)), ("web".into(), (4, 3))].into()
@@ -428,37 +424,42 @@ fn a_failing_backend_is_kept_only_in_the_pool_that_needs_it() {
 fn a_removal_takes_effect_at_once_unless_no_working_backend_would_remain() {
     let mut node = Node::with(rules(), "abcdef");
     node.check('a', Healthy, Healthy);
-    "bcdef".chars().for_each(|name| node.list(name, None));
+
+    for name in "bcdef".chars() {
+        node.list(name, None);
+    }
     assert_eq!(node.ready(), "a");
+
     node.list('x', Some(entry("10.0.0.2:80")));
     node.list('a', None);
     node.check('x', Unhealthy, Unhealthy);
     node.wait(Duration::from_secs(3_600));
-    assert_eq!(
-        (node.ready(), node.cause('a')),
-        ("a".into(), Some(HoldCause::Removal))
-    );
+    assert_eq!(node.ready(), "a");
+    assert_eq!(node.cause('a'), Some(HoldCause::Removal));
+
     node.check('x', Healthy, Healthy);
     assert_eq!(node.ready(), "x");
+
     node.list('x', None);
     assert_eq!(node.restarted("", "").ready(), "x");
-    node.act(|steering, now| steering.learn(&"x".into(), Fact::Waived(true), now));
+
+    node.learn('x', Fact::Waived(true));
     assert_eq!(node.ready(), "");
 }
 
 #[test]
 fn without_a_floor_the_last_backend_stays_only_for_a_replacement_that_awaits_its_check() {
-    let mut node = Node::with(
-        SteeringRules {
-            floors: FloorRules::default(),
-            ..rules()
-        },
-        "a",
-    );
+    let rules = SteeringRules {
+        floors: FloorRules::default(),
+        ..rules()
+    };
+    let mut node = Node::with(rules, "a");
     node.check('a', Healthy, Healthy);
+
     node.list('x', Some(entry("10.0.0.2:80")));
     node.list('a', None);
     assert_eq!(node.ready(), "a");
+
     node.list('x', None);
     assert_eq!(node.ready(), "");
 }
@@ -468,162 +469,220 @@ fn a_new_backend_without_a_route_from_this_node_keeps_waiting() {
     let mut node = Node::with(rules(), "a");
     node.check('a', Healthy, Healthy);
     node.list('b', Some(entry("10.0.0.2:80")));
-    node.learn(
-        'b',
-        Fact::Health(Results {
-            is_unreachable: true,
-            ..Results::default()
-        }),
-    );
+
+    let no_route = Results {
+        is_unreachable: true,
+        ..Results::default()
+    };
+    node.learn('b', Fact::Health(no_route));
     node.wait(Duration::from_secs(10));
+
     assert_eq!(node.ready(), "a");
 }
 
 #[test]
 fn an_order_is_held_by_any_pool_of_a_balancer() {
     let mut node = Node::with(rules(), "abcd");
-    let pools = [("api".into(), [("a".into(), PoolMember::Unchecked)].into())].into();
+    let api_members = [("a".into(), PoolMember::Unchecked)].into();
+    let pools = [("api".into(), api_members)].into();
     node.act(|steering, now| steering.configure("haproxy", pools, now));
-    let margins: Vec<_> = node
-        .steering
-        .margins_of(&[("a".into(), None)], &[])
-        .iter()
-        .map(|it| (it.to_string(), it.crosses_floor))
-        .collect();
+
+    let margins = node.steering.margins_of(&[("a".into(), None)], &[]);
     assert_eq!(
-        margins[0],
-        (
-            "pool api would have 0 of 1 backends ready, and its floor is 1".into(),
-            true
-        )
+        margins[0].to_string(),
+        "pool api would have 0 of 1 backends ready, and its floor is 1"
     );
+    assert!(margins[0].crosses_floor);
     assert_eq!(
-        margins[1],
-        (
-            "pool web would have 3 of 4 backends ready, and its floor is 2".into(),
-            false
-        )
+        margins[1].to_string(),
+        "pool web would have 3 of 4 backends ready, and its floor is 2"
     );
+    assert!(!margins[1].crosses_floor);
+
     node.drain('a', false);
-    assert_eq!(
-        (node.ready(), node.pool_sizes()["api"]),
-        ("abcd".into(), (1, 1))
-    );
+    assert_eq!(node.ready(), "abcd");
+    assert_eq!(node.pool_sizes()["api"], (1, 1));
+
     node.drain('a', true);
     assert_eq!(node.pool_sizes()["api"], (1, 0));
 }
 
 #[test]
 fn an_address_outside_the_networks_leaves_the_previous_one() {
-    let mut node = Node::with(
-        SteeringRules {
-            networks: vec!["10.0.0.0/8".parse().unwrap()],
-            ..rules()
-        },
-        "a",
-    );
-    "ab".chars()
-        .for_each(|name| node.list(name, Some(entry("192.0.2.1:80"))));
-    let addresses = ['a', 'b'].map(|name| node.of(name).entry.as_ref().unwrap().address.clone());
-    assert_eq!(
-        (addresses, node.cause('a')),
-        ([Some("10.0.0.1:80".into()), None], Some(HoldCause::Address))
-    );
+    let rules = SteeringRules {
+        networks: vec!["10.0.0.0/8".parse().unwrap()],
+        ..rules()
+    };
+    let mut node = Node::with(rules, "a");
+
+    node.list_all("ab", "192.0.2.1:80");
+
+    let address_of = |name| node.of(name).entry.as_ref().unwrap().address.clone();
+    assert_eq!(address_of('a'), Some("10.0.0.1:80".into()));
+    assert_eq!(address_of('b'), None);
+    assert_eq!(node.cause('a'), Some(HoldCause::Address));
 }
 
 #[test]
 fn a_frozen_node_keeps_its_orders_and_follows_its_own_checks_across_a_restart() {
     let mut node = Node::with(SteeringRules::default(), "abcd");
     node.drain('a', false);
-    assert!(node.act(|steering, now| steering.set_frozen(true, now)));
+    let has_changed = node.act(|steering, now| steering.set_frozen(true, now));
+    assert!(has_changed);
+
     let mut node = node.restarted("abc", "b");
     node.check('c', Unhealthy, Healthy);
+    assert_eq!(node.ready(), "bcd");
     assert_eq!(
-        (node.ready(), node.of('b').drain_hold.as_deref()),
-        ("bcd".into(), Some("the balancer is frozen"))
+        node.of('b').drain_hold.as_deref(),
+        Some("the balancer is frozen")
     );
+
     node.check('d', Healthy, Unhealthy);
     assert_eq!(node.ready(), "bc");
+
     node.act(|steering, now| steering.set_frozen(false, now));
-    assert_eq!((node.ready(), node.steering.memory()), ("a".into(), None));
+    assert_eq!(node.ready(), "a");
+    assert_eq!(node.steering.memory(), None);
 }
 
 #[test]
 fn a_new_backend_of_a_checked_pool_waits_for_its_first_good_check() {
     let mut node = Node::with(rules(), "a");
     node.check('a', Healthy, Unknown);
-    "bcd"
-        .chars()
-        .for_each(|name| node.list(name, Some(entry("10.0.0.2:80"))));
-    assert_eq!(
-        (node.ready(), node.of('b').is_checked_here),
-        ("a".into(), true)
-    );
+
+    node.list_all("bcd", "10.0.0.2:80");
+    assert_eq!(node.ready(), "a");
+    assert!(node.of('b').is_checked_here);
+
     node.check('b', Healthy, Healthy);
     node.check('c', Unhealthy, Unknown);
     assert_eq!(node.ready(), "ab");
+
     node.wait(Duration::from_secs(10));
     assert_eq!(node.ready(), "abd", "nobody checks d");
 }
 
 #[test]
 fn a_floor_is_a_number_or_a_share() {
-    let floors = ["50%", " 2 ", "0", "100 %"].map(|text| text.parse::<MinReady>().unwrap().of(5));
-    assert_eq!(floors, [3, 2, 0, 5]);
-    for bad in ["0.5", "101%", "-1", "half", ""] {
-        assert!(
-            bad.parse::<MinReady>()
-                .unwrap_err()
-                .to_string()
-                .contains("\"50%\""),
-            "{bad}"
-        );
+    for (text, expected) in [("50%", 3), (" 2 ", 2), ("0", 0), ("100 %", 5)] {
+        let floor: MinReady = text.parse().unwrap();
+        assert_eq!(floor.of(5), expected);
+    }
+
+    for invalid in ["0.5", "101%", "-1", "half", ""] {
+        let error = invalid.parse::<MinReady>().unwrap_err();
+        assert!(error.to_string().contains("\"50%\""), "{invalid}");
     }
 }
 
 #[test]
 fn a_memory_of_another_format_is_refused() {
     assert!(Memory::decode(b"nonsense").unwrap_err().contains("damaged"));
+
     let mut bytes = Node::with(rules(), "a").steering.memory().unwrap().encode();
     bytes[8] = 2; // after the map's head and the name `format`
     assert!(Memory::decode(&bytes).unwrap_err().contains("format 2"));
 }
 
+const NAMES: [char; 5] = ['a', 'b', 'c', 'd', 'e'];
+
+/// The fleet's orders and verdict on one backend.
+#[derive(Clone, Copy, Default)]
+struct BackendModel {
+    is_drained: bool,
+    is_disabled: bool,
+    is_failing: bool,
+}
+
+impl BackendModel {
+    /// Performs one of seven actions on the model and on the node.
+    fn perform(&mut self, action: u8, node: &mut Node, name: char) {
+        match action {
+            0 => {
+                self.is_drained = true;
+                node.drain(name, false);
+            }
+            1 => {
+                self.is_drained = false;
+                node.learn(name, Fact::Drain(None));
+            }
+            2 | 3 => {
+                self.is_disabled = action == 2;
+                let backend = Backend {
+                    disabled: self.is_disabled.then(String::new),
+                    ..entry("10.0.0.1:80")
+                };
+                node.list(name, Some(backend));
+            }
+            _ => {
+                self.is_failing = action > 4;
+                let verdict = if self.is_failing { Unhealthy } else { Healthy };
+                node.check(name, verdict, Unknown);
+            }
+        }
+    }
+
+    fn has_order(self) -> bool {
+        self.is_drained || self.is_disabled
+    }
+}
+
+/// Asserts the floor's contract after a step. `was_excluded` has the orders that the node had
+/// applied before the step.
+fn assert_floor_holds(node: &Node, models: [BackendModel; 5], was_excluded: [bool; 5]) {
+    let ready = node.ready();
+
+    let mut allowed = 0;
+    let mut working = 0;
+    let mut has_lost_working = false;
+    let mut ready_for_fleet = String::new();
+    for (index, name) in NAMES.into_iter().enumerate() {
+        let model = models[index];
+        let is_excluded = node.is_ordered_out(name);
+
+        allowed += usize::from(!is_excluded);
+        working += usize::from(!is_excluded && !model.is_failing);
+        has_lost_working |= is_excluded && !was_excluded[index] && !model.is_failing;
+        if !model.has_order() && !model.is_failing {
+            ready_for_fleet.push(name);
+        }
+
+        // An applied order is never held again.
+        if was_excluded[index] && model.has_order() {
+            assert!(!ready.contains(name));
+        }
+    }
+
+    assert!(
+        !has_lost_working || working >= 3,
+        "an order has crossed the floor: {ready}"
+    );
+    assert!(
+        ready.len() >= allowed.min(3),
+        "health has crossed the floor: {ready}"
+    );
+    assert_eq!(node.pool_sizes()["web"], (5, ready.len()));
+
+    // Above the floor, the node agrees with the fleet.
+    if ready_for_fleet.len() >= 3 {
+        assert_eq!(ready_for_fleet, ready);
+    }
+}
+
 proptest! {
     #[test]
-    fn no_sequence_of_orders_and_verdicts_crosses_the_floor(steps in prop::collection::vec((0..5_usize, 0..7_u8), 0..60)) {
-        const NAMES: [char; 5] = ['a', 'b', 'c', 'd', 'e'];
-        let mut node = Node::with(SteeringRules { first_check: None, ..rules() }, "abcde");
-        let (mut drained, mut off, mut fails) = ([false; 5], [false; 5], [false; 5]);
-        for (index, step) in steps {
-            let (name, was_out) = (NAMES[index], NAMES.map(|name| node.of(name).is_drained || node.of(name).is_disabled));
-            match step {
-                0 | 1 => {
-                    drained[index] = step == 0;
-                    if drained[index] { node.drain(name, false) } else { node.learn(name, Fact::Drain(None)) }
-                }
-                2 | 3 => {
-                    off[index] = step == 2;
-                    node.list(name, Some(Backend { disabled: off[index].then(String::new), ..entry("10.0.0.1:80") }));
-                }
-                _ => {
-                    fails[index] = step > 4;
-                    node.check(name, if fails[index] { Unhealthy } else { Healthy }, Unknown);
-                }
-            }
-            let ready = node.ready();
-            let ordered = |index: usize| drained[index] || off[index];
-            let is_out = NAMES.map(|name| node.of(name).is_drained || node.of(name).is_disabled);
-            let working = (0..5).filter(|index| !is_out[*index] && !fails[*index]).count();
-            let has_lost_working = (0..5).any(|index| is_out[index] && !was_out[index] && !fails[index]);
-            prop_assert!(!has_lost_working || working >= 3, "an order has crossed the floor: {ready}");
-            let allowed = is_out.iter().filter(|is_out| !**is_out).count();
-            prop_assert!(ready.len() >= allowed.min(3), "health has crossed the floor: {ready}");
-            prop_assert_eq!(node.pool_sizes()["web"], (5, ready.len()));
-            prop_assert!((0..5).all(|index| !(was_out[index] && ordered(index) && ready.contains(NAMES[index]))));
-            // Above the floor, the node agrees with the fleet.
-            let wanted: String = (0..5).filter(|index| !ordered(*index) && !fails[*index]).map(|index| NAMES[index]).collect();
-            prop_assert!(wanted.len() < 3 || wanted == ready, "{wanted} {ready}");
+    fn no_sequence_of_orders_and_verdicts_crosses_the_floor(
+        steps in prop::collection::vec((0..5_usize, 0..7_u8), 0..60),
+    ) {
+        let rules = SteeringRules { first_check: None, ..rules() };
+        let mut node = Node::with(rules, "abcde");
+        let mut models = [BackendModel::default(); 5];
+
+        for (index, action) in steps {
+            let was_excluded = NAMES.map(|name| node.is_ordered_out(name));
+            models[index].perform(action, &mut node, NAMES[index]);
+            assert_floor_holds(&node, models, was_excluded);
         }
     }
 }

@@ -6,13 +6,8 @@ use super::{EntryField::*, *};
 
 fn record(value: &impl Serialize, version: u64) -> SyncableState {
     let source = NodeId::new("lb-1").unwrap();
-    SyncableState::new(
-        "backend",
-        "web-1",
-        Value::encode(value).unwrap(),
-        version,
-        source,
-    )
+    let value = Value::encode(value).unwrap();
+    SyncableState::new("backend", "web-1", value, version, source)
 }
 
 fn entry(address: &str, weight: Option<u32>, disabled: Option<&str>) -> Backend {
@@ -25,24 +20,19 @@ fn entry(address: &str, weight: Option<u32>, disabled: Option<&str>) -> Backend 
 
 /// A node that has seen the address `a:1` at version 10, the weight 5 at 20, and `disable` at 30.
 fn disabled() -> EntryPast {
-    let (mut prior, values) = (
-        EntryPast::default(),
-        entry("a:1", Some(5), Some("why")).into(),
-    );
+    let mut prior = EntryPast::default();
+    let values = entry("a:1", Some(5), Some("why")).into();
+
     for (field, version) in [(Address, 10), (Weight, 20), (Disabled, 30)] {
-        prior
-            .merge(
-                &record(&prior.merged.edited(&[field], &values, version), version),
-                false,
-            )
-            .unwrap();
+        let edited = prior.merged.edited(&[field], &values, version);
+        prior.merge(&record(&edited, version), false).unwrap();
     }
     prior
 }
 
 #[test]
 fn a_record_of_an_earlier_release_changes_only_what_its_command_named() {
-    for (what, written, version, merged) in [
+    let cases = [
         (
             "enable",
             entry("a:1", Some(5), None),
@@ -73,26 +63,33 @@ fn a_record_of_an_earlier_release_changes_only_what_its_command_named() {
             40,
             entry("a:1", Some(5), Some("why")),
         ),
-    ] {
+    ];
+
+    for (label, written, version, expected) in cases {
         let mut prior = disabled();
-        let is_repaired = prior.merge(&record(&written, version), false).unwrap();
-        assert_eq!(
-            (&prior.merged.listing.effective(), is_repaired),
-            (&merged, merged != written),
-            "{what}"
-        );
+
+        let needs_repair = prior.merge(&record(&written, version), false).unwrap();
+
+        assert_eq!(prior.merged.listing.effective(), expected, "{label}");
+        assert_eq!(needs_repair, expected != written, "{label}");
     }
 }
 
 #[test]
 fn a_whole_entry_replaces_all_fields_at_every_node() {
-    let (mut writer, mut peer, whole) = (disabled(), disabled(), record(&Backend::at("b:1"), 40));
-    assert!(writer.merge(&whole, true).unwrap());
-    peer.merge(&whole, false).unwrap();
+    let whole_entry = record(&Backend::at("b:1"), 40);
+
+    let mut writer = disabled();
+    assert!(writer.merge(&whole_entry, true).unwrap());
+
+    let mut peer = disabled();
+    peer.merge(&whole_entry, false).unwrap();
     peer.merge(&record(&writer.merged, 41), false).unwrap();
-    let mut other = disabled();
-    other.merge(&record(&"b:1", 40), false).unwrap();
-    for node in [writer, peer, other] {
+
+    let mut other_peer = disabled();
+    other_peer.merge(&record(&"b:1", 40), false).unwrap();
+
+    for node in [writer, peer, other_peer] {
         assert_eq!(node.merged.listing.effective(), Backend::at("b:1"));
     }
 }
@@ -103,17 +100,12 @@ fn no_field_returns_from_before_a_removal() {
         deleted: true,
         ..record(&(), 40)
     };
-    let added = disabled().current(Some(&tombstone), &tombstone.source_node);
+    let removed = disabled().current(Some(&tombstone), &tombstone.source_node);
+    let added = removed.edited(&[Address], &Backend::at("b:1").into(), 50);
+
     let mut absent_node = disabled();
-    absent_node
-        .merge(
-            &record(
-                &added.edited(&[Address], &Backend::at("b:1").into(), 50),
-                50,
-            ),
-            false,
-        )
-        .unwrap();
+    absent_node.merge(&record(&added, 50), false).unwrap();
+
     assert_eq!(absent_node.merged.listing.effective(), Backend::at("b:1"));
 }
 
@@ -129,13 +121,11 @@ fn declared() -> EntryPast {
         owner: EntryOwner::File,
         ..Listing::default()
     };
+
     let mut prior = EntryPast::default();
-    prior
-        .merge(
-            &record(&prior.merged.edited(&EntryField::ALL, &listing, 10), 10),
-            false,
-        )
-        .unwrap();
+    let edited = prior.merged.edited(&EntryField::ALL, &listing, 10);
+    prior.merge(&record(&edited, 10), false).unwrap();
+
     assert_eq!(prior.merged.listing, listing);
     prior
 }
@@ -143,22 +133,25 @@ fn declared() -> EntryPast {
 #[test]
 fn one_repair_restores_the_fields_that_an_earlier_release_drops() {
     for (weight, disabled) in [(Some(3), Some("why")), (Some(9), None), (None, None)] {
-        let written = record(
-            &Backend {
-                pool: Some("web".into()),
-                ..entry("a:1", weight, disabled)
-            },
-            40,
-        );
-        let (mut prior, mut newcomer, mut wanted) =
-            (declared(), EntryPast::default(), declared().merged.listing);
-        wanted.operator_weight = weight;
-        wanted.entry.disabled = disabled.map(Into::into);
-        assert!(prior.merge(&written, false).unwrap() && !newcomer.merge(&written, false).unwrap());
-        let repair = record(&prior.merged, 41);
-        for mut node in [prior, newcomer, declared()] {
+        let old_release_entry = Backend {
+            pool: Some("web".into()),
+            ..entry("a:1", weight, disabled)
+        };
+        let written = record(&old_release_entry, 40);
+        let mut expected = declared().merged.listing;
+        expected.operator_weight = weight;
+        expected.entry.disabled = disabled.map(Into::into);
+
+        // Only a node that knows the dropped fields repairs the record.
+        let mut repairer = declared();
+        let mut newcomer = EntryPast::default();
+        assert!(repairer.merge(&written, false).unwrap());
+        assert!(!newcomer.merge(&written, false).unwrap());
+
+        let repair = record(&repairer.merged, 41);
+        for mut node in [repairer, newcomer, declared()] {
             assert!(!node.merge(&repair, false).unwrap());
-            assert_eq!(node.merged.listing, wanted);
+            assert_eq!(node.merged.listing, expected);
         }
     }
 }
@@ -166,48 +159,73 @@ fn one_repair_restores_the_fields_that_an_earlier_release_drops() {
 #[test]
 fn an_operators_weight_outranks_a_later_declaration_that_has_not_seen_it() {
     let mut prior = declared();
-    let blind = Stamped::default().edited(&[Weight], &entry("a:1", Some(8), None).into(), 40);
-    prior.merge(&record(&blind, 40), false).unwrap();
-    assert_eq!(
-        (
-            prior.merged.listing.weight(),
-            prior.merged.listing.entry.weight
-        ),
-        (Some(3), Some(8))
-    );
+    let values = entry("a:1", Some(8), None).into();
+    let concurrent_edit = Stamped::default().edited(&[Weight], &values, 40);
+
+    prior.merge(&record(&concurrent_edit, 40), false).unwrap();
+
+    assert_eq!(prior.merged.listing.weight(), Some(3));
+    assert_eq!(prior.merged.listing.entry.weight, Some(8));
 }
 
 #[test]
 fn an_entry_whose_new_fields_have_another_meaning_stays_readable() {
-    let stored = serde_json::json!({ "address": "a:1", "labels": ["x"], "other_pools": 7, "owner": "alice" });
+    let stored = serde_json::json!({
+        "address": "a:1",
+        "labels": ["x"],
+        "other_pools": 7,
+        "owner": "alice",
+    });
     let mut prior = EntryPast::default();
-    assert!(!prior.merge(&record(&stored, 10), false).unwrap());
+
+    let needs_repair = prior.merge(&record(&stored, 10), false).unwrap();
+
+    assert!(!needs_repair);
     assert_eq!(prior.merged.listing, Backend::at("a:1").into());
+}
+
+/// The index of a field, and its new value.
+type FieldEdit = (usize, Option<u32>);
+
+/// Edits with distinct versions, in random order.
+fn shuffled_edits() -> impl Strategy<Value = Vec<(FieldEdit, u64)>> {
+    let edit = (0..3_usize, prop::option::of(1..4_u32));
+    prop::collection::vec(edit, 1..8).prop_flat_map(|edits| {
+        let with_versions: Vec<_> = edits.into_iter().zip(1_u64..).collect();
+        Just(with_versions).prop_shuffle()
+    })
+}
+
+/// A listing whose address, weight and `disabled` are all derived from `value`.
+fn listing_with(value: Option<u32>) -> Listing {
+    Listing::from(Backend {
+        address: value.map(|port| format!("a:{port}")),
+        weight: value,
+        disabled: value.map(|reason| reason.to_string()),
+        ..Backend::default()
+    })
 }
 
 proptest! {
     #[test]
-    fn each_field_has_its_latest_edit_whatever_the_order_of_arrival(
-        edits in prop::collection::vec((0..3_usize, prop::option::of(1..4_u32)), 1..8)
-            .prop_flat_map(|edits| Just(edits.into_iter().zip(1_u64..).collect::<Vec<_>>()).prop_shuffle()),
-    ) {
-        let values = |value: Option<u32>| Listing::from(Backend {
-            address: value.map(|port| format!("a:{port}")),
-            weight: value,
-            disabled: value.map(|why| why.to_string()),
-            ..Backend::default()
-        });
-        let (fields, mut prior, mut latest) = ([Address, Weight, Disabled], EntryPast::default(), Listing::default());
-        for ((field, value), version) in &edits {
-            let blind = Stamped::default().edited(&[fields[*field]], &values(*value), *version);
-            prior.merge(&record(&blind, 100), false).unwrap();
+    fn each_field_has_its_latest_edit_whatever_the_order_of_arrival(edits in shuffled_edits()) {
+        let fields = [Address, Weight, Disabled];
+
+        let mut prior = EntryPast::default();
+        for ((index, value), version) in &edits {
+            let values = listing_with(*value);
+            let edited = Stamped::default().edited(&[fields[*index]], &values, *version);
+            prior.merge(&record(&edited, 100), false).unwrap();
         }
-        let mut in_order = edits;
-        in_order.sort_by_key(|(_, version)| *version);
-        for ((field, value), _) in in_order {
-            fields[field].copy(&values(value), &mut latest);
+
+        let mut sorted_edits = edits;
+        sorted_edits.sort_by_key(|(_, version)| *version);
+        let mut expected = Listing::default();
+        for ((index, value), _) in sorted_edits {
+            fields[index].copy(&listing_with(value), &mut expected);
         }
-        prop_assert_eq!(prior.merged.listing, latest);
+
+        prop_assert_eq!(prior.merged.listing, expected);
     }
 }
 
@@ -222,18 +240,14 @@ fn the_author_of_an_order_merges_with_its_field_and_is_not_blamed_for_an_earlier
         ..entry("a:1", None, Some("disk")).into()
     };
     let mut prior = EntryPast::default();
-    prior
-        .merge(
-            &record(&prior.merged.edited(&[Address, Disabled], &by_bob, 10), 10),
-            false,
-        )
-        .unwrap();
-    prior
-        .merge(&record(&entry("a:1", Some(5), Some("disk")), 20), false)
-        .unwrap();
+    let edited = prior.merged.edited(&[Address, Disabled], &by_bob, 10);
+    prior.merge(&record(&edited, 10), false).unwrap();
+
+    let same_reason = entry("a:1", Some(5), Some("disk"));
+    prior.merge(&record(&same_reason, 20), false).unwrap();
     assert_eq!(prior.merged.listing.disabled_by, bob);
-    prior
-        .merge(&record(&entry("a:1", Some(5), Some("fan")), 30), false)
-        .unwrap();
+
+    let other_reason = entry("a:1", Some(5), Some("fan"));
+    prior.merge(&record(&other_reason, 30), false).unwrap();
     assert_eq!(prior.merged.listing.disabled_by, None);
 }

@@ -1,4 +1,4 @@
-//! Holds a pick while its request runs, and reports how that ends, also if it is dropped.
+//! Holds a pick while its request runs, and reports how the request ends, even if it is dropped.
 
 use std::fmt::Display;
 
@@ -9,8 +9,8 @@ use super::{failure::AttemptFailure, http2::StreamPlace};
 use crate::lb::error_streak::Blame;
 use crate::lb::pool::{silence::RequestStart, slot::Picked};
 
-/// A request that has no answer yet. A visitor who leaves drops it, and so does a caller's time
-/// limit.
+/// A request that has no answer yet. It is dropped when the client disconnects, or at a caller's
+/// time limit.
 pub(super) struct Unanswered {
     picked: Option<Picked>,
     start: RequestStart,
@@ -32,7 +32,7 @@ impl Unanswered {
         self.start.time
     }
 
-    /// Leaves the report to the caller.
+    /// Returns the pick, and leaves reporting to the caller.
     pub(super) fn end(mut self) -> Picked {
         self.picked.take().expect("only `end` takes it")
     }
@@ -40,6 +40,7 @@ impl Unanswered {
     pub(super) fn report(&self, failure: AttemptFailure, error: &dyn Display) {
         let Some(picked) = &self.picked else { return };
         let slot = picked.slot();
+
         match failure {
             AttemptFailure::Unreachable => picked.unreachable_with(error),
             AttemptFailure::NotConnected => picked.note_error(Blame::Backend, error),
@@ -52,6 +53,7 @@ impl Unanswered {
                 picked.note_error(picked.blame_of_request(), error);
             }
         }
+
         if slot.count.streak.is_failing() {
             slot.clients.replace();
         }
@@ -60,10 +62,8 @@ impl Unanswered {
 
 impl Drop for Unanswered {
     fn drop(&mut self) {
-        self.report(
-            AttemptFailure::Unprocessed,
-            &"callers have given up, and it has answered nobody meanwhile",
-        );
+        let error = "callers have given up, and it has answered nobody meanwhile";
+        self.report(AttemptFailure::Unprocessed, &error);
     }
 }
 
@@ -72,13 +72,13 @@ impl Drop for Unanswered {
 pub(super) struct Answering {
     pub(super) picked: Picked,
     started_at: Instant,
-    /// The backend's errors in a row after the head; `None` once the response has its result.
+    /// The backend's consecutive errors after the head; `None` once the response has its result.
     errors_at_head: Option<u32>,
     _stream: Option<StreamPlace>,
 }
 
 impl Answering {
-    /// Reports the head, which may have a fault.
+    /// Reports the head, which may indicate an error.
     pub(super) fn new(
         picked: Picked,
         started_at: Instant,
@@ -86,10 +86,12 @@ impl Answering {
         stream: Option<StreamPlace>,
     ) -> Self {
         let count = &picked.slot().count;
-        match error {
-            Some(error) => picked.erred_with(error),
-            None if count.streak.on_good_head(started_at) => picked.succeeded(),
-            None => count.failures.note_success(), // it has accepted the connection
+        if let Some(error) = error {
+            picked.erred_with(error);
+        } else if count.streak.on_good_head(started_at) {
+            picked.succeeded();
+        } else {
+            count.failures.note_success(); // it has accepted the connection
         }
 
         Self {
@@ -100,7 +102,7 @@ impl Answering {
         }
     }
 
-    /// Reports that the body has ended well.
+    /// Reports that the body has ended successfully.
     pub(super) fn succeed(mut self) {
         let is_pending = self.errors_at_head.take().is_some();
         if is_pending && self.picked.slot().count.streak.has_broken_body() {
@@ -108,13 +110,16 @@ impl Answering {
         }
     }
 
-    /// Reports that the body has broken off, or has ended with a fault.
+    /// Reports that the body has broken off, or has ended with an error.
     pub(super) fn fail(mut self, error: &dyn Display) {
+        let Some(errors_at_head) = self.errors_at_head.take() else {
+            return;
+        };
+
         let picked = &self.picked;
-        let streak = &picked.slot().count.streak;
-        if let Some(errors) = self.errors_at_head.take()
-            && streak.on_broken_body(self.started_at, errors)
-        {
+        let errors = &picked.slot().count.streak;
+        let is_further_error = errors.on_broken_body(self.started_at, errors_at_head);
+        if is_further_error {
             picked.count_error(picked.blame_of_request(), error);
         }
     }
@@ -122,16 +127,22 @@ impl Answering {
 
 impl Drop for Answering {
     fn drop(&mut self) {
+        if self.errors_at_head.is_none() {
+            return;
+        }
+
         let errors = &self.picked.slot().count.streak;
-        if self.errors_at_head.is_some() && errors.on_dropped_body(self.started_at) {
+        let is_success = errors.on_dropped_body(self.started_at);
+        if is_success {
             self.picked.succeeded();
         }
     }
 }
 
-/// The fault of a server that a head or trailers report. gRPC's other errors are about the call.
+/// The server error that a head or trailers report. gRPC's other errors are about the call.
 pub(super) fn grpc_fault(headers: &HeaderMap) -> Option<&'static str> {
     static GRPC_STATUS: http::HeaderName = http::HeaderName::from_static("grpc-status");
+
     match headers.get(&GRPC_STATUS)?.as_bytes() {
         b"2" => Some("gRPC status Unknown"),
         b"4" => Some("gRPC status DeadlineExceeded"),

@@ -1,5 +1,5 @@
-//! A request on its way through up to three backends: which gets it, in what form, and whether it
-//! may be repeated.
+//! The attempts of one request at up to three backends: which backend gets it, in what form, and
+//! whether it may be repeated.
 
 use std::{error::Error, fmt::Display, sync::Arc};
 
@@ -23,7 +23,7 @@ pub(super) struct Attempts {
     scheme: Scheme,
     /// The hash of the request's key.
     key: Option<u64>,
-    /// The first attempt has met a routine GOAWAY, which must not move a key.
+    /// The first attempt has met a routine GOAWAY, which must not move a key to another backend.
     keeps_home: bool,
     pub(super) failed: Vec<(Upstream, AttemptFailure)>,
 }
@@ -42,25 +42,29 @@ impl Attempts {
     /// Picks a backend that has not failed the request. If there is none, one that has accepted a
     /// connection may get another.
     pub(super) fn pick(&self, pool: &Pool) -> Result<Unanswered, NoBackend> {
-        let untried = pool.roster.pick(pool.scope, self.key, &|slot| {
-            self.keeps_home || self.failure_at(slot).is_none()
-        });
-        let picked = untried.or_else(|_| {
-            pool.roster.pick(pool.scope, self.key, &|slot| {
-                matches!(
-                    self.failure_at(slot),
-                    Some(AttemptFailure::Unprocessed | AttemptFailure::Later)
-                )
-            })
-        });
-        picked.map(Unanswered::new)
+        let is_untried = |slot: &Slot| self.keeps_home || self.failure_at(slot).is_none();
+        let has_connected = |slot: &Slot| self.has_connected_to(slot);
+
+        let picked = pool
+            .roster
+            .pick(pool.scope, self.key, &is_untried)
+            .or_else(|_| pool.roster.pick(pool.scope, self.key, &has_connected))?;
+        Ok(Unanswered::new(picked))
+    }
+
+    /// Whether the last failed attempt at a backend had a connection.
+    fn has_connected_to(&self, slot: &Slot) -> bool {
+        matches!(
+            self.failure_at(slot),
+            Some(AttemptFailure::Unprocessed | AttemptFailure::Later)
+        )
     }
 
     fn failure_at(&self, slot: &Slot) -> Option<AttemptFailure> {
-        let mut failed = self.failed.iter();
-        let last = failed
-            .rfind(|(at, _)| at.name() == slot.name() && at.address() == slot.upstream.address());
-        last.map(|(_, failure)| *failure)
+        let (_, failure) = self.failed.iter().rfind(|(upstream, _)| {
+            upstream.name() == slot.name() && upstream.address() == slot.upstream.address()
+        })?;
+        Some(*failure)
     }
 
     /// The head for an attempt: the `original` or else its copy, with the backend's address in the
@@ -70,33 +74,43 @@ impl Attempts {
         attempt: &Unanswered,
         original: Option<Parts>,
     ) -> Result<Parts, BoxError> {
-        let mut head = original.map_or_else(|| self.spare.restore(), Ok)?;
+        let mut head = match original {
+            Some(head) => head,
+            None => self.spare.restore()?,
+        };
+
         let picked = attempt.picked();
         let authority = picked
             .authority()
             .ok_or_else(|| format!("no URI can have the address {}", picked.address()))?;
+
         let mut uri = std::mem::take(&mut head.uri).into_parts();
         uri.scheme = Some(self.scheme.clone());
         uri.authority = Some(authority.clone());
         uri.path_and_query
             .get_or_insert_with(|| PathAndQuery::from_static("/"));
         head.uri = Uri::from_parts(uri)?;
+
         Ok(head)
     }
 
-    /// Reports a failed attempt. Returns whether another may follow, if the body is still at hand.
+    /// Reports a failed attempt. Returns whether another may follow, if the body is still
+    /// available.
     pub(super) fn fail(
         &mut self,
         attempt: Unanswered,
         failure: AttemptFailure,
         error: &(dyn Error + 'static),
     ) -> bool {
-        attempt.report(failure, causes(error).last().unwrap_or(error));
+        let root_cause = causes(error).last().unwrap_or(error);
+        attempt.report(failure, root_cause);
         let picked = attempt.end();
-        self.keeps_home =
-            self.key.is_some() && self.failed.is_empty() && causes(error).any(is_turned_away);
-        // Only once, so that a request that kills its backend does not go on to all (RFC 9110,
-        // 9.2.2).
+
+        let is_first_keyed_attempt = self.key.is_some() && self.failed.is_empty();
+        self.keeps_home = is_first_keyed_attempt && causes(error).any(is_turned_away);
+
+        // A request that may have arrived is repeated only once, so that one that crashes its
+        // backend does not reach all of them (RFC 9110, 9.2.2).
         let may_arrive_again = self.is_idempotent() && !self.may_have_arrived();
         self.failed.push((picked.upstream().clone(), failure));
 
@@ -104,7 +118,9 @@ impl Attempts {
         if failure == AttemptFailure::Later && causes(error).any(is_connection_error) {
             return false;
         }
-        self.failed.len() < ATTEMPTS_MAX && (failure != AttemptFailure::Later || may_arrive_again)
+
+        let is_safe_to_repeat = failure != AttemptFailure::Later || may_arrive_again;
+        self.failed.len() < ATTEMPTS_MAX && is_safe_to_repeat
     }
 
     pub(super) fn is_idempotent(&self) -> bool {
@@ -117,8 +133,8 @@ impl Attempts {
             .any(|(_, failure)| *failure == AttemptFailure::Later)
     }
 
-    /// Lets a response name its backend, and hold the pick for as long as the backend works on the
-    /// request.
+    /// Adds the backend to a response's extensions, and makes the response hold the pick for as
+    /// long as the backend works on the request.
     pub(super) fn answer<B: Body>(
         &self,
         attempt: Unanswered,
@@ -127,8 +143,10 @@ impl Attempts {
         let started_at = attempt.started_at();
         let picked = attempt.end();
         picked.slot().clients.answers.note_answer();
+
         let status = response.status();
         response.extensions_mut().insert(picked.upstream().clone());
+
         let is_tunnel = self.spare.method() == Method::CONNECT && status.is_success();
         if is_tunnel || status == StatusCode::SWITCHING_PROTOCOLS {
             picked.succeeded();
@@ -136,24 +154,21 @@ impl Attempts {
             return response.map(PoolBody::from);
         }
 
-        let grpc_fault = grpc_fault(response.headers());
-        let fault: Option<&dyn Display> = match &grpc_fault {
+        let grpc_error = grpc_fault(response.headers());
+        let error: Option<&dyn Display> = match &grpc_error {
             _ if status.is_server_error() => Some(&status),
-            Some(fault) => Some(fault),
+            Some(error) => Some(error),
             None => None,
         };
-        let answering = Answering::new(
-            picked,
-            started_at,
-            fault,
-            response.extensions_mut().remove(),
-        );
+        let stream = response.extensions_mut().remove();
+        let open_response = Answering::new(picked, started_at, error, stream);
 
         if response.body().is_end_stream() {
-            answering.succeed();
+            open_response.succeed();
             return response.map(PoolBody::from);
         }
-        response.map(|body| PoolBody::of_response(body, Some(answering)))
+
+        response.map(|body| PoolBody::of_response(body, Some(open_response)))
     }
 }
 

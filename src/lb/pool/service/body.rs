@@ -1,5 +1,5 @@
-//! The bodies that pass a pool's layer. A request's body can be taken back until it is read; a
-//! response's holds its pick.
+//! The bodies that pass through a pool's layer. A request's body can be taken back until it is
+//! read; a response's holds its pick.
 
 use std::fmt;
 use std::pin::Pin;
@@ -23,11 +23,11 @@ pin_project! {
         inner: Option<B>,
         // A request's body, until it is first read.
         shared_body: Option<Arc<Loan<B>>>,
-        answering: Option<Answering>,
+        open_response: Option<Answering>,
     }
 }
 
-/// A request's body, as both the layer and the client have it.
+/// A request's body, shared by the layer and the client.
 pub(super) struct Loan<B> {
     body: Mutex<Option<B>>,
     was_seen: AtomicBool,
@@ -41,7 +41,7 @@ impl<B> Loan<B> {
         })
     }
 
-    /// Whether the client has asked for the body's length or data. It needs the length to write the
+    /// Whether the client has requested the body's length or data. It needs the length to write the
     /// head, so otherwise it has sent nothing.
     pub(super) fn was_seen(&self) -> bool {
         self.was_seen.load(SeqCst)
@@ -64,32 +64,31 @@ impl<B> Loan<B> {
 }
 
 impl<B> PoolBody<B> {
-    /// The pick that a response holds until its body has ended. With [`Picked::draining`], a
-    /// program can end a long response when its backend is drained.
+    /// The pick that a response holds until its body has ended. With [`Picked::draining`], an
+    /// application can end a long response when its backend is drained.
     pub fn picked(&self) -> Option<&Picked> {
-        self.answering
-            .as_ref()
-            .map(|open_response| &open_response.picked)
+        let open_response = self.open_response.as_ref()?;
+        Some(&open_response.picked)
     }
 
     pub(super) fn of_request(shared_body: &Arc<Loan<B>>) -> Self {
         Self {
             inner: None,
-            loan: Some(Arc::clone(shared_body)),
-            answering: None,
+            shared_body: Some(Arc::clone(shared_body)),
+            open_response: None,
         }
     }
 
     pub(super) const fn of_response(body: B, open_response: Option<Answering>) -> Self {
         Self {
             inner: Some(body),
-            loan: None,
-            answering: open_response,
+            shared_body: None,
+            open_response,
         }
     }
 
     fn look<R>(&self, read: impl FnOnce(&B) -> R) -> Option<R> {
-        match &self.loan {
+        match &self.shared_body {
             Some(shared_body) => shared_body.look(read),
             None => self.inner.as_ref().map(read),
         }
@@ -100,13 +99,13 @@ impl<B> Default for PoolBody<B> {
     fn default() -> Self {
         Self {
             inner: None,
-            loan: None,
-            answering: None,
+            shared_body: None,
+            open_response: None,
         }
     }
 }
 
-/// Wraps the body of an answer that the program makes itself, such as an error page.
+/// Wraps the body of an answer that the application makes itself, such as an error page.
 impl<B> From<B> for PoolBody<B> {
     fn from(body: B) -> Self {
         Self::of_response(body, None)
@@ -122,30 +121,32 @@ impl<B: Body> Body for PoolBody<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let mut this = self.project();
-        if let Some(shared_body) = this.loan.take() {
+        if let Some(shared_body) = this.shared_body.take() {
             this.inner.set(shared_body.take());
         }
         let Some(mut inner) = this.inner.as_pin_mut() else {
             return Poll::Ready(None);
         };
+
         let frame = ready!(inner.as_mut().poll_frame(cx));
         let has_ended = match &frame {
             Some(Ok(frame)) => frame.is_trailers() || inner.is_end_stream(),
             Some(Err(_)) | None => true,
         };
 
-        // The request no longer counts as open once `answering` is gone.
-        if has_ended && let Some(answering) = this.answering.take() {
-            let fault = match &frame {
+        // The request no longer counts as open once `open_response` is dropped.
+        if has_ended && let Some(open_response) = this.open_response.take() {
+            let error = match &frame {
                 Some(Ok(frame)) => frame.trailers_ref().and_then(grpc_fault),
                 Some(Err(_)) => Some("a response has broken off"),
                 None => None,
             };
-            match fault {
-                Some(fault) => answering.fail(&fault),
-                None => answering.succeed(),
+            match error {
+                Some(error) => open_response.fail(&error),
+                None => open_response.succeed(),
             }
         }
+
         Poll::Ready(frame)
     }
 

@@ -1,7 +1,7 @@
 //! One call of a backend's client.
 //!
-//! A ready client gets its request at once. So the usual future holds neither, and is cheap to
-//! allocate and to move.
+//! A ready client gets its request immediately. So the usual future holds neither the client nor
+//! the request, and is cheap to allocate and to move.
 
 use std::task::{Context, Poll, Waker};
 use std::{future::poll_fn, pin::Pin};
@@ -29,18 +29,15 @@ impl<F: Send, Out> BackendCall<F, Out> {
         S::Error: Into<BoxError>,
         F: Future<Output = Result<Response<Out>, S::Error>>,
     {
-        match client
-            .poll_ready(&mut Context::from_waker(Waker::noop()))
-            .map_err(Into::into)
-        {
+        let mut context = Context::from_waker(Waker::noop());
+        match client.poll_ready(&mut context).map_err(Into::into) {
             Poll::Ready(Ok(())) => Self::Sent {
                 answer: client.call(request),
             },
             Poll::Ready(Err(error)) => Self::boxed(async { Err(error) }),
             Poll::Pending => Self::boxed(async move {
-                poll_fn(|cx| client.poll_ready(cx))
-                    .await
-                    .map_err(Into::into)?;
+                let ready = poll_fn(|cx| client.poll_ready(cx));
+                ready.await.map_err(Into::into)?;
                 client.call(request).await.map_err(Into::into)
             }),
         }

@@ -8,7 +8,7 @@ use std::{error::Error, fmt, io, pin::Pin, pin::pin, time::Duration};
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, COOKIE, HOST, TRANSFER_ENCODING};
 use http::uri::{InvalidUri, Scheme};
-use http::{HeaderValue, Method, Request, Response, Version, request::Parts};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, Version, request::Parts};
 use http_body::Body;
 use hyper_util::client::legacy;
 use tokio::{sync::Semaphore, time::timeout};
@@ -29,8 +29,8 @@ use crate::lb::pool::{
 };
 use crate::types::members::owner_hash;
 
-/// The most requests that have a client of their own at a time. A lost connection of HTTP/2 may
-/// have had thousands.
+/// The maximum number of concurrent requests that have a dedicated client. A lost HTTP/2 connection
+/// may have had thousands of requests.
 const FRESH_MAX: usize = 64;
 
 type KeyHash = dyn Fn(&Parts) -> Option<u64> + Send + Sync;
@@ -53,6 +53,7 @@ impl Pool {
     ) -> PoolClient<S> {
         static LAST_ID: AtomicU64 = AtomicU64::new(0);
         let id = LAST_ID.fetch_add(1, Relaxed);
+
         let clients = Clients {
             id,
             pool: self.clone(),
@@ -64,6 +65,7 @@ impl Pool {
             key: None,
             limit: None,
         };
+
         PoolClient(Arc::new(Sender {
             clients: Arc::new(clients),
             rules: options,
@@ -124,7 +126,7 @@ struct Rules {
 }
 
 struct Clients<S> {
-    /// Names this service's client among those of a backend.
+    /// Identifies this service's client among those of a backend.
     id: u64,
     pool: Pool,
     make: Box<dyn Fn(&Upstream) -> S + Send + Sync>,
@@ -191,16 +193,15 @@ where
         let (mut head, body) = request.into_parts();
         as_http1(&mut head);
         announce_body(&mut head, &body);
+
         let Rules { scheme, key, .. } = &self.0.rules;
-        let attempts = Attempts::new(
-            &head,
-            scheme.clone(),
-            key.as_ref().and_then(|key| key(&head)),
-        );
+        let key_hash = key.as_ref().and_then(|hash_key| hash_key(&head));
+        let attempts = Attempts::new(&head, scheme.clone(), key_hash);
         let attempt = match attempts.pick(&self.0.clients.pool) {
             Ok(attempt) => attempt,
             Err(error) => return Box::pin(async { Err(error.into()) }),
         };
+
         let upload = Upload::new(body, attempts.is_idempotent());
         let body = upload.begin().expect("nothing has read it");
         let call = self.0.begin(&attempts, &attempt, Some(head), body);
@@ -229,21 +230,30 @@ where
             Ok(head) => Request::from_parts(head, body),
             Err(error) => return BackendCall::boxed(async { Err(error) }),
         };
-        let Clients {
-            id, make, fresh, ..
-        } = &*self.clients;
+
+        let clients = &*self.clients;
         let slot = attempt.picked().slot();
-        // A request's last chance must not meet a kept connection that its backend is closing.
-        let is_wary = attempts.may_have_arrived()
-            || (!attempts.is_idempotent() && slot.clients.take_wary_request());
-        if is_wary && let Ok(place) = Arc::clone(fresh).try_acquire_owned() {
-            let call = BackendCall::begin(make(&slot.upstream), request);
+        let make_client = || (clients.make)(&slot.upstream);
+
+        // A request that cannot be repeated must not use an old connection, which its backend may
+        // be closing.
+        let needs_new_connection = if attempts.may_have_arrived() {
+            true
+        } else if attempts.is_idempotent() {
+            false
+        } else {
+            slot.clients.take_wary_request()
+        };
+        if needs_new_connection && let Ok(permit) = Arc::clone(&clients.fresh).try_acquire_owned() {
+            let call = BackendCall::begin(make_client(), request);
             return BackendCall::boxed(async move {
-                let _place = place;
+                let _permit = permit;
                 call.await
             });
         }
-        BackendCall::begin(slot.clients.get_or(*id, || make(&slot.upstream)), request)
+
+        let client = slot.clients.get_or(clients.id, make_client);
+        BackendCall::begin(client, request)
     }
 
     /// Awaits the first attempt, and makes further ones.
@@ -262,10 +272,15 @@ where
                     source,
                 },
             };
+
             let may_repeat = fail(&mut attempts, attempt, &upload, &error);
-            let Some(body) = may_repeat.then(|| upload.begin()).flatten() else {
+            if !may_repeat {
+                return Err(error.into());
+            }
+            let Some(body) = upload.begin() else {
                 return Err(error.into());
             };
+
             attempt = attempts.pick(&self.clients.pool).map_err(|_| error)?;
             call = self.begin(&attempts, &attempt, None, body);
         }
@@ -282,17 +297,20 @@ fn fail(
     let is_stalled_upload = error.source.is::<Silence>() && upload.is_awaited();
     let has_bad_host = error.source.is::<InvalidUri>();
     if upload.has_failed() || is_stalled_upload || has_bad_host {
-        drop(attempt.end()); // the fault is the caller's
+        drop(attempt.end()); // the caller has caused the error
         return false;
     }
+
     let was_accessed = upload.end_attempt();
     let failure = AttemptFailure::of(&*error.source, was_accessed);
-    // Only HTTP/1 closes a connection without saying which requests it has taken.
-    if failure == AttemptFailure::Later
-        && causes(&*error.source).any(<dyn Error>::is::<legacy::Error>)
-    {
+
+    // Only HTTP/1 closes a connection without saying which requests it has accepted.
+    let is_reset = failure == AttemptFailure::Later
+        && causes(&*error.source).any(<dyn Error>::is::<legacy::Error>);
+    if is_reset {
         attempt.picked().slot().clients.note_reset();
     }
+
     attempts.fail(attempt, failure, &*error.source)
 }
 
@@ -305,56 +323,60 @@ async fn within<T>(
     let Some(limit) = limit else {
         return answer.await;
     };
+
     let mut remaining = limit;
     loop {
         if let Ok(answer) = timeout(remaining, answer.as_mut()).await {
             return answer;
         }
-        remaining = upload
-            .last_read()
-            .map_or(Duration::ZERO, |read| limit.saturating_sub(read.elapsed()));
+
+        remaining = match upload.last_read() {
+            Some(read_at) => limit.saturating_sub(read_at.elapsed()),
+            None => Duration::ZERO,
+        };
         if remaining.is_zero() {
             return Err(Silence(limit).into());
         }
     }
 }
 
-/// Gives a head the form that every client takes: HTTP/1.1, with a `Host` and one `Cookie` (RFC
+/// Gives a head the form that every client accepts: HTTP/1.1, with a `Host` and one `Cookie` (RFC
 /// 9113, 8.2.3 and 8.3.1).
 fn as_http1(head: &mut Parts) {
     if let Some(host) = host_of(&head.uri) {
         head.headers.insert(HOST, host);
     }
     if head.version >= Version::HTTP_2 {
-        let cookies: Vec<_> = head
-            .headers
-            .get_all(COOKIE)
-            .iter()
-            .map(HeaderValue::as_bytes)
-            .collect();
-        if cookies.len() > 1
-            && let Ok(mut joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
-        {
-            joined.set_sensitive(
-                head.headers
-                    .get_all(COOKIE)
-                    .iter()
-                    .any(HeaderValue::is_sensitive),
-            );
-            head.headers.insert(COOKIE, joined);
-        }
+        join_cookies(&mut head.headers);
     }
     head.version = Version::HTTP_11;
+}
+
+fn join_cookies(headers: &mut HeaderMap) {
+    let cookies = headers.get_all(COOKIE);
+    let values: Vec<_> = cookies.iter().map(HeaderValue::as_bytes).collect();
+    if values.len() <= 1 {
+        return;
+    }
+
+    let Ok(mut joined) = HeaderValue::from_bytes(&values.join(&b"; "[..])) else {
+        return;
+    };
+    joined.set_sensitive(cookies.iter().any(HeaderValue::is_sensitive));
+    headers.insert(COOKIE, joined);
 }
 
 /// Marks a GET whose body has no known length as chunked. Otherwise hyper would send it without its
 /// body.
 fn announce_body(head: &mut Parts, body: &impl Body) {
-    let has_open_length = !body.is_end_stream() && body.size_hint().exact().is_none();
-    if has_open_length && head.method == Method::GET && !head.headers.contains_key(CONTENT_LENGTH) {
-        head.headers
-            .entry(TRANSFER_ENCODING)
-            .or_insert(HeaderValue::from_static("chunked"));
+    let has_unknown_length = !body.is_end_stream() && body.size_hint().exact().is_none();
+    if !has_unknown_length || head.method != Method::GET {
+        return;
+    }
+
+    if !head.headers.contains_key(CONTENT_LENGTH) {
+        let chunked = HeaderValue::from_static("chunked");
+        head.headers.entry(TRANSFER_ENCODING).or_insert(chunked);
     }
 }
 

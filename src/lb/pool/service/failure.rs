@@ -1,4 +1,4 @@
-//! Tells from a client's error whether the backend may have processed the request.
+//! Determines from a client's error whether the backend may have processed the request.
 
 use std::{error::Error, io, time::Duration};
 
@@ -23,39 +23,45 @@ pub(super) enum AttemptFailure {
 }
 
 impl AttemptFailure {
-    /// A client that has not `seen` the body has sent nothing, since it needs the length to write
-    /// the head.
+    /// Classifies an error. A client that has not seen the body has sent nothing, since it needs
+    /// the length to write the head.
     pub(super) fn of(error: &(dyn Error + 'static), has_seen_body: bool) -> Self {
-        let is_connect = causes(error).any(|cause| {
-            cause.is::<NotConnected>()
-                || cause.downcast_ref().is_some_and(legacy::Error::is_connect)
-        });
+        let is_connect_error = causes(error).any(is_connect_failure);
+        let is_unsent = is_connect_error || !has_seen_body;
+
         // An established connection can time out or lose its route too.
-        let is_unsent = is_connect || !has_seen_body;
-        if io_kinds(error).any(|kind| {
+        let is_backend_unreachable = io_kinds(error).any(|kind| {
             kind == io::ErrorKind::ConnectionRefused || (is_unsent && is_unreachable(kind))
-        }) {
-            Self::Unreachable
-        } else if is_connect {
-            Self::NotConnected
-        } else if causes(error)
-            .any(|cause| is_turned_away(cause) || (is_unsent && is_given_up(cause)))
-        {
-            Self::Unprocessed
-        } else {
-            Self::Later
+        });
+        if is_backend_unreachable {
+            return Self::Unreachable;
         }
+        if is_connect_error {
+            return Self::NotConnected;
+        }
+
+        for cause in causes(error) {
+            if is_turned_away(cause) || (is_unsent && is_given_up(cause)) {
+                return Self::Unprocessed;
+            }
+        }
+
+        Self::Later
     }
+}
+
+fn is_connect_failure(error: &(dyn Error + 'static)) -> bool {
+    error.is::<NotConnected>() || error.downcast_ref().is_some_and(legacy::Error::is_connect)
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error("no answer within {0:?}")]
 pub(super) struct Silence(pub(super) Duration);
 
-/// Whether a connection of HTTP/2 has not taken the request.
+/// Whether an HTTP/2 connection has not accepted the request.
 pub(super) fn is_turned_away(error: &(dyn Error + 'static)) -> bool {
     if let Some(error) = error.downcast_ref::<h2::Error>() {
-        // h2 passes a GOAWAY only to the streams after the last one that the backend has taken.
+        // h2 passes a GOAWAY only to the streams after the last one that the backend has accepted.
         let harmless_reason = if error.is_go_away() {
             h2::Reason::NO_ERROR
         } else {
@@ -63,18 +69,19 @@ pub(super) fn is_turned_away(error: &(dyn Error + 'static)) -> bool {
         };
         return error.is_remote() && error.reason() == Some(harmless_reason);
     }
+
     error.is::<HandedBack>()
 }
 
-/// Whether the backend has ended a connection of HTTP/2 with an error (RFC 9113, 5.4.1).
+/// Whether the backend has ended an HTTP/2 connection with an error (RFC 9113, 5.4.1).
 pub(super) fn is_connection_error(error: &(dyn Error + 'static)) -> bool {
     error.downcast_ref::<h2::Error>().is_some_and(|error| {
         error.is_remote() && error.is_go_away() && error.reason() != Some(h2::Reason::NO_ERROR)
     })
 }
 
-/// Neither proves by itself that nothing was sent: hyper also cancels a request that h2 has queued,
-/// and then sends.
+/// Whether the request has timed out or was cancelled. Neither proves by itself that nothing was
+/// sent: hyper also cancels a request that h2 has queued, and later sends.
 fn is_given_up(error: &(dyn Error + 'static)) -> bool {
     error.is::<Silence>() || error.downcast_ref().is_some_and(hyper::Error::is_canceled)
 }

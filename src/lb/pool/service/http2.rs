@@ -1,4 +1,4 @@
-//! A client of HTTP/2 for one backend, whose connections serve all hosts.
+//! An HTTP/2 client for one backend, whose connections serve all hosts.
 
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -14,7 +14,8 @@ use super::large_head::{SIZE_CLASSES, size_class};
 use super::{BoxError, http2_dial::Http2Dial, request_body::RequestBody};
 use crate::util::sync::lock;
 
-/// A request's place on a connection. It goes with the response, whose body then keeps it.
+/// A request's reservation of a stream on a connection. The response carries it, and its body then
+/// holds it.
 #[derive(Clone)]
 pub(super) struct StreamPlace(Arc<Http2Dial>);
 
@@ -25,14 +26,14 @@ pub(super) struct StreamPlace(Arc<Http2Dial>);
 /// connection ends or has no free stream. hyper-util's `Client` does neither: it sends the
 /// backend's address, and lets a request wait behind the open streams.
 ///
-/// A connection has 10 s to come about, also if the request that has begun it is dropped. A head of
-/// over 8 KiB shares a connection only with heads of about its size, since the backend may end the
-/// connection for it.
+/// A connection has 10 s to be established, even if the request that has begun it is dropped. A
+/// head of over 8 KiB shares a connection only with heads of about its size, since the backend may
+/// end the connection for it.
 ///
 /// A paused download holds up no other response, and buffers up to 2 MiB. A response's headers may
 /// have 64 KiB.
 ///
-/// Make one for each backend. It takes the connectors of hyper-util's `Client`; one with TLS must
+/// Make one for each backend. It accepts the connectors of hyper-util's `Client`; one with TLS must
 /// offer `h2` by ALPN.
 ///
 /// # Examples
@@ -117,7 +118,9 @@ where
                     break (lease, sender);
                 }
             };
+
             move_host_to_uri(&mut request)?;
+
             match sender.try_send_request(request).await {
                 Ok(mut response) => {
                     response.extensions_mut().insert(lease);
@@ -133,42 +136,51 @@ where
 }
 
 impl<C> Link<C> {
-    /// Takes a place on the first connection that has one, or on a new one. Also returns how many
-    /// others have a place there.
+    /// Reserves a stream on the first connection that has a free one, or on a new connection. Also
+    /// returns the number of earlier reservations on that connection.
     fn take_place(&self, size_class: usize) -> (StreamPlace, usize) {
         let mut connections = lock(&self.connections[size_class]);
         connections.retain(|dial| !has_ended(dial));
-        let with_room = connections
+
+        let free_connection = connections
             .iter()
-            .position(|it| places_taken(it) < places(it));
-        let at = with_room.unwrap_or(connections.len());
-        if with_room.is_none() {
+            .position(|dial| places_taken(dial) < places(dial));
+        let index = free_connection.unwrap_or(connections.len());
+        if free_connection.is_none() {
             connections.push(Arc::default());
         }
-        let ahead = places_taken(&connections[at]);
-        let place = StreamPlace(Arc::clone(&connections[at]));
-        if ahead <= places(&place.0) / 2 {
-            connections.retain(|dial| places_taken(dial) > 0); // the peak is over
+
+        let streams_ahead = places_taken(&connections[index]);
+        let lease = StreamPlace(Arc::clone(&connections[index]));
+
+        // Once the peak of the load is over, close the idle connections.
+        if streams_ahead <= places(&lease.0) / 2 {
+            connections.retain(|dial| places_taken(dial) > 0);
         }
-        (place, ahead)
+
+        (lease, streams_ahead)
     }
 }
 
 fn has_ended(dial: &Http2Dial) -> bool {
-    dial.result()
-        .is_some_and(|made| made.as_ref().map_or(true, |made| made.sender.is_closed()))
+    match dial.result() {
+        Some(Ok(connection)) => connection.sender.is_closed(),
+        Some(Err(_)) => true,
+        None => false,
+    }
 }
 
 fn places_taken(dial: &Arc<Http2Dial>) -> usize {
     Arc::strong_count(dial) - 1
 }
 
-/// All requests wait for a connection that is being made. Those beyond its limit then go on to the
-/// next.
+/// The number of streams that may be reserved on a connection. All requests wait for a connection
+/// that is being established. Those beyond its limit then move to the next.
 fn places(dial: &Http2Dial) -> usize {
-    dial.result()
-        .and_then(|made| made.as_ref().ok())
-        .map_or(usize::MAX, Http2Connection::streams_max)
+    match dial.result() {
+        Some(Ok(connection)) => connection.streams_max(),
+        Some(Err(_)) | None => usize::MAX,
+    }
 }
 
 fn move_host_to_uri(request: &mut Request<RequestBody>) -> Result<(), BoxError> {
@@ -176,6 +188,7 @@ fn move_host_to_uri(request: &mut Request<RequestBody>) -> Result<(), BoxError> 
     let Some(host) = request.headers_mut().remove(HOST) else {
         return Ok(());
     };
+
     let mut uri = std::mem::take(request.uri_mut()).into_parts();
     uri.authority = Some(host.as_bytes().try_into()?);
     *request.uri_mut() = Uri::from_parts(uri)?;
@@ -194,7 +207,7 @@ impl<C> fmt::Debug for Http2Client<C> {
     }
 }
 
-/// The error of a request that hyper has handed back, and so has not sent.
+/// The error of a request that hyper has returned unsent.
 #[derive(Debug, thiserror::Error)]
 #[error("the connection has ended before the request was sent")]
 pub(super) struct HandedBack(#[source] hyper::Error);

@@ -1,4 +1,4 @@
-//! One connection of HTTP/2: how it is made and driven, and how many streams it takes.
+//! One HTTP/2 connection: how it is established and driven, and how many streams it accepts.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -17,7 +17,7 @@ use crate::util::sync::lock;
 /// The largest window (RFC 9113, 6.9.1). With a smaller one, a few paused downloads would stop all
 /// other responses.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
-/// So many of hyper's stream windows, of 2 MiB, fit into the connection's.
+/// The number of hyper's stream windows, of 2 MiB each, that fit into the connection's window.
 const STREAMS_MAX: usize = 1_000;
 /// The limit that h2 reports until the backend's settings arrive. No backend is likely to choose
 /// it.
@@ -44,10 +44,10 @@ impl Http2Connection {
         C: Service<Uri, Error: Into<BoxError>>,
         C::Response: rt::Read + rt::Write + Unpin + Send + 'static,
     {
-        poll_fn(|cx| connector.poll_ready(cx))
-            .await
-            .map_err(Into::into)?;
+        let ready = poll_fn(|cx| connector.poll_ready(cx));
+        ready.await.map_err(Into::into)?;
         let stream = connector.call(backend).await.map_err(Into::into)?;
+
         let executor = Http2Executor::default();
         let mut builder = Builder::new(executor.clone());
         builder.timer(TokioTimer::new());
@@ -57,15 +57,20 @@ impl Http2Connection {
         adjust(&mut builder);
         let (sender, mut dispatcher) = builder.handshake(stream).await?;
 
-        let (limit, streams_max) = watch::channel(STREAMS_UNKNOWN);
+        let (limit_sender, streams_max) = watch::channel(STREAMS_UNKNOWN);
         let dispatcher = poll_fn(move |cx| {
-            let now = dispatcher.current_max_send_streams();
-            limit.send_if_modified(|limit| std::mem::replace(limit, now) != now);
+            let current_limit = dispatcher.current_max_send_streams();
+            limit_sender.send_if_modified(|limit| {
+                let previous_limit = std::mem::replace(limit, current_limit);
+                previous_limit != current_limit
+            });
             Pin::new(&mut dispatcher).poll(cx)
         });
+
         let socket = executor.take_socket_task();
-        // It ends after the last sender and the last stream. Its requests report its errors.
+        // The task ends after the last sender and the last stream. The requests report its errors.
         tokio::spawn(async move { tokio::join!(biased; socket, dispatcher) });
+
         Ok(Self {
             sender,
             streams_max,
@@ -76,22 +81,22 @@ impl Http2Connection {
         (*self.streams_max.borrow()).clamp(1, STREAMS_MAX)
     }
 
-    /// Waits until the backend has told its limit of streams, or the connection has ended.
+    /// Waits until the backend has announced its limit of streams, or the connection has ended.
     pub(super) async fn settings(&self) {
-        if *self.streams_max.borrow() == STREAMS_UNKNOWN {
-            let _ = self
-                .streams_max
-                .clone()
-                .wait_for(|limit| *limit != STREAMS_UNKNOWN)
-                .await;
+        if *self.streams_max.borrow() != STREAMS_UNKNOWN {
+            return;
         }
+
+        let mut receiver = self.streams_max.clone();
+        let _ = receiver.wait_for(|limit| *limit != STREAMS_UNKNOWN).await;
     }
 }
 
 /// Spawns hyper's tasks, except the one that the handshake makes for the socket.
 ///
-/// That one shares a task with hyper's dispatcher of requests. Otherwise a GOAWAY could arrive in
-/// the middle of a dispatch, and hyper would report a request as refused that h2 still sends.
+/// The socket's future shares a task with hyper's dispatcher of requests. Otherwise a GOAWAY could
+/// arrive in the middle of a dispatch, and hyper would report a request as refused that h2 still
+/// sends.
 #[derive(Clone, Default)]
 #[expect(
     unnameable_types,
@@ -102,6 +107,7 @@ pub struct Http2Executor(Arc<HeldTask>);
 #[derive(Default)]
 struct HeldTask {
     task: Mutex<Option<SocketTask>>,
+    /// The handshake is past its first task, so all further tasks are spawned.
     is_past: AtomicBool,
 }
 
@@ -116,7 +122,8 @@ impl Http2Executor {
 
 impl<F: Future<Output = ()> + Send + 'static> rt::Executor<F> for Http2Executor {
     fn execute(&self, task: F) {
-        if self.0.is_past.swap(true, Relaxed) {
+        let was_closed = self.0.is_past.swap(true, Relaxed);
+        if was_closed {
             tokio::spawn(task);
         } else {
             *lock(&self.0.task) = Some(Box::pin(task));

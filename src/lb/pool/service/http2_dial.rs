@@ -1,4 +1,4 @@
-//! Makes a connection of HTTP/2 in a task of its own, so that it outlasts the request that has
+//! Establishes an HTTP/2 connection in a separate task, so that it outlives the request that has
 //! begun it. A handshake may take longer than any caller waits.
 
 use std::io;
@@ -32,7 +32,9 @@ impl Http2Dial {
             let result = PendingResult(Arc::clone(&self.result));
             tokio::spawn(dial(open(), result)).abort_handle()
         });
-        self.result.wait().await.as_ref().map_err(Clone::clone)
+
+        let result = self.result.wait().await;
+        result.as_ref().map_err(Clone::clone)
     }
 
     /// The result, unless the attempt is still running.
@@ -65,17 +67,16 @@ struct PendingResult(Arc<SetOnce<DialResult>>);
 
 impl PendingResult {
     fn set(&self, connection: Result<Http2Connection, BoxError>) {
+        let result = connection.map_err(|error| NotConnected(error.into()));
+
         // Only the first result counts.
-        let _ = self
-            .0
-            .set(connection.map_err(|error| NotConnected(error.into())));
+        let _ = self.0.set(result);
     }
 }
 
 impl Drop for PendingResult {
     fn drop(&mut self) {
-        self.set(Err(
-            "the connector has panicked, or its runtime has ended".into()
-        ));
+        let reason = "the connector has panicked, or its runtime has ended";
+        self.set(Err(reason.into()));
     }
 }

@@ -1,6 +1,6 @@
 //! Sorts requests by the size of their heads, so that only similar ones share a connection.
 //!
-//! A server of HTTP/2 may end the whole connection for a head that is too large, since all heads
+//! An HTTP/2 server may end the whole connection for a head that is too large, since all heads
 //! share their compression (RFC 9113, 10.5.1). Many servers do not announce their limit. Refusing
 //! such a request here would be wrong for those that allow more.
 
@@ -14,7 +14,7 @@ pub(super) const SIZE_CLASSES: usize = 6;
 const FIELD_OVERHEAD: usize = 32;
 /// An allowance for the fields of the method, the scheme, the authority and the path.
 const PSEUDO_FIELDS_LEN: usize = 256;
-/// The most bytes to which Huffman's code expands a rare byte (RFC 7541, appendix B).
+/// The maximum number of bytes to which Huffman coding expands a rare byte (RFC 7541, appendix B).
 const EXPANSION_MAX: usize = 4;
 
 pub(super) fn size_class<B>(request: &Request<B>) -> usize {
@@ -36,6 +36,7 @@ fn head_len<B>(request: &Request<B>, len_of: impl Fn(&[u8]) -> usize) -> usize {
     let field_lens = request.headers().iter().map(|(name, value)| {
         len_of(name.as_str().as_bytes()) + len_of(value.as_bytes()) + FIELD_OVERHEAD
     });
+
     PSEUDO_FIELDS_LEN + len_of(path.as_bytes()) + field_lens.sum::<usize>()
 }
 
@@ -54,7 +55,7 @@ mod tests {
         let with_cookie = |cookie: Vec<u8>| Request::get("/").header("cookie", cookie);
         let many_fields = (0..250).fold(Request::get("/"), |head, _| head.header("x", "1"));
 
-        for (head, expected) in [
+        let cases = [
             (with_cookie(vec![b'x'; 7_000]), 0),
             (with_cookie(vec![b'x'; 8_200]), 1),
             (with_cookie(vec![0xff; 2_600]), 1),
@@ -62,8 +63,11 @@ mod tests {
             (many_fields, 1),
             (with_cookie(vec![b'x'; 70_000]), 4),
             (with_cookie(vec![b'x'; 700_000]), 5),
-        ] {
-            assert_eq!(size_class(&head.body(()).unwrap()), expected);
+        ];
+
+        for (head, expected) in cases {
+            let request = head.body(()).unwrap();
+            assert_eq!(size_class(&request), expected);
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::lb::Pool;
 
 impl Pool {
     /// Returns a tower layer that sends each request of an HTTP client to a backend of this pool.
-    /// Needs the feature `tower`. New programs should use [`client`](Self::client).
+    /// Needs the feature `tower`. New applications should use [`client`](Self::client).
     #[doc(hidden)]
     pub fn layer(&self) -> PoolLayer {
         PoolLayer(Arc::new(self.clone()))
@@ -26,12 +26,12 @@ impl Pool {
 /// A tower layer that picks a backend for each request, and puts its address into the URI. Needs
 /// the feature `tower`.
 ///
-/// **Prefer [`Pool::client`].** The layer counts, judges and repeats requests by the same
+/// **Prefer [`Pool::client`].** The layer counts, evaluates and repeats requests by the same
 /// [rules](crate::lb::PoolClient), but has one client for all backends, and so these limits:
 ///
 /// - Over HTTP/2, a backend gets its own address in place of the request's host. Over HTTP/1 it
 ///   gets the `Host` header, or else the host of the URI.
-/// - The URI keeps its scheme, which a proxy's visitor chooses, and a TLS connector needs one fixed
+/// - The URI keeps its scheme, which a proxy's client chooses, and a TLS connector needs one fixed
 ///   name for all backends.
 /// - A request is repeated only if its body is unread, and may meet another closing connection.
 /// - Idle connections outlast a drain.
@@ -90,12 +90,14 @@ where
 
     fn call(&mut self, request: Request<In>) -> Self::Future {
         let (mut head, body) = request.into_parts();
-        // A server of HTTP/2 may refuse a `Host` that differs from the authority.
+
+        // An HTTP/2 server may refuse a `Host` that differs from the authority.
         if head.version < Version::HTTP_2
             && let Some(host) = host_of(&head.uri)
         {
             head.headers.entry(HOST).or_insert(host);
         }
+
         let scheme = head.uri.scheme().cloned().unwrap_or(Scheme::HTTP);
         let mut exchange = Exchange {
             client: self.inner.clone(),
@@ -103,6 +105,7 @@ where
             attempts: Attempts::new(&head, scheme, None),
             stage: Stage::Over,
         };
+
         let prepared = match exchange.attempts.pick(&self.pool) {
             Ok(attempt) => exchange.prepare(attempt, Some(head), body),
             Err(no_backend) => Err(no_backend.into()),
@@ -114,6 +117,7 @@ where
                 None
             }
         };
+
         PoolFuture { sending, exchange }
     }
 }
@@ -128,7 +132,7 @@ pin_project! {
     }
 }
 
-/// A request on its way through up to three backends.
+/// The state of one request across its attempts at up to three backends.
 struct Exchange<S, In> {
     /// The client for further attempts.
     client: S,
@@ -165,6 +169,7 @@ where
             } else if matches!(exchange.stage, Stage::Waiting(..)) {
                 ready!(exchange.client.poll_ready(cx)).map_err(Into::into)?;
             }
+
             match (std::mem::replace(&mut exchange.stage, Stage::Over), answer) {
                 (Stage::Sending(attempt, _), Some(Ok(response))) => {
                     return Poll::Ready(Ok(exchange.attempts.answer(attempt, response)));
@@ -181,9 +186,8 @@ where
                 }
                 (Stage::Failed(error), _) => return Poll::Ready(Err(error)),
                 (Stage::Sending(..) | Stage::Over, _) => {
-                    return Poll::Ready(Err(
-                        "the future of a request was polled after its end".into()
-                    ));
+                    let reason = "the future of a request was polled after its end";
+                    return Poll::Ready(Err(reason.into()));
                 }
             }
         }
@@ -199,6 +203,7 @@ impl<S, In> Exchange<S, In> {
         body: In,
     ) -> Result<Request<PoolBody<In>>, BoxError> {
         let head = self.attempts.head_for(&attempt, original)?;
+
         let shared_body = Loan::new(body);
         let request = Request::from_parts(head, PoolBody::of_request(&shared_body));
         self.stage = Stage::Sending(attempt, shared_body);
@@ -212,17 +217,15 @@ impl<S, In> Exchange<S, In> {
         shared_body: Arc<Loan<In>>,
         error: BoxError,
     ) -> Result<(), BoxError> {
-        let may_repeat = self.attempts.fail(
-            attempt,
-            AttemptFailure::of(&*error, shared_body.was_seen()),
-            &*error,
-        );
+        let failure = AttemptFailure::of(&*error, shared_body.was_seen());
+        let may_repeat = self.attempts.fail(attempt, failure, &*error);
         if !may_repeat {
             return Err(error);
         }
         let Some(body) = shared_body.take_back() else {
             return Err(error);
         };
+
         self.stage = Stage::Waiting(body, error);
         Ok(())
     }

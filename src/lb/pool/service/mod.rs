@@ -1,9 +1,9 @@
 //! Sends the requests of tower through a pool.
 //!
-//! `client` keeps a client for each backend, and `layer` wraps one for all. Both follow `attempts`,
-//! which chooses backends and decides on repeating, with `failure` and `spare_head`. `answer`
-//! judges a response. `request_body` and `body` carry the bodies, and `http2` is a client that
-//! keeps one connection for all hosts.
+//! `client` keeps a client for each backend, and `layer` wraps one for all. Both use `attempts`,
+//! which chooses backends and decides on retries, with `failure` and `spare_head`. `answer` reports
+//! the result of a request. `request_body` and `body` carry the bodies, and `http2` is a client
+//! that keeps one connection for all hosts.
 
 mod answer;
 mod attempts;

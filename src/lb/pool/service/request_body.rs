@@ -1,5 +1,5 @@
-//! The body of a request to a backend. It streams, and keeps its beginning so that another attempt
-//! can send it again.
+//! The body of a request to a backend. It streams, and buffers its beginning so that another
+//! attempt can send it again.
 
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
@@ -13,9 +13,10 @@ use tokio::time::Instant;
 use super::BoxError;
 use crate::util::{clock, sync::lock};
 
-/// The most bytes that are kept of one request. Pingora's buffer for retries has the same size.
+/// The maximum number of bytes buffered for one request. Pingora's buffer for retries has the same
+/// size.
 const KEPT_MAX: usize = 64 * 1024;
-/// The most frames that are kept, since tiny ones cost more than their bytes.
+/// The maximum number of buffered frames, since tiny ones cost more than their bytes.
 const FRAMES_MAX: usize = 256;
 
 /// The body that a [`PoolClient`](crate::lb::PoolClient) passes to a backend's client. Needs the
@@ -24,7 +25,7 @@ pub struct RequestBody {
     /// `None` if the body is empty, and its request may arrive twice.
     recording: Option<Arc<Mutex<Recording>>>,
     attempt: usize,
-    /// The kept frames that this attempt has had.
+    /// The number of frames that this attempt has read.
     replayed: usize,
 }
 
@@ -38,7 +39,7 @@ struct Recording {
     source: SourceState,
     /// Only the latest attempt may read.
     attempt: usize,
-    /// The attempt that waits for the source, and must learn if it is replaced.
+    /// Wakes the attempt that waits for the source, which must learn if it is replaced.
     waiting: Option<Waker>,
     was_seen: bool,
     last_read: Option<Instant>,
@@ -59,7 +60,8 @@ impl Upload {
         if is_idempotent && body.is_end_stream() {
             return Self(None);
         }
-        Self(Some(Arc::new(Mutex::new(Recording {
+
+        let recording = Recording {
             rest: body.map_err(Into::into).boxed_unsync(),
             kept: Some(Vec::new()),
             source: SourceState::Open,
@@ -67,10 +69,11 @@ impl Upload {
             waiting: None,
             was_seen: false,
             last_read: None,
-        }))))
+        };
+        Self(Some(Arc::new(Mutex::new(recording))))
     }
 
-    /// The whole body for a new attempt, unless a part of it is lost.
+    /// Returns the complete body for a new attempt, unless a part of it is lost.
     pub(super) fn begin(&self) -> Option<RequestBody> {
         let mut body = RequestBody {
             recording: self.0.clone(),
@@ -80,29 +83,33 @@ impl Upload {
         let Some(recording) = &self.0 else {
             return Some(body);
         };
+
         let recording = lock(recording);
         if recording.kept.is_none() || recording.source == SourceState::Failed {
             return None;
         }
+
         body.attempt = recording.attempt;
         Some(body)
     }
 
-    /// Takes the body from the client of a failed attempt. Returns whether that may have asked for
-    /// its length or data.
+    /// Takes the body away from the client of a failed attempt. Returns whether that client may
+    /// have requested its length or data.
     pub(super) fn end_attempt(&self) -> bool {
         let Some(recording) = &self.0 else {
             return true;
         };
+
         let mut recording = lock(recording);
         recording.attempt += 1;
         if let Some(waker) = recording.waiting.take() {
             waker.wake();
         }
+
         std::mem::take(&mut recording.was_seen)
     }
 
-    /// Whether the caller's own body has failed, as when a visitor aborts an upload.
+    /// Whether the caller's own body has failed, as when a client aborts an upload.
     pub(super) fn has_failed(&self) -> bool {
         self.0
             .as_ref()
@@ -129,9 +136,11 @@ impl Recording {
         if self.source == SourceState::Ended {
             return Poll::Ready(None);
         }
+
         let polled = Pin::new(&mut self.rest).poll_frame(cx);
         self.waiting = polled.is_pending().then(|| cx.waker().clone());
         let frame = ready!(polled);
+
         self.last_read = Some(clock::monotonic());
         match &frame {
             Some(Ok(frame)) => self.keep(frame),
@@ -143,6 +152,7 @@ impl Recording {
 
     fn keep(&mut self, frame: &Frame<Bytes>) {
         let Some(frames) = &mut self.kept else { return };
+
         frames.push(copy_of(frame));
         if frames.len() > FRAMES_MAX || len_of(frames) > KEPT_MAX {
             self.kept = None;
@@ -169,15 +179,18 @@ impl Body for RequestBody {
         let Some(recording) = &this.recording else {
             return Poll::Ready(None);
         };
+
         let mut recording = lock(recording);
         if recording.attempt != this.attempt {
             return Poll::Ready(Some(Err("the request has gone to another backend".into())));
         }
+
         recording.was_seen = true;
         let frame = match recording.kept_from(this.replayed).first() {
             Some(frame) => Some(Ok(copy_of(frame))),
             None => ready!(recording.poll_source(cx)),
         };
+
         this.replayed = this.replayed.saturating_add(1);
         Poll::Ready(frame)
     }
@@ -186,26 +199,28 @@ impl Body for RequestBody {
         let Some(recording) = &self.recording else {
             return true;
         };
+
         let mut recording = lock(recording);
         let has_ended = recording.source == SourceState::Ended || recording.rest.is_end_stream();
         recording.was_seen |= has_ended; // a client needs to know no more of an empty body
-        has_ended
-            && recording.attempt == self.attempt
-            && recording.kept_from(self.replayed).is_empty()
+
+        let is_current_attempt = recording.attempt == self.attempt;
+        has_ended && is_current_attempt && recording.kept_from(self.replayed).is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {
         let Some(recording) = &self.recording else {
             return SizeHint::with_exact(0);
         };
+
         let mut recording = lock(recording);
         recording.was_seen = true;
-        let kept = len_of(recording.kept_from(self.replayed)) as u64;
-        recording
-            .rest
-            .size_hint()
-            .exact()
-            .map_or_else(SizeHint::new, |rest| SizeHint::with_exact(kept + rest))
+
+        let buffered_len = len_of(recording.kept_from(self.replayed)) as u64;
+        match recording.rest.size_hint().exact() {
+            Some(unread_len) => SizeHint::with_exact(buffered_len + unread_len),
+            None => SizeHint::new(),
+        }
     }
 }
 

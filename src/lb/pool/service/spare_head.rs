@@ -6,7 +6,7 @@
 use http::uri::PathAndQuery;
 use http::{Extensions, HeaderName, HeaderValue, Method, Request, Version, request::Parts};
 
-/// Ends each field of the text. No path, name or value of a header can have it.
+/// Separates the encoded fields. No path, header name or header value can contain it.
 const END: u8 = b'\n';
 
 pub(super) struct SpareHead {
@@ -26,6 +26,7 @@ impl SpareHead {
             .iter()
             .map(|(name, value)| name.as_str().len() + value.len() + 3)
             .sum();
+
         let mut encoded = Vec::with_capacity(path.len() + headers_len);
         encoded.extend_from_slice(path.as_bytes());
         for (name, value) in &head.headers {
@@ -34,6 +35,7 @@ impl SpareHead {
             encoded.extend_from_slice(&[END, value.is_sensitive().into()]);
             encoded.extend_from_slice(value.as_bytes());
         }
+
         Self {
             method: head.method.clone(),
             version: head.version,
@@ -50,15 +52,18 @@ impl SpareHead {
     pub(super) fn restore(&self) -> http::Result<Parts> {
         let mut fields = self.text.split(|byte| *byte == END);
         let path = PathAndQuery::try_from(fields.next().unwrap_or_default())?;
+
         let mut request = Request::builder()
             .method(self.method.clone())
             .version(self.version)
             .uri(path);
+
         while let Some((name, [is_sensitive, value @ ..])) = fields.next().zip(fields.next()) {
             let mut value = HeaderValue::from_bytes(value)?;
             value.set_sensitive(*is_sensitive != 0);
             request = request.header(HeaderName::from_bytes(name)?, value);
         }
+
         let (mut head, ()) = request.body(())?.into_parts();
         head.extensions = self.extensions.clone();
         Ok(head)
@@ -73,40 +78,34 @@ mod tests {
     fn a_restored_head_has_all_but_the_authority() {
         let mut secret = HeaderValue::from_bytes(b"caf\xe9\t: x").unwrap();
         secret.set_sensitive(true);
-        for uri in [
+        let uris = [
             "https://shop.example/a%20b?c=d",
             "http://shop.example?c=d",
             "/",
             "*",
-        ] {
-            let request = Request::put(uri).version(Version::HTTP_2).extension(7_u8);
-            let request = request
+        ];
+
+        for uri in uris {
+            let request = Request::put(uri)
+                .version(Version::HTTP_2)
+                .extension(7_u8)
                 .header("cookie", "a")
                 .header("x-empty", "")
                 .header("cookie", &secret);
             let (head, ()) = request.body(()).unwrap().into_parts();
-            let spare = SpareHead::of(&head);
-            let restored = spare.restore().unwrap();
-            assert_eq!(
-                (restored.uri.path(), restored.uri.query()),
-                (head.uri.path(), head.uri.query())
-            );
-            assert_eq!(
-                (&restored.method, restored.version),
-                (&head.method, head.version)
-            );
-            assert_eq!(
-                (&restored.headers, restored.extensions.get()),
-                (&head.headers, Some(&7_u8))
-            );
-            assert!(
-                restored
-                    .headers
-                    .get_all("cookie")
-                    .iter()
-                    .map(HeaderValue::is_sensitive)
-                    .eq([false, true])
-            );
+
+            let restored = SpareHead::of(&head).restore().unwrap();
+
+            assert_eq!(restored.uri.path(), head.uri.path());
+            assert_eq!(restored.uri.query(), head.uri.query());
+            assert_eq!(restored.method, head.method);
+            assert_eq!(restored.version, head.version);
+            assert_eq!(restored.headers, head.headers);
+            assert_eq!(restored.extensions.get(), Some(&7_u8));
+
+            let cookies = restored.headers.get_all("cookie");
+            let sensitivities: Vec<_> = cookies.iter().map(HeaderValue::is_sensitive).collect();
+            assert_eq!(sensitivities, [false, true]);
         }
     }
 }
