@@ -59,9 +59,9 @@ pub(super) async fn export(
         Ok(fleet) => fleet,
         Err(refusal) => return Ok(Err(refusal)),
     };
-    let backends = fleet
-        .backends()
-        .select(|name, it| belongs_in_file(it).then(|| DeclaredBackend::of(name, &it.entry)));
+    let backends = fleet.backends().select(|name, listing| {
+        belongs_in_file(listing).then(|| DeclaredBackend::of(name, &listing.entry))
+    });
     for part in backends.chunks(ITEM_LEN) {
         client.send(&item(&ExportItem::Backends(part))).await?;
     }
@@ -88,11 +88,11 @@ async fn synced_fleet(service: &Service) -> Result<&Fleet, Refusal> {
             sleep(POLL).await;
         }
     };
-    let fault = "this node is not in sync with its cluster, so its list may be incomplete; nothing was changed: \
+    let reason = "this node is not in sync with its cluster, so its list may be incomplete; nothing was changed: \
                  try again later, or at another agent";
     timeout(SYNC_WITHIN, synced)
         .await
-        .map_err(|_| Refusal::Fault(fault.into()))?;
+        .map_err(|_| Refusal::Fault(reason.into()))?;
     Ok(fleet)
 }
 
@@ -116,14 +116,14 @@ pub(super) async fn receive(
             ));
         }
     }
-    for (what, count, max) in [
+    for (label, count, max) in [
         ("backends", request.backends.len(), BACKENDS_MAX),
         ("limit rules", request.limits.len(), RULES_MAX),
         ("parts", request.part + 1, PARTS_MAX),
     ] {
         if count > max {
             return Err(format!(
-                "there are more than {max} {what}, which is the limit; nothing was changed"
+                "there are more than {max} {label}, which is the limit; nothing was changed"
             )
             .into());
         }
@@ -137,7 +137,7 @@ pub(super) async fn receive(
 
 async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyReport, Refusal> {
     let fleet = synced_fleet(service).await?;
-    let _turn = service.shared.applying.acquire().await;
+    let _permit = service.shared.applying.acquire().await;
     let mut report = ApplyReport {
         dry_run: request.dry_run,
         ..ApplyReport::default()
@@ -171,7 +171,7 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
     }
     request.backends = Vec::new(); // the writes need their memory
     fleet.backends().check_room(&writes)?;
-    let passed = floor::check(
+    let outcome = floor::check(
         service,
         &PoolChange::of(&writes, true),
         FloorAnswers::default(),
@@ -185,16 +185,16 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
         write(service, &request, writes, rules)?;
         OrderLine::of_apply(count).note_author(service.cluster(), &request.who);
     }
-    report.emptied = passed.emptied;
-    report.silent = passed.silent;
+    report.emptied = outcome.emptied;
+    report.silent = outcome.silent;
     Ok(report)
 }
 
-fn mistake(index: usize, (key, fault): KeyFault) -> Refusal {
+fn mistake(index: usize, (key, reason): KeyFault) -> Refusal {
     Refusal::Mistake(DeclaredMistake {
         index,
         key: key.into(),
-        fault,
+        fault: reason,
     })
 }
 
@@ -234,11 +234,11 @@ fn plan_backends(
         if let EntryOwner::Source(source) = &old.owner
             && sources.contains(source)
         {
-            let fault = format!(
+            let reason = format!(
                 "source {} keeps this backend; take it out of the file",
                 shown::bare(source)
             );
-            return Err(mistake(index, ("name", fault)));
+            return Err(mistake(index, ("name", reason)));
         }
         let write = list_plan::declare(
             fleet,
@@ -269,9 +269,9 @@ fn plan_backends(
         ));
         writes.extend(write);
     }
-    let undeclared = fleet
-        .backends()
-        .select(|name, it| (belongs_in_file(it) && !names.contains(name)).then(|| name.to_owned()));
+    let undeclared = fleet.backends().select(|name, listing| {
+        (belongs_in_file(listing) && !names.contains(name)).then(|| name.to_owned())
+    });
     note_undeclared(changes, undeclared, request);
     for name in &changes.removed {
         let write = list_plan::withdraw(name, fleet.backends().listing(name));
@@ -304,7 +304,7 @@ fn plan_rules(
             return Err(named_twice(index, name));
         }
         let new =
-            limits::declared(declared, old.as_ref()).map_err(|fault| mistake(index, fault))?;
+            limits::declared(declared, old.as_ref()).map_err(|error| mistake(index, error))?;
         match old {
             Some(old) if old == new => {
                 changes.unchanged += 1;
@@ -336,14 +336,14 @@ fn note_undeclared(changes: &mut AppliedChanges, names: Vec<String>, request: &A
 
 /// Refuses to prune by a file that a failed program may have left empty.
 fn check_not_empty(request: &ApplyRequest, report: &ApplyReport) -> Result<(), String> {
-    let (what, count) = match (report.backends.removed.len(), report.limits.removed.len()) {
+    let (label, count) = match (report.backends.removed.len(), report.limits.removed.len()) {
         _ if request.allow_empty || !request.backends.is_empty() => return Ok(()),
         (count @ 1.., _) => ("backend", count),
         (0, count @ 1..) if request.limits.is_empty() => ("limit rule", count),
         _ => return Ok(()),
     };
     Err(format!(
-        "the file has no {what}, so --prune would remove all {count}; nothing was changed (--allow-empty confirms that)"
+        "the file has no {label}, so --prune would remove all {count}; nothing was changed (--allow-empty confirms that)"
     ))
 }
 
@@ -426,11 +426,11 @@ fn write(
     for (index, (name, rule)) in rules.into_iter().enumerate() {
         let table = service.limit_rules()?;
         let line = OrderLine::of_rule(&name, rule.as_ref());
-        let written = match rule {
+        let result = match rule {
             Some(rule) => table.set(&name, rule),
             None => table.remove(&name).map(drop),
         };
-        written.map_err(|error| {
+        result.map_err(|error| {
             format!("{error}; the backends were applied, but not all rules: apply the file again")
         })?;
         if index < list_plan::NOTED_MAX {

@@ -169,12 +169,12 @@ pub(super) async fn answer(
             strict,
             why,
             who,
-            lasts,
+            lasts: ttl,
             wait,
             force,
             below_floor,
         } => {
-            let deadline = lasts.map(Duration::from_millis);
+            let deadline = ttl.map(Duration::from_millis);
             let wait = wait.map(Duration::from_millis);
             let close_after = then_close.map(Duration::from_millis);
             let drain = Drain {
@@ -224,20 +224,20 @@ pub(super) async fn answer(
 
 async fn change(
     service: &Service,
-    named: &Named,
+    selection: &Named,
     purpose: Purpose,
     edit: &EntryEdit,
 ) -> Result<ForEach<EntryChange>, Refusal> {
     let fleet = service.fleet()?;
     let takes_out = |key: &str| edit.switches_off(fleet, key);
     let (targets, floors) =
-        targets::resolve_with_floors(service, named, purpose, &takes_out).await?;
+        targets::resolve_with_floors(service, selection, purpose, &takes_out).await?;
     list_edits::edit(service, &targets, floors, edit).await
 }
 
-async fn margins(service: &Service, named: &Named) -> Result<MarginList, Refusal> {
+async fn margins(service: &Service, selection: &Named) -> Result<MarginList, Refusal> {
     let (targets, floors) =
-        targets::resolve_with_floors(service, named, Purpose::Give { force: true }, &|_| true)
+        targets::resolve_with_floors(service, selection, Purpose::Give { force: true }, &|_| true)
             .await?;
     let (margins, _) = service
         .fleet()?
@@ -247,22 +247,22 @@ async fn margins(service: &Service, named: &Named) -> Result<MarginList, Refusal
 }
 
 /// The reason that a `disable` stores, which ends in its author.
-fn reason(why: String, who: &str) -> String {
-    match (why.is_empty(), who.is_empty()) {
-        (_, true) => why,
+fn reason(text: String, who: &str) -> String {
+    match (text.is_empty(), who.is_empty()) {
+        (_, true) => text,
         (true, false) => format!("by {who}"),
-        (false, false) => format!("{why} ({who})"),
+        (false, false) => format!("{text} ({who})"),
     }
 }
 
 fn set_frozen(service: &Service, frozen: bool) -> Result<FreezeState, Refusal> {
     let fleet = service.fleet()?;
-    let now = if frozen { "frozen" } else { "thawed" };
+    let state = if frozen { "frozen" } else { "thawed" };
     let saved = if frozen { fleet.freeze() } else { fleet.thaw() };
-    let changed =
-        saved.map_err(|error| format!("the node is {now}, but only until it restarts: {error}"))?;
+    let changed = saved
+        .map_err(|error| format!("the node is {state}, but only until it restarts: {error}"))?;
     if changed {
-        tracing::info!(target: "phalanx::control::backends", "this node is {now}");
+        tracing::info!(target: "phalanx::control::backends", "this node is {state}");
     }
     Ok(FreezeState {
         node_id: service.cluster().node_id().to_string(),
@@ -324,7 +324,7 @@ async fn send_change(
     client: &mut ControlClient,
 ) -> io::Result<()> {
     let old = sent.get(&name);
-    let was = old.map(|old| old.state);
+    let old_state = old.map(|old| old.state);
     let timestamp = moment(clock::wall_now());
     let Some(view) = view else {
         if sent.remove(&name).is_none() {
@@ -332,7 +332,7 @@ async fn send_change(
         }
         let line = item(&BackendChange::Gone {
             timestamp,
-            was,
+            was: old_state,
             backend: GoneBackend { name: &name },
         });
         return client.send_untimed(&line).await;
@@ -343,7 +343,7 @@ async fn send_change(
     }
     let line = item(&BackendChange::Backend {
         timestamp,
-        was,
+        was: old_state,
         backend: &fields,
     });
     sent.insert(

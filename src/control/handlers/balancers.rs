@@ -67,40 +67,40 @@ impl PoolCache {
     ) -> Arc<BalancerRecords> {
         let recent = lock(&self.0)
             .clone()
-            .filter(|(at, _)| at.elapsed() < POOLS_FRESH);
-        let (at, known) = recent.unwrap_or_else(|| {
+            .filter(|(read_at, _)| read_at.elapsed() < POOLS_FRESH);
+        let (read_at, records) = recent.unwrap_or_else(|| {
             (
                 clock::monotonic(),
                 BalancerRecords::of(cluster, fleet).into(),
             )
         });
-        *lock(&self.0) = Some((at, Arc::clone(&known)));
-        known
+        *lock(&self.0) = Some((read_at, Arc::clone(&records)));
+        records
     }
 }
 
 /// The live nodes whose balancers only observe or are frozen.
 pub(in crate::control) fn ignoring(
-    known: &BalancerRecords,
+    records: &BalancerRecords,
     cluster: &Cluster,
     fleet: &Fleet,
 ) -> IgnoringNodes {
     let mut nodes = IgnoringNodes::default();
-    let own = cluster.node_id();
-    for member in known.live() {
+    let local_id = cluster.node_id();
+    for member in records.live() {
         let node = &member.info.node_id;
         // A record names a balancer's fault instead of its node's mode, but this node knows its
         // own.
-        let is_own = *node == own;
+        let is_local = *node == local_id;
         for status in member
             .last
             .iter()
             .flat_map(|record| record.balancers.values())
         {
-            if status.condition == BalancerCondition::Frozen || (is_own && fleet.is_frozen()) {
+            if status.condition == BalancerCondition::Frozen || (is_local && fleet.is_frozen()) {
                 nodes.frozen.insert(node.clone());
             } else if status.condition == BalancerCondition::Observing
-                || (is_own && fleet.is_observing())
+                || (is_local && fleet.is_observing())
             {
                 nodes.observing.insert(node.clone());
             }
@@ -111,24 +111,24 @@ pub(in crate::control) fn ignoring(
 
 /// The balancers that a drain has not heard from, because their node does not answer.
 pub(in crate::control) fn unanswered(
-    known: &BalancerRecords,
+    records: &BalancerRecords,
     drain: &DrainView,
-    seen: &BalancerReports,
+    reports: &BalancerReports,
 ) -> Vec<AtBalancer> {
-    let mut all = Vec::new();
+    let mut balancers = Vec::new();
     for node in drain
         .waiting_for
         .union(&drain.unconfirmed)
-        .filter(|node| !seen.nodes.contains_key(*node))
+        .filter(|node| !reports.nodes.contains_key(*node))
     {
         let Some(MemberRecord {
             info,
             last: Some(record),
-        }) = known.0.get(node)
+        }) = records.0.get(node)
         else {
             continue;
         };
-        all.extend(record.balancers.keys().map(|name| AtBalancer {
+        balancers.extend(record.balancers.keys().map(|name| AtBalancer {
             node_id: node.to_string(),
             balancer: name.clone(),
             silent: true,
@@ -138,26 +138,26 @@ pub(in crate::control) fn unanswered(
             ..AtBalancer::default()
         }));
     }
-    all
+    balancers
 }
 
 /// The nodes that have left after all their balancers had stopped.
 ///
 /// No drain waits for them. But no node can tell a scale-in from a host whose balancer has booted
 /// again without its agent, so they are named.
-pub(super) fn departed(known: &BalancerRecords) -> impl Iterator<Item = &MemberRecord> {
-    known.0.values().filter(|member| member.has_departed())
+pub(super) fn departed(records: &BalancerRecords) -> impl Iterator<Item = &MemberRecord> {
+    records.0.values().filter(|member| member.has_departed())
 }
 
-fn departed_rows(known: &BalancerRecords) -> Vec<BalancerRow> {
+fn departed_rows(records: &BalancerRecords) -> Vec<BalancerRow> {
     let mut rows = Vec::new();
-    for MemberRecord { info, last } in departed(known) {
-        let why = format!(
+    for MemberRecord { info, last } in departed(records) {
+        let reason = format!(
             "it had stopped when its agent left; if the host is gone for good: phalanx forget {}",
             info.node_id
         );
         for name in last.iter().flat_map(|record| record.balancers.keys()) {
-            let status = BalancerStatus::new(BalancerCondition::Stopped, &why);
+            let status = BalancerStatus::new(BalancerCondition::Stopped, &reason);
             rows.push(BalancerRow {
                 level: SummaryLevel::Ok,
                 departed: true,
@@ -169,9 +169,9 @@ fn departed_rows(known: &BalancerRecords) -> Vec<BalancerRow> {
 }
 
 /// The balancers as the records describe them, without those of departed hosts.
-pub(in crate::control) fn rows(known: &BalancerRecords) -> Vec<BalancerRow> {
+pub(in crate::control) fn rows(records: &BalancerRecords) -> Vec<BalancerRow> {
     let mut rows = Vec::new();
-    for member in known.0.values().filter(|member| !member.has_departed()) {
+    for member in records.0.values().filter(|member| !member.has_departed()) {
         for (name, status) in member.last.iter().flat_map(|record| &record.balancers) {
             let status = if member.is_gone() {
                 BalancerStatus::new(BalancerCondition::Unattended, why_gone(&member.info))
@@ -203,13 +203,13 @@ pub(super) fn why_gone(node: &NodeInfo) -> String {
     {
         return format!("its agent is reached only through {helper}; ask there");
     }
-    let what = match node.status {
+    let agent_state = match node.status {
         NodeStatus::Left => "has left",
         NodeStatus::Dead => "is dead",
         _ => "does not answer",
     };
     format!(
-        "its agent {what}, and the balancer may still run; if it does not: phalanx forget {}",
+        "its agent {agent_state}, and the balancer may still run; if it does not: phalanx forget {}",
         node.node_id
     )
 }
@@ -244,20 +244,20 @@ fn row(
 /// agents have no record, but answer the query.
 pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, Refusal> {
     let fleet = service.fleet()?;
-    let seen = service.shared.everywhere.ask(fleet).await?;
+    let reports = service.shared.everywhere.ask(fleet).await?;
     // A script may stop this agent as soon as it reads `stopped`. An outdated record would leave
     // the balancer `unattended`.
     fleet.share_record(service.cluster());
-    let known = BalancerRecords::of(service.cluster(), fleet);
-    let mut balancers = rows(&known);
-    balancers.retain(|row| !seen.nodes.contains_key(row.node_id.as_str()));
+    let records = BalancerRecords::of(service.cluster(), fleet);
+    let mut balancers = rows(&records);
+    balancers.retain(|row| !reports.nodes.contains_key(row.node_id.as_str()));
     let is_silent = |node: &&NodeId| {
-        known
+        records
             .0
             .get(*node)
             .is_none_or(|member| !is_behind_hub(&member.info))
     };
-    let silent: Vec<_> = seen
+    let silent: Vec<_> = reports
         .silent
         .iter()
         .filter(is_silent)
@@ -271,8 +271,8 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
         row.level = SummaryLevel::Warn;
         row.why = "its agent does not answer".into();
     }
-    for (node, name, view) in seen.balancers() {
-        let Some(MemberRecord { info, last }) = known.0.get(node) else {
+    for (node, name, view) in reports.balancers() {
+        let Some(MemberRecord { info, last }) = records.0.get(node) else {
             continue;
         };
         let mut row = row(info, name, view.status());
@@ -297,6 +297,6 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
     balancers.cold_sort_by(|a, b| {
         (b.level, &a.node_id, &a.balancer).cmp(&(a.level, &b.node_id, &b.balancer))
     });
-    balancers.extend(departed_rows(&known));
+    balancers.extend(departed_rows(&records));
     Ok(BalancerList { balancers })
 }

@@ -63,13 +63,13 @@ pub(in crate::control) async fn answer(
 ) -> io::Result<()> {
     let cluster = service.cluster();
     let refusals = RefusalLog::of(&request);
-    if let Err(fault) = access.check(&request, cluster) {
-        let line = failure(&fault);
+    if let Err(error) = access.check(&request, cluster) {
+        let line = failure(&error);
         refusals.note(cluster, &line);
         return client.send(&line).await;
     }
     let is_order = access::is_order(&request);
-    let mut answered = match request {
+    let mut result = match request {
         Request::Members {} => Ok(json!(members(service))),
         Request::Info {} => {
             let info = info(service);
@@ -172,23 +172,23 @@ pub(in crate::control) async fn answer(
         Request::Export {} => apply::export(service, client).await?,
         Request::Apply(part) => apply::receive(service, part, &mut state.unapplied).await,
         Request::Sources {} => Ok(json!(sources::list(cluster))),
-        Request::PlanRoll(terms) => sent(roll::plan(service, &terms).await),
-        Request::ClaimRoll(terms) => sent(roll::claim(service, terms, &mut state.roll).await),
+        Request::PlanRoll(params) => sent(roll::plan(service, &params).await),
+        Request::ClaimRoll(params) => sent(roll::claim(service, params, &mut state.roll).await),
         Request::RollStep { step, backend } => {
             sent(roll::step(state.roll.as_mut(), step, &backend).await)
         }
-        of_backends => match backends::answer(of_backends, service, client).await? {
-            Some(answered) => answered,
+        backend_request => match backends::answer(backend_request, service, client).await? {
+            Some(result) => result,
             None => return Ok(()), // the client has gone
         },
     };
     if is_order
-        && answered.is_ok()
-        && let Err(fault) = cluster.driver().save().await
+        && result.is_ok()
+        && let Err(error) = cluster.driver().save().await
     {
-        answered = Err(format!("the order is in force, but a restart may lose it: {fault}").into());
+        result = Err(format!("the order is in force, but a restart may lose it: {error}").into());
     }
-    let line = match answered {
+    let line = match result {
         Ok(fields) => good(fields),
         Err(refusal) => refusal.to_json(),
     };
@@ -197,9 +197,9 @@ pub(in crate::control) async fn answer(
 }
 
 /// The error for a request that the embedding program has no callback for.
-fn not_by_socket(what: &str) -> String {
+fn not_by_socket(behaviour: &str) -> String {
     format!(
-        "this node is part of a program (process {}), which {what}; use that program's own controls",
+        "this node is part of a program (process {}), which {behaviour}; use that program's own controls",
         std::process::id()
     )
 }
@@ -234,12 +234,12 @@ fn members(service: &Service) -> MemberList {
 fn member(cluster: &Cluster, info: &NodeInfo) -> MemberPart {
     let mut member: MemberPart = readable_as(info);
     member.is_self = info.node_id == cluster.node_id();
-    let unseen = if member.is_self {
+    let since_seen = if member.is_self {
         Duration::ZERO
     } else {
         info.last_seen.elapsed().unwrap_or_default()
     };
-    member.seen_ago = Some(millis(unseen));
+    member.seen_ago = Some(millis(since_seen));
     member.probed_ago = info
         .last_probe
         .map(|probe| millis(probe.at.elapsed().unwrap_or_default()));
@@ -254,21 +254,21 @@ fn member(cluster: &Cluster, info: &NodeInfo) -> MemberPart {
 fn info(service: &Service) -> NodeDescription {
     let cluster = service.cluster();
     let shared = &service.shared;
-    let me = cluster.local_node();
+    let local = cluster.local_node();
     let stats = cluster.stats();
     NodeDescription {
-        node_id: me.node_id.as_str().into(),
+        node_id: local.node_id.as_str().into(),
         cluster: service.cluster_name(),
         status: stats.status.as_str().into(),
-        address: me.address.to_string(),
-        zone: me.zone,
-        tags: me.tags,
+        address: local.address.to_string(),
+        zone: local.zone,
+        tags: local.tags,
         view: plain(&cluster.view()),
         synced: cluster.is_synced(),
         lacks_state: service.lacks_state().then_some(true),
         alive: stats.membership.alive_count,
         records: stats.gossip.counters.records_held,
-        started: moment(me.join_time),
+        started: moment(local.join_time),
         certificate_end: stats.identity.not_after.map(moment),
         config: shared
             .control
@@ -291,10 +291,10 @@ fn latencies(service: &Service) -> LatencyList {
 
 fn explain(cluster: &Cluster, node: &str) -> Result<ExplainAnswer, Refusal> {
     let node = NodeId::new(node)?;
-    let explained = cluster.explain(&node);
+    let explanation = cluster.explain(&node);
     Ok(ExplainAnswer {
-        explanation: plain(&explained),
-        text: explained.map(|why| why.to_string()),
+        explanation: plain(&explanation),
+        text: explanation.map(|explanation| explanation.to_string()),
     })
 }
 

@@ -91,8 +91,8 @@ async fn carry_out(
     client: &mut ControlClient,
 ) -> Result<ForEach<DrainReport>, Abort> {
     let fleet = service.fleet()?;
-    let mut given = GivenOrders::default();
-    given
+    let mut orders = GivenOrders::default();
+    orders
         .extend(
             service,
             request,
@@ -102,10 +102,13 @@ async fn carry_out(
         )
         .await?;
     let views = match request.wait {
-        Some(limit) => wait(service, request, &mut given, limit, client).await?,
-        None => given.views(fleet),
+        Some(timeout) => wait(service, request, &mut orders, timeout, client).await?,
+        None => orders.views(fleet),
     };
-    let GivenOrders { targets, passed } = given;
+    let GivenOrders {
+        targets,
+        passed: floor_outcome,
+    } = orders;
     let is_waiting = views.iter().any(|view| !view.waiting_for.is_empty());
     let is_small = || {
         fleet
@@ -153,7 +156,7 @@ async fn carry_out(
     Ok(for_each(
         fleet,
         reports,
-        passed,
+        floor_outcome,
         ignoring(&known, service.cluster(), fleet),
     ))
 }
@@ -162,52 +165,52 @@ async fn carry_out(
 async fn wait(
     service: &Service,
     request: &DrainRequest,
-    given: &mut GivenOrders,
-    limit: Duration,
+    orders: &mut GivenOrders,
+    deadline: Duration,
     client: &mut ControlClient,
 ) -> Result<Vec<DrainView>, Abort> {
     let fleet = service.fleet()?;
     let mut changes = fleet.drains().changes();
-    let mut limit = std::pin::pin!(sleep(limit));
+    let mut deadline = std::pin::pin!(sleep(deadline));
     let mut ticks = interval(PROGRESS);
-    let mut sent = None;
-    let mut is_over = false;
+    let mut last_sent = None;
+    let mut has_timed_out = false;
     loop {
-        let views = given.views(fleet);
-        if let Some(at) = views
+        let views = orders.views(fleet);
+        if let Some(index) = views
             .iter()
             .position(|view| view.state == DrainState::Active)
         {
-            let key = &given.targets[at].key;
+            let key = &orders.targets[index].key;
             return Err(format!("the order to drain {key} was cancelled or has expired").into());
         }
-        let Some(at) = views.iter().position(|view| is_pending(view, request)) else {
+        let Some(index) = views.iter().position(|view| is_pending(view, request)) else {
             // The operator means a machine, and that may have got another backend meanwhile.
-            given.extend(service, request, Purpose::Extend).await?;
-            if given.targets.len() == views.len() {
+            orders.extend(service, request, Purpose::Extend).await?;
+            if orders.targets.len() == views.len() {
                 return Ok(views);
             }
             continue;
         };
-        if is_over {
+        if has_timed_out {
             return Ok(views);
         }
-        let key = &given.targets[at].key;
+        let key = &orders.targets[index].key;
         tokio::select! {
             biased;
             () = service.stopped() => return Err(format!("the agent is ending; the drain of {key} stands, but is not complete").into()),
-            () = &mut limit => is_over = true,
+            () = &mut deadline => has_timed_out = true,
             _ = ticks.tick() => {
                 if client.is_gone().await {
                     return Err(Abort::Gone(Ok(())));
                 }
-                let now = Some(progress(service, key, &views[at]));
-                if now != sent {
+                let now = Some(progress(service, key, &views[index]));
+                if now != last_sent {
                     client.send(&item(&now)).await.map_err(|error| Abort::Gone(Err(error)))?;
-                    sent = now;
+                    last_sent = now;
                 }
-                if !request.named.are_names_of(&given.targets) {
-                    given.extend(service, request, Purpose::Extend).await?;
+                if !request.named.are_names_of(&orders.targets) {
+                    orders.extend(service, request, Purpose::Extend).await?;
                 }
             }
             _ = next(slice::from_mut(&mut changes)) => {}
@@ -219,15 +222,15 @@ async fn wait(
 pub(super) fn for_each<T: Default>(
     fleet: &Fleet,
     answers: Vec<T>,
-    passed: Passed,
+    floor_outcome: Passed,
     ignored_by: IgnoringNodes,
 ) -> ForEach<T> {
     let mut answers = answers.into_iter();
     ForEach {
         first: answers.next().unwrap_or_default(),
         others: answers.collect(),
-        emptied: passed.emptied,
-        silent: passed.silent,
+        emptied: floor_outcome.emptied,
+        silent: floor_outcome.silent,
         current: fleet.is_current(),
         ignored_by,
     }
@@ -265,12 +268,13 @@ impl GivenOrders {
         let takes_out = |key: &str| fleet.drains().status(key).orders.is_empty();
         let (mut targets, floors) =
             targets::resolve_with_floors(service, &request.named, purpose, &takes_out).await?;
-        let known: BTreeSet<_> = self.targets.iter().map(|target| &target.key).collect();
-        targets.retain(|target| !known.contains(&target.key));
+        let existing_keys: BTreeSet<_> = self.targets.iter().map(|target| &target.key).collect();
+        targets.retain(|target| !existing_keys.contains(&target.key));
         let change = targets::taking(targets.iter().filter(|target| takes_out(&target.key)));
-        let mut passed = floor::check(service, &change, floors, request.drain.below_floor).await?;
-        self.passed.emptied.append(&mut passed.emptied);
-        self.passed.silent.append(&mut passed.silent);
+        let mut floor_outcome =
+            floor::check(service, &change, floors, request.drain.below_floor).await?;
+        self.passed.emptied.append(&mut floor_outcome.emptied);
+        self.passed.silent.append(&mut floor_outcome.silent);
         for target in targets {
             give(
                 fleet,
@@ -307,10 +311,10 @@ fn give(fleet: &Fleet, target: &str, mut asked: Drain) -> Result<(), Refusal> {
     let is_own = |it: &Order| {
         it.drain.who == asked.who && (asked.why.is_empty() || it.drain.why == asked.why)
     };
-    if let Some(at) = others.iter().rposition(is_own) {
+    if let Some(index) = others.iter().rposition(is_own) {
         let Order {
             drain, given_at, ..
-        } = &others[at];
+        } = &others[index];
         let rest = drain
             .deadline
             .map(|all| all.saturating_sub(given_at.elapsed().unwrap_or_default()));
@@ -325,7 +329,7 @@ fn give(fleet: &Fleet, target: &str, mut asked: Drain) -> Result<(), Refusal> {
         }
         asked.why.clone_from(&drain.why);
         if !is_shorter {
-            replaced.push(others.remove(at));
+            replaced.push(others.remove(index));
         }
     }
     for order in others {
@@ -509,18 +513,18 @@ async fn doubt(
 /// `running` rolls.
 pub(super) async fn undrain(
     service: &Service,
-    named: &Named,
+    selection: &Named,
     who: &str,
     running: &[RollClaim],
 ) -> Result<ForEach<Undrained>, Refusal> {
     let fleet = service.fleet()?;
     let mut answers = Vec::new();
-    for OrderTarget { key, .. } in targets::resolve(service, named, Purpose::Undrain).await? {
+    for OrderTarget { key, .. } in targets::resolve(service, selection, Purpose::Undrain).await? {
         let line = OrderLine::undrain(&key);
-        let standing = fleet.drains().status(&key).orders;
+        let active_orders = fleet.drains().status(&key).orders;
         let mut rolls = running.to_vec();
-        rolls.retain(|roll| standing.iter().any(|order| roll.has_given(order)));
-        let orders = standing.iter().map(readable_as).collect();
+        rolls.retain(|roll| active_orders.iter().any(|order| roll.has_given(order)));
+        let orders = active_orders.iter().map(readable_as).collect();
         let undrained = fleet.drains().cancel(&key)?;
         if undrained {
             line.note_author(service.cluster(), who);
@@ -534,11 +538,11 @@ pub(super) async fn undrain(
         });
     }
     service.shared.everywhere.clear().await;
-    let known = BalancerRecords::of(service.cluster(), fleet);
+    let records = BalancerRecords::of(service.cluster(), fleet);
     Ok(for_each(
         fleet,
         answers,
         Passed::default(),
-        ignoring(&known, service.cluster(), fleet),
+        ignoring(&records, service.cluster(), fleet),
     ))
 }

@@ -98,7 +98,7 @@ pub(super) fn declared(
     typed_limits::check_name(&name).map_err(|error| ("name", error.to_string()))?;
     let pattern = match stored {
         Some(stored) if stored.keys == keys => keys.clone(),
-        _ => typed_limits::pattern(&keys).map_err(|fault| ("keys", fault))?,
+        _ => typed_limits::pattern(&keys).map_err(|reason| ("keys", reason))?,
     };
     typed_limits::check_pattern(&pattern).map_err(|error| ("keys", error.to_string()))?;
     let unlimited = rate == "unlimited";
@@ -119,7 +119,7 @@ pub(super) fn declared(
         debt,
     }
     .with_pattern(pattern)
-    .map_err(|fault| ("rate", fault))
+    .map_err(|reason| ("rate", reason))
 }
 
 /// All rules, and the keys that any node has just denied.
@@ -146,7 +146,7 @@ fn rule_of_bucket<'a>(
     rules.get(bucket).or_else(|| {
         bucket
             .rmatch_indices(' ')
-            .find_map(|(at, _)| rules.get(&bucket[..at]))
+            .find_map(|(offset, _)| rules.get(&bucket[..offset]))
     })
 }
 
@@ -190,16 +190,16 @@ pub(in crate::control) fn remove(
 /// The rules that apply to a key, each with its bucket.
 pub(super) async fn show(service: &Service, key: &str) -> Result<KeyUsage, Refusal> {
     let key = typed_limits::key(key)?;
-    let lower = typed_limits::with_lower_names(&key);
-    let as_typed = usage(service, key).await?;
+    let lower_key = typed_limits::with_lower_names(&key);
+    let exact_usage = usage(service, key).await?;
     // Envoy's keys keep the case of their names, and those of checks over HTTP do not.
-    if lower != as_typed.key && !is_used(&as_typed) {
-        let in_lower_case = usage(service, lower).await?;
-        if is_used(&in_lower_case) {
-            return Ok(in_lower_case);
+    if lower_key != exact_usage.key && !is_used(&exact_usage) {
+        let lower_usage = usage(service, lower_key).await?;
+        if is_used(&lower_usage) {
+            return Ok(lower_usage);
         }
     }
-    Ok(as_typed)
+    Ok(exact_usage)
 }
 
 /// Refills a key's buckets. A shared bucket is everybody's, so it is refilled only if `only` names
@@ -207,27 +207,27 @@ pub(super) async fn show(service: &Service, key: &str) -> Result<KeyUsage, Refus
 pub(super) async fn reset(
     service: &Service,
     key: &str,
-    only: Option<&str>,
+    only_rule: Option<&str>,
     who: &str,
 ) -> Result<KeyUsage, Refusal> {
     let key = show(service, key).await?.key;
-    let mut chosen = service.limit_rules()?.applying(&key);
-    chosen.retain(|(name, rule)| {
-        !rule.is_unlimited() && only.map_or(!rule.shared, |only| only == &**name)
+    let mut selected_rules = service.limit_rules()?.applying(&key);
+    selected_rules.retain(|(name, rule)| {
+        !rule.is_unlimited() && only_rule.map_or(!rule.shared, |only| only == &**name)
     });
     let mut rules = Vec::new();
-    let mut failed = Vec::new();
-    for (name, rule) in chosen {
+    let mut failures = Vec::new();
+    for (name, rule) in selected_rules {
         match Limits::reset(service.cluster(), &rule.charge(&name, &key)).await {
             Ok(usage) => rules.push(of_usage(&name, &rule, Some(&usage))),
-            Err(error) => failed.push((name, error)),
+            Err(error) => failures.push((name, error)),
         }
     }
     if !rules.is_empty() {
-        OrderLine::of_reset(&key, only).note_author(service.cluster(), who);
+        OrderLine::of_reset(&key, only_rule).note_author(service.cluster(), who);
     }
-    if !failed.is_empty() {
-        return Err(not_reset(&failed).into());
+    if !failures.is_empty() {
+        return Err(not_reset(&failures).into());
     }
     Ok(KeyUsage {
         key,
@@ -237,11 +237,11 @@ pub(super) async fn reset(
 }
 
 /// Names each rule that was not reset, with its error.
-fn not_reset(failed: &[(Arc<str>, Error)]) -> String {
-    let faults = failed
+fn not_reset(failures: &[(Arc<str>, Error)]) -> String {
+    let messages = failures
         .iter()
         .map(|(name, error)| format!("the rule {} was not reset: {error}", shown::quoted(name)));
-    faults.collect::<Vec<_>>().join("; ")
+    messages.collect::<Vec<_>>().join("; ")
 }
 
 async fn usage(service: &Service, key: String) -> Result<KeyUsage, Refusal> {
@@ -309,13 +309,13 @@ mod tests {
 
     #[test]
     fn every_rule_that_was_not_reset_is_named() {
-        let fault = not_reset(&[
+        let reason = not_reset(&[
             ("login".into(), Error::NotRunning),
             ("search".into(), Error::NotRunning),
         ]);
         assert!(
-            fault.contains("login") && fault.contains("search"),
-            "{fault}"
+            reason.contains("login") && reason.contains("search"),
+            "{reason}"
         );
     }
 }

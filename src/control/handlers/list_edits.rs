@@ -65,13 +65,13 @@ impl EntryEdit {
         let EntryWrite { new, fields, .. } = &mut write;
         match &self.order {
             EntryOrder::Add(values, labels) => add(&mut write, values, labels)?,
-            EntryOrder::Disable(why) => {
+            EntryOrder::Disable(reason) => {
                 Backend {
-                    disabled: why.clone(),
+                    disabled: reason.clone(),
                     ..Backend::default()
                 }
                 .check_new()?;
-                new.entry.disabled.clone_from(why);
+                new.entry.disabled.clone_from(reason);
                 fields.push(EntryField::Disabled);
             }
             EntryOrder::Weight(weight) => {
@@ -111,21 +111,24 @@ fn add(
     values: &Backend,
     labels: &BTreeMap<String, Option<String>>,
 ) -> Result<(), Refusal> {
-    let mut given = write.old.clone();
-    given.entry = Backend {
-        labels: given.entry.labels,
+    let mut requested = write.old.clone();
+    requested.entry = Backend {
+        labels: requested.entry.labels,
         ..values.clone()
     };
-    given.entry.labels.retain(|name| !labels.contains_key(name));
-    given.entry.labels.extend(
+    requested
+        .entry
+        .labels
+        .retain(|name| !labels.contains_key(name));
+    requested.entry.labels.extend(
         labels
             .iter()
             .filter_map(|(name, text)| Some((name.clone(), text.clone()?))),
     );
-    given.entry.check_new()?;
-    values.check_typed().map_err(|(_, fault)| fault)?;
+    requested.entry.check_new()?;
+    values.check_typed().map_err(|(_, reason)| reason)?;
     // A file or a source would take a declared weight back.
-    given.operator_weight = if given.owner.is_hand() {
+    requested.operator_weight = if requested.owner.is_hand() {
         None
     } else {
         values.weight
@@ -134,15 +137,15 @@ fn add(
         (EntryField::Address, values.address.is_some()),
         (
             EntryField::Weight,
-            values.weight.is_some() && given.owner.is_hand(),
+            values.weight.is_some() && requested.owner.is_hand(),
         ),
         (EntryField::OperatorWeight, values.weight.is_some()),
         (EntryField::Zone, values.zone.is_some()),
         (EntryField::Pool, values.pool.is_some()),
         (EntryField::Labels, !labels.is_empty()),
     ];
-    for (field, _) in fields.into_iter().filter(|(_, is_given)| *is_given) {
-        field.copy(&given, &mut write.new);
+    for (field, _) in fields.into_iter().filter(|(_, is_set)| *is_set) {
+        field.copy(&requested, &mut write.new);
         write.fields.push(field);
     }
     if write.fields.is_empty() {
@@ -179,7 +182,7 @@ pub(super) async fn edit(
         .zip(&writes)
         .filter(|(_, write)| write.switches_off());
     change.taken = targets::taking(off.map(|(target, _)| target)).taken;
-    let passed = floor::check(service, &change, floors, edit.below_floor).await?;
+    let floor_outcome = floor::check(service, &change, floors, edit.below_floor).await?;
     if edit.below_floor {
         for (name, _) in &change.removed {
             fleet.waive_floor(name)?;
@@ -187,13 +190,15 @@ pub(super) async fn edit(
     }
     list_plan::commit(service, fleet, &writes, &edit.who)?;
     // Scripts add thousands of backends in a row.
-    let known = match edit.order {
+    let records = match edit.order {
         EntryOrder::Add(..) => service.shared.pools.records(cluster, fleet),
         _ => BalancerRecords::of(cluster, fleet).into(),
     };
-    let ignoring = balancers::ignoring(&known, cluster, fleet);
-    let weighing = match edit.order {
-        EntryOrder::Weight(Some(1..)) => Some(obeying_balancers(service, fleet, &ignoring).await?),
+    let ignored_by = balancers::ignoring(&records, cluster, fleet);
+    let weighted_balancers = match edit.order {
+        EntryOrder::Weight(Some(1..)) => {
+            Some(obeying_balancers(service, fleet, &ignored_by).await?)
+        }
         _ => None,
     };
     let mut answers = Vec::new();
@@ -202,7 +207,7 @@ pub(super) async fn edit(
         let view = fleet.look(name);
         let entry = fleet.backends().get(name).unwrap_or_default();
         let mut notes = notes(service, fleet, write);
-        if let Some(balancers) = &weighing {
+        if let Some(balancers) = &weighted_balancers {
             notes.extend(fleet.shares(balancers, name));
         }
         answers.push(EntryChange {
@@ -214,7 +219,7 @@ pub(super) async fn edit(
             notes,
         });
     }
-    Ok(for_each(fleet, answers, passed, ignoring))
+    Ok(for_each(fleet, answers, floor_outcome, ignored_by))
 }
 
 /// The balancers at which a new weight takes effect now, by node.
@@ -251,8 +256,8 @@ fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
             }
         }
     }
-    let changed = write.old.differences(&write.new);
-    if !changed
+    let changed_fields = write.old.differences(&write.new);
+    if !changed_fields
         .iter()
         .any(|field| matches!(field, Address | Zone | Pool | Labels))
     {
@@ -303,23 +308,23 @@ pub(super) async fn remove(
     if fleet.backends().get(name).is_none() && !fleet.has_synced() {
         let _ = cluster.wait_synced(SYNC_WITHIN).await; // the entry may still come
     }
-    let listed = fleet.backends().get(name);
+    let entry = fleet.backends().get(name);
     // A balancer may still hold an entry that is no longer listed.
-    let is_held =
-        listed.is_none() && below_floor && targets::known(service, name, false).await.is_ok();
-    if listed.is_none() && !is_held {
+    let is_retained =
+        entry.is_none() && below_floor && targets::known(service, name, false).await.is_ok();
+    if entry.is_none() && !is_retained {
         check_not_configured(service, fleet, name).await?;
         targets::check_no_node(service, name)?;
-        let near = targets::near(name, fleet.backends().all().keys());
+        let suggestion = targets::near(name, fleet.backends().all().keys());
         if !fleet.is_current() {
             return Err(Refusal::UnknownHere {
                 backend: name.into(),
-                near,
+                near: suggestion,
             });
         }
         return Err(Refusal::Unknown {
             backend: name.into(),
-            near,
+            near: suggestion,
             can_force: false,
         });
     }
@@ -331,7 +336,7 @@ pub(super) async fn remove(
         floor::check(service, &change, FloorAnswers::default(), below_floor).await?;
     let lines = OrderLine::of_entry(
         name,
-        &listed.clone().unwrap_or_default(),
+        &entry.clone().unwrap_or_default(),
         &Backend::default(),
     );
     if below_floor {
@@ -344,7 +349,7 @@ pub(super) async fn remove(
     }
     Ok(EntryRemoval {
         backend: name.into(),
-        removed: listed,
+        removed: entry,
         emptied,
         silent,
     })
@@ -352,21 +357,21 @@ pub(super) async fn remove(
 
 /// Fails if a backend that the list lacks is a server of a balancer's own configuration.
 async fn check_not_configured(service: &Service, fleet: &Fleet, name: &str) -> Result<(), Refusal> {
-    let seen = service.shared.everywhere.ask(fleet).await?;
+    let reports = service.shared.everywhere.ask(fleet).await?;
     let has_server =
         |view: &BalancerView| view.members.values().flatten().any(|member| member == name);
-    let owners = seen.balancers().filter(|(.., view)| has_server(view));
-    let places: Vec<_> = owners
+    let owners = reports.balancers().filter(|(.., view)| has_server(view));
+    let locations: Vec<_> = owners
         .map(|(node, balancer, _)| format!("{node}/{}", shown::bare(balancer)))
         .collect();
-    if places.is_empty() {
+    if locations.is_empty() {
         return Ok(());
     }
-    let shown = shown::bare(name);
+    let display_name = shown::bare(name);
     let error = format!(
-        "{shown} is not in the shared list: it comes from the configuration of {}, unless it is just being removed; \
-         remove it there, or switch it off with phalanx disable {shown}",
-        shown::listed(places)
+        "{display_name} is not in the shared list: it comes from the configuration of {}, unless it is just being removed; \
+         remove it there, or switch it off with phalanx disable {display_name}",
+        shown::listed(locations)
     );
     Err(Refusal::Mistaken {
         backend: name.into(),

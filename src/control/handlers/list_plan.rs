@@ -24,8 +24,8 @@ pub(in crate::control) fn is_declared(listing: &Listing) -> bool {
         weight,
         ..
     } = &listing.entry;
-    let has_place = address.is_some() || zone.is_some() || pool.is_some();
-    has_place || !labels.is_empty() || (weight.is_some() && !listing.owner.is_hand())
+    let has_location = address.is_some() || zone.is_some() || pool.is_some();
+    has_location || !labels.is_empty() || (weight.is_some() && !listing.owner.is_hand())
 }
 
 /// The write that gives an entry its declared fields, unless it has them.
@@ -104,11 +104,11 @@ pub(in crate::control) fn commit(
     if writes.is_empty() {
         return Ok(());
     }
-    let began = clock::wall_now();
+    let started_at = clock::wall_now();
     fleet.backends().write_all(writes)?;
     for EntryWrite { name, old, new, .. } in writes.iter().take(NOTED_MAX) {
         for line in OrderLine::of_entry(name, &old.effective(), &new.effective()) {
-            line.at(began).note_author(service.cluster(), who);
+            line.at(started_at).note_author(service.cluster(), who);
         }
     }
     Ok(())

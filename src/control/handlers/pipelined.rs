@@ -81,14 +81,14 @@ impl Pipeline {
 
         let requested = writes.len();
         let mut records = Vec::with_capacity(requested);
-        let mut taken = 0;
+        let mut consumed = 0;
         cluster.driver().edit_records(|editor| {
             for write in writes {
                 let written =
                     editor.write(&state_type, write.key, write.value, None, write.options);
                 let Ok(record) = written else { break };
                 records.extend(record);
-                taken += write.len;
+                consumed += write.len;
             }
         });
         self.is_refused = records.len() < requested;
@@ -96,7 +96,7 @@ impl Pipeline {
         for record in &records {
             answers.push_written(record);
         }
-        taken
+        consumed
     }
 }
 
@@ -106,7 +106,7 @@ fn decode_batch<'a>(
     input: &'a [u8],
     max: usize,
 ) -> Option<(StateType, Vec<PlainWrite<'a>>)> {
-    let text = str::from_utf8(input).or_else(|fault| str::from_utf8(&input[..fault.valid_up_to()]));
+    let text = str::from_utf8(input).or_else(|error| str::from_utf8(&input[..error.valid_up_to()]));
     let lines = text.ok()?.split_inclusive('\n').take(max);
     let mut writes = lines.map_while(PlainWrite::of).peekable();
 
@@ -118,10 +118,10 @@ fn decode_batch<'a>(
 }
 
 fn plain_type(cluster: &Cluster, first: &PlainWrite<'_>) -> Option<StateType> {
-    let (of, ..) = cluster
+    let (state_type, ..) = cluster
         .checked(named(cluster, first.state_type), first.key.into(), &())
         .ok()?;
-    (!of.is_reserved()).then_some(of)
+    (!state_type.is_reserved()).then_some(state_type)
 }
 
 #[cfg(test)]
@@ -131,20 +131,20 @@ mod tests {
 
     #[test]
     fn a_refused_write_costs_no_decoding_of_the_requests_behind_it() {
-        let stopped = Cluster::new(Config::default()).unwrap();
+        let stopped_node = Cluster::new(Config::default()).unwrap();
         let request = "{\"command\":\"set\",\"state_type\":\"t\",\"key\":\"k\",\"value\":1}\n";
         let mut pipeline = Pipeline::default();
         let mut allocations = |count: usize| {
             let input = request.repeat(count);
             let mut answers = LineBuffer::default();
             let memory = allocation_counter::measure(|| {
-                let taken = pipeline.answer_sets(&stopped, input.as_bytes(), &mut answers);
-                assert_eq!(taken, 0);
+                let consumed = pipeline.answer_sets(&stopped_node, input.as_bytes(), &mut answers);
+                assert_eq!(consumed, 0);
             });
             memory.count_total
         };
 
-        let alone = allocations(1);
-        assert!(allocations(BATCH_MAX) <= alone);
+        let single_request = allocations(1);
+        assert!(allocations(BATCH_MAX) <= single_request);
     }
 }

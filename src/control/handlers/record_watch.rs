@@ -102,18 +102,18 @@ impl RecordWatch {
 
 /// The known types with this name, or both possible kinds if there is none yet.
 fn all_named(cluster: &Cluster, name: &str) -> Vec<StateType> {
-    let known: Vec<_> = cluster
+    let matches: Vec<_> = cluster
         .state_types()
         .into_keys()
-        .filter(|known| known.as_str() == name)
+        .filter(|state_type| state_type.as_str() == name)
         .collect();
 
-    if known.is_empty() {
+    if matches.is_empty() {
         vec![
             StateType::shared(name.to_owned()),
             StateType::per_node(name.to_owned()),
         ]
     } else {
-        known
+        matches
     }
 }

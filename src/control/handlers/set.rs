@@ -30,8 +30,8 @@ pub(super) async fn set(
     let cluster = service.cluster();
     let (value, warning) = encode(cluster, &state_type, &key, &value)?;
 
-    let answer = if let Some(limit) = wait {
-        write_confirmed(cluster, &state_type, &key, value, limit).await?
+    let answer = if let Some(timeout) = wait {
+        write_confirmed(cluster, &state_type, &key, value, timeout).await?
     } else {
         let record = cluster.write_checked(&state_type, &key, value, options)?;
         RecordWritten {
@@ -56,7 +56,9 @@ fn encode(
     match cluster.checked(state_type.clone(), key.into(), value) {
         Ok((.., encoded)) => Ok((encoded, None)),
         Err(Error::Unreadable {
-            fault, expected, ..
+            fault: reason,
+            expected,
+            ..
         }) if *state_type != StateType::DRAIN => {
             let reader = if state_type.as_str() == BuiltIn::Backend.name() {
                 "the shared list of backends"
@@ -64,7 +66,7 @@ fn encode(
                 "its table"
             };
             let warning = format!(
-                "the record is stored, but {reader} cannot read it ({fault}), so balancers treat it as removed; \
+                "the record is stored, but {reader} cannot read it ({reason}), so balancers treat it as removed; \
                  if it is meant for them, write {expected}"
             );
             Ok((Value::encode(value)?, Some(warning)))
@@ -81,9 +83,9 @@ async fn write_confirmed(
     state_type: &StateType,
     key: &str,
     value: Value,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<RecordWritten, Refusal> {
-    let (record, confirmation) = cluster.write_confirmed(state_type, key, value, limit)?;
+    let (record, confirmation) = cluster.write_confirmed(state_type, key, value, timeout)?;
     let holders = confirmation.holders_of_record().await.map_err(|error| {
         format!(
             "{state_type}/{key} was written, but its replication could not be confirmed: {error}"

@@ -113,11 +113,11 @@ impl OrderTarget {
     }
 
     /// The target for all servers of a name.
-    fn of_name(name: String, known: &KnownServers) -> Self {
-        let pools = known
+    fn of_name(name: String, known_servers: &KnownServers) -> Self {
+        let pools = known_servers
             .named(&name)
             .iter()
-            .map(|it| it.server.pool.clone())
+            .map(|known| known.server.pool.clone())
             .collect();
         Self {
             pools,
@@ -155,10 +155,10 @@ pub(super) fn taking<'a>(targets: impl IntoIterator<Item = &'a OrderTarget>) -> 
 /// an order.
 pub(super) async fn resolve(
     service: &Service,
-    named: &Named,
+    selection: &Named,
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
-    Ok(resolve_with_floors(service, named, purpose, &|_| false)
+    Ok(resolve_with_floors(service, selection, purpose, &|_| false)
         .await?
         .0)
 }
@@ -167,37 +167,37 @@ pub(super) async fn resolve(
 /// round trip.
 pub(super) async fn resolve_with_floors(
     service: &Service,
-    named: &Named,
+    selection: &Named,
     purpose: Purpose,
     takes_out: TakesOut<'_>,
 ) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
-    match look_up(service, named, purpose, takes_out).await {
+    match look_up(service, selection, purpose, takes_out).await {
         // The search for an unknown selector has made the agents read their balancers, where it may
         // be new.
         Err(Refusal::Unknown { .. } | Refusal::UnknownHere { .. } | Refusal::Mistaken { .. }) => {
-            look_up(service, named, purpose, takes_out).await
+            look_up(service, selection, purpose, takes_out).await
         }
-        found => found,
+        result => result,
     }
 }
 
 async fn look_up(
     service: &Service,
-    named: &Named,
+    selection: &Named,
     purpose: Purpose,
     takes_out: TakesOut<'_>,
 ) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
     let fleet = service.fleet()?;
-    if named.selectors.len() > SELECTORS_MAX {
+    if selection.selectors.len() > SELECTORS_MAX {
         return Err(
             format!("an order names at most {SELECTORS_MAX} backends; give several").into(),
         );
     }
-    let mut selectors = named.selectors.clone();
-    if let Some(zone) = &named.zone {
+    let mut selectors = selection.selectors.clone();
+    if let Some(zone) = &selection.zone {
         match of_zone(fleet, zone) {
             Err(refusal) if purpose != Purpose::Extend => return Err(refusal),
-            found => selectors.extend(found.unwrap_or_default()),
+            result => selectors.extend(result.unwrap_or_default()),
         }
     }
     let search = ServerSearch {
@@ -218,17 +218,17 @@ async fn look_up(
     let mut targets = Vec::new();
     let mut keys = BTreeSet::new();
     for selector in &selectors {
-        let mut found = lifted(selector, &servers, |key| purpose.ends_order_of(fleet, key))?;
-        if found.is_empty() && (purpose.gives() || fleet.backends().get(selector).is_none()) {
-            found = targets_of(selector, &servers, purpose)?;
+        let mut selected = lifted(selector, &servers, |key| purpose.ends_order_of(fleet, key))?;
+        if selected.is_empty() && (purpose.gives() || fleet.backends().get(selector).is_none()) {
+            selected = targets_of(selector, &servers, purpose)?;
         }
-        if found.is_empty() && purpose != Purpose::Extend {
+        if selected.is_empty() && purpose != Purpose::Extend {
             if purpose != (Purpose::Give { force: true }) {
                 known(service, selector, purpose.gives()).await?;
             }
-            found.push(OrderTarget::new(selector.clone()));
+            selected.push(OrderTarget::new(selector.clone()));
         }
-        for target in found {
+        for target in selected {
             if keys.insert(target.key.clone()) {
                 targets.push(target);
             }
@@ -240,9 +240,9 @@ async fn look_up(
     targets.extend(twins.map(OrderTarget::new));
     if purpose.gives() {
         for target in &targets {
-            if let Some(fault) = blind_balancer(service, target).await {
+            if let Some(reason) = blind_balancer(service, target).await {
                 return Err(
-                    format!("{fault}; nothing was changed: give the order for that name").into(),
+                    format!("{reason}; nothing was changed: give the order for that name").into(),
                 );
             }
         }
@@ -253,22 +253,23 @@ async fn look_up(
 /// The other entries that a pool has for the address of one of these. They are the same backend,
 /// and follow its orders.
 fn twins(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
-    let mut pools_at = BTreeMap::<String, BTreeSet<String>>::new();
+    let mut pools_by_address = BTreeMap::<String, BTreeSet<String>>::new();
     let pools = |entry: &Backend| entry.servers("").into_iter().map(|server| server.pool);
     for entry in names.iter().filter_map(|name| fleet.backends().get(name)) {
         if let Some(address) = &entry.address {
-            pools_at
+            pools_by_address
                 .entry(address.clone())
                 .or_default()
                 .extend(pools(&entry));
         }
     }
-    if pools_at.is_empty() {
+    if pools_by_address.is_empty() {
         return Vec::new();
     }
-    fleet.backends().select(|name, it| {
-        let shared = pools_at.get(it.entry.address.as_ref()?)?;
-        let is_twin = !names.contains(name) && pools(&it.entry).any(|pool| shared.contains(&pool));
+    fleet.backends().select(|name, listing| {
+        let address_pools = pools_by_address.get(listing.entry.address.as_ref()?)?;
+        let is_twin = !names.contains(name)
+            && pools(&listing.entry).any(|pool| address_pools.contains(&pool));
         is_twin.then(|| name.to_owned())
     })
 }
@@ -277,12 +278,16 @@ fn twins(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
 pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal> {
     let names = fleet
         .backends()
-        .select(|name, it| (it.entry.zone.as_deref() == Some(zone)).then(|| name.into()));
+        .select(|name, listing| (listing.entry.zone.as_deref() == Some(zone)).then(|| name.into()));
     if !names.is_empty() {
         return Ok(names);
     }
     let backend = format!("in zone {zone}");
-    let zones = BTreeSet::from_iter(fleet.backends().select(|_, it| it.entry.zone.clone()));
+    let zones = BTreeSet::from_iter(
+        fleet
+            .backends()
+            .select(|_, listing| listing.entry.zone.clone()),
+    );
     if zones.is_empty() {
         let zone = shown::bare(zone);
         let error = format!(
@@ -290,10 +295,10 @@ pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal>
         );
         return Err(Refusal::Mistaken { backend, error });
     }
-    let near = near(zone, &zones).map(|zone| format!("--zone {zone}"));
+    let suggestion = near(zone, &zones).map(|zone| format!("--zone {zone}"));
     Err(Refusal::Unknown {
         backend,
-        near,
+        near: suggestion,
         can_force: false,
     })
 }
@@ -302,17 +307,17 @@ pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal>
 /// has this name.
 fn lifted(
     selector: &str,
-    known: &KnownServers,
-    stands: impl Fn(&str) -> bool,
+    known_servers: &KnownServers,
+    has_order: impl Fn(&str) -> bool,
 ) -> Result<Vec<OrderTarget>, Refusal> {
-    let namesakes = known.named(selector);
-    let mut keys: BTreeSet<_> = namesakes
+    let same_name = known_servers.named(selector);
+    let mut keys: BTreeSet<_> = same_name
         .iter()
-        .flat_map(|it| it.server.scopes())
-        .filter(|scope| stands(scope))
+        .flat_map(|known| known.server.scopes())
+        .filter(|scope| has_order(scope))
         .collect();
-    if !keys.is_empty() && are_several_machines(&namesakes) {
-        if !stands(selector) {
+    if !keys.is_empty() && are_several_machines(&same_name) {
+        if !has_order(selector) {
             return Err(Refusal::Ambiguous {
                 backend: selector.into(),
                 choices: keys.into_iter().collect(),
@@ -321,34 +326,38 @@ fn lifted(
         }
         keys.clear();
     }
-    let own = stands(selector).then(|| selector.to_owned());
-    Ok(own.into_iter().chain(keys).map(OrderTarget::new).collect())
+    let own_key = has_order(selector).then(|| selector.to_owned());
+    Ok(own_key
+        .into_iter()
+        .chain(keys)
+        .map(OrderTarget::new)
+        .collect())
 }
 
 /// The targets for one selector; none if no server has it.
 fn targets_of(
     selector: &str,
-    known: &KnownServers,
+    known_servers: &KnownServers,
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
-    let meant = known.meant_by(selector);
-    if meant.iter().any(|it| it.server.name == selector) {
-        check_unambiguous(selector, &meant, purpose)?;
-        return Ok(vec![OrderTarget::of_name(selector.into(), known)]);
+    let matches = known_servers.meant_by(selector);
+    if matches.iter().any(|known| known.server.name == selector) {
+        check_unambiguous(selector, &matches, purpose)?;
+        return Ok(vec![OrderTarget::of_name(selector.into(), known_servers)]);
     }
-    let is_by_pool = meant.iter().all(|it| {
+    let is_by_pool = matches.iter().all(|it| {
         it.server
             .scopes()
             .next()
             .is_some_and(|scope| scope == selector)
     });
     if selector.contains('/') && is_by_pool {
-        check_unambiguous(selector, &meant, purpose)?;
+        check_unambiguous(selector, &matches, purpose)?;
     }
     let mut targets = BTreeMap::<String, Vec<PoolServer>>::new();
-    for one in &meant {
+    for one in &matches {
         let server = &one.server;
-        let namesakes = known.named(&server.name);
+        let namesakes = known_servers.named(&server.name);
         // The list's own entry without a pool stands for the servers that follow it.
         let is_covered = |other: &&KnownServer| {
             other.is_meant_by(selector)
@@ -378,7 +387,7 @@ fn targets_of(
     }
     let target = |(key, servers): (String, Vec<_>)| {
         if servers.is_empty() {
-            OrderTarget::of_name(key, known)
+            OrderTarget::of_name(key, known_servers)
         } else {
             OrderTarget::of_scope(key, servers)
         }
@@ -390,13 +399,13 @@ fn targets_of(
 /// forced.
 fn check_unambiguous(
     selector: &str,
-    meant: &[&KnownServer],
+    matches: &[&KnownServer],
     purpose: Purpose,
 ) -> Result<(), Refusal> {
-    if purpose == (Purpose::Give { force: false }) && are_several_machines(meant) {
+    if purpose == (Purpose::Give { force: false }) && are_several_machines(matches) {
         return Err(Refusal::Ambiguous {
             backend: selector.into(),
-            choices: choices(meant),
+            choices: choices(matches),
             can_force: true,
         });
     }
@@ -480,16 +489,16 @@ pub(in crate::control) async fn known(
         return Ok(());
     }
     check_no_node(service, name)?;
-    let near = near(name, &names);
+    let suggestion = near(name, &names);
     if service.is_joining() {
         return Err(Refusal::UnknownHere {
             backend: name.into(),
-            near,
+            near: suggestion,
         });
     }
     Err(Refusal::Unknown {
         backend: name.into(),
-        near,
+        near: suggestion,
         can_force: is_order,
     })
 }
@@ -540,11 +549,11 @@ mod tests {
                 ..PoolServer::default()
             }
         };
-        let mut known = KnownServers::default();
+        let mut known_servers = KnownServers::default();
         for text in servers {
-            known.add(server(text), &Backend::default());
+            known_servers.add(server(text), &Backend::default());
         }
-        known
+        known_servers
     }
 
     fn keys(selector: &str, servers: &[&str]) -> String {
@@ -575,7 +584,7 @@ mod tests {
             "api/a 10.0.0.1:81",
             "web/b 10.0.0.2:80",
         ];
-        for (selector, found) in [
+        for (selector, expected) in [
             ("a", "a"),
             ("api/a", "api/a"),
             ("web/b", "b"),
@@ -583,22 +592,22 @@ mod tests {
             ("10.0.0.1:81", "api/a"),
             ("c", ""),
         ] {
-            assert_eq!(keys(selector, &one_machine), found, "{selector}");
+            assert_eq!(keys(selector, &one_machine), expected, "{selector}");
         }
     }
 
     #[test]
     fn a_name_ends_the_orders_for_the_scopes_of_its_one_machine() {
-        let one = ["web/a 10.0.0.1:80", "api/a 10.0.0.1:81"];
-        let two = ["web/a 10.0.0.1:80", "api/a 10.0.0.2:80"];
-        for (servers, standing, ended) in [
-            (one, &["api/a"][..], "api/a"),
-            (one, &["a", "10.0.0.1:80"], "a 10.0.0.1:80"),
-            (two, &["api/a"], "! api/a"),
-            (two, &["a", "api/a"], "a"),
+        let one_machine = ["web/a 10.0.0.1:80", "api/a 10.0.0.1:81"];
+        let two_machines = ["web/a 10.0.0.1:80", "api/a 10.0.0.2:80"];
+        for (servers, active, ended) in [
+            (one_machine, &["api/a"][..], "api/a"),
+            (one_machine, &["a", "10.0.0.1:80"], "a 10.0.0.1:80"),
+            (two_machines, &["api/a"], "! api/a"),
+            (two_machines, &["a", "api/a"], "a"),
         ] {
             assert_eq!(
-                shown(lifted("a", &parsed(&servers), |key| standing.contains(&key))),
+                shown(lifted("a", &parsed(&servers), |key| active.contains(&key))),
                 ended
             );
         }

@@ -74,7 +74,7 @@ impl ClientWatch {
     async fn stream(mut self, socket: WatchSocket, service: Service) -> io::Result<()> {
         let mut stopped = std::pin::pin!(service.stopped());
         let mut hung_up = std::pin::pin!(socket.hung_up());
-        let mut sent_in_turn = 0;
+        let mut sent_since_yield = 0;
         loop {
             let watched = tokio::select! {
                 watched = self.next_item(&service) => watched,
@@ -87,16 +87,16 @@ impl ClientWatch {
                 sent = socket.write_all(&lines) => sent?,
                 () = &mut stopped => return Ok(()), // a line is half written
             }
-            sent_in_turn += lines.len();
-            if sent_in_turn > TURN_LEN {
-                sent_in_turn = 0;
+            sent_since_yield += lines.len();
+            if sent_since_yield > TURN_LEN {
+                sent_since_yield = 0;
                 yield_now().await;
             }
         }
-        let last = line(&good(json!(WatchEnd {
+        let last_line = line(&good(json!(WatchEnd {
             ended: "the agent is ending"
         })));
-        timeout(ANSWER_WITHIN, socket.write_all(&last)).await?
+        timeout(ANSWER_WITHIN, socket.write_all(&last_line)).await?
     }
 
     /// The lines of an item, and of those that already wait behind it.

@@ -57,7 +57,7 @@ impl KnownServers {
     /// means no others.
     pub(super) fn meant_by(&self, selector: &str) -> Vec<&KnownServer> {
         match self.0.get(selector) {
-            Some(namesakes) => namesakes.iter().collect(),
+            Some(same_name) => same_name.iter().collect(),
             None => self
                 .all()
                 .filter(|known| known.is_meant_by(selector))
@@ -75,7 +75,7 @@ impl KnownServers {
 
     fn add_row(&mut self, row: &BackendRow) {
         self.add_listed(&row.name, &row.entry);
-        for server in row.balancers.iter().flat_map(|at| &at.servers) {
+        for server in row.balancers.iter().flat_map(|balancer| &balancer.servers) {
             self.add(server.clone(), &row.entry);
         }
         // Programs, large balancers and earlier releases report only names.
@@ -147,11 +147,12 @@ impl KnownServer {
     /// One machine may serve several pools on different ports. Within a pool, another port is
     /// another backend.
     pub(super) fn may_be_machine_of(&self, other: &Self) -> bool {
-        let (Some(at), Some(other_at)) = (self.server.address, other.server.address) else {
+        let (Some(address), Some(other_address)) = (self.server.address, other.server.address)
+        else {
             return true;
         };
         self.is_on_host_of(other)
-            && (self.server.pool != other.server.pool || at.port() == other_at.port())
+            && (self.server.pool != other.server.pool || address.port() == other_address.port())
     }
 }
 
@@ -159,9 +160,9 @@ impl BackendList {
     /// Sorts the balancers by their use of the servers that each selector means.
     #[must_use]
     pub fn usage(&self, selectors: &[&str]) -> ServerUsage {
-        let mut known = KnownServers::default();
+        let mut known_servers = KnownServers::default();
         for row in &self.backends {
-            known.add_row(row);
+            known_servers.add_row(row);
         }
         let rows: BTreeMap<_, _> = self
             .backends
@@ -176,8 +177,8 @@ impl BackendList {
         };
         let mut usage = ServerUsage::default();
         for selector in selectors {
-            let meant = known.meant_by(selector);
-            let mut servers: BTreeSet<_> = meant
+            let matches = known_servers.meant_by(selector);
+            let mut servers: BTreeSet<_> = matches
                 .into_iter()
                 .map(|known| known.server.clone())
                 .collect();
@@ -208,5 +209,5 @@ pub(super) fn by_name(pool: &str, name: &str) -> PoolServer {
 pub(super) fn are_several_machines(servers: &[&KnownServer]) -> bool {
     servers
         .iter()
-        .any(|one| servers.iter().any(|other| !one.may_be_machine_of(other)))
+        .any(|server| servers.iter().any(|other| !server.may_be_machine_of(other)))
 }

@@ -111,34 +111,40 @@ impl ServerUsage {
             BackendState::Down | BackendState::Broken => self.failing.push(own_view()),
             _ => self.pending.push(own_view()),
         }
-        for at in balancers {
-            self.add_balancer(name, pools, at);
+        for balancer in balancers {
+            self.add_balancer(name, pools, balancer);
         }
     }
 
     /// Adds one balancer's use of a backend in some pools. In other pools the name may be another
     /// machine.
-    fn add_balancer(&mut self, name: &str, pools: &BTreeSet<&str>, at: &AtBalancer) {
-        let is_meant = |pool: &str| pool.is_empty() || pools.contains("") || pools.contains(pool);
-        if !at.servers.is_empty() && !at.servers.iter().any(|server| is_meant(&server.pool)) {
+    fn add_balancer(&mut self, name: &str, pools: &BTreeSet<&str>, balancer: &AtBalancer) {
+        let is_selected =
+            |pool: &str| pool.is_empty() || pools.contains("") || pools.contains(pool);
+        if !balancer.servers.is_empty()
+            && !balancer
+                .servers
+                .iter()
+                .any(|server| is_selected(&server.pool))
+        {
             return;
         }
         self.has_balancer = true;
-        let line = |why: &str| format!("{name} at {}: {why}", at.place());
-        if at.silent {
+        let line = |reason: &str| format!("{name} at {}: {reason}", balancer.place());
+        if balancer.silent {
             self.pending.push(line("it does not answer"));
             return;
         }
-        if let Some(why) = &at.unusable
-            && at.unused.is_empty()
+        if let Some(reason) = &balancer.unusable
+            && balancer.unused.is_empty()
         {
-            self.failing.push(line(why));
+            self.failing.push(line(reason));
             return;
         }
-        let reasons: Vec<_> = at
+        let reasons: Vec<_> = balancer
             .unused
             .iter()
-            .filter(|unused| is_meant(&unused.pool))
+            .filter(|unused| is_selected(&unused.pool))
             .collect();
         let reason = |cause| {
             reasons
@@ -152,14 +158,14 @@ impl ServerUsage {
                 .iter()
                 .all(|unused| !unused.pool.is_empty() && unused.pool != pool)
         };
-        let has_open_pool = at
+        let has_open_pool = balancer
             .servers
             .iter()
-            .any(|server| is_meant(&server.pool) && is_open(&server.pool));
+            .any(|server| is_selected(&server.pool) && is_open(&server.pool));
         if let Some(text) = reason(UnusedCause::Pending) {
             self.pending.push(text);
         } else if reasons.is_empty() || has_open_pool {
-            self.users.insert(at.place());
+            self.users.insert(balancer.place());
         } else if let Some(text) = reason(UnusedCause::Backup) {
             self.backups.push(text);
         } else if let Some(text) = reason(UnusedCause::Failing) {
@@ -217,7 +223,7 @@ mod tests {
 
     #[test]
     fn only_the_pools_of_a_selector_count_and_one_of_them_is_enough() {
-        for (selector, cause_in_web, found) in [
+        for (selector, cause_in_web, expected) in [
             ("web/srv1", Failing, "failing"),
             ("web/srv1", SetAside, "set aside"),
             ("web/srv1", Backup, "backup"),
@@ -229,7 +235,7 @@ mod tests {
         ] {
             assert_eq!(
                 kinds(&list(vec![Unused::new("web", cause_in_web, "")]), selector),
-                found,
+                expected,
                 "{selector}"
             );
         }

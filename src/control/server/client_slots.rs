@@ -101,11 +101,11 @@ impl SlotPool {
     }
 
     async fn take(&mut self) -> Option<OwnedSemaphorePermit> {
-        let free = Arc::clone(&self.free);
+        let permits = Arc::clone(&self.free);
         let slot = if self.is_exhausted {
-            free.try_acquire_owned().ok()
+            permits.try_acquire_owned().ok()
         } else {
-            let acquired = timeout(SLOT_TIMEOUT, free.acquire_owned()).await;
+            let acquired = timeout(SLOT_TIMEOUT, permits.acquire_owned()).await;
             acquired.ok().and_then(Result::ok)
         };
 
@@ -122,8 +122,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_client_gets_the_slot_of_one_that_has_just_gone() {
         let mut pool = SlotPool::new(1);
-        let gone = pool.take().await;
-        tokio::spawn(async move { drop(gone) });
+        let closing_slot = pool.take().await;
+        tokio::spawn(async move { drop(closing_slot) });
 
         assert!(pool.take().await.is_some());
     }

@@ -65,10 +65,10 @@ impl ControlClient {
         answer: impl FnOnce(&[u8], &mut LineBuffer) -> usize,
     ) -> io::Result<bool> {
         let mut answers = LineBuffer::default();
-        let taken = answer(self.0.buffer(), &mut answers);
-        self.0.consume(taken);
+        let consumed = answer(self.0.buffer(), &mut answers);
+        self.0.consume(consumed);
         timeout(ANSWER_WITHIN, self.0.write_all(&answers.bytes)).await??;
-        Ok(taken > 0)
+        Ok(consumed > 0)
     }
 
     /// Reads a request, or says why the line is none. An overlong line is discarded, and the
@@ -82,14 +82,14 @@ impl ControlClient {
                 return Err(io::ErrorKind::UnexpectedEof.into()); // drops an unterminated line
             }
             let end = part.iter().position(|byte| *byte == b'\n');
-            let taken = end.map_or(part.len(), |end| end + 1);
-            is_too_long |= line.len() + taken > REQUEST_LEN_MAX;
+            let consumed = end.map_or(part.len(), |end| end + 1);
+            is_too_long |= line.len() + consumed > REQUEST_LEN_MAX;
             if is_too_long {
                 line = Vec::new();
             } else {
-                line.extend_from_slice(&part[..taken]);
+                line.extend_from_slice(&part[..consumed]);
             }
-            self.0.consume(taken);
+            self.0.consume(consumed);
             if end.is_some() {
                 break;
             }
@@ -136,9 +136,9 @@ impl ControlClient {
 /// The next item of any stream, with that stream's index. Stays pending if there are no streams.
 pub(in crate::control) async fn next<S: Stream + Unpin>(streams: &mut [S]) -> (usize, S::Item) {
     poll_fn(|context| {
-        for (at, stream) in streams.iter_mut().enumerate() {
+        for (index, stream) in streams.iter_mut().enumerate() {
             if let Poll::Ready(Some(item)) = Pin::new(stream).poll_next(context) {
-                return Poll::Ready((at, item));
+                return Poll::Ready((index, item));
             }
         }
         Poll::Pending

@@ -20,7 +20,7 @@ impl RefusalLog {
     /// may be a secret.
     pub(in crate::control) fn note(&self, cluster: &Cluster, answer: &Value) {
         let Some(request) = &self.0 else { return };
-        let Some(why) = answer["error"].as_str().or(answer["refusal"].as_str()) else {
+        let Some(reason) = answer["error"].as_str().or(answer["refusal"].as_str()) else {
             return;
         };
         tracing::debug!(
@@ -29,7 +29,7 @@ impl RefusalLog {
             command = request["command"].as_str(),
             backend = request["backend"].as_str(),
             who = request["who"].as_str(),
-            why,
+            why = reason,
             "a command was refused or has failed"
         );
     }

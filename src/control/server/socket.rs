@@ -101,12 +101,12 @@ impl ControlSocket {
     /// # Errors
     /// See [`open`](Self::open).
     pub fn check(path: &Path) -> Result<(), Error> {
-        let made = missing_dir(path);
-        let bound = bind_and_remove(path);
-        if let Some(dir) = made {
+        let missing_dir_path = missing_dir(path);
+        let result = bind_and_remove(path);
+        if let Some(dir) = missing_dir_path {
             let _ = files::remove_dir(dir); // harmless if it stays
         }
-        bound
+        result
     }
 
     /// The socket's path.
@@ -175,14 +175,14 @@ impl ControlSocket {
 
     /// The rights of a client, or the reason to refuse it.
     fn access_of(&self, stream: &UnixStream) -> Result<ClientAccess, String> {
-        let mine = me();
+        let own_uid = me();
         match stream.peer_cred() {
-            Ok(peer) if peer.uid() == mine || peer.uid() == 0 => Ok(ClientAccess::Full),
+            Ok(peer) if peer.uid() == own_uid || peer.uid() == 0 => Ok(ClientAccess::Full),
             // The credentials lack supplementary groups, but the kernel has checked those against
             // the file.
             Ok(_) if self.has_readers => Ok(ClientAccess::ReadOnly),
             Ok(peer) => Err(format!(
-                "user {} may not control the agent of user {mine}; become that user, or root",
+                "user {} may not control the agent of user {own_uid}; become that user, or root",
                 peer.uid()
             )),
             Err(error) => Err(format!("cannot read the client's credentials ({error})")),
@@ -201,31 +201,31 @@ impl Drop for ControlSocket {
 /// Binds the socket. No other agent touches the path until the lock is dropped.
 fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> {
     if let Some(dir) = missing_dir(path) {
-        let mut made = files::create_private_dir(dir);
-        if made.is_ok() && readers.is_some() {
+        let mut result = files::create_private_dir(dir);
+        if result.is_ok() && readers.is_some() {
             // A second call, because the umask applies to the first.
-            made = files::set_mode(dir, 0o711);
+            result = files::set_mode(dir, 0o711);
         }
         // Another agent may have made the directory meanwhile.
-        if let Err(error) = made
+        if let Err(error) = result
             && !dir.is_dir()
         {
             return Err(unusable(path, "its directory cannot be made", &error));
         }
     }
-    let unopened = |error| unusable(path, "it cannot be opened", &error);
+    let open_error = |error| unusable(path, "it cannot be opened", &error);
     // `bind` takes only a path. Taking the lock has then checked the links on the way to it.
-    let lock = PathLock::take(path).map_err(unopened)?;
-    let address = SockAddr::unix(path).map_err(unopened)?;
-    let socket = Socket::new(Domain::UNIX, Type::STREAM, None).map_err(unopened)?;
-    let bound = match socket.bind(&address) {
+    let lock = PathLock::take(path).map_err(open_error)?;
+    let address = SockAddr::unix(path).map_err(open_error)?;
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None).map_err(open_error)?;
+    let result = match socket.bind(&address) {
         Err(error) if error.kind() == ErrorKind::AddrInUse => {
             remove_stale(path)?;
             socket.bind(&address)
         }
-        bound => bound,
+        result => result,
     };
-    bound.map_err(unopened)?;
+    result.map_err(open_error)?;
     Ok((socket, lock))
 }
 
@@ -237,11 +237,11 @@ fn bind_and_remove(path: &Path) -> Result<(), Error> {
 
 /// Sets the group and mode of the socket's file, and returns its inode.
 fn set_access(path: &Path, readers: Option<u32>) -> Result<u64, Error> {
-    let unset = |error| unusable(path, "its mode cannot be set", &error);
-    let file = fs::symlink_metadata(path).map_err(unset)?;
+    let mode_error = |error| unusable(path, "its mode cannot be set", &error);
+    let file = fs::symlink_metadata(path).map_err(mode_error)?;
     if readers.is_some() && me() == OVERFLOW_USER {
-        let fault = "in a user namespace, readers look like the user nobody; run the program as a user of its own";
-        return Err(faulty(path, fault.into()));
+        let reason = "in a user namespace, readers look like the user nobody; run the program as a user of its own";
+        return Err(faulty(path, reason.into()));
     }
     // A sandbox may forbid the call, so it is made only if needed.
     if let Some(group) = readers.filter(|group| *group != file.gid()) {
@@ -260,7 +260,7 @@ fn set_access(path: &Path, readers: Option<u32>) -> Result<u64, Error> {
             )
         })?;
     }
-    files::set_mode(path, if readers.is_some() { 0o660 } else { 0o600 }).map_err(unset)?;
+    files::set_mode(path, if readers.is_some() { 0o660 } else { 0o600 }).map_err(mode_error)?;
     Ok(file.ino())
 }
 
@@ -275,14 +275,14 @@ fn missing_dir(path: &Path) -> Option<&Path> {
         .filter(|dir| !dir.as_os_str().is_empty() && !dir.exists())
 }
 
-fn unusable(path: &Path, what: &str, error: &io::Error) -> Error {
-    faulty(path, format!("{what} ({error}); name another path"))
+fn unusable(path: &Path, problem: &str, error: &io::Error) -> Error {
+    faulty(path, format!("{problem} ({error}); name another path"))
 }
 
-fn faulty(path: &Path, fault: String) -> Error {
+fn faulty(path: &Path, reason: String) -> Error {
     Error::Socket {
         path: path.into(),
-        fault,
+        fault: reason,
     }
 }
 
@@ -314,10 +314,10 @@ fn remove_stale(path: &Path) -> Result<(), Error> {
 }
 
 /// Sends a refused client the reason, without waiting for it to be read.
-async fn refuse(stream: UnixStream, fault: String) {
+async fn refuse(stream: UnixStream, reason: String) {
     // `try_write` needs a readiness event first.
     let _ = timeout(ACCEPT_PAUSE, stream.writable()).await;
-    let _ = stream.try_write(&line(&failure(&fault))); // best effort
+    let _ = stream.try_write(&line(&failure(&reason))); // best effort
 }
 
 /// Answers a client's requests in order, until it disconnects or the service stops.
@@ -335,9 +335,9 @@ async fn serve_client(
     let mut pipeline = Pipeline::default();
     let mut stopped = std::pin::pin!(service.stopped());
     loop {
-        let end = clock::monotonic() + REQUEST_WITHIN;
+        let deadline = clock::monotonic() + REQUEST_WITHIN;
         tokio::select! {
-            _ = timeout_at(end, client.arrival()) => {} // `read` meets a fault again
+            _ = timeout_at(deadline, client.arrival()) => {} // `read` meets a fault again
             () = &mut stopped => return Ok(()),
         }
         if access == ClientAccess::Full
@@ -351,12 +351,12 @@ async fn serve_client(
             continue;
         }
         let read = tokio::select! {
-            read = timeout_at(end, client.read()) => read,
+            read = timeout_at(deadline, client.read()) => read,
             () = &mut stopped => return Ok(()),
         };
         let Ok(request) = read else {
-            let fault = format!("no complete request within {REQUEST_WITHIN:?}; connect again");
-            return client.send(&failure(&fault)).await;
+            let reason = format!("no complete request within {REQUEST_WITHIN:?}; connect again");
+            return client.send(&failure(&reason)).await;
         };
         match request? {
             Ok(request) if !slot.serves(&request) => {
@@ -372,7 +372,7 @@ async fn serve_client(
                 ))
                 .await?;
             }
-            Err(fault) => client.send(&failure(&fault)).await?,
+            Err(reason) => client.send(&failure(&reason)).await?,
         }
         if let Some(watch) = state.watch.take() {
             return watch.serve(client, service).await;
@@ -402,8 +402,9 @@ mod tests {
         let path = dir.path().join("agent.sock");
         drop(net::UnixListener::bind(&path).unwrap());
         let lock = PathLock::take(&path).unwrap();
-        let same = path.clone();
-        let mut second = tokio::task::spawn_blocking(move || ControlSocket::open(&same).map(drop));
+        let second_path = path.clone();
+        let mut second =
+            tokio::task::spawn_blocking(move || ControlSocket::open(&second_path).map(drop));
         assert!(
             timeout(Duration::from_millis(100), &mut second)
                 .await
@@ -426,9 +427,9 @@ mod tests {
 
     #[test]
     fn repeated_events_are_logged_at_powers_of_ten() {
-        let mut rarely = LogLimit::default();
+        let mut limit = LogLimit::default();
         assert_eq!(
-            (0..5_000).filter_map(|_| rarely.note()).collect::<Vec<_>>(),
+            (0..5_000).filter_map(|_| limit.note()).collect::<Vec<_>>(),
             [1, 10, 100, 1_000]
         );
     }

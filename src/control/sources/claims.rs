@@ -60,11 +60,11 @@ impl SourceCandidate {
 
     /// Shares this node's condition, given the size of its last answer or the fault, and a writer's
     /// `trouble`. Returns the time of its claim, if it may write now.
-    pub fn update(&mut self, answer: Result<usize, &str>, trouble: &str) -> Option<Instant> {
-        let (state, why) = match (answer, self.obstacle()) {
-            (Err(fault), _) => (SourceState::Failing, fault.into()),
-            (Ok(_), Some(obstacle)) => (SourceState::Unable, obstacle),
-            (Ok(_), None) if self.has_turn() => (SourceState::Writing, trouble.into()),
+    pub fn update(&mut self, answer: Result<usize, &str>, problem: &str) -> Option<Instant> {
+        let (state, reason) = match (answer, self.obstacle()) {
+            (Err(error), _) => (SourceState::Failing, error.into()),
+            (Ok(_), Some(blocker)) => (SourceState::Unable, blocker),
+            (Ok(_), None) if self.has_turn() => (SourceState::Writing, problem.into()),
             (Ok(_), None) => (SourceState::Standby, String::new()),
         };
         let cluster = self.service.cluster();
@@ -76,7 +76,7 @@ impl SourceCandidate {
         };
         let record = SourceRecord {
             state,
-            why,
+            why: reason,
             found: answer.ok(),
         };
         if self
@@ -105,8 +105,8 @@ impl SourceCandidate {
 
     fn obstacle(&self) -> Option<String> {
         let lacks = |of: &str| self.service.cluster().check_grant(&of.into()).is_err();
-        let obstacle = match self.service.fleet() {
-            Err(fault) => return Some(fault),
+        let blocker = match self.service.fleet() {
+            Err(error) => return Some(error),
             Ok(_) if lacks(BACKENDS) || lacks(DRAINS) => {
                 "its certificate lacks the grants for backend and drain"
             }
@@ -115,7 +115,7 @@ impl SourceCandidate {
             Ok(_) if !self.service.has_whole_list() => "it is not in sync with its cluster",
             Ok(_) => return None,
         };
-        Some(obstacle.into())
+        Some(blocker.into())
     }
 
     fn has_turn(&self) -> bool {
@@ -148,10 +148,10 @@ impl SourceCandidate {
 }
 
 /// The records of the live nodes, for one source or for all.
-fn rows(cluster: &Cluster, only: Option<&str>) -> Vec<SourceRow> {
+fn rows(cluster: &Cluster, only_source: Option<&str>) -> Vec<SourceRow> {
     let mut rows = Vec::new();
     cluster.for_each(&BuiltIn::SourceClaim.state_type(), |record| {
-        if only.is_none_or(|only| only == record.key)
+        if only_source.is_none_or(|only| only == record.key)
             && (cluster.is_alive(&record.source_node) || cluster.is_suspected(&record.source_node))
             && let Ok(SourceRecord { state, why, found }) = record.value.decode_compact()
         {
@@ -185,12 +185,13 @@ pub(in crate::control) fn running(cluster: &Cluster) -> BTreeSet<String> {
 
 /// The names of the sources that no node can write, or whose writer cannot follow its answer.
 pub(in crate::control) fn troubles(cluster: &Cluster) -> Vec<String> {
-    let mut best = SmallMap::new();
+    let mut reasons = SmallMap::new();
     for row in list(cluster).sources {
-        best.entry(row.source).or_insert(row.why);
+        reasons.entry(row.source).or_insert(row.why);
     }
-    best.into_iter()
-        .filter(|(_, why)| !why.is_empty())
+    reasons
+        .into_iter()
+        .filter(|(_, reason)| !reason.is_empty())
         .map(|(name, _)| name)
         .collect()
 }

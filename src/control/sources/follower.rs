@@ -89,9 +89,9 @@ impl SourceFollower {
         let Ok(fleet) = self.service.fleet() else {
             return Vec::new();
         };
-        fleet.backends().select(|_, it| {
-            if it.owner == self.owner {
-                it.entry.address.as_ref()?.parse().ok()
+        fleet.backends().select(|_, listing| {
+            if listing.owner == self.owner {
+                listing.entry.address.as_ref()?.parse().ok()
             } else {
                 None
             }
@@ -107,13 +107,13 @@ impl SourceFollower {
     }
 
     /// Takes one step towards a validated answer. Returns whether another should follow soon.
-    pub async fn step(&mut self, found: &[DeclaredBackend]) -> bool {
+    pub async fn step(&mut self, answer: &[DeclaredBackend]) -> bool {
         self.troubles.clear();
         let service = self.service.clone();
         let Ok(fleet) = service.fleet() else {
             return false;
         };
-        match self.try_step(fleet, found).await {
+        match self.try_step(fleet, answer).await {
             Ok(has_more) => has_more,
             Err(error) => {
                 self.troubles.push(error.to_string());
@@ -122,38 +122,38 @@ impl SourceFollower {
         }
     }
 
-    async fn try_step(&mut self, fleet: &Fleet, found: &[DeclaredBackend]) -> Result<bool, Error> {
-        let wanted: BTreeSet<_> = found.iter().map(|backend| backend.name.as_str()).collect();
-        let Some(has_added) = self.add(fleet, found)? else {
+    async fn try_step(&mut self, fleet: &Fleet, answer: &[DeclaredBackend]) -> Result<bool, Error> {
+        let desired: BTreeSet<_> = answer.iter().map(|backend| backend.name.as_str()).collect();
+        let Some(has_added) = self.add(fleet, answer)? else {
             return Ok(false);
         };
-        let gone = fleet.backends().select(|name, it| {
-            (it.owner == self.owner && !wanted.contains(name)).then(|| name.to_owned())
+        let missing = fleet.backends().select(|name, listing| {
+            (listing.owner == self.owner && !desired.contains(name)).then(|| name.to_owned())
         });
         let now = clock::monotonic();
-        self.vanished.on_answer(&wanted, &gone, now);
-        let has_undrained = self.undrain(fleet, &wanted, &gone)?;
+        self.vanished.on_answer(&desired, &missing, now);
+        let has_undrained = self.undrain(fleet, &desired, &missing)?;
         self.draining
-            .retain(|name, _| gone.binary_search(name).is_ok());
+            .retain(|name, _| missing.binary_search(name).is_ok());
         // The replacements reach the balancers before the drains do.
         if has_added || has_undrained {
             return Ok(true);
         }
-        let (draining, mut in_use): (Vec<_>, Vec<_>) = gone
+        let (draining, mut in_use): (Vec<_>, Vec<_>) = missing
             .into_iter()
             .partition(|name| fleet.drains().status(name).state != DrainState::Active);
         in_use.retain(|name| !self.vanished.is_held(name, now));
         self.remove(fleet, &draining)?;
-        let has_drained = self.drain(fleet, in_use, found.is_empty()).await?;
+        let has_drained = self.drain(fleet, in_use, answer.is_empty()).await?;
         Ok(has_drained || !draining.is_empty() || !self.lingering.is_empty())
     }
 
     /// Lists the new backends, and updates the others. Returns whether it wrote, or `None` if the
     /// list is full.
-    fn add(&mut self, fleet: &Fleet, found: &[DeclaredBackend]) -> Result<Option<bool>, Error> {
+    fn add(&mut self, fleet: &Fleet, answer: &[DeclaredBackend]) -> Result<Option<bool>, Error> {
         let mut writes = Vec::new();
         let mut foreign = Vec::new();
-        for backend in found {
+        for backend in answer {
             let old = fleet.backends().listing(&backend.name);
             if old.owner != self.owner && list_plan::is_declared(&old) {
                 foreign.push(backend.name.clone());
@@ -171,8 +171,8 @@ impl SourceFollower {
             "listed by hand, by a file or by another source, and left alone",
             &foreign,
         );
-        if let Err(fault) = fleet.backends().check_room(&writes) {
-            self.troubles.push(fault);
+        if let Err(reason) = fleet.backends().check_room(&writes) {
+            self.troubles.push(reason);
             return Ok(None);
         }
         list_plan::commit(&self.service, fleet, &writes, &self.author)?;
@@ -184,8 +184,8 @@ impl SourceFollower {
     fn undrain(
         &mut self,
         fleet: &Fleet,
-        wanted: &BTreeSet<&str>,
-        gone: &[String],
+        desired: &BTreeSet<&str>,
+        missing: &[String],
     ) -> Result<bool, Error> {
         let cluster = self.service.cluster();
         let earlier = std::mem::take(&mut self.lingering);
@@ -194,7 +194,7 @@ impl SourceFollower {
             .drains()
             .all()
             .into_iter()
-            .filter(|(name, _)| gone.binary_search(name).is_err())
+            .filter(|(name, _)| missing.binary_search(name).is_err())
         {
             for order in view
                 .orders
@@ -202,12 +202,12 @@ impl SourceFollower {
                 .filter(|order| order.drain.who == self.author)
             {
                 let since = earlier.get(&name).copied().unwrap_or_else(clock::monotonic);
-                let is_wanted = wanted.contains(name.as_str());
-                if is_wanted || since.elapsed() >= DRAIN_LINGERS {
+                let is_desired = desired.contains(name.as_str());
+                if is_desired || since.elapsed() >= DRAIN_LINGERS {
                     // By its key, because an operator's concurrent order must stay.
                     cluster.remove(StateType::DRAIN, drain_key(&name, order))?;
                     OrderLine::undrain(&name).note_author(cluster, &self.author);
-                    has_returned |= is_wanted;
+                    has_returned |= is_desired;
                 } else {
                     self.lingering.insert(name.clone(), since);
                 }
@@ -253,7 +253,7 @@ impl SourceFollower {
         &mut self,
         fleet: &Fleet,
         names: Vec<String>,
-        is_empty: bool,
+        is_answer_empty: bool,
     ) -> Result<bool, Error> {
         let (mut ready, unused): (Vec<_>, Vec<_>) = names
             .into_iter()
@@ -268,7 +268,7 @@ impl SourceFollower {
             .await;
         if margins
             .iter()
-            .any(|margin| margin.is_last && (margin.floor > 0 || !is_empty))
+            .any(|margin| margin.is_last && (margin.floor > 0 || !is_answer_empty))
         {
             self.note("gone, but kept by the floor", &ready);
             ready.clear();
@@ -297,15 +297,17 @@ impl SourceFollower {
         Ok(!(ready.is_empty() && unused.is_empty()))
     }
 
-    fn note(&mut self, trouble: &str, names: &[String]) {
+    fn note(&mut self, problem: &str, names: &[String]) {
         if let [first, others @ ..] = names {
-            let more = if others.is_empty() {
+            let others_and_verb = if others.is_empty() {
                 "is".into()
             } else {
                 format!("and {} more are", others.len())
             };
-            self.troubles
-                .push(format!("{} {more} {trouble}", shown::bare(first)));
+            self.troubles.push(format!(
+                "{} {others_and_verb} {problem}",
+                shown::bare(first)
+            ));
         }
     }
 }

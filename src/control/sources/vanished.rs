@@ -33,7 +33,7 @@ struct Absences {
 
 impl VanishedBackends {
     /// Takes the backends of an answer, and the listed ones that it omits.
-    pub(super) fn on_answer(&mut self, found: &BTreeSet<&str>, missing: &[String], now: Instant) {
+    pub(super) fn on_answer(&mut self, present: &BTreeSet<&str>, missing: &[String], now: Instant) {
         let earlier = std::mem::take(&mut self.missing_since);
         for name in missing {
             let since = earlier.get(name).copied().unwrap_or(now);
@@ -56,7 +56,7 @@ impl VanishedBackends {
         self.expired
             .retain(|_, absences| now - absences.changed_at < RETURNS_TTL);
         for (name, absences) in &mut self.expired {
-            if absences.is_absent && found.contains(name.as_str()) {
+            if absences.is_absent && present.contains(name.as_str()) {
                 absences.is_absent = false;
                 absences.returns += 1;
                 absences.changed_at = now;

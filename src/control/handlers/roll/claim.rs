@@ -30,13 +30,13 @@ impl WrittenClaim {
     pub(super) fn write(cluster: &Cluster, mut claim: RollClaim) -> Result<Self, Error> {
         claim.id = format!("{:08x}", clock::entropy() >> 32);
         claim.node_id = cluster.node_id().to_string();
-        let mut own = Self {
+        let mut written_claim = Self {
             cluster: cluster.clone(),
             written: claim.clone(),
             written_at: clock::monotonic(),
         };
-        own.replace(claim)?;
-        Ok(own)
+        written_claim.replace(claim)?;
+        Ok(written_claim)
     }
 
     pub(super) const fn get(&self) -> &RollClaim {
@@ -54,9 +54,9 @@ impl WrittenClaim {
 
     /// Withdraws the claim, and pauses for a random time, so that two contenders do not meet again.
     pub(super) async fn back_off(self) {
-        let longest = PAUSE + self.written_at.elapsed().min(PAUSE * 4) * 4;
+        let max_delay = PAUSE + self.written_at.elapsed().min(PAUSE * 4) * 4;
         drop(self);
-        sleep(longest.mul_f64(fastrand::Rng::with_seed(clock::entropy()).f64())).await;
+        sleep(max_delay.mul_f64(fastrand::Rng::with_seed(clock::entropy()).f64())).await;
     }
 
     /// Says why the claim no longer stands, if it does not.
@@ -115,15 +115,15 @@ pub(in crate::control) fn left_drained(
     fleet: &Fleet,
 ) -> BTreeMap<String, String> {
     let running = running(cluster);
-    let is_left =
+    let is_abandoned =
         |order: &Order| is_of_roll(order) && !running.iter().any(|roll| roll.has_given(order));
-    let mut left = BTreeMap::new();
+    let mut abandoned = BTreeMap::new();
     for (backend, view) in fleet.drains().all() {
-        if let Some(order) = view.orders.into_iter().find(is_left) {
-            left.insert(backend, order.drain.who);
+        if let Some(order) = view.orders.into_iter().find(is_abandoned) {
+            abandoned.insert(backend, order.drain.who);
         }
     }
-    left
+    abandoned
 }
 
 /// Refuses a roll at a node that enforces roles, and is no operator.
@@ -143,8 +143,8 @@ fn standing(cluster: &Cluster) -> Vec<RollClaim> {
     }
     let mut claims = RollClaim::standing(records, &cluster.all_nodes());
     // Any member can write a claim, but only an operator can act on it.
-    let is_foreign = |claim: &RollClaim| claim.node_id != cluster.node_id().as_str();
-    if claims.iter().any(is_foreign)
+    let is_remote = |claim: &RollClaim| claim.node_id != cluster.node_id().as_str();
+    if claims.iter().any(is_remote)
         && let Some(roles) = enforced_roles(cluster)
     {
         claims.retain(|claim| is_operator(&roles, &claim.node_id));

@@ -45,8 +45,8 @@ impl Closing {
     }
 
     /// Notes whether every balancer has the order now, and returns whether the roll may go on.
-    pub(super) fn is_over(&mut self, is_obeyed: bool) -> bool {
-        if !is_obeyed {
+    pub(super) fn is_over(&mut self, is_applied: bool) -> bool {
+        if !is_applied {
             self.obeyed_since = None;
             return false;
         }
@@ -63,7 +63,7 @@ impl Closing {
 pub(super) fn still_open(
     target: &str,
     view: &DrainView,
-    seen: &BalancerReports,
+    reports: &BalancerReports,
     is_strict: bool,
 ) -> Option<Vec<String>> {
     if view.waiting_for.is_empty()
@@ -71,19 +71,19 @@ pub(super) fn still_open(
     {
         return None;
     }
-    let balancers = awaited_balancers(seen, target, view);
+    let balancers = awaited_balancers(reports, target, view);
     let mut notes = Vec::new();
     for node in &view.waiting_for {
         let progress = view.nodes.get(node)?;
         let open = progress.open?; // the node has not reported on this order
-        if progress.is_missing || progress.held.is_some() || !seen.nodes.contains_key(node) {
+        if progress.is_missing || progress.held.is_some() || !reports.nodes.contains_key(node) {
             return None;
         }
         let own: Vec<_> = balancers
             .iter()
             .filter(|at| at.node_id == node.as_str())
             .collect();
-        let has_old_worker = |at: &AtBalancer| has_old_worker(seen, node, at, target);
+        let has_old_worker = |at: &AtBalancer| has_old_worker(reports, node, at, target);
         // The old worker is the only doubt that the deploy ends.
         if progress.unknown.is_some() && !own.iter().any(|at| has_old_worker(at)) {
             return None;
@@ -108,17 +108,22 @@ pub(super) fn still_open(
     Some(notes)
 }
 
-fn has_old_worker(seen: &BalancerReports, node: &NodeId, at: &AtBalancer, target: &str) -> bool {
-    let view = seen
+fn has_old_worker(
+    reports: &BalancerReports,
+    node: &NodeId,
+    balancer: &AtBalancer,
+    target: &str,
+) -> bool {
+    let view = reports
         .nodes
         .get(node)
-        .and_then(|views| views.get(&at.balancer));
+        .and_then(|views| views.get(&balancer.balancer));
     view.is_some_and(|view| view.old_workers.contains_key(target))
 }
 
-fn open_at(place: &str, open: u64) -> String {
-    let ending = if open == 1 { "" } else { "s" };
-    format!("{place} cannot close connections: {open} connection{ending} still open")
+fn open_at(location: &str, open: u64) -> String {
+    let plural = if open == 1 { "" } else { "s" };
+    format!("{location} cannot close connections: {open} connection{plural} still open")
 }
 
 #[cfg(test)]
@@ -169,25 +174,25 @@ mod tests {
 
     #[test]
     fn a_roll_goes_on_only_where_the_order_is_in_force_and_the_connections_are_counted() {
-        let same = json!({});
-        let doubt = json!({ "unknown": "why" });
+        let unchanged = json!({});
+        let uncertain = json!({ "unknown": "why" });
         let old_worker = json!({ "unknown": { "a": "why" }, "old_workers": { "a": "why" } });
         let open = "lb-1/nginx cannot close connections: 1 connection still open";
-        assert_eq!(notes(&same, &same, true).unwrap(), [open]);
+        assert_eq!(notes(&unchanged, &unchanged, true).unwrap(), [open]);
         assert_eq!(
-            notes(&doubt, &old_worker, false).unwrap(),
+            notes(&uncertain, &old_worker, false).unwrap(),
             [format!("{open}, and an old worker still runs")]
         );
-        assert_eq!(notes(&doubt, &old_worker, true), None);
+        assert_eq!(notes(&uncertain, &old_worker, true), None);
         for (progress, report) in [
-            (&json!({ "open": null }), &same),
-            (&json!({ "held": "the floor" }), &same),
-            (&json!({ "is_missing": true }), &same),
-            (&doubt, &same),
-            (&same, &json!({ "unknown": { "a": "why" } })),
-            (&same, &json!({ "is_silent": true })),
+            (&json!({ "open": null }), &unchanged),
+            (&json!({ "held": "the floor" }), &unchanged),
+            (&json!({ "is_missing": true }), &unchanged),
+            (&uncertain, &unchanged),
+            (&unchanged, &json!({ "unknown": { "a": "why" } })),
+            (&unchanged, &json!({ "is_silent": true })),
             (
-                &same,
+                &unchanged,
                 &json!({ "carried": { "a": { "open": 1, "obeys": false } } }),
             ),
         ] {
@@ -198,13 +203,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn short_requests_get_their_time_after_a_balancer_that_obeys_late() {
         let mut closing = Closing::begin(Duration::from_secs(10));
-        let mut ends = Vec::new();
+        let mut end_seconds = Vec::new();
         for second in 0..30 {
             if closing.is_near() && closing.is_over(second >= 20) {
-                ends.push(second);
+                end_seconds.push(second);
             }
             tokio::time::advance(Duration::from_secs(1)).await;
         }
-        assert_eq!(ends[0], 25);
+        assert_eq!(end_seconds[0], 25);
     }
 }

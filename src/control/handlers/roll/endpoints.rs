@@ -32,9 +32,9 @@ pub(super) struct RollScope {
 
 impl RollScope {
     pub(super) fn new(fleet: &Fleet, pool: Option<String>) -> Self {
-        let pools = fleet.backends().select(|_, it| {
-            it.entry.address.as_ref()?;
-            Some(it.entry.pools().map(str::to_owned).collect::<Vec<_>>())
+        let pools = fleet.backends().select(|_, listing| {
+            listing.entry.address.as_ref()?;
+            Some(listing.entry.pools().map(str::to_owned).collect::<Vec<_>>())
         });
         Self {
             pool,
@@ -71,7 +71,7 @@ impl TurnEndpoints {
         scope: &RollScope,
         fleet: &Fleet,
     ) -> Result<Self, Refusal> {
-        let mut found = Self::default();
+        let mut endpoints = Self::default();
         let mut servers = servers.to_vec();
         // Listed servers come first, because they decide on the hosts of the others.
         servers.cold_sort_by_key(|known| known.origin);
@@ -85,9 +85,9 @@ impl TurnEndpoints {
                 continue;
             };
             let accepted = if known.origin == AddressOrigin::List {
-                found.test_networks(endpoint, fleet)
+                endpoints.test_networks(endpoint, fleet)
             } else if scope.is_listed(known) {
-                found.refuse(
+                endpoints.refuse(
                     &endpoint,
                     &format!(
                         "the shared list of pool {} lacks it",
@@ -95,7 +95,7 @@ impl TurnEndpoints {
                     ),
                 )
             } else if is_guarded {
-                found.test_host(endpoint, known, &listed_hosts)
+                endpoints.test_host(endpoint, known, &listed_hosts)
             } else {
                 Some(endpoint)
             };
@@ -112,12 +112,12 @@ impl TurnEndpoints {
             .is_some_and(|(is_of_other_pool, ..)| !is_of_other_pool)
         {
             let mut seen = BTreeSet::new();
-            found.accepted = ranked.into_iter().map(|(.., endpoint)| endpoint).collect();
-            found
+            endpoints.accepted = ranked.into_iter().map(|(.., endpoint)| endpoint).collect();
+            endpoints
                 .accepted
                 .retain(|endpoint| seen.insert(endpoint.clone()));
         }
-        Ok(found)
+        Ok(endpoints)
     }
 
     fn test_networks(&mut self, endpoint: RollEndpoint, fleet: &Fleet) -> Option<RollEndpoint> {
@@ -157,10 +157,10 @@ impl TurnEndpoints {
         }
     }
 
-    fn refuse(&mut self, endpoint: &RollEndpoint, why: &str) -> Option<RollEndpoint> {
+    fn refuse(&mut self, endpoint: &RollEndpoint, reason: &str) -> Option<RollEndpoint> {
         let RollEndpoint { name, address, .. } = endpoint;
         self.refused.insert(format!(
-            "no command runs for {} at {}, because {why}",
+            "no command runs for {} at {}, because {reason}",
             bare(name),
             bare(address)
         ));
@@ -232,12 +232,12 @@ mod tests {
             pool: Some("web".into()),
             ..Backend::at(listed)
         };
-        let mut known = KnownServers::default();
-        known.add_listed("a", &entry);
+        let mut known_servers = KnownServers::default();
+        known_servers.add_listed("a", &entry);
         for text in reported {
             let words: Vec<_> = text.split(' ').collect();
             let host = words.get(2).map(|host| (*host).to_owned());
-            known.add(
+            known_servers.add(
                 PoolServer {
                     address: words[1].parse().ok(),
                     host,
@@ -250,15 +250,15 @@ mod tests {
             pool: pool.map(Into::into),
             listed_pools: ["web".into(), "db".into()].into(),
         };
-        let Ok(found) = TurnEndpoints::of(&known.named("a"), &scope, &fleet) else {
+        let Ok(endpoints) = TurnEndpoints::of(&known_servers.named("a"), &scope, &fleet) else {
             unreachable!()
         };
-        let addresses: Vec<_> = found
+        let addresses: Vec<_> = endpoints
             .accepted
             .into_iter()
             .map(|endpoint| endpoint.address)
             .collect();
-        (addresses.join(" "), found.refused.len())
+        (addresses.join(" "), endpoints.refused.len())
     }
 
     #[tokio::test]

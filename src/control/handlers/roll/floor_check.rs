@@ -45,18 +45,18 @@ pub(super) enum RoomOutlook {
 pub(super) async fn outlook(
     service: &Service,
     turns: &[FoundTurn],
-    terms: &RollTerms,
+    params: &RollTerms,
 ) -> Result<RoomOutlook, Refusal> {
     let mut kinds = SmallMap::new();
-    for found in turns.iter().filter(|found| found.needs_room()) {
+    for resolved in turns.iter().filter(|resolved| resolved.needs_room()) {
         kinds
-            .entry((taken_by_pool(found), found.usage.backups.is_empty()))
-            .or_insert(found);
+            .entry((taken_by_pool(resolved), resolved.usage.backups.is_empty()))
+            .or_insert(resolved);
     }
     // The backends that are out or down go first, and each then counts for the later turns.
-    let is_repaired = |found: &&FoundTurn| {
+    let is_repaired = |resolved: &&FoundTurn| {
         matches!(
-            found.turn.standing,
+            resolved.turn.standing,
             TurnStanding::Inherited | TurnStanding::Down
         )
     };
@@ -66,11 +66,11 @@ pub(super) async fn outlook(
         .map(taken_by_pool)
         .collect();
     let mut outlook = RoomOutlook::Enough;
-    for ((taken, _), found) in kinds.iter().take(TESTS_MAX) {
-        let backend = &found.turn.backend;
-        let targets = resolve(service, &found.selectors, Purpose::Give { force: false }).await?;
-        let (margins, _) = margins(service, &targets, terms).await?;
-        if is_uncounted(&margins, &found.pools(), terms) {
+    for ((taken, _), resolved) in kinds.iter().take(TESTS_MAX) {
+        let backend = &resolved.turn.backend;
+        let targets = resolve(service, &resolved.selectors, Purpose::Give { force: false }).await?;
+        let (margins, _) = margins(service, &targets, params).await?;
+        if is_uncounted(&margins, &resolved.pools(), params) {
             outlook = RoomOutlook::Lacking(format!("{backend} has no room: {UNCOUNTED}"));
         }
         for margin in margins.iter().filter(|margin| margin.crosses_floor) {
@@ -81,14 +81,14 @@ pub(super) async fn outlook(
                 .max(margin.remaining);
             if rest < margin.floor {
                 return Ok(RoomOutlook::TooSmall(too_small(
-                    backend, margin, rest, terms,
+                    backend, margin, rest, params,
                 )));
             }
             let gained: usize = repaired.iter().filter_map(|taken| taken.get(pool)).sum();
             if margin.remaining + gained < margin.floor {
                 outlook = RoomOutlook::Lacking(format!(
                     "{backend} has no room: {margin}; return a backend that is out, or lower {}",
-                    remedy(margin, rest.min(margin.remaining + gained), terms)
+                    remedy(margin, rest.min(margin.remaining + gained), params)
                 ));
             }
         }
@@ -100,9 +100,9 @@ pub(super) async fn outlook(
 pub(super) async fn lack_of_room(
     service: &Service,
     targets: &[OrderTarget],
-    terms: &RollTerms,
+    params: &RollTerms,
 ) -> Result<Option<String>, Refusal> {
-    let (margins, silent) = margins(service, targets, terms).await?;
+    let (margins, silent) = margins(service, targets, params).await?;
     if !silent.is_empty() {
         return Ok(Some(format!(
             "{} does not answer",
@@ -114,7 +114,7 @@ pub(super) async fn lack_of_room(
         .flat_map(|target| &target.pools)
         .cloned()
         .collect();
-    if is_uncounted(&margins, &pools, terms) {
+    if is_uncounted(&margins, &pools, params) {
         return Ok(Some(UNCOUNTED.into()));
     }
     Ok(margins
@@ -126,11 +126,11 @@ pub(super) async fn lack_of_room(
 async fn margins(
     service: &Service,
     targets: &[OrderTarget],
-    terms: &RollTerms,
+    params: &RollTerms,
 ) -> Result<(Vec<PoolMargin>, BTreeSet<NodeId>), Refusal> {
     let fleet = service.fleet()?;
     let change = PoolChange {
-        floors: floors(terms),
+        floors: floors(params),
         ..targets::taking(targets)
     };
     let (mut margins, silent) = fleet
@@ -143,18 +143,18 @@ async fn margins(
     Ok((margins, silent))
 }
 
-fn floors(terms: &RollTerms) -> FloorRules {
-    let orders = terms.min_ready.unwrap_or(HALF);
+fn floors(params: &RollTerms) -> FloorRules {
+    let orders = params.min_ready.unwrap_or(HALF);
     FloorRules {
         orders,
-        pools: terms.min_ready_in.clone(),
+        pools: params.min_ready_in.clone(),
         ..FloorRules::default()
     }
 }
 
 /// Whether the roll has a floor in these pools, and nobody counts their backends.
-fn is_uncounted(margins: &[PoolMargin], pools: &BTreeSet<String>, terms: &RollTerms) -> bool {
-    let floors = floors(terms);
+fn is_uncounted(margins: &[PoolMargin], pools: &BTreeSet<String>, params: &RollTerms) -> bool {
+    let floors = floors(params);
     margins.is_empty()
         && pools
             .iter()
@@ -162,40 +162,40 @@ fn is_uncounted(margins: &[PoolMargin], pools: &BTreeSet<String>, terms: &RollTe
 }
 
 /// The number of backends that a turn takes from each pool.
-fn taken_by_pool(found: &FoundTurn) -> BTreeMap<String, usize> {
-    let places: BTreeSet<_> = found
+fn taken_by_pool(resolved: &FoundTurn) -> BTreeMap<String, usize> {
+    let backends: BTreeSet<_> = resolved
         .servers
         .iter()
         .map(|server| (&server.pool, &server.name))
         .collect();
     let mut counts = BTreeMap::new();
-    for (pool, _) in places {
+    for (pool, _) in backends {
         *counts.entry(pool.clone()).or_default() += 1;
     }
     counts
 }
 
-fn too_small(backend: &str, margin: &PoolMargin, rest: usize, terms: &RollTerms) -> String {
+fn too_small(backend: &str, margin: &PoolMargin, remaining: usize, params: &RollTerms) -> String {
     let PoolMargin {
         pool, size, floor, ..
     } = margin;
     format!(
-        "pool {:?} is too small: without {backend} it has {rest} of {size} backends, and its floor is {floor}; add a \
+        "pool {:?} is too small: without {backend} it has {remaining} of {size} backends, and its floor is {floor}; add a \
          backend, or lower {}; nothing was changed",
         bare(pool),
-        remedy(margin, rest, terms)
+        remedy(margin, remaining, params)
     )
 }
 
 /// Names the setting that has made a margin's floor, and the value that would leave room with
 /// `rest` backends.
-fn remedy(margin: &PoolMargin, rest: usize, terms: &RollTerms) -> String {
+fn remedy(margin: &PoolMargin, remaining: usize, params: &RollTerms) -> String {
     let pool = bare(&margin.pool);
-    if floors(terms).for_orders(&margin.pool).of(margin.size) < margin.floor {
+    if floors(params).for_orders(&margin.pool).of(margin.size) < margin.floor {
         "the balancers' min-ready".into()
     } else if pool.is_empty() {
-        format!("--min-ready to {rest}")
+        format!("--min-ready to {remaining}")
     } else {
-        format!("--min-ready for this pool alone: --min-ready {pool}={rest}")
+        format!("--min-ready for this pool alone: --min-ready {pool}={remaining}")
     }
 }

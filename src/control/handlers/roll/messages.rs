@@ -101,10 +101,10 @@ pub struct RollAnswer {
 
 impl RollAnswer {
     #[must_use]
-    pub fn new(verdict: RollVerdict, why: impl Into<String>) -> Self {
+    pub fn new(verdict: RollVerdict, reason: impl Into<String>) -> Self {
         Self {
             verdict,
-            why: why.into(),
+            why: reason.into(),
             ..Self::default()
         }
     }
@@ -114,12 +114,12 @@ impl RollAnswer {
         Self::new(RollVerdict::Passed, "")
     }
 
-    pub(super) fn waiting(why: impl Into<String>) -> Self {
-        Self::new(RollVerdict::Waiting, why)
+    pub(super) fn waiting(reason: impl Into<String>) -> Self {
+        Self::new(RollVerdict::Waiting, reason)
     }
 
-    pub(super) fn stopped(why: String) -> Self {
-        Self::new(RollVerdict::Stopped, why)
+    pub(super) fn stopped(reason: String) -> Self {
+        Self::new(RollVerdict::Stopped, reason)
     }
 }
 

@@ -40,9 +40,9 @@ use crate::{
 const WHO_MAX: usize = 120;
 
 /// Answers `plan-roll`. Its notes name the rolls that would keep this one out.
-pub(super) async fn plan(service: &Service, terms: &RollTerms) -> Result<RollAnswer, Refusal> {
-    let scope = RollScope::new(service.fleet()?, terms.pool.clone());
-    let (answer, pools) = planned(service, terms, &scope).await?;
+pub(super) async fn plan(service: &Service, params: &RollTerms) -> Result<RollAnswer, Refusal> {
+    let scope = RollScope::new(service.fleet()?, params.pool.clone());
+    let (answer, pools) = planned(service, params, &scope).await?;
     let rivals = running(service.cluster())
         .into_iter()
         .filter(|rival| !rival.pools.is_disjoint(&pools));
@@ -55,32 +55,32 @@ pub(super) async fn plan(service: &Service, terms: &RollTerms) -> Result<RollAns
 /// Makes one attempt to claim the pools of a roll, which it puts into `claimed` if it wins.
 pub(super) async fn claim(
     service: &Service,
-    terms: RollTerms,
+    params: RollTerms,
     claimed: &mut Option<ClaimedRoll>,
 ) -> Result<RollAnswer, Refusal> {
     claim::check_operator(service.cluster())?;
-    let scope = RollScope::new(service.fleet()?, terms.pool.clone());
-    let (answer, pools) = planned(service, &terms, &scope).await?;
+    let scope = RollScope::new(service.fleet()?, params.pool.clone());
+    let (answer, pools) = planned(service, &params, &scope).await?;
     if answer.verdict != RollVerdict::Passed {
         return Ok(answer);
     }
-    let who = shown::beginning(&terms.who, WHO_MAX);
+    let who = shown::beginning(&params.who, WHO_MAX);
     let claim = RollClaim {
         pools,
         who,
-        why: terms.why.clone(),
+        why: params.why.clone(),
         total: answer.turns.len(),
         ..RollClaim::default()
     };
     let claim = WrittenClaim::write(service.cluster(), claim)?;
     match claim.contest().await? {
         Contest::Won => {
-            *claimed = Some(ClaimedRoll::begin(service, terms, scope, claim)?);
+            *claimed = Some(ClaimedRoll::begin(service, params, scope, claim)?);
             Ok(answer)
         }
-        Contest::Undecided(why) => {
+        Contest::Undecided(reason) => {
             claim.back_off().await;
-            Ok(RollAnswer::waiting(why))
+            Ok(RollAnswer::waiting(reason))
         }
         Contest::Lost(rival) => Ok(RollAnswer::stopped(format!(
             "{}; wait for its end; nothing was changed",
@@ -103,22 +103,22 @@ pub(in crate::control) async fn step(
 /// The answer with a roll's turns, and the pools that they touch.
 async fn planned(
     service: &Service,
-    terms: &RollTerms,
+    params: &RollTerms,
     scope: &RollScope,
 ) -> Result<(RollAnswer, BTreeSet<String>), Refusal> {
-    Drain::new("", "", &terms.why).check()?;
+    Drain::new("", "", &params.why).check()?;
     // A node that is not in sync may lack a listed pool, which the scope would then leave to the
     // balancers.
     let was_current = service.fleet()?.is_current();
     let survey = Survey::take(service).await?;
-    let found = plan::turns(service, &survey, terms, scope).await;
-    let pools: BTreeSet<_> = match &found {
+    let resolved = plan::turns(service, &survey, params, scope).await;
+    let pools: BTreeSet<_> = match &resolved {
         Ok(turns) => turns.iter().flat_map(FoundTurn::pools).collect(),
-        Err(_) => [terms.pool.clone().unwrap_or_default()].into(),
+        Err(_) => [params.pool.clone().unwrap_or_default()].into(),
     };
     if let Some(gap) = survey
         .gap(&pools)
-        .or_else(|| found.iter().flatten().find_map(FoundTurn::gap))
+        .or_else(|| resolved.iter().flatten().find_map(FoundTurn::gap))
     {
         return Ok((RollAnswer::waiting(gap), BTreeSet::new()));
     }
@@ -128,15 +128,15 @@ async fn planned(
             BTreeSet::new(),
         ));
     }
-    let turns = found?;
-    plan::check(service, &survey, &turns, terms).await?;
+    let turns = resolved?;
+    plan::check(service, &survey, &turns, params).await?;
     let mut warnings = plan::warnings(&survey, &turns);
-    match floor_check::outlook(service, &turns, terms).await? {
+    match floor_check::outlook(service, &turns, params).await? {
         RoomOutlook::Enough => {}
-        RoomOutlook::Lacking(why) => {
-            warnings.push(format!("the roll cannot finish as things stand: {why}"));
+        RoomOutlook::Lacking(reason) => {
+            warnings.push(format!("the roll cannot finish as things stand: {reason}"));
         }
-        RoomOutlook::TooSmall(why) => return Ok((RollAnswer::stopped(why), BTreeSet::new())),
+        RoomOutlook::TooSmall(reason) => return Ok((RollAnswer::stopped(reason), BTreeSet::new())),
     }
     let turns = turns.into_iter().map(|found| found.turn).collect();
     Ok((

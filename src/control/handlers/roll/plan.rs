@@ -24,17 +24,17 @@ use crate::{
 pub(super) async fn turns(
     service: &Service,
     survey: &Survey<'_>,
-    terms: &RollTerms,
+    params: &RollTerms,
     scope: &RollScope,
 ) -> Result<Vec<FoundTurn>, Refusal> {
-    let pool = terms.pool.as_deref();
-    let mut selectors = terms.backends.clone();
-    if let Some(zone) = &terms.zone {
+    let pool = params.pool.as_deref();
+    let mut selectors = params.backends.clone();
+    if let Some(zone) = &params.zone {
         selectors.extend(targets::of_zone(service.fleet()?, zone)?);
     }
-    let of_pool = pool.map(|pool| survey.selectors_of(pool)).transpose()?;
+    let pool_selectors = pool.map(|pool| survey.selectors_of(pool)).transpose()?;
     if selectors.is_empty() {
-        selectors.extend(of_pool.into_iter().flatten());
+        selectors.extend(pool_selectors.into_iter().flatten());
         selectors.cold_sort_by_cached_key(|selector| numbered(selector));
     }
     if selectors.is_empty() || selectors.len() > SELECTORS_MAX {
@@ -47,23 +47,23 @@ pub(super) async fn turns(
     let mut refused = Vec::new();
     let mut owners = BTreeMap::<PoolServer, String>::new();
     for selector in &selectors {
-        let Some(found) = survey.turn(selector, scope)? else {
-            if terms.backends.contains(selector) {
+        let Some(resolved) = survey.turn(selector, scope)? else {
+            if params.backends.contains(selector) {
                 return Err(unknown(service, selector, pool).await);
             }
             continue;
         };
-        if found.turn.endpoints.is_empty() {
-            refused.push(found);
-        } else if has_own_server(&found, &owners) {
-            assign_servers(&found, &mut owners)?;
-            turns.push(found);
+        if resolved.turn.endpoints.is_empty() {
+            refused.push(resolved);
+        } else if has_own_server(&resolved, &owners) {
+            assign_servers(&resolved, &mut owners)?;
+            turns.push(resolved);
         }
     }
     turns.extend(
         refused
             .into_iter()
-            .filter(|found| has_own_server(found, &owners)),
+            .filter(|resolved| has_own_server(resolved, &owners)),
     );
     if turns.is_empty() {
         return Err(Refusal::Unknown {
@@ -72,7 +72,7 @@ pub(super) async fn turns(
             can_force: false,
         });
     }
-    turns.cold_sort_by_key(|found| match found.turn.standing {
+    turns.cold_sort_by_key(|resolved| match resolved.turn.standing {
         TurnStanding::Skipped { .. } => 0,
         TurnStanding::Inherited => 1,
         TurnStanding::Down => 2,
@@ -87,18 +87,25 @@ pub(super) async fn check(
     service: &Service,
     survey: &Survey<'_>,
     turns: &[FoundTurn],
-    terms: &RollTerms,
+    params: &RollTerms,
 ) -> Result<(), Refusal> {
     let pools = survey.pools();
-    if let Some(pool) = terms.min_ready_in.keys().find(|pool| !pools.contains(pool)) {
-        let near = targets::near(pool, pools).map(|pool| format!("--min-ready {pool}=COUNT"));
+    if let Some(pool) = params
+        .min_ready_in
+        .keys()
+        .find(|pool| !pools.contains(pool))
+    {
+        let suggestion = targets::near(pool, pools).map(|pool| format!("--min-ready {pool}=COUNT"));
         return Err(Refusal::Unknown {
             backend: format!("in pool {pool}"),
-            near,
+            near: suggestion,
             can_force: false,
         });
     }
-    let selectors: BTreeSet<_> = turns.iter().flat_map(|found| &found.selectors).collect();
+    let selectors: BTreeSet<_> = turns
+        .iter()
+        .flat_map(|resolved| &resolved.selectors)
+        .collect();
     if !selectors.is_empty() {
         resolve(service, selectors, Purpose::Give { force: false }).await?;
     }
@@ -115,13 +122,13 @@ pub(super) fn warnings(survey: &Survey<'_>, turns: &[FoundTurn]) -> Vec<String> 
         }
     }
     let mut warnings = Vec::new();
-    let mut shared = BTreeMap::new();
-    for found in turns
+    let mut shared_hosts = BTreeMap::new();
+    for resolved in turns
         .iter()
         .filter(|it| !matches!(it.turn.standing, TurnStanding::Skipped { .. }))
     {
-        warnings.extend(found.refused.iter().cloned());
-        let Some((host, servers)) = found
+        warnings.extend(resolved.refused.iter().cloned());
+        let Some((host, servers)) = resolved
             .turn
             .endpoints
             .first()
@@ -129,10 +136,12 @@ pub(super) fn warnings(survey: &Survey<'_>, turns: &[FoundTurn]) -> Vec<String> 
         else {
             continue;
         };
-        if !shared.contains_key(host)
-            && servers.iter().any(|server| !found.servers.contains(server))
+        if !shared_hosts.contains_key(host)
+            && servers
+                .iter()
+                .any(|server| !resolved.servers.contains(server))
         {
-            shared.insert(
+            shared_hosts.insert(
                 host,
                 servers
                     .iter()
@@ -141,12 +150,12 @@ pub(super) fn warnings(survey: &Survey<'_>, turns: &[FoundTurn]) -> Vec<String> 
             );
         }
     }
-    if let Some((host, names)) = shared.first_key_value() {
+    if let Some((host, names)) = shared_hosts.first_key_value() {
         warnings.push(format!(
             "{} share the host {host}, and are not drained together; if --run restarts the whole host, name the hosts \
              instead: {}",
             listed(names),
-            listed(shared.keys())
+            listed(shared_hosts.keys())
         ));
     }
     warnings
@@ -158,19 +167,19 @@ pub(super) async fn resolve<'a>(
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
     let mut selectors = selectors.into_iter().cloned();
-    let named = Named::new(
+    let selection = Named::new(
         selectors.next().unwrap_or_default(),
         selectors.collect(),
         None,
     );
-    targets::resolve(service, &named, purpose)
+    targets::resolve(service, &selection, purpose)
         .await
         .map_err(Refusal::without_force)
 }
 
 /// An earlier turn may have all servers of a later one, as with two entries for one address.
-fn has_own_server(found: &FoundTurn, owners: &BTreeMap<PoolServer, String>) -> bool {
-    found
+fn has_own_server(resolved: &FoundTurn, owners: &BTreeMap<PoolServer, String>) -> bool {
+    resolved
         .servers
         .iter()
         .any(|server| !owners.contains_key(server))
@@ -178,11 +187,11 @@ fn has_own_server(found: &FoundTurn, owners: &BTreeMap<PoolServer, String>) -> b
 
 /// Enters a turn's servers into `owners`, and refuses a server that an earlier turn has.
 fn assign_servers(
-    found: &FoundTurn,
+    resolved: &FoundTurn,
     owners: &mut BTreeMap<PoolServer, String>,
 ) -> Result<(), Refusal> {
-    let selector = &found.turn.backend;
-    for server in &found.servers {
+    let selector = &resolved.turn.backend;
+    for server in &resolved.servers {
         // The end of one turn would end the other's drain.
         if let Some(other) = owners.insert(server.clone(), selector.clone()) {
             let name = bare(&server.name);

@@ -80,22 +80,22 @@ impl FoundTurn {
 impl<'a> Survey<'a> {
     pub(super) async fn take(service: &'a Service) -> Result<Self, Refusal> {
         let fleet = service.fleet()?;
-        let seen = service.shared.everywhere.ask(fleet).await?;
-        let mut known = KnownServers::default();
+        let reports = service.shared.everywhere.ask(fleet).await?;
+        let mut known_servers = KnownServers::default();
         for (name, entry) in fleet.backends().all() {
-            known.add_listed(&name, &entry);
+            known_servers.add_listed(&name, &entry);
         }
-        for server in seen.balancers().flat_map(|(.., view)| servers_of(view)) {
+        for server in reports.balancers().flat_map(|(.., view)| servers_of(view)) {
             if !server.is_dynamic || server.address.is_some() {
                 let entry = fleet.backends().get(&server.name).unwrap_or_default();
-                known.add(server, &entry);
+                known_servers.add(server, &entry);
             }
         }
         Ok(Self {
             service,
             fleet,
-            seen,
-            known,
+            seen: reports,
+            known: known_servers,
         })
     }
 
@@ -131,10 +131,10 @@ impl<'a> Survey<'a> {
             .map(selector)
             .collect();
         if selectors.is_empty() {
-            let near = near(pool, self.pools()).map(|pool| format!("--pool {pool}"));
+            let suggestion = near(pool, self.pools()).map(|pool| format!("--pool {pool}"));
             return Err(Refusal::Unknown {
                 backend: format!("in pool {pool}"),
-                near,
+                near: suggestion,
                 can_force: false,
             });
         }
@@ -157,22 +157,22 @@ impl<'a> Survey<'a> {
             }
             _ => selector.to_owned(),
         };
-        let meant = self.known.meant_by(&own_selector);
-        let Some(first) = meant.iter().find(|known| scope.has(known)) else {
+        let matches = self.known.meant_by(&own_selector);
+        let Some(first) = matches.iter().find(|known| scope.has(known)) else {
             return Ok(None);
         };
         let TurnEndpoints {
             accepted,
             refused,
             unresolved,
-        } = TurnEndpoints::of(&meant, scope, self.fleet)?;
+        } = TurnEndpoints::of(&matches, scope, self.fleet)?;
         if accepted.is_empty() && refused.is_empty() && unresolved.is_none() {
             let name = shown::bare(&first.server.name);
             return Err(
                 format!("the address of {name} is not known; add it to the shared list").into(),
             );
         }
-        let mut found = FoundTurn {
+        let mut resolved = FoundTurn {
             turn: RollTurn {
                 backend: selector.into(),
                 endpoints: accepted,
@@ -180,8 +180,8 @@ impl<'a> Survey<'a> {
             },
             own_selector,
             selectors: BTreeSet::new(),
-            servers: meant.iter().map(|known| known.server.clone()).collect(),
-            places: meant
+            servers: matches.iter().map(|known| known.server.clone()).collect(),
+            places: matches
                 .iter()
                 .filter(|known| !known.server.is_dynamic)
                 .map(|it| place_of(it))
@@ -191,34 +191,34 @@ impl<'a> Survey<'a> {
             refused,
             unresolved,
         };
-        if found.turn.endpoints.is_empty() {
-            found.turn.standing = TurnStanding::Skipped {
-                why: self.why_refused(&found),
+        if resolved.turn.endpoints.is_empty() {
+            resolved.turn.standing = TurnStanding::Skipped {
+                why: self.why_refused(&resolved),
             };
-            return Ok(Some(found));
+            return Ok(Some(resolved));
         }
-        self.add_twins(&mut found, &meant);
-        found.usage = self.usage(&found.servers);
-        found.turn.standing = self.standing(&found);
-        let own = meant
+        self.add_twins(&mut resolved, &matches);
+        resolved.usage = self.usage(&resolved.servers);
+        resolved.turn.standing = self.standing(&resolved);
+        let own = matches
             .iter()
             .filter(|known| scope.has(known))
             .map(|known| known.server.clone())
             .collect();
         if scope.pool.is_some() && self.usage(&own).is_used() {
-            found.required = own;
+            resolved.required = own;
         }
-        Ok(Some(found))
+        Ok(Some(resolved))
     }
 
     /// The present addresses of a turn that was found in an earlier survey.
     pub(super) fn endpoints(
         &self,
-        found: &FoundTurn,
+        resolved: &FoundTurn,
         scope: &RollScope,
     ) -> Result<TurnEndpoints, Refusal> {
-        let mut servers = self.known.meant_by(&found.own_selector);
-        for (pool, name) in &found.places {
+        let mut servers = self.known.meant_by(&resolved.own_selector);
+        for (pool, name) in &resolved.places {
             servers.extend(
                 self.known
                     .named(name)
@@ -230,8 +230,8 @@ impl<'a> Survey<'a> {
     }
 
     /// Whether the list or a balancer still has a server of a turn.
-    pub(super) fn knows(&self, found: &FoundTurn) -> bool {
-        found
+    pub(super) fn knows(&self, resolved: &FoundTurn) -> bool {
+        resolved
             .servers
             .iter()
             .any(|server| !self.known.named(&server.name).is_empty())
@@ -249,8 +249,8 @@ impl<'a> Survey<'a> {
                 };
                 return Some(with_reason(format!("{who} has drained {key}"), &drain.why));
             }
-            if let Some(why) = self.fleet.backends().get(&key).unwrap_or_default().off() {
-                return Some(with_reason(format!("{key} is disabled"), why));
+            if let Some(reason) = self.fleet.backends().get(&key).unwrap_or_default().off() {
+                return Some(with_reason(format!("{key} is disabled"), reason));
             }
         }
         None
@@ -266,10 +266,10 @@ impl<'a> Survey<'a> {
     }
 
     /// The balancers' use of a turn that was found in an earlier survey.
-    pub(super) fn usage_of(&self, found: &FoundTurn) -> ServerUsage {
-        let mut usage = self.usage(&found.servers);
-        if !found.required.is_empty() {
-            let mut required = self.usage(&found.required);
+    pub(super) fn usage_of(&self, resolved: &FoundTurn) -> ServerUsage {
+        let mut usage = self.usage(&resolved.servers);
+        if !resolved.required.is_empty() {
+            let mut required = self.usage(&resolved.required);
             required.failing.append(&mut usage.failing);
             required.pending.append(&mut usage.pending);
             return required;
@@ -282,7 +282,7 @@ impl<'a> Survey<'a> {
         self.seen.balancers().any(|(.., view)| {
             view.pools
                 .as_ref()
-                .is_some_and(|own| !own.is_disjoint(pools))
+                .is_some_and(|balancer_pools| !balancer_pools.is_disjoint(pools))
         })
     }
 
@@ -300,10 +300,10 @@ impl<'a> Survey<'a> {
         usage
     }
 
-    fn standing(&self, found: &FoundTurn) -> TurnStanding {
-        let FoundTurn { servers, usage, .. } = found;
-        if let Some(why) = self.foreign_order(servers) {
-            return TurnStanding::Skipped { why };
+    fn standing(&self, resolved: &FoundTurn) -> TurnStanding {
+        let FoundTurn { servers, usage, .. } = resolved;
+        if let Some(reason) = self.foreign_order(servers) {
+            return TurnStanding::Skipped { why: reason };
         }
         if keys_of(servers)
             .iter()
@@ -312,7 +312,7 @@ impl<'a> Survey<'a> {
             return TurnStanding::Inherited;
         }
         // A balancer that has not been heard may use the backend.
-        let pools = found.pools();
+        let pools = resolved.pools();
         let has_silent = !self.seen.silent.is_empty()
             || self
                 .seen
@@ -322,38 +322,40 @@ impl<'a> Survey<'a> {
             TurnStanding::Working
         } else if usage.obstacles().next().is_some() {
             TurnStanding::Down
-        } else if let Some(why) = usage.set_aside.last() {
-            TurnStanding::Skipped { why: why.clone() }
+        } else if let Some(reason) = usage.set_aside.last() {
+            TurnStanding::Skipped {
+                why: reason.clone(),
+            }
         } else {
             TurnStanding::Working
         }
     }
 
     /// Says why a turn has no address for the commands, and which balancers have its servers.
-    fn why_refused(&self, found: &FoundTurn) -> String {
-        let why = found.refused.first().cloned().unwrap_or_default();
-        let balancers = found
+    fn why_refused(&self, resolved: &FoundTurn) -> String {
+        let reason = resolved.refused.first().cloned().unwrap_or_default();
+        let balancers = resolved
             .servers
             .iter()
             .flat_map(|server| self.seen.of(&server.name, None));
-        let places: BTreeSet<_> = balancers.map(|at| at.place()).collect();
-        if places.is_empty() {
-            why
+        let locations: BTreeSet<_> = balancers.map(|balancer| balancer.place()).collect();
+        if locations.is_empty() {
+            reason
         } else {
-            format!("{why} (reported by {})", listed(places))
+            format!("{reason} (reported by {})", listed(locations))
         }
     }
 
     /// Adds the selectors for the turn's drain, and the other servers at its addresses.
-    fn add_twins(&self, found: &mut FoundTurn, meant: &[&KnownServer]) {
-        found.selectors.insert(found.own_selector.clone());
+    fn add_twins(&self, resolved: &mut FoundTurn, matches: &[&KnownServer]) {
+        resolved.selectors.insert(resolved.own_selector.clone());
         for twin in self
             .known
             .all()
-            .filter(|known| meant.iter().any(|own| own.is_at(known)))
+            .filter(|known| matches.iter().any(|own| own.is_at(known)))
         {
-            if found.servers.insert(twin.server.clone()) {
-                found.selectors.insert(self.selector_for(twin));
+            if resolved.servers.insert(twin.server.clone()) {
+                resolved.selectors.insert(self.selector_for(twin));
             }
         }
     }
@@ -400,10 +402,10 @@ fn keys_of(servers: &BTreeSet<PoolServer>) -> BTreeSet<String> {
         .collect()
 }
 
-fn with_reason(text: String, why: &str) -> String {
-    if why.is_empty() {
+fn with_reason(text: String, reason: &str) -> String {
+    if reason.is_empty() {
         text
     } else {
-        format!("{text}: {why}")
+        format!("{text}: {reason}")
     }
 }

@@ -51,15 +51,16 @@ impl ServerSearch<'_> {
             asked: self.selectors.iter().cloned().collect(),
             ..FollowUps::default()
         };
-        let ahead = async {
+        let early_queries = async {
             if self.fleet.must_ask_for_servers(cluster, self.selectors) {
-                let own = self.fleet.own_servers(self.selectors);
-                self.follow_up(&own, &self.names(&own), &mut answers).await;
+                let local_servers = self.fleet.own_servers(self.selectors);
+                self.follow_up(&local_servers, &self.names(&local_servers), &mut answers)
+                    .await;
             }
         };
         let ((mut servers, silent), ()) = tokio::join!(
             self.fleet.servers_everywhere(cluster, self.selectors),
-            ahead
+            early_queries
         );
         let names = self.names(&servers);
         if !names.is_subset(&answers.asked) {
@@ -89,12 +90,12 @@ impl ServerSearch<'_> {
         );
         // A name that was found by an address may be another machine at a balancer that lacks that
         // address.
-        let further = Vec::from_iter(names - &answers.asked);
+        let new_names = Vec::from_iter(names - &answers.asked);
         let namesakes = async {
-            if !further.is_empty() {
+            if !new_names.is_empty() {
                 answers
                     .namesakes
-                    .extend(self.fleet.servers_everywhere(cluster, &further).await.0);
+                    .extend(self.fleet.servers_everywhere(cluster, &new_names).await.0);
             }
         };
         let floors = async {
@@ -111,7 +112,7 @@ impl ServerSearch<'_> {
             }
         };
         tokio::join!(namesakes, floors, reports);
-        answers.asked.extend(further);
+        answers.asked.extend(new_names);
     }
 
     /// The targets of a new order if there are no other servers than these. A selector that means
@@ -127,15 +128,15 @@ impl ServerSearch<'_> {
         let servers = self.with_list(servers.clone(), names);
         let mut targets = Vec::new();
         for selector in self.selectors {
-            let found = if names.contains(selector) {
+            let selected = if names.contains(selector) {
                 Vec::new()
             } else {
                 targets_of(selector, &servers, self.purpose).unwrap_or_default()
             };
-            if found.is_empty() {
+            if selected.is_empty() {
                 targets.push(OrderTarget::new(selector.clone()));
             }
-            targets.extend(found);
+            targets.extend(selected);
         }
         let keys = targets.iter().map(|target| target.key.clone()).collect();
         targets.extend(twins(self.fleet, &keys).into_iter().map(OrderTarget::new));
@@ -174,15 +175,15 @@ impl ServerSearch<'_> {
 
     /// Adds the listed servers of these names to those of the balancers.
     fn with_list(&self, servers: BTreeSet<PoolServer>, names: &BTreeSet<String>) -> KnownServers {
-        let mut known = KnownServers::default();
+        let mut known_servers = KnownServers::default();
         for server in servers {
             let entry = self.entry(&server.name);
-            known.add(server, &entry);
+            known_servers.add(server, &entry);
         }
         for name in names {
-            known.add_listed(name, &self.entry(name));
+            known_servers.add_listed(name, &self.entry(name));
         }
-        known
+        known_servers
     }
 
     fn entry(&self, name: &str) -> Backend {

@@ -73,13 +73,13 @@ enum TurnPhase {
 impl ClaimedRoll {
     pub(super) fn begin(
         service: &Service,
-        terms: RollTerms,
+        params: RollTerms,
         scope: RollScope,
         claim: WrittenClaim,
     ) -> Result<Self, Refusal> {
         let mut roll = Self {
             service: service.clone(),
-            terms,
+            terms: params,
             scope,
             claim,
             turns: SmallMap::new(),
@@ -94,13 +94,13 @@ impl ClaimedRoll {
         step: RollStep,
         selector: &str,
     ) -> Result<RollAnswer, Refusal> {
-        let lost = self.claim.why_lost();
-        let answer = match (step, &lost) {
+        let loss_reason = self.claim.why_lost();
+        let answer = match (step, &loss_reason) {
             // These take nothing out and put nothing in that another roll could object to.
             (RollStep::Withdraw, _) => self.withdraw(selector)?,
             (RollStep::InUse, _) => self.in_use(selector).await?,
             (RollStep::Review, _) => self.review(selector).await?,
-            (_, Some(why)) => RollAnswer::stopped(why.clone()),
+            (_, Some(reason)) => RollAnswer::stopped(reason.clone()),
             (RollStep::Room, None) => self.room(selector).await?,
             (RollStep::Drain, None) => self.drain(selector)?,
             (RollStep::Drained, None) => self.drained(selector).await?,
@@ -108,7 +108,7 @@ impl ClaimedRoll {
             (RollStep::Undrain, None) => self.undrain(selector).await?,
             (RollStep::Renew, None) => RollAnswer::passed(),
         };
-        if lost.is_none() {
+        if loss_reason.is_none() {
             self.share()?;
         }
         Ok(answer)
@@ -117,29 +117,33 @@ impl ClaimedRoll {
     async fn room(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
         let survey = Survey::take(&service).await?;
-        if let Some(gap) = survey.gap(&self.claim.get().pools) {
-            return Ok(RollAnswer::waiting(gap));
+        if let Some(reason) = survey.gap(&self.claim.get().pools) {
+            return Ok(RollAnswer::waiting(reason));
         }
         if let Some(answer) = self.stop_for_failed(&survey) {
             return Ok(answer);
         }
-        let Some(found) = survey.turn(selector, &self.scope)? else {
+        let Some(resolved) = survey.turn(selector, &self.scope)? else {
             return Ok(self.skip("it has been removed"));
         };
-        if let Some(gap) = found.gap() {
-            return Ok(RollAnswer::waiting(gap));
+        if let Some(reason) = resolved.gap() {
+            return Ok(RollAnswer::waiting(reason));
         }
-        if let TurnStanding::Skipped { why } = &found.turn.standing {
-            return Ok(self.skip(why));
+        if let TurnStanding::Skipped { why: reason } = &resolved.turn.standing {
+            return Ok(self.skip(reason));
         }
-        if let Some(pool) = found.pools().difference(&self.claim.get().pools).next() {
+        if let Some(pool) = resolved.pools().difference(&self.claim.get().pools).next() {
             return Ok(RollAnswer::stopped(format!(
                 "{selector} has joined pool {pool} since the roll began"
             )));
         }
-        let targets =
-            plan::resolve(&service, &found.selectors, Purpose::Give { force: false }).await?;
-        if found.needs_room() {
+        let targets = plan::resolve(
+            &service,
+            &resolved.selectors,
+            Purpose::Give { force: false },
+        )
+        .await?;
+        if resolved.needs_room() {
             // The orders of the current turns may not have reached every balancer yet.
             let out = self
                 .turns
@@ -150,14 +154,14 @@ impl ClaimedRoll {
                 .chain(&targets)
                 .cloned()
                 .collect();
-            if let Some(why) = floor_check::lack_of_room(&service, &all, &self.terms).await? {
-                return Ok(RollAnswer::waiting(why));
+            if let Some(reason) = floor_check::lack_of_room(&service, &all, &self.terms).await? {
+                return Ok(RollAnswer::waiting(reason));
             }
         }
-        let turns = vec![found.turn.clone()];
+        let turns = vec![resolved.turn.clone()];
         self.begun += 1;
         let turn = BegunTurn {
-            found,
+            found: resolved,
             targets,
             phase: TurnPhase::Out,
             closing: None,
@@ -171,9 +175,9 @@ impl ClaimedRoll {
         })
     }
 
-    fn skip(&mut self, why: &str) -> RollAnswer {
+    fn skip(&mut self, reason: &str) -> RollAnswer {
         self.begun += 1;
-        RollAnswer::new(RollVerdict::Skipped, why)
+        RollAnswer::new(RollVerdict::Skipped, reason)
     }
 
     /// Takes a backend out, for its deploy or because it has failed after its return.
@@ -209,8 +213,8 @@ impl ClaimedRoll {
         if let Some(answer) = self.stop_if_undrained(selector)? {
             return Ok(answer);
         }
-        let mut passed = RollAnswer::passed();
-        let mut open = Vec::new();
+        let mut answer = RollAnswer::passed();
+        let mut open_drains = Vec::new();
         let strictness = Strictness {
             of_lost_nodes: true,
             of_old_workers: self.terms.strict,
@@ -225,28 +229,32 @@ impl ClaimedRoll {
                 )));
             }
             let report = drains::report(&self.service, strictness, target, &view, None).await;
-            passed.notes.extend(report.progress.notes());
+            answer.notes.extend(report.progress.notes());
             match report.answer() {
                 DrainAnswer::Drained => {}
-                DrainAnswer::Unknown { because } => open.push((target.key.clone(), view, because)),
+                DrainAnswer::Unknown { because } => {
+                    open_drains.push((target.key.clone(), view, because))
+                }
                 DrainAnswer::Open { .. } => {
-                    let why = report.progress.still_open() + self.advice_on(&view);
-                    open.push((target.key.clone(), view, why));
+                    let reason = report.progress.still_open() + self.advice_on(&view);
+                    open_drains.push((target.key.clone(), view, reason));
                 }
             }
         }
-        if let Some((.., why)) = open.first() {
-            let drains = open.iter().map(|(key, view, _)| (key.as_str(), view));
+        if let Some((.., reason)) = open_drains.first() {
+            let drains = open_drains
+                .iter()
+                .map(|(key, view, _)| (key.as_str(), view));
             let Some(notes) = self.cut_short(selector, drains.collect()).await? else {
-                return Ok(RollAnswer::waiting(why));
+                return Ok(RollAnswer::waiting(reason));
             };
-            passed.is_cut_short = !notes.is_empty();
-            passed.notes.extend(notes);
+            answer.is_cut_short = !notes.is_empty();
+            answer.notes.extend(notes);
         }
         if self.extend_drain(selector).await? {
             return Ok(RollAnswer::waiting("it has got another backend"));
         }
-        Ok(passed)
+        Ok(answer)
     }
 
     const fn advice_on(&self, view: &DrainView) -> &'static str {
@@ -274,10 +282,10 @@ impl ClaimedRoll {
         {
             return Ok(None);
         }
-        let seen = self.service.shared.everywhere.ask(fleet).await?;
+        let reports = self.service.shared.everywhere.ask(fleet).await?;
         let notes: Option<Vec<_>> = drains
             .iter()
-            .map(|(key, view)| closing::still_open(key, view, &seen, self.terms.strict))
+            .map(|(key, view)| closing::still_open(key, view, &reports, self.terms.strict))
             .collect();
         let closing = self.turn_mut(selector)?.closing.as_mut();
         if closing.is_some_and(|closing| closing.is_over(notes.is_some())) {
@@ -289,16 +297,21 @@ impl ClaimedRoll {
     /// Drains the backends that a turn's host has got meanwhile. Returns whether there are any.
     async fn extend_drain(&mut self, selector: &str) -> Result<bool, Refusal> {
         let turn = self.turn(selector)?;
-        let mut new = plan::resolve(&self.service, &turn.found.selectors, Purpose::Extend).await?;
-        new.retain(|new| turn.targets.iter().all(|target| target.key != new.key));
-        if new.is_empty() {
+        let mut new_target =
+            plan::resolve(&self.service, &turn.found.selectors, Purpose::Extend).await?;
+        new_target.retain(|new_target| {
+            turn.targets
+                .iter()
+                .all(|target| target.key != new_target.key)
+        });
+        if new_target.is_empty() {
             return Ok(false);
         }
         let closing = self.close_after().map(Closing::begin);
         let turn = self.turn_mut(selector)?;
-        turn.targets.extend_from_slice(&new);
+        turn.targets.extend_from_slice(&new_target);
         turn.closing = closing;
-        self.give_orders(&new)?;
+        self.give_orders(&new_target)?;
         Ok(true)
     }
 
@@ -309,22 +322,22 @@ impl ClaimedRoll {
         if !std::mem::replace(&mut self.turn_mut(selector)?.has_read_addresses, true) {
             self.service.shared.everywhere.clear().await; // the reports are from before the deploy
         }
-        let found = &self.turn(selector)?.found;
+        let resolved = &self.turn(selector)?.found;
         let survey = Survey::take(&self.service).await?;
-        if let Some(gap) = survey.gap(&found.pools()) {
-            return Ok(RollAnswer::waiting(gap));
+        if let Some(reason) = survey.gap(&resolved.pools()) {
+            return Ok(RollAnswer::waiting(reason));
         }
-        let endpoints = survey.endpoints(found, &self.scope)?;
+        let endpoints = survey.endpoints(resolved, &self.scope)?;
         if endpoints.accepted.is_empty() || endpoints.unresolved.is_some() {
-            let why = endpoints
+            let reason = endpoints
                 .refused
                 .first()
                 .map_or("no address of it is known now", String::as_str);
-            return Ok(RollAnswer::waiting(why));
+            return Ok(RollAnswer::waiting(reason));
         }
         let turns = vec![RollTurn {
             endpoints: endpoints.accepted,
-            ..found.turn.clone()
+            ..resolved.turn.clone()
         }];
         Ok(RollAnswer {
             turns,
@@ -393,12 +406,12 @@ impl ClaimedRoll {
     fn order_keys(
         &self,
         target: &str,
-        is_meant: impl Fn(&Order) -> bool,
+        is_selected: impl Fn(&Order) -> bool,
     ) -> Result<Vec<String>, Refusal> {
         let orders = self.service.fleet()?.drains().status(target).orders;
         Ok(orders
             .iter()
-            .filter(|order| is_meant(order))
+            .filter(|order| is_selected(order))
             .map(|order| drain_key(target, order))
             .collect())
     }
@@ -419,11 +432,13 @@ impl ClaimedRoll {
 
     /// Renews the claim, with the roll's progress.
     fn share(&mut self) -> Result<(), Refusal> {
-        let current = self
+        let current_turns = self
             .turns
             .iter()
             .filter(|(_, turn)| turn.phase != TurnPhase::Done);
-        let backends = current.map(|(selector, _)| selector.clone()).collect();
+        let backends = current_turns
+            .map(|(selector, _)| selector.clone())
+            .collect();
         let claim = RollClaim {
             is_running: true,
             backends,

@@ -32,8 +32,8 @@ impl ClaimedRoll {
     pub(super) async fn review(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
         let survey = Survey::take(&service).await?;
-        if let Some(gap) = survey.gap(&self.claim.get().pools) {
-            return Ok(RollAnswer::waiting(gap));
+        if let Some(reason) = survey.gap(&self.claim.get().pools) {
+            return Ok(RollAnswer::waiting(reason));
         }
         if let Some(answer) = self.stop_for_failed(&survey) {
             return Ok(answer);
@@ -65,13 +65,13 @@ impl ClaimedRoll {
             });
         }
         let names = listed(turns.iter().map(|turn| &turn.backend));
-        let why = format!(
+        let reason = format!(
             "the release seems bad: {names} went down after the deploy ({})",
             first_cause?
         );
         Some(RollAnswer {
             turns,
-            ..RollAnswer::stopped(why)
+            ..RollAnswer::stopped(reason)
         })
     }
 
@@ -99,7 +99,7 @@ impl ClaimedRoll {
         selector: &str,
         survey: &Survey<'_>,
     ) -> Result<Vec<RollTurn>, Refusal> {
-        let most = if self.begun < self.claim.get().total {
+        let max = if self.begun < self.claim.get().total {
             RECHECKED_MAX
         } else {
             usize::MAX
@@ -112,7 +112,7 @@ impl ClaimedRoll {
         let mut earlier: Vec<_> = self.turns.values_mut().filter(is_earlier).collect();
         earlier.cold_sort_by_key(|turn| turn.checked_at);
         let mut turns = Vec::new();
-        for turn in earlier.into_iter().take(most) {
+        for turn in earlier.into_iter().take(max) {
             turn.checked_at = self.begun;
             let endpoints = survey.endpoints(&turn.found, &self.scope)?.accepted;
             turns.push(RollTurn {
@@ -125,23 +125,23 @@ impl ClaimedRoll {
 }
 
 /// Passes if every balancer uses a turn's backend, and skips if somebody else keeps it out.
-fn use_of(found: &FoundTurn, survey: &Survey<'_>) -> RollAnswer {
-    if survey.has_left_source(&found.servers) {
-        return RollAnswer::waiting(left_source(found));
+fn use_of(resolved: &FoundTurn, survey: &Survey<'_>) -> RollAnswer {
+    if survey.has_left_source(&resolved.servers) {
+        return RollAnswer::waiting(left_source(resolved));
     }
-    if let Some(why) = survey.foreign_order(&found.servers) {
-        return RollAnswer::new(RollVerdict::Skipped, why);
+    if let Some(reason) = survey.foreign_order(&resolved.servers) {
+        return RollAnswer::new(RollVerdict::Skipped, reason);
     }
-    if let Some(gap) = survey.gap(&found.pools()) {
-        return RollAnswer::waiting(gap);
+    if let Some(reason) = survey.gap(&resolved.pools()) {
+        return RollAnswer::waiting(reason);
     }
-    let usage = survey.usage_of(found);
-    if let Some(obstacle) = usage.obstacles().next() {
-        return RollAnswer::waiting(obstacle);
+    let usage = survey.usage_of(resolved);
+    if let Some(blocker) = usage.obstacles().next() {
+        return RollAnswer::waiting(blocker);
     }
     // Without any balancer for its pools, as before the first is set up, nothing could ever use the
     // backend.
-    let is_expected = found.usage.has_balancer || survey.has_balancer_of(&found.pools());
+    let is_expected = resolved.usage.has_balancer || survey.has_balancer_of(&resolved.pools());
     if is_expected && !usage.is_used() {
         return RollAnswer::waiting(
             usage
@@ -159,23 +159,23 @@ fn use_of(found: &FoundTurn, survey: &Survey<'_>) -> RollAnswer {
 }
 
 /// Says why a backend that was in use is down. An operator's order is no failure.
-fn why_down(found: &FoundTurn, survey: &Survey<'_>) -> Option<String> {
+fn why_down(resolved: &FoundTurn, survey: &Survey<'_>) -> Option<String> {
     // A service that dies leaves its registry, and its source then drains and removes it.
-    if survey.has_left_source(&found.servers) {
-        return Some(left_source(found));
+    if survey.has_left_source(&resolved.servers) {
+        return Some(left_source(resolved));
     }
-    if survey.foreign_order(&found.servers).is_some() {
+    if survey.foreign_order(&resolved.servers).is_some() {
         return None;
     }
-    if !survey.knows(found) {
+    if !survey.knows(resolved) {
         return Some(format!(
             "neither the shared list nor a balancer has {}",
-            found.turn.backend
+            resolved.turn.backend
         ));
     }
-    survey.usage_of(found).failing.into_iter().next()
+    survey.usage_of(resolved).failing.into_iter().next()
 }
 
-fn left_source(found: &FoundTurn) -> String {
-    format!("{} has left its source", found.turn.backend)
+fn left_source(resolved: &FoundTurn) -> String {
+    format!("{} has left its source", resolved.turn.backend)
 }

@@ -94,12 +94,12 @@ impl TwoZones {
         let fleet = &self.agents[0].0;
         let is_written =
             || !fleet.drains().status(key).orders.is_empty() || fleet.backends().get(key).is_some();
-        let (answer, took) = tokio::join!(
+        let (answer, elapsed) = tokio::join!(
             self.order(command, selector),
             self.nodes.until(selector, |_| is_written())
         );
         assert!(answer.is_ok(), "{command} {selector}");
-        took.as_millis() / ROUND_TRIP.as_millis()
+        elapsed.as_millis() / ROUND_TRIP.as_millis()
     }
 }
 
@@ -163,9 +163,13 @@ mod slow {
                 all[0].stats().gossip.counters.zones_lost > 0
             })
             .await;
-        let begun = clock::monotonic();
+        let started_at = clock::monotonic();
         let answer = zones.order("drain", "a").await.ok().unwrap();
-        assert!(begun.elapsed() < ROUND_TRIP, "{:?}", begun.elapsed());
+        assert!(
+            started_at.elapsed() < ROUND_TRIP,
+            "{:?}",
+            started_at.elapsed()
+        );
         assert_eq!(answer["silent"], json!(["n2", "n3"]));
         assert_eq!(answer["state"], "draining");
     }
