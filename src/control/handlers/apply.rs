@@ -8,6 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{floor, limits, list_plan};
 use crate::{
+    Cluster,
     control::{
         POLL, Service,
         messages::{
@@ -21,7 +22,7 @@ use crate::{
         },
         server::connection::{ControlClient, item},
         sources,
-        status::journal::OrderLine,
+        status::{journal::OrderLine, roles},
     },
     lb::{
         Backend, Fleet, LimitRule,
@@ -34,9 +35,9 @@ use crate::{
 
 /// The first node of a cluster is synced three seconds after its start.
 const SYNC_WITHIN: Duration = Duration::from_secs(5);
-/// The most parts of one request. They bound the memory that a client can hold.
+/// The maximum number of parts of one request. It bounds the memory that a client can hold.
 const PARTS_MAX: usize = 64;
-/// The backends in one item of an export.
+/// The number of backends in one item of an export.
 const ITEM_LEN: usize = 250;
 
 /// A rule to set, or `None` to remove it.
@@ -50,7 +51,7 @@ enum ExportItem<'a> {
     Limits(&'a [DeclaredRule]),
 }
 
-/// Sends the backends that no source keeps, and all rules.
+/// Sends the backends that no source manages, and all rules.
 pub(super) async fn export(
     service: &Service,
     client: &mut ControlClient,
@@ -59,12 +60,14 @@ pub(super) async fn export(
         Ok(fleet) => fleet,
         Err(refusal) => return Ok(Err(refusal)),
     };
+
     let backends = fleet.backends().select(|name, listing| {
         belongs_in_file(listing).then(|| DeclaredBackend::of(name, &listing.entry))
     });
     for part in backends.chunks(ITEM_LEN) {
         client.send(&item(&ExportItem::Backends(part))).await?;
     }
+
     let rules = service
         .limit_rules()
         .map(crate::lb::LimitRules::all)
@@ -74,6 +77,7 @@ pub(super) async fn export(
         .map(|(name, rule)| limits::declaration(name, rule))
         .collect();
     client.send(&item(&ExportItem::Limits(&rules))).await?;
+
     Ok(Ok(json!(EmptyAnswer {})))
 }
 
@@ -83,16 +87,19 @@ fn belongs_in_file(listing: &Listing) -> bool {
 
 async fn synced_fleet(service: &Service) -> Result<&Fleet, Refusal> {
     let fleet = service.fleet()?;
+
     let synced = async {
         while !service.has_whole_list() {
             sleep(POLL).await;
         }
     };
+
     let reason = "this node is not in sync with its cluster, so its list may be incomplete; nothing was changed: \
                  try again later, or at another agent";
     timeout(SYNC_WITHIN, synced)
         .await
         .map_err(|_| Refusal::Fault(reason.into()))?;
+
     Ok(fleet)
 }
 
@@ -102,42 +109,59 @@ pub(super) async fn receive(
     mut request: ApplyRequest,
     earlier: &mut Option<ApplyRequest>,
 ) -> Result<Value, Refusal> {
-    match earlier.take() {
-        _ if request.part == 0 => {}
-        Some(mut earlier) if earlier.part + 1 == request.part => {
-            earlier.backends.append(&mut request.backends);
-            earlier.limits.append(&mut request.limits);
-            request.backends = earlier.backends;
-            request.limits = earlier.limits;
-        }
-        _ => {
-            return Err(Refusal::Fault(
-                "an earlier part is missing; nothing was changed: begin with part 0".into(),
-            ));
-        }
+    if request.part == 0 {
+        *earlier = None;
+    } else {
+        prepend_earlier_parts(&mut request, earlier.take())?;
     }
-    for (label, count, max) in [
-        ("backends", request.backends.len(), BACKENDS_MAX),
-        ("limit rules", request.limits.len(), RULES_MAX),
-        ("parts", request.part + 1, PARTS_MAX),
-    ] {
-        if count > max {
-            return Err(format!(
-                "there are more than {max} {label}, which is the limit; nothing was changed"
-            )
-            .into());
-        }
-    }
+    check_size(&request)?;
+
     if request.more {
         *earlier = Some(request);
         return Ok(json!(EmptyAnswer {}));
     }
+
     sent(apply(service, request).await)
+}
+
+fn prepend_earlier_parts(
+    request: &mut ApplyRequest,
+    earlier: Option<ApplyRequest>,
+) -> Result<(), Refusal> {
+    let Some(mut earlier) = earlier.filter(|earlier| earlier.part + 1 == request.part) else {
+        return Err(Refusal::Fault(
+            "an earlier part is missing; nothing was changed: begin with part 0".into(),
+        ));
+    };
+
+    earlier.backends.append(&mut request.backends);
+    earlier.limits.append(&mut request.limits);
+    request.backends = earlier.backends;
+    request.limits = earlier.limits;
+    Ok(())
+}
+
+fn check_size(request: &ApplyRequest) -> Result<(), String> {
+    let sizes = [
+        ("backends", request.backends.len(), BACKENDS_MAX),
+        ("limit rules", request.limits.len(), RULES_MAX),
+        ("parts", request.part + 1, PARTS_MAX),
+    ];
+    for (label, count, max) in sizes {
+        if count > max {
+            return Err(format!(
+                "there are more than {max} {label}, which is the limit; nothing was changed"
+            ));
+        }
+    }
+
+    Ok(())
 }
 
 async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyReport, Refusal> {
     let fleet = synced_fleet(service).await?;
     let _permit = service.shared.applying.acquire().await;
+
     let mut report = ApplyReport {
         dry_run: request.dry_run,
         ..ApplyReport::default()
@@ -145,39 +169,23 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
     let mut writes = plan_backends(service, fleet, &request, &mut report)?;
     let rules = plan_rules(service, &request, &mut report)?;
     report.changed = !(writes.is_empty() && rules.is_empty());
+
     check_not_empty(&request, &report)?;
-    // Without any change, a node that could make none must not report success either.
-    let usual = if request.backends.is_empty() {
-        LIMIT_RULES
-    } else {
-        BACKENDS
-    };
-    for (of, is_needed) in [
-        (BACKENDS, !writes.is_empty()),
-        (LIMIT_RULES, !rules.is_empty()),
-        (usual, !report.changed),
-    ] {
-        let granted = service
-            .cluster()
-            .check_grant(&of.into())
-            .map_err(|error| error.to_string());
-        match granted
-            .and_then(|()| crate::control::status::roles::check_obeyed(service.cluster(), of))
-        {
-            Err(fault) if is_needed && request.dry_run => report.notes.push(fault),
-            Err(fault) if is_needed => return Err(fault.into()),
-            _ => {}
-        }
-    }
+    check_write_access(service, &request, &writes, &rules, &mut report)?;
+
     request.backends = Vec::new(); // the writes need their memory
     fleet.backends().check_room(&writes)?;
+
+    let change = PoolChange::of(&writes, true);
     let outcome = floor::check(
         service,
-        &PoolChange::of(&writes, true),
+        &change,
         FloorAnswers::default(),
         request.below_floor,
     )
     .await?;
+    drop(change);
+
     if report.changed && !request.dry_run {
         let count = writes.len() + rules.len();
         // Balancers apply the writes one by one, and a pool must not be empty in between.
@@ -185,9 +193,49 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
         write(service, &request, writes, rules)?;
         OrderLine::of_apply(count).note_author(service.cluster(), &request.who);
     }
+
     report.emptied = outcome.emptied;
     report.silent = outcome.silent;
     Ok(report)
+}
+
+/// Checks that this node may write the record types that change, and that others would obey it. A
+/// dry run only adds a note.
+fn check_write_access(
+    service: &Service,
+    request: &ApplyRequest,
+    writes: &[EntryWrite],
+    rules: &[RuleWrite],
+    report: &mut ApplyReport,
+) -> Result<(), Refusal> {
+    // Without any change, a node that could make none must not report success either.
+    let main_type = if request.backends.is_empty() {
+        LIMIT_RULES
+    } else {
+        BACKENDS
+    };
+    let checks = [
+        (BACKENDS, !writes.is_empty()),
+        (LIMIT_RULES, !rules.is_empty()),
+        (main_type, !report.changed),
+    ];
+
+    for (state_type, is_needed) in checks {
+        match check_may_write(service.cluster(), state_type) {
+            Err(reason) if is_needed && request.dry_run => report.notes.push(reason),
+            Err(reason) if is_needed => return Err(reason.into()),
+            _ => {}
+        }
+    }
+
+    Ok(())
+}
+
+fn check_may_write(cluster: &Cluster, state_type: &str) -> Result<(), String> {
+    cluster
+        .check_grant(&state_type.into())
+        .map_err(|error| error.to_string())?;
+    roles::check_obeyed(cluster, state_type)
 }
 
 fn mistake(index: usize, (key, reason): KeyFault) -> Refusal {
@@ -199,16 +247,11 @@ fn mistake(index: usize, (key, reason): KeyFault) -> Refusal {
 }
 
 fn named_twice(index: usize, name: &str) -> Refusal {
-    mistake(
-        index,
-        (
-            "name",
-            format!(
-                "the name {} is declared twice; remove or rename one",
-                shown::quoted(name)
-            ),
-        ),
-    )
+    let reason = format!(
+        "the name {} is declared twice; remove or rename one",
+        shown::quoted(name)
+    );
+    mistake(index, ("name", reason))
 }
 
 fn plan_backends(
@@ -225,12 +268,14 @@ fn plan_backends(
         notes,
         ..
     } = report;
+
     for (index, declared) in request.backends.iter().enumerate() {
         let name = &declared.name;
         let old = fleet.backends().listing(&declared.name);
         if !names.insert(name.as_str()) {
             return Err(named_twice(index, name));
         }
+
         if let EntryOwner::Source(source) = &old.owner
             && sources.contains(source)
         {
@@ -240,6 +285,7 @@ fn plan_backends(
             );
             return Err(mistake(index, ("name", reason)));
         }
+
         let write = list_plan::declare(
             fleet,
             name,
@@ -247,14 +293,16 @@ fn plan_backends(
             declared.entry(),
             &EntryOwner::File,
         );
+
         // An export must apply, even if an earlier release has stored a value that is refused
         // today.
         if write.is_some() || !list_plan::is_declared(&old) {
             declared
                 .check()
                 .and(declared.entry().check_typed())
-                .map_err(|fault| mistake(index, fault))?;
+                .map_err(|error| mistake(index, error))?;
         }
+
         match &write {
             None => changes.unchanged += 1,
             Some(write) if list_plan::is_declared(&old) => {
@@ -262,22 +310,24 @@ fn plan_backends(
             }
             Some(_) => changes.added.push(name.clone()),
         }
-        notes.extend(standing_orders(
-            fleet,
-            name,
-            write.as_ref().map_or(&old, |write| &write.new),
-        ));
+
+        let listing = write.as_ref().map_or(&old, |write| &write.new);
+        notes.extend(standing_orders(fleet, name, listing));
         writes.extend(write);
     }
+
     let undeclared = fleet.backends().select(|name, listing| {
-        (belongs_in_file(listing) && !names.contains(name)).then(|| name.to_owned())
+        let is_undeclared = belongs_in_file(listing) && !names.contains(name);
+        is_undeclared.then(|| name.to_owned())
     });
     note_undeclared(changes, undeclared, request);
+
     for name in &changes.removed {
         let write = list_plan::withdraw(name, fleet.backends().listing(name));
         notes.extend(standing_orders(fleet, name, &write.new));
         writes.push(write);
     }
+
     Ok(writes)
 }
 
@@ -290,6 +340,7 @@ fn plan_rules(
         Err(_) if request.limits.is_empty() => return Ok(Vec::new()),
         rules => rules?.all(),
     };
+
     let mut names = BTreeSet::new();
     let mut writes = Vec::new();
     let ApplyReport {
@@ -297,12 +348,14 @@ fn plan_rules(
         notes,
         ..
     } = report;
+
     for (index, declared) in (request.backends.len()..).zip(&request.limits) {
         let name = &declared.name;
         let old = stored.remove(&declared.name);
         if !names.insert(name) {
             return Err(named_twice(index, name));
         }
+
         let new =
             limits::declared(declared, old.as_ref()).map_err(|error| mistake(index, error))?;
         match old {
@@ -312,15 +365,18 @@ fn plan_rules(
             }
             Some(old) => {
                 let [old, new] = [&old, &new].map(OrderLine::rule_arguments);
-                changes
-                    .changed
-                    .insert(name.clone(), format!("{old} to {new}"));
+                let difference = format!("{old} to {new}");
+                changes.changed.insert(name.clone(), difference);
             }
             None => changes.added.push(name.clone()),
         }
-        notes.extend(typed_limits::warning(&new.keys).map(|warning| format!("{name}: {warning}")));
+
+        if let Some(warning) = typed_limits::warning(&new.keys) {
+            notes.push(format!("{name}: {warning}"));
+        }
         writes.push((name.clone(), Some(new)));
     }
+
     note_undeclared(changes, stored.into_keys().collect(), request);
     writes.extend(changes.removed.iter().map(|name| (name.clone(), None)));
     Ok(writes)
@@ -336,8 +392,11 @@ fn note_undeclared(changes: &mut AppliedChanges, names: Vec<String>, request: &A
 
 /// Refuses to prune by a file that a failed program may have left empty.
 fn check_not_empty(request: &ApplyRequest, report: &ApplyReport) -> Result<(), String> {
+    if request.allow_empty || !request.backends.is_empty() {
+        return Ok(());
+    }
+
     let (label, count) = match (report.backends.removed.len(), report.limits.removed.len()) {
-        _ if request.allow_empty || !request.backends.is_empty() => return Ok(()),
         (count @ 1.., _) => ("backend", count),
         (0, count @ 1..) if request.limits.is_empty() => ("limit rule", count),
         _ => return Ok(()),
@@ -354,15 +413,15 @@ fn declared_fields(entry: &Backend) -> [(&'static str, String); 5] {
         .iter()
         .map(|(name, value)| format!("{name}={value}"))
         .collect();
+    let pools = if entry.pool.is_some() {
+        Some(entry.pools().collect::<Vec<_>>().join(","))
+    } else {
+        None
+    };
+
     let fields = [
         ("address", entry.address.clone()),
-        (
-            "pools",
-            entry
-                .pool
-                .is_some()
-                .then(|| entry.pools().collect::<Vec<_>>().join(",")),
-        ),
+        ("pools", pools),
         ("weight", entry.weight.map(|weight| weight.to_string())),
         ("zone", entry.zone.clone()),
         ("labels", (!labels.is_empty()).then(|| labels.join(","))),
@@ -378,13 +437,15 @@ fn differences(EntryWrite { old, new, .. }: &EntryWrite) -> String {
     let mut parts: Vec<_> = pairs
         .map(|((key, old), (_, new))| format!("{key} {old} to {new}"))
         .collect();
+
     if let EntryOwner::Source(source) = &old.owner {
         parts.push(format!("taken over from source {source}"));
     }
+
     parts.join("; ")
 }
 
-/// The notes on the operators' orders that stay in force for a backend.
+/// The notes on the operators' orders that remain active for a backend.
 fn standing_orders(fleet: &Fleet, name: &str, listing: &Listing) -> Vec<String> {
     let mut notes = Vec::new();
     if !fleet.drains().status(name).orders.is_empty() {
@@ -392,16 +453,19 @@ fn standing_orders(fleet: &Fleet, name: &str, listing: &Listing) -> Vec<String> 
             "{name} stays drained, until phalanx undrain {name}"
         ));
     }
+
     if listing.entry.disabled.is_some() {
         notes.push(format!(
             "{name} stays disabled, until phalanx enable {name}"
         ));
     }
+
     if let Some(weight) = listing.operator_weight {
         notes.push(format!(
             "{name} keeps the weight {weight}, until phalanx weight {name} default"
         ));
     }
+
     notes
 }
 
@@ -412,6 +476,7 @@ fn write(
     rules: Vec<RuleWrite>,
 ) -> Result<(), Refusal> {
     let fleet = service.fleet()?;
+
     if request.below_floor {
         for write in &mut writes {
             if write.switches_off() {
@@ -422,7 +487,9 @@ fn write(
             }
         }
     }
+
     list_plan::commit(service, fleet, &writes, &request.who)?;
+
     for (index, (name, rule)) in rules.into_iter().enumerate() {
         let table = service.limit_rules()?;
         let line = OrderLine::of_rule(&name, rule.as_ref());
@@ -433,9 +500,11 @@ fn write(
         result.map_err(|error| {
             format!("{error}; the backends were applied, but not all rules: apply the file again")
         })?;
+
         if index < list_plan::NOTED_MAX {
             line.note_author(service.cluster(), &request.who);
         }
     }
+
     Ok(())
 }

@@ -11,7 +11,8 @@ use tokio::time::interval;
 
 use super::{
     balancers,
-    drains::{self, DrainRequest, Strictness},
+    drain_report::Strictness,
+    drains::{self, DrainRequest},
     list_edits::{self, EntryEdit, EntryOrder},
     roll,
     targets::{self, Named, OrderTarget, Purpose},
@@ -72,20 +73,14 @@ pub(super) async fn answer(
                 ..Backend::default()
             };
             values.set_pools(pool.into_iter().chain(other_pools));
+
             let edit = EntryEdit {
                 order: EntryOrder::Add(values, labels),
                 who,
                 below_floor,
             };
-            sent(
-                list_edits::edit(
-                    service,
-                    &[OrderTarget::new(backend)],
-                    FloorAnswers::default(),
-                    &edit,
-                )
-                .await,
-            )
+            let targets = [OrderTarget::new(backend)];
+            sent(list_edits::edit(service, &targets, FloorAnswers::default(), &edit).await)
         }
         Request::RemoveBackend {
             backend,
@@ -103,15 +98,8 @@ pub(super) async fn answer(
                 who,
                 below_floor: false,
             };
-            sent(
-                change(
-                    service,
-                    &Named::new(backend, also, zone),
-                    Purpose::Enable,
-                    &edit,
-                )
-                .await,
-            )
+            let selection = Named::new(backend, also, zone);
+            sent(change(service, &selection, Purpose::Enable, &edit).await)
         }
         Request::Disable {
             backend,
@@ -127,15 +115,8 @@ pub(super) async fn answer(
                 who,
                 below_floor,
             };
-            sent(
-                change(
-                    service,
-                    &Named::new(backend, also, zone),
-                    Purpose::Give { force },
-                    &edit,
-                )
-                .await,
-            )
+            let selection = Named::new(backend, also, zone);
+            sent(change(service, &selection, Purpose::Give { force }, &edit).await)
         }
         Request::Weight {
             backend,
@@ -151,15 +132,8 @@ pub(super) async fn answer(
                 who,
                 below_floor,
             };
-            sent(
-                change(
-                    service,
-                    &Named::new(backend, also, zone),
-                    Purpose::Give { force },
-                    &edit,
-                )
-                .await,
-            )
+            let selection = Named::new(backend, also, zone);
+            sent(change(service, &selection, Purpose::Give { force }, &edit).await)
         }
         Request::Drain {
             backend,
@@ -185,9 +159,10 @@ pub(super) async fn answer(
                 close_after,
                 ..Drain::default()
             };
+
             let strict = Strictness {
-                of_lost_nodes: strict,
-                of_old_workers: strict,
+                includes_lost_nodes: strict,
+                includes_old_workers: strict,
             };
             let request = DrainRequest {
                 named: Named::new(backend, also, zone),
@@ -196,6 +171,7 @@ pub(super) async fn answer(
                 force,
                 strict,
             };
+
             return Ok(drains::drain(service, &request, client).await?.map(sent));
         }
         Request::Undrain {
@@ -205,7 +181,8 @@ pub(super) async fn answer(
             who,
         } => {
             let running = roll::running(service.cluster());
-            sent(drains::undrain(service, &Named::new(backend, also, zone), &who, &running).await)
+            let selection = Named::new(backend, also, zone);
+            sent(drains::undrain(service, &selection, &who, &running).await)
         }
         Request::Margins {
             backend,
@@ -216,9 +193,9 @@ pub(super) async fn answer(
         Request::Thaw {} => sent(set_frozen(service, false)),
         Request::Watch { .. } => match service.fleet() {
             Ok(fleet) => return watch(service, fleet, client).await.map(|()| None),
-            Err(fault) => Err(fault.into()),
+            Err(error) => Err(error.into()),
         },
-        other => Err(format!("{other:?} is not about backends").into()), // `answer` has answered it
+        other => Err(format!("{other:?} is not about backends").into()), // `dispatch` answers those
     }))
 }
 
@@ -236,12 +213,14 @@ async fn change(
 }
 
 async fn margins(service: &Service, selection: &Named) -> Result<MarginList, Refusal> {
+    let purpose = Purpose::Give { force: true };
     let (targets, floors) =
-        targets::resolve_with_floors(service, selection, Purpose::Give { force: true }, &|_| true)
-            .await?;
-    let (margins, _) = service
-        .fleet()?
-        .margins_everywhere(service.cluster(), &targets::taking(&targets), floors)
+        targets::resolve_with_floors(service, selection, purpose, &|_| true).await?;
+
+    let fleet = service.fleet()?;
+    let change = targets::taking(&targets);
+    let (margins, _) = fleet
+        .margins_everywhere(service.cluster(), &change, floors)
         .await;
     Ok(MarginList { margins })
 }
@@ -261,9 +240,11 @@ fn set_frozen(service: &Service, frozen: bool) -> Result<FreezeState, Refusal> {
     let saved = if frozen { fleet.freeze() } else { fleet.thaw() };
     let changed = saved
         .map_err(|error| format!("the node is {state}, but only until it restarts: {error}"))?;
+
     if changed {
         tracing::info!(target: "phalanx::control::backends", "this node is {state}");
     }
+
     Ok(FreezeState {
         node_id: service.cluster().node_id().to_string(),
         frozen,
@@ -277,22 +258,32 @@ async fn watch(service: &Service, fleet: &Fleet, client: &mut ControlClient) -> 
     let mut changes = resync(fleet, &mut sent, client).await?;
     let mut polls = interval(POLL);
     let mut is_complete = false;
+
     loop {
         tokio::select! {
-            (_, change) = next(slice::from_mut(&mut changes)) => match change {
-                Change::Changed { key, new, .. } => send_change(key, new.as_deref(), &mut sent, client).await?,
-                Change::Lagged { .. } => changes = resync(fleet, &mut sent, client).await?,
-            },
-            _ = polls.tick() => if client.is_gone().await {
-                return Ok(());
-            } else if !is_complete && fleet.is_current() {
-                // Backends from the initial sync may still be queued, and must precede `complete`.
-                changes = resync(fleet, &mut sent, client).await?;
-                is_complete = true;
-                client.send(&item(&BackendChange::Complete { backends: sent.len() })).await?;
-            },
-            () = service.stopped() => return Ok(()),
-        }
+        (_, change) = next(slice::from_mut(&mut changes)) => match change {
+                        Change::Changed { key, new, .. } => {
+                            send_change(key, new.as_deref(), &mut sent, client).await?;
+                        }
+                        Change::Lagged { .. } => changes = resync(fleet, &mut sent, client).await?,
+                    },
+                    _ = polls.tick() => {
+                        if client.is_gone().await {
+                            return Ok(());
+                        }
+
+                        if !is_complete && fleet.is_current() {
+                            // Backends from the initial sync may still be queued, and must precede
+                            // `complete`.
+                            changes = resync(fleet, &mut sent, client).await?;
+                            is_complete = true;
+
+                            let complete = BackendChange::Complete { backends: sent.len() };
+                            client.send(&item(&complete)).await?;
+                        }
+                    }
+                    () = service.stopped() => return Ok(()),
+                }
     }
 }
 
@@ -304,16 +295,14 @@ async fn resync(
     client: &mut ControlClient,
 ) -> io::Result<ChangeStream<BackendView>> {
     let changes = fleet.look_at_changes();
-    let all = fleet.look_at_all();
-    for name in sent
-        .keys()
-        .chain(all.keys())
-        .cloned()
-        .collect::<BTreeSet<_>>()
-    {
-        let view = all.get(&name);
+    let views = fleet.look_at_all();
+
+    let names: BTreeSet<_> = sent.keys().chain(views.keys()).cloned().collect();
+    for name in names {
+        let view = views.get(&name);
         send_change(name, view, sent, client).await?;
     }
+
     Ok(changes)
 }
 
@@ -326,10 +315,12 @@ async fn send_change(
     let old = sent.get(&name);
     let old_state = old.map(|old| old.state);
     let timestamp = moment(clock::wall_now());
+
     let Some(view) = view else {
         if sent.remove(&name).is_none() {
             return Ok(());
         }
+
         let line = item(&BackendChange::Gone {
             timestamp,
             was: old_state,
@@ -337,21 +328,18 @@ async fn send_change(
         });
         return client.send_untimed(&line).await;
     };
+
     let fields = brief(view);
     if old.is_some_and(|old| old.fields == fields) {
         return Ok(());
     }
+
     let line = item(&BackendChange::Backend {
         timestamp,
         was: old_state,
         backend: &fields,
     });
-    sent.insert(
-        name,
-        SentBackend {
-            state: view.state,
-            fields,
-        },
-    );
+    let state = view.state;
+    sent.insert(name, SentBackend { state, fields });
     client.send_untimed(&line).await
 }

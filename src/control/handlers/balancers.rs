@@ -24,34 +24,37 @@ use crate::{
     util::{clock, cold::ColdSort as _, shown::listed, sync::lock},
 };
 
-/// The least time between two records of a node.
+/// The minimum time between two records of a node.
 const EVERY: Duration = Duration::from_millis(500);
-/// Without a step of the fleet, the record is looked at this often. It must be renewed, and names a
-/// fault of the disk.
+/// The interval at which the record is checked while the fleet does not change. The record must be
+/// renewed, and it reports disk errors.
 const IDLE: Duration = Duration::from_secs(4);
-/// Short against [`EVERY`], by which the records lag anyway.
+/// Short compared with [`EVERY`], by which the records lag anyway.
 const POOLS_FRESH: Duration = Duration::from_millis(20);
 
 /// Keeps this node's record up to date, and saves new drains, until the socket closes.
 pub(in crate::control) async fn share(service: &Service) {
     let Ok(fleet) = service.fleet() else { return };
+
     let sharing = async {
         loop {
             fleet.share_record(service.cluster());
             sleep(EVERY).await;
+
             while timeout(IDLE, fleet.next_step()).await.is_err() {
                 fleet.share_record(service.cluster());
             }
         }
     };
+
     tokio::select! {
         _ = async { tokio::join!(sharing, fleet.save_drains(service.cluster())) } => {}
         () = service.stopped() => {}
     }
 }
 
-/// Remembers the balancers' records for a moment, so that a run of `add-backend` does not read them
-/// all each time.
+/// Caches the balancers' records briefly, so that a run of `add-backend` does not read them all
+/// each time.
 #[derive(Default)]
 pub(in crate::control) struct PoolCache(Mutex<Option<(Instant, Arc<BalancerRecords>)>>);
 
@@ -65,15 +68,15 @@ impl PoolCache {
         cluster: &Cluster,
         fleet: &Fleet,
     ) -> Arc<BalancerRecords> {
-        let recent = lock(&self.0)
-            .clone()
-            .filter(|(read_at, _)| read_at.elapsed() < POOLS_FRESH);
-        let (read_at, records) = recent.unwrap_or_else(|| {
-            (
+        let cached = lock(&self.0).clone();
+        let (read_at, records) = match cached {
+            Some((read_at, records)) if read_at.elapsed() < POOLS_FRESH => (read_at, records),
+            _ => (
                 clock::monotonic(),
                 BalancerRecords::of(cluster, fleet).into(),
-            )
-        });
+            ),
+        };
+
         *lock(&self.0) = Some((read_at, Arc::clone(&records)));
         records
     }
@@ -87,25 +90,32 @@ pub(in crate::control) fn ignoring(
 ) -> IgnoringNodes {
     let mut nodes = IgnoringNodes::default();
     let local_id = cluster.node_id();
+
     for member in records.live() {
         let node = &member.info.node_id;
-        // A record names a balancer's fault instead of its node's mode, but this node knows its
-        // own.
+        // A record reports a balancer's error instead of its node's mode, but this node knows its
+        // own mode.
         let is_local = *node == local_id;
-        for status in member
-            .last
-            .iter()
-            .flat_map(|record| record.balancers.values())
-        {
-            if status.condition == BalancerCondition::Frozen || (is_local && fleet.is_frozen()) {
+        let Some(record) = &member.last else {
+            continue;
+        };
+
+        for status in record.balancers.values() {
+            let is_frozen =
+                status.condition == BalancerCondition::Frozen || (is_local && fleet.is_frozen());
+            if is_frozen {
                 nodes.frozen.insert(node.clone());
-            } else if status.condition == BalancerCondition::Observing
-                || (is_local && fleet.is_observing())
-            {
+                continue;
+            }
+
+            let is_observing = status.condition == BalancerCondition::Observing
+                || (is_local && fleet.is_observing());
+            if is_observing {
                 nodes.observing.insert(node.clone());
             }
         }
     }
+
     nodes
 }
 
@@ -116,11 +126,10 @@ pub(in crate::control) fn unanswered(
     reports: &BalancerReports,
 ) -> Vec<AtBalancer> {
     let mut balancers = Vec::new();
-    for node in drain
-        .waiting_for
-        .union(&drain.unconfirmed)
-        .filter(|node| !reports.nodes.contains_key(*node))
-    {
+    for node in drain.waiting_for.union(&drain.unconfirmed) {
+        if reports.nodes.contains_key(node) {
+            continue;
+        }
         let Some(MemberRecord {
             info,
             last: Some(record),
@@ -128,6 +137,7 @@ pub(in crate::control) fn unanswered(
         else {
             continue;
         };
+
         balancers.extend(record.balancers.keys().map(|name| AtBalancer {
             node_id: node.to_string(),
             balancer: name.clone(),
@@ -138,13 +148,14 @@ pub(in crate::control) fn unanswered(
             ..AtBalancer::default()
         }));
     }
+
     balancers
 }
 
 /// The nodes that have left after all their balancers had stopped.
 ///
-/// No drain waits for them. But no node can tell a scale-in from a host whose balancer has booted
-/// again without its agent, so they are named.
+/// No drain waits for these nodes. They are listed anyway, because no node can distinguish a
+/// scale-in from a host whose balancer has booted again without its agent.
 pub(super) fn departed(records: &BalancerRecords) -> impl Iterator<Item = &MemberRecord> {
     records.0.values().filter(|member| member.has_departed())
 }
@@ -156,6 +167,7 @@ fn departed_rows(records: &BalancerRecords) -> Vec<BalancerRow> {
             "it had stopped when its agent left; if the host is gone for good: phalanx forget {}",
             info.node_id
         );
+
         for name in last.iter().flat_map(|record| record.balancers.keys()) {
             let status = BalancerStatus::new(BalancerCondition::Stopped, &reason);
             rows.push(BalancerRow {
@@ -165,6 +177,7 @@ fn departed_rows(records: &BalancerRecords) -> Vec<BalancerRow> {
             });
         }
     }
+
     rows
 }
 
@@ -181,6 +194,7 @@ pub(in crate::control) fn rows(records: &BalancerRecords) -> Vec<BalancerRow> {
             rows.push(row(&member.info, name, status));
         }
     }
+
     rows
 }
 
@@ -191,18 +205,19 @@ pub(in crate::control) fn no_backend_in<'a>(pools: impl IntoIterator<Item = &'a 
     format!("no backend takes requests in pool {}", listed(pools))
 }
 
-/// Whether a node's records arrive although it cannot be asked.
+/// Whether a node's records arrive although it cannot be queried.
 pub(super) fn is_behind_hub(node: &NodeInfo) -> bool {
     node.status == NodeStatus::Alive && node.reached_through.is_some()
 }
 
-/// Says why a node that is gone or silent does not steer its balancers.
+/// Explains why a node that is gone or silent does not steer its balancers.
 pub(super) fn why_gone(node: &NodeInfo) -> String {
     if is_behind_hub(node)
         && let Some(helper) = &node.reached_through
     {
         return format!("its agent is reached only through {helper}; ask there");
     }
+
     let agent_state = match node.status {
         NodeStatus::Left => "has left",
         NodeStatus::Dead => "is dead",
@@ -225,6 +240,7 @@ fn row(
         Unreachable | Refusing | Outdated => SummaryLevel::Bad,
         _ => SummaryLevel::Warn,
     };
+
     let node_id = node.node_id.to_string();
     let zone = node.zone.clone();
     BalancerRow {
@@ -240,51 +256,33 @@ fn row(
     }
 }
 
-/// Lists all balancers, the troubled ones first and the departed ones last. Programs and older
-/// agents have no record, but answer the query.
+/// Lists all balancers, those with problems first and the departed ones last. Applications and
+/// older agents have no record, but answer the query.
 pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, Refusal> {
     let fleet = service.fleet()?;
     let reports = service.shared.everywhere.ask(fleet).await?;
+
     // A script may stop this agent as soon as it reads `stopped`. An outdated record would leave
     // the balancer `unattended`.
     fleet.share_record(service.cluster());
     let records = BalancerRecords::of(service.cluster(), fleet);
+
     let mut balancers = rows(&records);
     balancers.retain(|row| !reports.nodes.contains_key(row.node_id.as_str()));
-    let is_silent = |node: &&NodeId| {
-        records
-            .0
-            .get(*node)
-            .is_none_or(|member| !is_behind_hub(&member.info))
-    };
-    let silent: Vec<_> = reports
-        .silent
-        .iter()
-        .filter(is_silent)
-        .map(NodeId::as_str)
-        .collect();
-    for row in balancers
-        .iter_mut()
-        .filter(|row| silent.contains(&row.node_id.as_str()))
-    {
-        row.condition = BalancerCondition::Unattended;
-        row.level = SummaryLevel::Warn;
-        row.why = "its agent does not answer".into();
-    }
+    mark_silent_rows(&mut balancers, &records, &reports);
+
     for (node, name, view) in reports.balancers() {
         let Some(MemberRecord { info, last }) = records.0.get(node) else {
             continue;
         };
+
         let mut row = row(info, name, view.status());
         if !view.is_silent {
+            let open_counts = view.carried.values().map(|carried| carried.open);
             row.backends = Some(view.carried.len());
-            row.open = Some(
-                view.carried
-                    .values()
-                    .map(|carried| carried.open)
-                    .fold(0, u64::saturating_add),
-            );
+            row.open = Some(open_counts.fold(0, u64::saturating_add));
         }
+
         if row.level == SummaryLevel::Ok
             && let Some(record) = last
             && !record.empty.is_empty()
@@ -292,11 +290,38 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
             row.level = SummaryLevel::Bad;
             row.why = no_backend_in(&record.empty);
         }
+
         balancers.push(row);
     }
+
     balancers.cold_sort_by(|a, b| {
         (b.level, &a.node_id, &a.balancer).cmp(&(a.level, &b.node_id, &b.balancer))
     });
     balancers.extend(departed_rows(&records));
     Ok(BalancerList { balancers })
+}
+
+/// Marks the balancers of the nodes that did not answer the query. A node behind a hub never does.
+fn mark_silent_rows(
+    rows: &mut [BalancerRow],
+    records: &BalancerRecords,
+    reports: &BalancerReports,
+) {
+    let silent_nodes: Vec<_> = reports
+        .silent
+        .iter()
+        .filter(|node| {
+            let member = records.0.get(*node);
+            member.is_none_or(|member| !is_behind_hub(&member.info))
+        })
+        .map(NodeId::as_str)
+        .collect();
+
+    for row in rows {
+        if silent_nodes.contains(&row.node_id.as_str()) {
+            row.condition = BalancerCondition::Unattended;
+            row.level = SummaryLevel::Warn;
+            row.why = "its agent does not answer".into();
+        }
+    }
 }

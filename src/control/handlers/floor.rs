@@ -12,17 +12,17 @@ use crate::{
     },
 };
 
-/// The consequences of an order that the floor has let pass.
+/// The consequences of an order that has passed the floor check.
 #[derive(Default)]
 pub(super) struct Passed {
-    /// The pools that it leaves without a working backend.
+    /// The pools that the order leaves without a working backend.
     pub(super) emptied: Vec<PoolMargin>,
     /// The live nodes whose floors could not be checked.
     pub(super) silent: BTreeSet<NodeId>,
 }
 
-/// Refuses an order that would cross the floor of any balancer. Uses the `answers` if they are on
-/// this change.
+/// Refuses an order that would cross the floor of any balancer. Reuses the `answers` if they are
+/// for this change.
 pub(super) async fn check(
     service: &Service,
     change: &PoolChange,
@@ -33,6 +33,7 @@ pub(super) async fn check(
         .fleet()?
         .margins_everywhere(service.cluster(), change, answers)
         .await;
+
     if !below_floor && margins.iter().any(|margin| margin.crosses_floor) {
         margins.retain(|margin| margin.crosses_floor);
         let backends = change.losses().map(|(name, _)| name.clone()).collect();
@@ -42,6 +43,7 @@ pub(super) async fn check(
             has_additions: !change.added.is_empty(),
         });
     }
+
     margins.retain(|margin| margin.is_last);
     Ok(Passed {
         emptied: margins,

@@ -22,7 +22,7 @@ use crate::{
     util::shown,
 };
 
-/// A rule as a request gives it.
+/// A rule as a request specifies it, not yet validated.
 #[expect(clippy::struct_excessive_bools, reason = "the flags of `limits set`")]
 pub(in crate::control) struct TypedRule {
     pub(in crate::control) keys: String,
@@ -51,6 +51,7 @@ impl TypedRule {
             }
             _ => return Err("give either a rate or unlimited".into()),
         };
+
         rule.shared = self.shared;
         rule.dry_run = self.dry_run;
         rule.debt = self.debt;
@@ -78,15 +79,18 @@ pub(super) fn declaration(name: &str, rule: &LimitRule) -> DeclaredRule {
     }
 }
 
-/// Validates a file's rule. The `stored` one passes as it is, because a program's pattern need not
-/// be in normal form.
+/// Validates a file's rule. The `stored` rule passes unchanged, because an application's pattern
+/// need not be in normal form.
 pub(super) fn declared(
     rule: &DeclaredRule,
     stored: Option<&LimitRule>,
 ) -> Result<LimitRule, KeyFault> {
-    if let Some(stored) = stored.filter(|stored| declaration(&rule.name, stored) == *rule) {
+    if let Some(stored) = stored
+        && declaration(&rule.name, stored) == *rule
+    {
         return Ok(stored.clone());
     }
+
     let DeclaredRule {
         name,
         keys,
@@ -96,30 +100,30 @@ pub(super) fn declared(
         debt,
     } = rule.clone();
     typed_limits::check_name(&name).map_err(|error| ("name", error.to_string()))?;
+
     let pattern = match stored {
         Some(stored) if stored.keys == keys => keys.clone(),
         _ => typed_limits::pattern(&keys).map_err(|reason| ("keys", reason))?,
     };
     typed_limits::check_pattern(&pattern).map_err(|error| ("keys", error.to_string()))?;
+
     let unlimited = rate == "unlimited";
     let rate = if unlimited {
         None
     } else {
-        Some(
-            rate.parse::<Rate>()
-                .map_err(|error| ("rate", error.to_string()))?,
-        )
+        let parsed = rate.parse::<Rate>();
+        Some(parsed.map_err(|error| ("rate", error.to_string()))?)
     };
-    TypedRule {
+
+    let raw = TypedRule {
         keys,
         rate,
         shared,
         unlimited,
         dry_run,
         debt,
-    }
-    .with_pattern(pattern)
-    .map_err(|reason| ("rate", reason))
+    };
+    raw.with_pattern(pattern).map_err(|reason| ("rate", reason))
 }
 
 /// All rules, and the keys that any node has just denied.
@@ -129,25 +133,27 @@ pub(in crate::control) fn all(service: &Service) -> Result<LimitList, Refusal> {
     for row in &mut limited {
         row.dry_run = rule_of_bucket(&rules, &row.key).is_some_and(|rule| rule.dry_run);
     }
-    Ok(LimitList {
-        rules: rules
-            .iter()
-            .map(|(name, rule)| of_rule(name, rule))
-            .collect(),
-        limited,
-    })
+
+    let rules = rules
+        .iter()
+        .map(|(name, rule)| of_rule(name, rule))
+        .collect();
+    Ok(LimitList { rules, limited })
 }
 
-/// A bucket begins with its rule's name, which may have spaces itself.
+/// Finds a bucket's rule. The bucket's name begins with the rule's, which may itself contain
+/// spaces.
 fn rule_of_bucket<'a>(
     rules: &'a BTreeMap<String, LimitRule>,
     bucket: &str,
 ) -> Option<&'a LimitRule> {
-    rules.get(bucket).or_else(|| {
-        bucket
-            .rmatch_indices(' ')
-            .find_map(|(offset, _)| rules.get(&bucket[..offset]))
-    })
+    if let Some(rule) = rules.get(bucket) {
+        return Some(rule);
+    }
+
+    bucket
+        .rmatch_indices(' ')
+        .find_map(|(offset, _)| rules.get(&bucket[..offset]))
 }
 
 pub(super) fn set(
@@ -158,16 +164,19 @@ pub(super) fn set(
 ) -> Result<RuleChange, Refusal> {
     let rule = rule.checked()?;
     let rules = service.limit_rules()?;
+
     let line = OrderLine::of_rule(name, Some(&rule));
     let answer = RuleChange {
         rule: of_rule(name, &rule),
         old: rules.get(name).map(|old| of_rule(name, &old)),
         warning: typed_limits::warning(&rule.keys),
     };
+
     rules.set(name, rule)?;
     if answer.old.as_ref() != Some(&answer.rule) {
         line.note_author(service.cluster(), who);
     }
+
     Ok(answer)
 }
 
@@ -192,6 +201,7 @@ pub(super) async fn show(service: &Service, key: &str) -> Result<KeyUsage, Refus
     let key = typed_limits::key(key)?;
     let lower_key = typed_limits::with_lower_names(&key);
     let exact_usage = usage(service, key).await?;
+
     // Envoy's keys keep the case of their names, and those of checks over HTTP do not.
     if lower_key != exact_usage.key && !is_used(&exact_usage) {
         let lower_usage = usage(service, lower_key).await?;
@@ -199,11 +209,12 @@ pub(super) async fn show(service: &Service, key: &str) -> Result<KeyUsage, Refus
             return Ok(lower_usage);
         }
     }
+
     Ok(exact_usage)
 }
 
-/// Refills a key's buckets. A shared bucket is everybody's, so it is refilled only if `only` names
-/// its rule.
+/// Refills a key's buckets. A shared bucket belongs to all keys, so it is refilled only if
+/// `only_rule` names its rule.
 pub(super) async fn reset(
     service: &Service,
     key: &str,
@@ -211,10 +222,16 @@ pub(super) async fn reset(
     who: &str,
 ) -> Result<KeyUsage, Refusal> {
     let key = show(service, key).await?.key;
+
     let mut selected_rules = service.limit_rules()?.applying(&key);
     selected_rules.retain(|(name, rule)| {
-        !rule.is_unlimited() && only_rule.map_or(!rule.shared, |only| only == &**name)
+        let is_selected = match only_rule {
+            Some(only_rule) => only_rule == &**name,
+            None => !rule.shared,
+        };
+        is_selected && !rule.is_unlimited()
     });
+
     let mut rules = Vec::new();
     let mut failures = Vec::new();
     for (name, rule) in selected_rules {
@@ -223,12 +240,15 @@ pub(super) async fn reset(
             Err(error) => failures.push((name, error)),
         }
     }
+
     if !rules.is_empty() {
         OrderLine::of_reset(&key, only_rule).note_author(service.cluster(), who);
     }
+
     if !failures.is_empty() {
         return Err(not_reset(&failures).into());
     }
+
     Ok(KeyUsage {
         key,
         rules,
@@ -254,6 +274,7 @@ async fn usage(service: &Service, key: String) -> Result<KeyUsage, Refusal> {
         };
         rules.push(of_usage(&name, &rule, usage.as_ref()));
     }
+
     Ok(KeyUsage {
         key,
         rules,
@@ -313,6 +334,7 @@ mod tests {
             ("login".into(), Error::NotRunning),
             ("search".into(), Error::NotRunning),
         ]);
+
         assert!(
             reason.contains("login") && reason.contains("search"),
             "{reason}"

@@ -29,8 +29,8 @@ use crate::{
     util::{clock, shown},
 };
 
-/// A node that has just started gets this long to learn an entry before it writes a new one. If
-/// only agents of an earlier release hold the entry, nobody could merge the two.
+/// The time that a node that has just started waits to learn an entry before it writes a new one.
+/// If only agents of an earlier release store the entry, no node could merge the two.
 const SYNC_WITHIN: Duration = Duration::from_secs(2);
 
 pub(super) struct EntryEdit {
@@ -56,53 +56,71 @@ impl EntryEdit {
     fn write_for(&self, fleet: &Fleet, name: &str) -> Result<EntryWrite, Refusal> {
         Backends::check_name(name)?;
         let old = fleet.backends().listing(name);
+
         let mut write = EntryWrite {
             name: name.into(),
             new: old.clone(),
             old,
             fields: Vec::new(),
         };
-        let EntryWrite { new, fields, .. } = &mut write;
         match &self.order {
             EntryOrder::Add(values, labels) => add(&mut write, values, labels)?,
-            EntryOrder::Disable(reason) => {
-                Backend {
-                    disabled: reason.clone(),
-                    ..Backend::default()
-                }
-                .check_new()?;
-                new.entry.disabled.clone_from(reason);
-                fields.push(EntryField::Disabled);
-            }
-            EntryOrder::Weight(weight) => {
-                new.operator_weight = *weight;
-                fields.push(EntryField::OperatorWeight);
-                // Only the weight of a file or a source outlasts `default`.
-                if weight.is_none()
-                    && (new.owner.is_hand() || fleet.backends().has_weight_of_unknown_origin(name))
-                {
-                    new.entry.weight = None;
-                    fields.push(EntryField::Weight);
-                }
-            }
+            EntryOrder::Disable(reason) => set_disabled(&mut write, reason.as_deref())?,
+            EntryOrder::Weight(weight) => set_weight(&mut write, *weight, fleet),
         }
-        let EntryWrite {
-            old, new, fields, ..
-        } = &mut write;
+
+        self.set_author(&mut write);
+        self.set_below_floor(&mut write);
+        Ok(write)
+    }
+
+    fn set_author(&self, write: &mut EntryWrite) {
         let author = Author {
             who: shown::beginning(&self.who, 120),
             at_ms: unix_millis(clock::wall_now()),
         };
-        if fields.contains(&EntryField::Disabled) {
-            new.disabled_by = Some(author.into());
-        } else if fields.contains(&EntryField::OperatorWeight) {
-            new.weight_by = Some(author.into());
+
+        if write.fields.contains(&EntryField::Disabled) {
+            write.new.disabled_by = Some(author.into());
+        } else if write.fields.contains(&EntryField::OperatorWeight) {
+            write.new.weight_by = Some(author.into());
         }
-        new.entry.below_floor = new.is_off() && (old.entry.below_floor || self.below_floor);
-        if new.entry.below_floor != old.entry.below_floor {
-            fields.push(EntryField::BelowFloor);
+    }
+
+    fn set_below_floor(&self, write: &mut EntryWrite) {
+        let was_below_floor = write.old.entry.below_floor;
+        let is_below_floor = write.new.is_off() && (was_below_floor || self.below_floor);
+
+        write.new.entry.below_floor = is_below_floor;
+        if is_below_floor != was_below_floor {
+            write.fields.push(EntryField::BelowFloor);
         }
-        Ok(write)
+    }
+}
+
+fn set_disabled(write: &mut EntryWrite, reason: Option<&str>) -> Result<(), Refusal> {
+    let requested = Backend {
+        disabled: reason.map(str::to_owned),
+        ..Backend::default()
+    };
+    requested.check_new()?;
+
+    write.new.entry.disabled = requested.disabled;
+    write.fields.push(EntryField::Disabled);
+    Ok(())
+}
+
+fn set_weight(write: &mut EntryWrite, weight: Option<u32>, fleet: &Fleet) {
+    write.new.operator_weight = weight;
+    write.fields.push(EntryField::OperatorWeight);
+    if weight.is_some() {
+        return;
+    }
+
+    // Only the weight of a file or a source outlasts `default`.
+    if write.new.owner.is_hand() || fleet.backends().has_weight_of_unknown_origin(&write.name) {
+        write.new.entry.weight = None;
+        write.fields.push(EntryField::Weight);
     }
 }
 
@@ -116,43 +134,48 @@ fn add(
         labels: requested.entry.labels,
         ..values.clone()
     };
+
+    let new_labels = labels
+        .iter()
+        .filter_map(|(name, text)| Some((name.clone(), text.clone()?)));
     requested
         .entry
         .labels
         .retain(|name| !labels.contains_key(name));
-    requested.entry.labels.extend(
-        labels
-            .iter()
-            .filter_map(|(name, text)| Some((name.clone(), text.clone()?))),
-    );
+    requested.entry.labels.extend(new_labels);
+
     requested.entry.check_new()?;
     values.check_typed().map_err(|(_, reason)| reason)?;
-    // A file or a source would take a declared weight back.
+
+    // A file or a source would overwrite a declared weight.
     requested.operator_weight = if requested.owner.is_hand() {
         None
     } else {
         values.weight
     };
+
+    let declares_weight = values.weight.is_some() && requested.owner.is_hand();
     let fields = [
         (EntryField::Address, values.address.is_some()),
-        (
-            EntryField::Weight,
-            values.weight.is_some() && requested.owner.is_hand(),
-        ),
+        (EntryField::Weight, declares_weight),
         (EntryField::OperatorWeight, values.weight.is_some()),
         (EntryField::Zone, values.zone.is_some()),
         (EntryField::Pool, values.pool.is_some()),
         (EntryField::Labels, !labels.is_empty()),
     ];
-    for (field, _) in fields.into_iter().filter(|(_, is_set)| *is_set) {
-        field.copy(&requested, &mut write.new);
-        write.fields.push(field);
+    for (field, is_set) in fields {
+        if is_set {
+            field.copy(&requested, &mut write.new);
+            write.fields.push(field);
+        }
     }
+
     if write.fields.is_empty() {
         return Err(Refusal::Fault(
             "nothing to add; give an address, a weight, a zone, a pool or a label".into(),
         ));
     }
+
     Ok(())
 }
 
@@ -168,27 +191,34 @@ pub(super) async fn edit(
     if !fleet.has_synced() && !cluster.config().seeds.is_empty() {
         let _ = cluster.wait_synced(SYNC_WITHIN).await; // the edit is merged later
     }
+
     let writes = targets
         .iter()
         .map(|target| edit.write_for(fleet, &target.key))
         .collect::<Result<Vec<_>, _>>()?;
+
     // A full list must not keep an operator from switching a backend off.
     if matches!(edit.order, EntryOrder::Add(..)) {
         fleet.backends().check_room(&writes)?;
     }
+
     let mut change = PoolChange::of(&writes, false);
-    let off = targets
+    let switched_off = targets
         .iter()
         .zip(&writes)
-        .filter(|(_, write)| write.switches_off());
-    change.taken = targets::taking(off.map(|(target, _)| target)).taken;
+        .filter(|(_, write)| write.switches_off())
+        .map(|(target, _)| target);
+    change.taken = targets::taking(switched_off).taken;
     let floor_outcome = floor::check(service, &change, floors, edit.below_floor).await?;
+
     if edit.below_floor {
         for (name, _) in &change.removed {
             fleet.waive_floor(name)?;
         }
     }
+
     list_plan::commit(service, fleet, &writes, &edit.who)?;
+
     // Scripts add thousands of backends in a row.
     let records = match edit.order {
         EntryOrder::Add(..) => service.shared.pools.records(cluster, fleet),
@@ -201,15 +231,18 @@ pub(super) async fn edit(
         }
         _ => None,
     };
+
     let mut answers = Vec::new();
     for write in &writes {
         let name = &write.name;
         let view = fleet.look(name);
+
         let entry = fleet.backends().get(name).unwrap_or_default();
         let mut notes = notes(service, fleet, write);
         if let Some(balancers) = &weighted_balancers {
             notes.extend(fleet.shares(balancers, name));
         }
+
         answers.push(EntryChange {
             backend: name.clone(),
             changed: entry != write.old.effective(),
@@ -219,6 +252,7 @@ pub(super) async fn edit(
             notes,
         });
     }
+
     Ok(for_each(fleet, answers, floor_outcome, ignored_by))
 }
 
@@ -230,22 +264,27 @@ async fn obeying_balancers(
 ) -> Result<BTreeMap<NodeId, BTreeMap<String, BalancerView>>, Refusal> {
     let mut nodes = service.shared.everywhere.ask(fleet).await?.nodes.clone();
     nodes.retain(|node, _| !ignoring.observing.contains(node) && !ignoring.frozen.contains(node));
+
     for balancers in nodes.values_mut() {
         balancers.retain(|_, view| view.fault.is_none());
     }
+
     Ok(nodes)
 }
 
 fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
     use EntryField::{Address, Labels, Pool, Zone};
-    let left = |pool| {
-        format!(
-            "it has left pool {}: to keep it in several, give --pool for each",
-            shown::bare(pool)
-        )
-    };
-    let is_left = |old: &&str| write.new.entry.pools().all(|new| new != *old);
-    let mut notes: Vec<_> = write.old.entry.pools().filter(is_left).map(left).collect();
+
+    let mut notes = Vec::new();
+    for pool in write.old.entry.pools() {
+        if write.new.entry.pools().all(|new_pool| new_pool != pool) {
+            notes.push(format!(
+                "it has left pool {}: to keep it in several, give --pool for each",
+                shown::bare(pool)
+            ));
+        }
+    }
+
     if write.fields.contains(&Pool) {
         for pool in write.new.entry.pools() {
             if service.shared.pools.lacks(service.cluster(), fleet, pool) {
@@ -256,13 +295,15 @@ fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
             }
         }
     }
+
     let changed_fields = write.old.differences(&write.new);
-    if !changed_fields
+    let changes_declared_field = changed_fields
         .iter()
-        .any(|field| matches!(field, Address | Zone | Pool | Labels))
-    {
+        .any(|field| matches!(field, Address | Zone | Pool | Labels));
+    if !changes_declared_field {
         return notes;
     }
+
     match &write.new.owner {
         EntryOwner::Hand => {}
         EntryOwner::File => {
@@ -275,6 +316,7 @@ fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
             ));
         }
     }
+
     notes
 }
 
@@ -287,14 +329,16 @@ pub(super) fn check_room_for_record(
     let (Ok(fleet), Ok(entry)) = (service.fleet(), Backend::deserialize(value)) else {
         return Ok(());
     };
+
     let old = fleet.backends().listing(name);
     let new = entry.into();
-    fleet.backends().check_room(&[EntryWrite {
+    let write = EntryWrite {
         name: name.into(),
         fields: old.differences(&new),
         old,
         new,
-    }])
+    };
+    fleet.backends().check_room(&[write])
 }
 
 pub(super) async fn remove(
@@ -308,45 +352,37 @@ pub(super) async fn remove(
     if fleet.backends().get(name).is_none() && !fleet.has_synced() {
         let _ = cluster.wait_synced(SYNC_WITHIN).await; // the entry may still come
     }
+
     let entry = fleet.backends().get(name);
-    // A balancer may still hold an entry that is no longer listed.
-    let is_retained =
-        entry.is_none() && below_floor && targets::known(service, name, false).await.is_ok();
-    if entry.is_none() && !is_retained {
-        check_not_configured(service, fleet, name).await?;
-        targets::check_no_node(service, name)?;
-        let suggestion = targets::near(name, fleet.backends().all().keys());
-        if !fleet.is_current() {
-            return Err(Refusal::UnknownHere {
-                backend: name.into(),
-                near: suggestion,
-            });
+    if entry.is_none() {
+        // A balancer may still hold an entry that is no longer listed.
+        let is_retained = below_floor && targets::known(service, name, false).await.is_ok();
+        if !is_retained {
+            check_not_configured(service, fleet, name).await?;
+            targets::check_no_node(service, name)?;
+            return Err(not_listed(fleet, name));
         }
-        return Err(Refusal::Unknown {
-            backend: name.into(),
-            near: suggestion,
-            can_force: false,
-        });
     }
+
     let change = PoolChange {
         removed: vec![(name.into(), None)],
         ..PoolChange::default()
     };
     let floor::Passed { emptied, silent } =
         floor::check(service, &change, FloorAnswers::default(), below_floor).await?;
-    let lines = OrderLine::of_entry(
-        name,
-        &entry.clone().unwrap_or_default(),
-        &Backend::default(),
-    );
+
+    let old = entry.clone().unwrap_or_default();
+    let lines = OrderLine::of_entry(name, &old, &Backend::default());
     if below_floor {
         fleet.remove_below_floor(name)?;
     } else {
         fleet.backends().remove(name)?;
     }
+
     for line in lines {
         line.note_author(cluster, who);
     }
+
     Ok(EntryRemoval {
         backend: name.into(),
         removed: entry,
@@ -355,7 +391,24 @@ pub(super) async fn remove(
     })
 }
 
-/// Fails if a backend that the list lacks is a server of a balancer's own configuration.
+/// The refusal for a name that is missing from the shared list.
+fn not_listed(fleet: &Fleet, name: &str) -> Refusal {
+    let suggestion = targets::near(name, fleet.backends().all().keys());
+    if !fleet.is_current() {
+        return Refusal::UnknownHere {
+            backend: name.into(),
+            near: suggestion,
+        };
+    }
+
+    Refusal::Unknown {
+        backend: name.into(),
+        near: suggestion,
+        can_force: false,
+    }
+}
+
+/// Fails if a backend that is missing from the list is a server of a balancer's own configuration.
 async fn check_not_configured(service: &Service, fleet: &Fleet, name: &str) -> Result<(), Refusal> {
     let reports = service.shared.everywhere.ask(fleet).await?;
     let has_server =
@@ -367,6 +420,7 @@ async fn check_not_configured(service: &Service, fleet: &Fleet, name: &str) -> R
     if locations.is_empty() {
         return Ok(());
     }
+
     let display_name = shown::bare(name);
     let error = format!(
         "{display_name} is not in the shared list: it comes from the configuration of {}, unless it is just being removed; \

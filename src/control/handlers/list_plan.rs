@@ -10,11 +10,12 @@ use crate::{
     util::clock,
 };
 
-/// The most writes of one step whose log lines name their author. Each note is a record that every
-/// node keeps for an hour.
+/// The maximum number of writes in one step whose log lines name their author. Each attribution is
+/// a record that every node stores for an hour.
 pub(super) const NOTED_MAX: usize = 100;
 
-/// Whether an entry says more than an order on a backend of a balancer's own configuration does.
+/// Whether an entry declares a backend, rather than only carrying an order for a backend of a
+/// balancer's own configuration.
 pub(in crate::control) fn is_declared(listing: &Listing) -> bool {
     let Backend {
         address,
@@ -24,6 +25,7 @@ pub(in crate::control) fn is_declared(listing: &Listing) -> bool {
         weight,
         ..
     } = &listing.entry;
+
     let has_location = address.is_some() || zone.is_some() || pool.is_some();
     has_location || !labels.is_empty() || (weight.is_some() && !listing.owner.is_hand())
 }
@@ -41,11 +43,11 @@ pub(in crate::control) fn declare(
         below_floor: old.entry.below_floor,
         ..entry
     };
-    if entry == old.entry
-        && (old.owner == *owner || (old.owner.is_hand() && *owner == EntryOwner::File))
-    {
+    let has_same_owner = old.owner == *owner || (old.owner.is_hand() && *owner == EntryOwner::File);
+    if entry == old.entry && has_same_owner {
         return None;
     }
+
     let may_be_order =
         entry.weight != old.entry.weight && fleet.backends().has_weight_of_unknown_origin(name);
     let operator_weight = if may_be_order {
@@ -53,6 +55,7 @@ pub(in crate::control) fn declare(
     } else {
         old.operator_weight
     };
+
     let mut new = Listing {
         entry,
         operator_weight,
@@ -60,6 +63,7 @@ pub(in crate::control) fn declare(
         ..old.clone()
     };
     new.entry.below_floor &= new.is_off();
+
     Some(EntryWrite {
         name: name.into(),
         fields: old.differences(&new),
@@ -81,6 +85,7 @@ pub(in crate::control) fn withdraw(name: &str, old: Listing) -> EntryWrite {
     }
     new.entry.disabled.clone_from(&old.entry.disabled);
     new.entry.below_floor = old.entry.below_floor && new.is_off();
+
     let fields = if new.is_off() {
         old.differences(&new)
     } else {
@@ -94,7 +99,7 @@ pub(in crate::control) fn withdraw(name: &str, old: Listing) -> EntryWrite {
     }
 }
 
-/// Performs the writes in one step, and tells all nodes their author.
+/// Performs the writes in one step, and announces their author to all nodes.
 pub(in crate::control) fn commit(
     service: &Service,
     fleet: &Fleet,
@@ -104,12 +109,15 @@ pub(in crate::control) fn commit(
     if writes.is_empty() {
         return Ok(());
     }
+
     let started_at = clock::wall_now();
     fleet.backends().write_all(writes)?;
+
     for EntryWrite { name, old, new, .. } in writes.iter().take(NOTED_MAX) {
         for line in OrderLine::of_entry(name, &old.effective(), &new.effective()) {
             line.at(started_at).note_author(service.cluster(), who);
         }
     }
+
     Ok(())
 }

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::dispatch::named;
+use super::records::type_by_name;
 use crate::control::messages::record_lines::LineBuffer;
 use crate::{Cluster, Options, StateType, Value};
 
-/// The most requests under one lock of the core, for which pings wait.
+/// The maximum number of requests under one lock of the core, for which pings have to wait.
 const BATCH_MAX: usize = 256;
 
 /// A `set` that does not wait, and has no escapes in its names.
@@ -44,6 +44,7 @@ impl<'a> PlainWrite<'a> {
             return None;
         }
         crate::cluster::check_key(set.key).ok()?;
+
         Some(Self {
             state_type: set.state_type,
             key: set.key,
@@ -66,8 +67,8 @@ pub(in crate::control) struct Pipeline {
 }
 
 impl Pipeline {
-    /// Writes the first requests of `input` that are for one type of a program's. Returns the bytes
-    /// that they had.
+    /// Writes the leading requests of `input` that are for the same user-defined type. Returns the
+    /// number of bytes consumed.
     pub(in crate::control) fn answer_sets(
         &mut self,
         cluster: &Cluster,
@@ -118,9 +119,8 @@ fn decode_batch<'a>(
 }
 
 fn plain_type(cluster: &Cluster, first: &PlainWrite<'_>) -> Option<StateType> {
-    let (state_type, ..) = cluster
-        .checked(named(cluster, first.state_type), first.key.into(), &())
-        .ok()?;
+    let state_type = type_by_name(cluster, first.state_type);
+    let (state_type, ..) = cluster.checked(state_type, first.key.into(), &()).ok()?;
     (!state_type.is_reserved()).then_some(state_type)
 }
 
@@ -132,19 +132,24 @@ mod tests {
     #[test]
     fn a_refused_write_costs_no_decoding_of_the_requests_behind_it() {
         let stopped_node = Cluster::new(Config::default()).unwrap();
-        let request = "{\"command\":\"set\",\"state_type\":\"t\",\"key\":\"k\",\"value\":1}\n";
         let mut pipeline = Pipeline::default();
-        let mut allocations = |count: usize| {
-            let input = request.repeat(count);
-            let mut answers = LineBuffer::default();
-            let memory = allocation_counter::measure(|| {
-                let consumed = pipeline.answer_sets(&stopped_node, input.as_bytes(), &mut answers);
-                assert_eq!(consumed, 0);
-            });
-            memory.count_total
-        };
 
-        let single_request = allocations(1);
-        assert!(allocations(BATCH_MAX) <= single_request);
+        let single_request = count_allocations(&mut pipeline, &stopped_node, 1);
+        let full_batch = count_allocations(&mut pipeline, &stopped_node, BATCH_MAX);
+
+        assert!(full_batch <= single_request);
+    }
+
+    /// Counts the allocations for a number of pipelined requests, all of which must be refused.
+    fn count_allocations(pipeline: &mut Pipeline, cluster: &Cluster, requests: usize) -> u64 {
+        let request = "{\"command\":\"set\",\"state_type\":\"t\",\"key\":\"k\",\"value\":1}\n";
+        let input = request.repeat(requests);
+        let mut answers = LineBuffer::default();
+
+        let memory = allocation_counter::measure(|| {
+            let consumed = pipeline.answer_sets(cluster, input.as_bytes(), &mut answers);
+            assert_eq!(consumed, 0);
+        });
+        memory.count_total
     }
 }

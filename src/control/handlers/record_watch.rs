@@ -12,14 +12,14 @@ use tokio::time::sleep;
 
 use crate::{Cluster, StateChange, StateStream, StateType, control::Service};
 
-/// The interval at which a watch asks whether the node has its cluster's state by now.
+/// The interval at which a watch checks whether the node has received its cluster's state.
 const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct RecordWatch {
     name: String,
     /// Empty until the list begins.
     streams: Vec<(StateType, StateStream)>,
-    /// The client has asked where each list ends.
+    /// Whether the client has requested a marker at the end of each list.
     marks_end: bool,
     is_listing: bool,
 }
@@ -74,6 +74,7 @@ impl RecordWatch {
             let Poll::Ready(Some(change)) = Pin::new(&mut *stream).poll_next(context) else {
                 continue;
             };
+
             if let StateChange::Lagged { .. } = change {
                 // A new stream lists all records again.
                 *stream = cluster.driver().watch_for_client(state_type);

@@ -34,8 +34,9 @@ pub(super) async fn set(
         write_confirmed(cluster, &state_type, &key, value, timeout).await?
     } else {
         let record = cluster.write_checked(&state_type, &key, value, options)?;
+        let record = record.ok_or(Error::NotRunning)?;
         RecordWritten {
-            record: Some(of_record(&record.ok_or(Error::NotRunning)?)),
+            record: Some(of_record(&record)),
             ..RecordWritten::default()
         }
     };
@@ -44,9 +45,9 @@ pub(super) async fn set(
 
 /// Checks and encodes a value, and returns a warning with it if its table cannot read it.
 ///
-/// The agent attaches tables unasked, so they must not refuse the records of scripts that use these
-/// types in their own way. Only an unreadable drain is refused: it would put a drained backend back
-/// to work.
+/// The agent attaches tables by default, so they must not refuse the records of scripts that use
+/// these types in their own way. Only an unreadable drain is refused: it would put a drained
+/// backend back to work.
 fn encode(
     cluster: &Cluster,
     state_type: &StateType,

@@ -1,7 +1,7 @@
 //! Chooses the keys under which an order is written, for the [servers](crate::control::selection)
-//! that its selectors or its zone mean.
+//! that its selectors or its zone match.
 //!
-//! An order is written for a backend's name wherever that means the same servers, because every
+//! An order is written for a backend's name wherever that selects the same servers, because every
 //! balancer understands names. Only otherwise is it written for a [scope](PoolServer::scopes).
 //! Unknown names are refused with a suggestion, because an order for a misspelt name would silently
 //! do nothing.
@@ -26,7 +26,7 @@ use crate::{
     util::shown,
 };
 
-/// The most selectors of one order. Each is compared with every server.
+/// The maximum number of selectors of one order. Each is compared with every server.
 pub(super) const SELECTORS_MAX: usize = 1_000;
 
 /// A test of whether an order takes the target with this key out of use, so that floors apply.
@@ -51,13 +51,15 @@ impl Named {
         Self { selectors, zone }
     }
 
-    /// Whether each selector is the key of a target, and so means no host and no zone.
+    /// Whether each selector is the key of a target, and so selects no host and no zone.
     pub(super) fn are_names_of(&self, targets: &[OrderTarget]) -> bool {
-        self.zone.is_none()
-            && self
-                .selectors
-                .iter()
-                .all(|selector| targets.iter().any(|target| target.key == *selector))
+        if self.zone.is_some() {
+            return false;
+        }
+
+        self.selectors
+            .iter()
+            .all(|selector| targets.iter().any(|target| target.key == *selector))
     }
 }
 
@@ -65,8 +67,8 @@ impl Named {
 pub(in crate::control) enum Purpose {
     /// The order takes backends out or changes them. With `force`, any name passes.
     Give { force: bool },
-    /// The order was given, and now covers what else its selectors have come to mean. They may mean
-    /// nothing any more.
+    /// The order has been issued, and is extended to whatever else its selectors match now. They
+    /// may no longer match anything.
     Extend,
     /// The order ends a drain.
     Undrain,
@@ -84,10 +86,10 @@ impl Purpose {
         match self {
             Self::Give { .. } | Self::Extend => false,
             Self::Undrain => !fleet.drains().status(key).orders.is_empty(),
-            Self::Enable => fleet
-                .backends()
-                .get(key)
-                .is_some_and(|entry| entry.disabled.is_some()),
+            Self::Enable => {
+                let entry = fleet.backends().get(key);
+                entry.is_some_and(|entry| entry.disabled.is_some())
+            }
         }
     }
 }
@@ -117,7 +119,7 @@ impl OrderTarget {
         let pools = known_servers
             .named(&name)
             .iter()
-            .map(|known| known.server.pool.clone())
+            .map(|known_server| known_server.server.pool.clone())
             .collect();
         Self {
             pools,
@@ -142,12 +144,13 @@ pub(super) fn taking<'a>(targets: impl IntoIterator<Item = &'a OrderTarget>) -> 
         if servers.is_empty() {
             change.taken.push((key.clone(), None));
         }
-        change.taken.extend(
-            servers
-                .iter()
-                .map(|server| (server.name.clone(), Some(server.pool.clone()))),
-        );
+        for server in servers {
+            change
+                .taken
+                .push((server.name.clone(), Some(server.pool.clone())));
+        }
     }
+
     change
 }
 
@@ -158,9 +161,8 @@ pub(super) async fn resolve(
     selection: &Named,
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
-    Ok(resolve_with_floors(service, selection, purpose, &|_| false)
-        .await?
-        .0)
+    let (targets, _) = resolve_with_floors(service, selection, purpose, &|_| false).await?;
+    Ok(targets)
 }
 
 /// Returns the targets as [`resolve`] does, and the answers on floors that have come in the same
@@ -189,10 +191,10 @@ async fn look_up(
 ) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
     let fleet = service.fleet()?;
     if selection.selectors.len() > SELECTORS_MAX {
-        return Err(
-            format!("an order names at most {SELECTORS_MAX} backends; give several").into(),
-        );
+        let reason = format!("an order names at most {SELECTORS_MAX} backends; give several");
+        return Err(reason.into());
     }
+
     let mut selectors = selection.selectors.clone();
     if let Some(zone) = &selection.zone {
         match of_zone(fleet, zone) {
@@ -200,6 +202,7 @@ async fn look_up(
             result => selectors.extend(result.unwrap_or_default()),
         }
     }
+
     let search = ServerSearch {
         service,
         fleet,
@@ -215,79 +218,106 @@ async fn look_up(
     if purpose == (Purpose::Give { force: false }) && !silent.is_empty() {
         return Err(Refusal::Unanswered(silent));
     }
+
     let mut targets = Vec::new();
     let mut keys = BTreeSet::new();
     for selector in &selectors {
-        let mut selected = lifted(selector, &servers, |key| purpose.ends_order_of(fleet, key))?;
-        if selected.is_empty() && (purpose.gives() || fleet.backends().get(selector).is_none()) {
-            selected = targets_of(selector, &servers, purpose)?;
-        }
-        if selected.is_empty() && purpose != Purpose::Extend {
-            if purpose != (Purpose::Give { force: true }) {
-                known(service, selector, purpose.gives()).await?;
-            }
-            selected.push(OrderTarget::new(selector.clone()));
-        }
-        for target in selected {
+        for target in resolve_selector(service, fleet, selector, &servers, purpose).await? {
             if keys.insert(target.key.clone()) {
                 targets.push(target);
             }
         }
     }
-    let twins = twins(fleet, &keys)
-        .into_iter()
-        .filter(|name| purpose.gives() || purpose.ends_order_of(fleet, name));
-    targets.extend(twins.map(OrderTarget::new));
-    if purpose.gives() {
-        for target in &targets {
-            if let Some(reason) = blind_balancer(service, target).await {
-                return Err(
-                    format!("{reason}; nothing was changed: give the order for that name").into(),
-                );
-            }
+
+    for name in twins(fleet, &keys) {
+        if purpose.gives() || purpose.ends_order_of(fleet, &name) {
+            targets.push(OrderTarget::new(name));
         }
     }
+
+    if purpose.gives() {
+        check_scopes_supported(service, &targets).await?;
+    }
+
     Ok((targets, floors))
 }
 
-/// The other entries that a pool has for the address of one of these. They are the same backend,
-/// and follow its orders.
+/// The targets of one selector: the orders that it ends, or else the servers that it matches, or
+/// else the selector itself as a name.
+async fn resolve_selector(
+    service: &Service,
+    fleet: &Fleet,
+    selector: &str,
+    servers: &KnownServers,
+    purpose: Purpose,
+) -> Result<Vec<OrderTarget>, Refusal> {
+    let mut targets = lifted(selector, servers, |key| purpose.ends_order_of(fleet, key))?;
+    if targets.is_empty() && (purpose.gives() || fleet.backends().get(selector).is_none()) {
+        targets = targets_of(selector, servers, purpose)?;
+    }
+    if !targets.is_empty() || purpose == Purpose::Extend {
+        return Ok(targets);
+    }
+
+    if purpose != (Purpose::Give { force: true }) {
+        known(service, selector, purpose.gives()).await?;
+    }
+    Ok(vec![OrderTarget::new(selector.to_owned())])
+}
+
+async fn check_scopes_supported(service: &Service, targets: &[OrderTarget]) -> Result<(), String> {
+    for target in targets {
+        if let Some(reason) = blind_balancer(service, target).await {
+            return Err(format!(
+                "{reason}; nothing was changed: give the order for that name"
+            ));
+        }
+    }
+
+    Ok(())
+}
+
+/// The other entries that a pool has for the address of one of these names. They are the same
+/// backend, and follow its orders.
 fn twins(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
     let mut pools_by_address = BTreeMap::<String, BTreeSet<String>>::new();
-    let pools = |entry: &Backend| entry.servers("").into_iter().map(|server| server.pool);
     for entry in names.iter().filter_map(|name| fleet.backends().get(name)) {
         if let Some(address) = &entry.address {
-            pools_by_address
-                .entry(address.clone())
-                .or_default()
-                .extend(pools(&entry));
+            let pools = pools_by_address.entry(address.clone()).or_default();
+            pools.extend(pools_of(&entry));
         }
     }
     if pools_by_address.is_empty() {
         return Vec::new();
     }
+
     fleet.backends().select(|name, listing| {
         let address_pools = pools_by_address.get(listing.entry.address.as_ref()?)?;
-        let is_twin = !names.contains(name)
-            && pools(&listing.entry).any(|pool| address_pools.contains(&pool));
-        is_twin.then(|| name.to_owned())
+        let is_alias = !names.contains(name)
+            && pools_of(&listing.entry).any(|pool| address_pools.contains(&pool));
+        is_alias.then(|| name.to_owned())
     })
+}
+
+fn pools_of(entry: &Backend) -> impl Iterator<Item = String> {
+    entry.servers("").into_iter().map(|server| server.pool)
 }
 
 /// The names of the listed backends of a zone.
 pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal> {
-    let names = fleet
-        .backends()
-        .select(|name, listing| (listing.entry.zone.as_deref() == Some(zone)).then(|| name.into()));
+    let names = fleet.backends().select(|name, listing| {
+        let is_in_zone = listing.entry.zone.as_deref() == Some(zone);
+        is_in_zone.then(|| name.into())
+    });
     if !names.is_empty() {
         return Ok(names);
     }
+
     let backend = format!("in zone {zone}");
-    let zones = BTreeSet::from_iter(
-        fleet
-            .backends()
-            .select(|_, listing| listing.entry.zone.clone()),
-    );
+    let zones = fleet
+        .backends()
+        .select(|_, listing| listing.entry.zone.clone());
+    let zones = BTreeSet::from_iter(zones);
     if zones.is_empty() {
         let zone = shown::bare(zone);
         let error = format!(
@@ -295,6 +325,7 @@ pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal>
         );
         return Err(Refusal::Mistaken { backend, error });
     }
+
     let suggestion = near(zone, &zones).map(|zone| format!("--zone {zone}"));
     Err(Refusal::Unknown {
         backend,
@@ -303,7 +334,7 @@ pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal>
     })
 }
 
-/// The standing orders that a selector ends: its own, and those for scopes of the one machine that
+/// The active orders that a selector ends: its own, and those for scopes of the one machine that
 /// has this name.
 fn lifted(
     selector: &str,
@@ -313,9 +344,10 @@ fn lifted(
     let same_name = known_servers.named(selector);
     let mut keys: BTreeSet<_> = same_name
         .iter()
-        .flat_map(|known| known.server.scopes())
+        .flat_map(|known_server| known_server.server.scopes())
         .filter(|scope| has_order(scope))
         .collect();
+
     if !keys.is_empty() && are_several_machines(&same_name) {
         if !has_order(selector) {
             return Err(Refusal::Ambiguous {
@@ -326,12 +358,10 @@ fn lifted(
         }
         keys.clear();
     }
+
     let own_key = has_order(selector).then(|| selector.to_owned());
-    Ok(own_key
-        .into_iter()
-        .chain(keys)
-        .map(OrderTarget::new)
-        .collect())
+    let keys = own_key.into_iter().chain(keys);
+    Ok(keys.map(OrderTarget::new).collect())
 }
 
 /// The targets for one selector; none if no server has it.
@@ -341,62 +371,75 @@ fn targets_of(
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
     let matches = known_servers.meant_by(selector);
-    if matches.iter().any(|known| known.server.name == selector) {
+    if matches
+        .iter()
+        .any(|known_server| known_server.server.name == selector)
+    {
         check_unambiguous(selector, &matches, purpose)?;
         return Ok(vec![OrderTarget::of_name(selector.into(), known_servers)]);
     }
-    let is_by_pool = matches.iter().all(|it| {
-        it.server
-            .scopes()
-            .next()
-            .is_some_and(|scope| scope == selector)
+
+    let is_pool_scope = matches.iter().all(|known_server| {
+        let pool_scope = known_server.server.scopes().next();
+        pool_scope.is_some_and(|scope| scope == selector)
     });
-    if selector.contains('/') && is_by_pool {
+    if selector.contains('/') && is_pool_scope {
         check_unambiguous(selector, &matches, purpose)?;
     }
-    let mut targets = BTreeMap::<String, Vec<PoolServer>>::new();
-    for one in &matches {
-        let server = &one.server;
-        let namesakes = known_servers.named(&server.name);
-        // The list's own entry without a pool stands for the servers that follow it.
-        let is_covered = |other: &&KnownServer| {
-            other.is_meant_by(selector)
-                || (other.server.pool.is_empty()
-                    && namesakes.len() > 1
-                    && one.may_be_machine_of(other))
-        };
-        let keeps_name = !server.is_dynamic || selector.contains('/');
-        if keeps_name && namesakes.iter().all(is_covered) {
-            targets.entry(server.name.clone()).or_default();
+
+    let mut servers_by_key = BTreeMap::<String, Vec<PoolServer>>::new();
+    for known_server in &matches {
+        let server = &known_server.server;
+        let same_name = known_servers.named(&server.name);
+        let is_covered = |other: &&KnownServer| covers(selector, known_server, other, &same_name);
+
+        // The name serves as the key if the selector covers every server that has it.
+        let has_usable_name = !server.is_dynamic || selector.contains('/');
+        if has_usable_name && same_name.iter().all(is_covered) {
+            servers_by_key.entry(server.name.clone()).or_default();
             continue;
         }
-        let is_all_of_pool = keeps_name
-            && namesakes
-                .iter()
-                .filter(|other| other.server.pool == server.pool)
-                .all(is_covered);
-        let scope = if is_all_of_pool {
+
+        let mut in_pool = same_name
+            .iter()
+            .filter(|other| other.server.pool == server.pool);
+        let scope = if has_usable_name && in_pool.all(is_covered) {
             server.scopes().next()
         } else {
             server.scopes().last()
         };
-        targets
-            .entry(scope.unwrap_or_else(|| server.name.clone()))
-            .or_default()
-            .push(server.clone());
+        let key = scope.unwrap_or_else(|| server.name.clone());
+        servers_by_key.entry(key).or_default().push(server.clone());
     }
-    let target = |(key, servers): (String, Vec<_>)| {
+
+    let targets = servers_by_key.into_iter().map(|(key, servers)| {
         if servers.is_empty() {
             OrderTarget::of_name(key, known_servers)
         } else {
             OrderTarget::of_scope(key, servers)
         }
-    };
-    Ok(targets.into_iter().map(target).collect())
+    });
+    Ok(targets.collect())
 }
 
-/// Refuses a new order for a selector that stands for different machines, unless the order is
-/// forced.
+/// Whether a selector that matches the server `matched` also covers `other`, which has the same
+/// name.
+fn covers(
+    selector: &str,
+    matched: &KnownServer,
+    other: &KnownServer,
+    same_name: &[&KnownServer],
+) -> bool {
+    if other.is_meant_by(selector) {
+        return true;
+    }
+
+    // The list's own entry without a pool represents the servers that follow it.
+    let is_list_entry = other.server.pool.is_empty() && same_name.len() > 1;
+    is_list_entry && matched.may_be_machine_of(other)
+}
+
+/// Refuses a new order for a selector that matches different machines, unless the order is forced.
 fn check_unambiguous(
     selector: &str,
     matches: &[&KnownServer],
@@ -409,28 +452,31 @@ fn check_unambiguous(
             can_force: true,
         });
     }
+
     Ok(())
 }
 
-/// The selectors that tell these servers apart.
+/// The selectors that distinguish these servers.
 fn choices(servers: &[&KnownServer]) -> Vec<String> {
-    let choice = |one: &&KnownServer| {
-        let mut in_pool = servers
-            .iter()
-            .filter(|other| other.server.pool == one.server.pool);
-        let is_one = in_pool.all(|other| one.may_be_machine_of(other));
-        if is_one {
-            one.server.scopes().next()
-        } else {
-            one.server.scopes().last()
-        }
-    };
-    servers
+    let scopes: BTreeSet<_> = servers
         .iter()
-        .filter_map(choice)
-        .collect::<BTreeSet<_>>()
-        .into_iter()
-        .collect()
+        .filter_map(|known_server| distinguishing_scope(known_server, servers))
+        .collect();
+    scopes.into_iter().collect()
+}
+
+/// A server's pool and name if they identify one machine, and otherwise its address.
+fn distinguishing_scope(known_server: &KnownServer, servers: &[&KnownServer]) -> Option<String> {
+    let is_one_machine = servers
+        .iter()
+        .filter(|other| other.server.pool == known_server.server.pool)
+        .all(|other| known_server.may_be_machine_of(other));
+
+    if is_one_machine {
+        known_server.server.scopes().next()
+    } else {
+        known_server.server.scopes().last()
+    }
 }
 
 /// Names a balancer that has a server of a scope, and knows backends only by their names. It would
@@ -439,18 +485,16 @@ pub(super) async fn blind_balancer(service: &Service, target: &OrderTarget) -> O
     if target.servers.is_empty() {
         return None;
     }
-    let seen = service
-        .shared
-        .everywhere
-        .ask(service.fleet().ok()?)
-        .await
-        .ok()?;
-    for (node, balancer, view) in seen.balancers().filter(|(.., view)| !view.knows_scopes) {
-        if let Some(server) = target
-            .servers
-            .iter()
-            .find(|server| view.carried.contains_key(&server.name))
-        {
+
+    let fleet = service.fleet().ok()?;
+    let reports = service.shared.everywhere.ask(fleet).await.ok()?;
+    for (node, balancer, view) in reports.balancers() {
+        if view.knows_scopes {
+            continue;
+        }
+
+        let mut servers = target.servers.iter();
+        if let Some(server) = servers.find(|server| view.carried.contains_key(&server.name)) {
             let [balancer, key, name] =
                 [balancer, &target.key, &server.name].map(|text| shown::bare(text));
             return Some(format!(
@@ -458,10 +502,11 @@ pub(super) async fn blind_balancer(service: &Service, target: &OrderTarget) -> O
             ));
         }
     }
+
     None
 }
 
-/// Fails unless some node knows the backend. For an order, the nodes are asked anew, and the
+/// Fails unless some node knows the backend. For an order, the nodes are queried again, and the
 /// refusal offers `--force`.
 pub(in crate::control) async fn known(
     service: &Service,
@@ -469,17 +514,18 @@ pub(in crate::control) async fn known(
     is_order: bool,
 ) -> Result<(), Refusal> {
     let fleet = service.fleet()?;
-    if fleet.backends().get(name).is_some()
+    let is_known_locally = fleet.backends().get(name).is_some()
         || fleet.look(name).drain.is_some()
-        || !fleet.margins(name).is_empty()
-    {
+        || !fleet.margins(name).is_empty();
+    if is_known_locally {
         return Ok(());
     }
+
     let mut names: BTreeSet<String> = fleet.look_at_all().into_keys().collect();
     if !names.contains(name) {
         // A backend without checks or orders is known only to the balancers that use it.
         if is_order {
-            // Its server may be a moment old.
+            // The server may have just been added, so the cached reports will not do.
             names.extend(BalancerReports::ask(fleet).await?.names());
         } else {
             names.extend(service.shared.everywhere.ask(fleet).await?.names());
@@ -488,6 +534,7 @@ pub(in crate::control) async fn known(
     if names.contains(name) {
         return Ok(());
     }
+
     check_no_node(service, name)?;
     let suggestion = near(name, &names);
     if service.is_joining() {
@@ -496,6 +543,7 @@ pub(in crate::control) async fn known(
             near: suggestion,
         });
     }
+
     Err(Refusal::Unknown {
         backend: name.into(),
         near: suggestion,
@@ -509,6 +557,7 @@ pub(super) fn check_no_node(service: &Service, name: &str) -> Result<(), Refusal
     if !service.cluster().all_nodes().contains_key(name) {
         return Ok(());
     }
+
     let error = format!(
         "{name} is a node, not a backend; phalanx backends lists the backends, and phalanx explain {name} describes the node"
     );
@@ -524,11 +573,13 @@ pub(in crate::control) fn near<'a>(
     names: impl IntoIterator<Item = &'a String>,
 ) -> Option<String> {
     let letters: Vec<char> = name.chars().take(64).collect();
-    let near = names
+    let (distance, closest) = names
         .into_iter()
-        .map(|known| (config::distance(&letters, known), known));
-    let (distance, known) = near.min()?;
-    (distance <= letters.len().div_ceil(3)).then(|| known.clone())
+        .map(|candidate| (config::distance(&letters, candidate), candidate))
+        .min()?;
+
+    let is_close = distance <= letters.len().div_ceil(3);
+    is_close.then(|| closest.clone())
 }
 
 #[cfg(test)]
@@ -536,42 +587,38 @@ mod tests {
     use super::*;
 
     fn parsed(servers: &[&str]) -> KnownServers {
-        let server = |text: &&str| {
-            let (scope, address) = text.split_once(' ').unwrap();
-            let (pool, name) = scope.split_once('/').unwrap();
-            let address = address.parse().ok();
-            let is_dynamic = name.starts_with("dns");
-            PoolServer {
-                pool: pool.into(),
-                name: name.into(),
-                address,
-                is_dynamic,
-                ..PoolServer::default()
-            }
-        };
         let mut known_servers = KnownServers::default();
         for text in servers {
-            known_servers.add(server(text), &Backend::default());
+            known_servers.add(parse_server(text), &Backend::default());
         }
         known_servers
     }
 
+    /// Parses `POOL/NAME ADDRESS`.
+    fn parse_server(text: &str) -> PoolServer {
+        let (scope, address) = text.split_once(' ').unwrap();
+        let (pool, name) = scope.split_once('/').unwrap();
+        PoolServer {
+            pool: pool.into(),
+            name: name.into(),
+            address: address.parse().ok(),
+            is_dynamic: name.starts_with("dns"),
+            ..PoolServer::default()
+        }
+    }
+
     fn keys(selector: &str, servers: &[&str]) -> String {
-        shown(targets_of(
-            selector,
-            &parsed(servers),
-            Purpose::Give { force: false },
-        ))
+        let purpose = Purpose::Give { force: false };
+        shown(targets_of(selector, &parsed(servers), purpose))
     }
 
     /// The keys, or the choices after `!`.
     fn shown(targets: Result<Vec<OrderTarget>, Refusal>) -> String {
         match targets {
-            Ok(targets) => targets
-                .into_iter()
-                .map(|target| target.key)
-                .collect::<Vec<_>>()
-                .join(" "),
+            Ok(targets) => {
+                let keys: Vec<_> = targets.into_iter().map(|target| target.key).collect();
+                keys.join(" ")
+            }
             Err(Refusal::Ambiguous { choices, .. }) => format!("! {}", choices.join(" ")),
             Err(_) => unreachable!(),
         }
@@ -584,6 +631,7 @@ mod tests {
             "api/a 10.0.0.1:81",
             "web/b 10.0.0.2:80",
         ];
+
         for (selector, expected) in [
             ("a", "a"),
             ("api/a", "api/a"),
@@ -600,16 +648,15 @@ mod tests {
     fn a_name_ends_the_orders_for_the_scopes_of_its_one_machine() {
         let one_machine = ["web/a 10.0.0.1:80", "api/a 10.0.0.1:81"];
         let two_machines = ["web/a 10.0.0.1:80", "api/a 10.0.0.2:80"];
+
         for (servers, active, ended) in [
             (one_machine, &["api/a"][..], "api/a"),
             (one_machine, &["a", "10.0.0.1:80"], "a 10.0.0.1:80"),
             (two_machines, &["api/a"], "! api/a"),
             (two_machines, &["a", "api/a"], "a"),
         ] {
-            assert_eq!(
-                shown(lifted("a", &parsed(&servers), |key| active.contains(&key))),
-                ended
-            );
+            let targets = lifted("a", &parsed(&servers), |key| active.contains(&key));
+            assert_eq!(shown(targets), ended);
         }
     }
 
@@ -619,6 +666,7 @@ mod tests {
             keys("srv1", &["web/srv1 10.0.0.1:80", "api/srv1 10.0.0.2:80"]),
             "! api/srv1 web/srv1"
         );
+
         let by_dns = [
             "web/dns1 10.0.0.1:80",
             "web/dns1 10.0.0.2:80",

@@ -27,10 +27,10 @@ use crate::{
     },
 };
 
-/// The bytes that a watch sends at once, and between two yields: about as many changes as the node
-/// takes in one turn.
+/// The number of bytes that a watch sends in one write, and between two yields: about as many
+/// changes as the node handles in one iteration of its loop.
 const TURN_LEN: usize = 256 * 1024;
-/// The longest values that a watch converts itself.
+/// The maximum length of a value that a watch converts on its own task.
 const VALUE_LEN_MAX: usize = 8 * 1024;
 
 /// The streams that a client watches. A slow client gets `lagged` items.
@@ -43,12 +43,14 @@ pub(in crate::control) struct ClientWatch {
 
 impl ClientWatch {
     pub(super) fn new(cluster: &Cluster, records: Option<RecordWatch>, nodes: bool) -> Self {
+        let events = if nodes || records.is_none() {
+            vec![cluster.events()]
+        } else {
+            Vec::new()
+        };
+
         Self {
-            events: if nodes || records.is_none() {
-                vec![cluster.events()]
-            } else {
-                Vec::new()
-            },
+            events,
             skips_record_events: nodes,
             records,
         }
@@ -60,12 +62,9 @@ impl ClientWatch {
         service: &Service,
     ) -> io::Result<()> {
         let socket = WatchSocket(client.into_std()?);
-        let runtime = service
-            .shared
-            .control
-            .watch_runtime
-            .clone()
-            .unwrap_or_else(Handle::current);
+        let watch_runtime = service.shared.control.watch_runtime.clone();
+        let runtime = watch_runtime.unwrap_or_else(Handle::current);
+
         let mut task = JoinSet::new();
         task.spawn_on(self.stream(socket, service.clone()), &runtime);
         task.join_next().await.expect("the set has a task")?
@@ -75,27 +74,32 @@ impl ClientWatch {
         let mut stopped = std::pin::pin!(service.stopped());
         let mut hung_up = std::pin::pin!(socket.hung_up());
         let mut sent_since_yield = 0;
+
         loop {
             let watched = tokio::select! {
                 watched = self.next_item(&service) => watched,
-                gone = &mut hung_up => return gone,
+                result = &mut hung_up => return result,
                 () = &mut stopped => break,
             };
+
             let lines = self.lines_from(watched, &service).await?;
             tokio::select! {
                 biased;
                 sent = socket.write_all(&lines) => sent?,
                 () = &mut stopped => return Ok(()), // a line is half written
             }
+
             sent_since_yield += lines.len();
             if sent_since_yield > TURN_LEN {
                 sent_since_yield = 0;
                 yield_now().await;
             }
         }
-        let last_line = line(&good(json!(WatchEnd {
-            ended: "the agent is ending"
-        })));
+
+        let end = WatchEnd {
+            ended: "the agent is ending",
+        };
+        let last_line = line(&good(json!(end)));
         timeout(ANSWER_WITHIN, socket.write_all(&last_line)).await?
     }
 
@@ -108,8 +112,10 @@ impl ClientWatch {
         let mut lines = LineBuffer::default();
         loop {
             if watched.value_len() > VALUE_LEN_MAX {
-                return Ok(spawn_blocking(move || watched.add_to(lines)).await?.bytes);
+                let lines = spawn_blocking(move || watched.add_to(lines)).await?;
+                return Ok(lines.bytes);
             }
+
             lines = watched.add_to(lines);
             watched = tokio::select! {
                 biased;
@@ -169,7 +175,7 @@ impl WatchedItem {
 }
 
 /// A socket whose output the runtime watches only while it is waited for. Otherwise each line that
-/// the client reads would make the socket writable anew, and wake a thread.
+/// the client reads would make the socket writable again, and wake a thread.
 struct WatchSocket(UnixStream);
 
 impl WatchSocket {
@@ -188,13 +194,14 @@ impl WatchSocket {
     async fn hung_up(&self) -> io::Result<()> {
         // As a pipe, the copy is watched only for input. A client that sends some, or has shut its
         // half down, is polled.
-        if let Ok(input) = self
+        let input = self
             .0
             .try_clone()
-            .and_then(|copy| pipe::Receiver::from_owned_fd_unchecked(copy.into()))
-        {
+            .and_then(|copy| pipe::Receiver::from_owned_fd_unchecked(copy.into()));
+        if let Ok(input) = input {
             input.readable().await?;
         }
+
         while !self.writable().await?.is_write_closed() {
             sleep(POLL).await;
         }
@@ -206,8 +213,8 @@ impl WatchSocket {
             sleep(POLL).await; // the process is out of file descriptors, which must not end a watch
             return Ok(Ready::EMPTY);
         };
-        tokio::net::UnixStream::from_std(copy)?
-            .ready(Interest::WRITABLE)
-            .await
+
+        let stream = tokio::net::UnixStream::from_std(copy)?;
+        stream.ready(Interest::WRITABLE).await
     }
 }

@@ -1,11 +1,11 @@
-//! Says which servers a selector means, where the address of each comes from, and where each is in
-//! use.
+//! Determines which servers a selector matches, where the address of each comes from, and where
+//! each is in use.
 //!
 //! A *selector* is an argument that names backends: a name, `pool/name`, an address or a host.
 //!
-//! [`KnownServers::meant_by`] is the one answer for `drain`, `undrain --wait` and `roll`. They
-//! differ only in how they gather the servers: an order asks for those of its selectors, and the
-//! other two read the reports of all balancers.
+//! `drain`, `undrain --wait` and `roll` all use [`KnownServers::meant_by`]. They differ only in how
+//! they gather the servers: an order queries those of its selectors, and the other two read the
+//! reports of all balancers.
 
 pub(super) mod usage;
 
@@ -47,20 +47,18 @@ impl KnownServers {
 
     /// Adds a server, whose name has this entry in the shared list.
     pub(super) fn add(&mut self, server: PoolServer, entry: &Backend) {
-        self.0
-            .entry(server.name.clone())
-            .or_default()
-            .insert(KnownServer::new(server, entry));
+        let same_name = self.0.entry(server.name.clone()).or_default();
+        same_name.insert(KnownServer::new(server, entry));
     }
 
-    /// The servers that a selector means: by name, as `pool/name`, by address or by host. A name
-    /// means no others.
+    /// The servers that a selector matches: by name, as `pool/name`, by address or by host. A match
+    /// by name excludes all others.
     pub(super) fn meant_by(&self, selector: &str) -> Vec<&KnownServer> {
         match self.0.get(selector) {
             Some(same_name) => same_name.iter().collect(),
             None => self
                 .all()
-                .filter(|known| known.is_meant_by(selector))
+                .filter(|known_server| known_server.is_meant_by(selector))
                 .collect(),
         }
     }
@@ -78,12 +76,13 @@ impl KnownServers {
         for server in row.balancers.iter().flat_map(|balancer| &balancer.servers) {
             self.add(server.clone(), &row.entry);
         }
-        // Programs, large balancers and earlier releases report only names.
+
+        // Applications, large balancers and earlier releases report only names.
         for pool in &row.pools {
-            if self
-                .named(&row.name)
+            let same_name = self.named(&row.name);
+            if same_name
                 .iter()
-                .all(|known| known.server.pool != *pool)
+                .all(|known_server| known_server.server.pool != *pool)
             {
                 self.add(by_name(pool, &row.name), &row.entry);
             }
@@ -95,16 +94,20 @@ impl KnownServer {
     /// The list decides on the address in its pools, even if a balancer has not followed yet.
     pub(super) fn new(mut server: PoolServer, entry: &Backend) -> Self {
         server.weight = None; // servers that differ only in their weight are one machine
-        let applies = |listed: &PoolServer| listed.pool.is_empty() || listed.pool == server.pool;
-        if let Some(listed) = entry.servers(&server.name).into_iter().find(applies) {
-            server.address = listed.address.or(server.address);
-            server.host = listed.host;
+
+        let applies = |listed_server: &PoolServer| {
+            listed_server.pool.is_empty() || listed_server.pool == server.pool
+        };
+        if let Some(listed_server) = entry.servers(&server.name).into_iter().find(applies) {
+            server.address = listed_server.address.or(server.address);
+            server.host = listed_server.host;
             return Self {
                 server,
                 address: entry.address.clone(),
                 origin: AddressOrigin::List,
             };
         }
+
         let address = match (&server.host, server.address) {
             (Some(host), Some(address)) if !server.is_dynamic => {
                 Some(format!("{host}:{}", address.port()))
@@ -125,6 +128,7 @@ impl KnownServer {
         if let Some(address) = &self.address {
             return address == selector;
         }
+
         // A balancer has not resolved the host, and reports no port.
         selector
             .rsplit_once(':')
@@ -134,8 +138,9 @@ impl KnownServer {
     /// Whether both have one address, and so are one process.
     pub(super) fn is_at(&self, other: &Self) -> bool {
         let is_same_text = self.address.is_some() && self.address == other.address;
-        is_same_text
-            || (self.server.address.is_some() && self.server.address == other.server.address)
+        let is_same_socket =
+            self.server.address.is_some() && self.server.address == other.server.address;
+        is_same_text || is_same_socket
     }
 
     pub(super) fn is_on_host_of(&self, other: &Self) -> bool {
@@ -151,48 +156,53 @@ impl KnownServer {
         else {
             return true;
         };
-        self.is_on_host_of(other)
-            && (self.server.pool != other.server.pool || address.port() == other_address.port())
+
+        let are_ports_compatible =
+            self.server.pool != other.server.pool || address.port() == other_address.port();
+        self.is_on_host_of(other) && are_ports_compatible
     }
 }
 
 impl BackendList {
-    /// Sorts the balancers by their use of the servers that each selector means.
+    /// Sorts the balancers by their use of the servers that each selector matches.
     #[must_use]
     pub fn usage(&self, selectors: &[&str]) -> ServerUsage {
         let mut known_servers = KnownServers::default();
         for row in &self.backends {
             known_servers.add_row(row);
         }
+
         let rows: BTreeMap<_, _> = self
             .backends
             .iter()
             .map(|row| (row.name.as_str(), row))
             .collect();
-        let use_of = |name: &str| {
-            rows.get(name)
-                .copied()
-                .map(BackendUse::from)
-                .unwrap_or_default()
+        let use_of = |name: &str| match rows.get(name) {
+            Some(&row) => BackendUse::from(row),
+            None => BackendUse::default(),
         };
+
         let mut usage = ServerUsage::default();
         for selector in selectors {
             let matches = known_servers.meant_by(selector);
             let mut servers: BTreeSet<_> = matches
                 .into_iter()
-                .map(|known| known.server.clone())
+                .map(|known_server| known_server.server.clone())
                 .collect();
             if servers.is_empty() {
                 servers.insert(by_name("", selector));
             }
+
             usage.add(&servers, &use_of);
+
             let pools = servers.into_iter().map(|server| server.pool).collect();
-            usage.pending.extend(
-                self.unread
-                    .iter()
-                    .filter_map(|balancer| balancer.doubt_on(&pools)),
-            );
+            let unread_reasons = self
+                .unread
+                .iter()
+                .filter_map(|balancer| balancer.doubt_on(&pools));
+            usage.pending.extend(unread_reasons);
         }
+
         usage
     }
 }

@@ -4,23 +4,26 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     control::messages::answers::{AtBalancer, BackendRow},
-    lb::{BackendState, PoolServer, external::UnusedCause},
+    lb::{
+        BackendState, PoolServer,
+        external::{Unused, UnusedCause},
+    },
 };
 
-/// The balancers' use of some servers. Each text names a backend, a balancer and the reason.
+/// The balancers' use of some servers. Each string names a backend, a balancer and the reason.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct ServerUsage {
     /// The balancers that send one of the servers requests.
     pub users: BTreeSet<String>,
-    /// The places at which a server is ready to take over.
+    /// The balancers at which a server is ready to take over.
     pub backups: Vec<String>,
-    /// The places at which a configuration or an operator keeps a server out. No wait would change
-    /// that.
+    /// The balancers at which a configuration or an operator keeps a server out. No wait would
+    /// change that.
     pub set_aside: Vec<String>,
-    /// The places at which a server fails.
+    /// The balancers at which a server fails.
     pub failing: Vec<String>,
-    /// The places that still obey an order, have not loaded a server yet, or do not answer.
+    /// The balancers that still obey an order, have not loaded a server yet, or do not answer.
     pub pending: Vec<String>,
     /// Some balancer has one of the servers, in whatever state.
     pub has_balancer: bool,
@@ -32,6 +35,18 @@ pub(in crate::control) struct BackendUse {
     pub(in crate::control) state: BackendState,
     pub(in crate::control) why: String,
     pub(in crate::control) balancers: Vec<AtBalancer>,
+}
+
+impl BackendUse {
+    /// Describes the state as this node sees it.
+    fn describe(&self, name: &str) -> String {
+        let state = self.state;
+        if self.why.is_empty() {
+            format!("{name} is {state}")
+        } else {
+            format!("{name} is {state}: {}", self.why)
+        }
+    }
 }
 
 impl From<&BackendRow> for BackendUse {
@@ -63,55 +78,41 @@ impl ServerUsage {
     ) {
         let mut pools_by_name = BTreeMap::<&str, BTreeSet<&str>>::new();
         for server in servers {
-            pools_by_name
-                .entry(&server.name)
-                .or_default()
-                .insert(&server.pool);
+            let pools = pools_by_name.entry(&server.name).or_default();
+            pools.insert(&server.pool);
         }
+
         for (name, pools) in &pools_by_name {
             self.add_backend(name, pools, &use_of(name));
         }
+
         // A balancer reports an order for a pool or an address under that scope, and not under the
         // server's name.
-        for scope in servers
-            .iter()
-            .flat_map(PoolServer::scopes)
-            .collect::<BTreeSet<_>>()
-        {
-            for at in use_of(&scope).balancers {
-                if let Some(unused) = at
-                    .unused
-                    .iter()
-                    .find(|unused| unused.cause == UnusedCause::Pending)
-                {
-                    self.pending
-                        .push(format!("{scope} at {}: {}", at.place(), unused.why));
-                }
+        let scopes: BTreeSet<_> = servers.iter().flat_map(PoolServer::scopes).collect();
+        for scope in scopes {
+            self.add_scope(&scope, &use_of(&scope));
+        }
+    }
+
+    fn add_scope(&mut self, scope: &str, backend: &BackendUse) {
+        for balancer in &backend.balancers {
+            if let Some(unused) = find_cause(&balancer.unused, UnusedCause::Pending) {
+                let line = format!("{scope} at {}: {}", balancer.place(), unused.why);
+                self.pending.push(line);
             }
         }
     }
 
     fn add_backend(&mut self, name: &str, pools: &BTreeSet<&str>, backend: &BackendUse) {
-        let BackendUse {
-            state,
-            why,
-            balancers,
-        } = backend;
-        let own_view = || {
-            if why.is_empty() {
-                format!("{name} is {state}")
-            } else {
-                format!("{name} is {state}: {why}")
-            }
-        };
-        match state {
+        match backend.state {
             BackendState::Ready => {}
             // The balancers decide on health for themselves.
-            BackendState::Down | BackendState::Broken if !balancers.is_empty() => {}
-            BackendState::Down | BackendState::Broken => self.failing.push(own_view()),
-            _ => self.pending.push(own_view()),
+            BackendState::Down | BackendState::Broken if !backend.balancers.is_empty() => {}
+            BackendState::Down | BackendState::Broken => self.failing.push(backend.describe(name)),
+            _ => self.pending.push(backend.describe(name)),
         }
-        for balancer in balancers {
+
+        for balancer in &backend.balancers {
             self.add_balancer(name, pools, balancer);
         }
     }
@@ -121,54 +122,45 @@ impl ServerUsage {
     fn add_balancer(&mut self, name: &str, pools: &BTreeSet<&str>, balancer: &AtBalancer) {
         let is_selected =
             |pool: &str| pool.is_empty() || pools.contains("") || pools.contains(pool);
-        if !balancer.servers.is_empty()
-            && !balancer
-                .servers
-                .iter()
-                .any(|server| is_selected(&server.pool))
-        {
+        let servers = &balancer.servers;
+        if !servers.is_empty() && !servers.iter().any(|server| is_selected(&server.pool)) {
             return;
         }
+
         self.has_balancer = true;
         let line = |reason: &str| format!("{name} at {}: {reason}", balancer.place());
         if balancer.silent {
             self.pending.push(line("it does not answer"));
             return;
         }
+
         if let Some(reason) = &balancer.unusable
             && balancer.unused.is_empty()
         {
             self.failing.push(line(reason));
             return;
         }
+
         let reasons: Vec<_> = balancer
             .unused
             .iter()
             .filter(|unused| is_selected(&unused.pool))
             .collect();
-        let reason = |cause| {
-            reasons
-                .iter()
-                .find(|unused| unused.cause == cause)
-                .map(|it| line(&it.why))
-        };
+        let line_for =
+            |cause| find_cause(reasons.iter().copied(), cause).map(|unused| line(&unused.why));
+
         // One pool is enough: a replica fails the checks of the pool for writes.
-        let is_open = |pool: &str| {
-            reasons
-                .iter()
-                .all(|unused| !unused.pool.is_empty() && unused.pool != pool)
-        };
-        let has_open_pool = balancer
-            .servers
+        let has_usable_pool = servers
             .iter()
-            .any(|server| is_selected(&server.pool) && is_open(&server.pool));
-        if let Some(text) = reason(UnusedCause::Pending) {
+            .any(|server| is_selected(&server.pool) && is_usable_in(&server.pool, &reasons));
+
+        if let Some(text) = line_for(UnusedCause::Pending) {
             self.pending.push(text);
-        } else if reasons.is_empty() || has_open_pool {
+        } else if reasons.is_empty() || has_usable_pool {
             self.users.insert(balancer.place());
-        } else if let Some(text) = reason(UnusedCause::Backup) {
+        } else if let Some(text) = line_for(UnusedCause::Backup) {
             self.backups.push(text);
-        } else if let Some(text) = reason(UnusedCause::Failing) {
+        } else if let Some(text) = line_for(UnusedCause::Failing) {
             self.failing.push(text);
         } else {
             self.set_aside.push(line(&reasons[0].why));
@@ -176,15 +168,26 @@ impl ServerUsage {
     }
 }
 
+fn find_cause<'a>(
+    reasons: impl IntoIterator<Item = &'a Unused>,
+    cause: UnusedCause,
+) -> Option<&'a Unused> {
+    reasons.into_iter().find(|unused| unused.cause == cause)
+}
+
+/// Whether none of the reasons applies to a pool. A reason without a pool applies to all.
+fn is_usable_in(pool: &str, reasons: &[&Unused]) -> bool {
+    reasons
+        .iter()
+        .all(|unused| !unused.pool.is_empty() && unused.pool != pool)
+}
+
 #[cfg(test)]
 mod tests {
     use UnusedCause::{Backup, Failing, Pending, SetAside};
 
     use super::*;
-    use crate::{
-        control::{messages::answers::BackendList, selection::by_name},
-        lb::external::Unused,
-    };
+    use crate::control::{messages::answers::BackendList, selection::by_name};
 
     /// A balancer has srv1 in the pools web and api.
     fn list(unused: Vec<Unused>) -> BackendList {
@@ -214,6 +217,7 @@ mod tests {
             ("failing", usage.failing.len()),
             ("pending", usage.pending.len()),
         ];
+
         counts
             .iter()
             .flat_map(|(kind, count)| vec![*kind; *count])
@@ -233,11 +237,8 @@ mod tests {
             ("srv1", Pending, "pending"),
             ("db/srv1", Failing, ""),
         ] {
-            assert_eq!(
-                kinds(&list(vec![Unused::new("web", cause_in_web, "")]), selector),
-                expected,
-                "{selector}"
-            );
+            let list = list(vec![Unused::new("web", cause_in_web, "")]);
+            assert_eq!(kinds(&list, selector), expected, "{selector}");
         }
     }
 
@@ -247,6 +248,7 @@ mod tests {
             Unused::new("web", Backup, "it is a backup"),
             Unused::by_order(),
         ]);
+
         assert_eq!(kinds(&list, "web/srv1"), "pending");
     }
 
@@ -262,6 +264,7 @@ mod tests {
             balancers,
             ..BackendRow::default()
         });
+
         assert_eq!(kinds(&list, "web/srv1"), "used, pending");
         assert_eq!(kinds(&list, "api/srv1"), "used");
     }

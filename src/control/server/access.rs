@@ -18,7 +18,7 @@ const READ_ONLY: &str = "this user may only read from the control socket; become
 /// The rights of a connected client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::control) enum ClientAccess {
-    /// The program's user, or root.
+    /// The process's user, or root.
     Full,
     /// A member of the socket's group.
     ReadOnly,

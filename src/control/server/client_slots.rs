@@ -9,12 +9,13 @@ use super::access::ClientAccess;
 use crate::control::messages::protocol::Request;
 
 const CLIENTS_MAX: usize = 64;
-/// Readers are counted apart, so that they cannot lock the owner out.
+/// Readers are counted separately, so that they cannot lock the owner out.
 const READERS_MAX: usize = 32;
-/// Further connections of the owner, which serve no request on records. Programs that read and
+/// Further connections of the owner, which serve no request on records. Applications that read and
 /// write records thus cannot lock out an operator's `drain`.
 const SPARES_MAX: usize = 128;
-/// The wait for a slot. A client may have closed its connection before its task has noticed.
+/// The time to wait for a slot. A client may have closed its connection before its task has
+/// noticed.
 const SLOT_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) struct ClientSlots {
@@ -55,6 +56,7 @@ impl ClientSlots {
         if let Some(permit) = self.full.take().await {
             return Ok(ClientSlot::new(permit, false));
         }
+
         let permit = self.spare.take().await.ok_or_else(too_many_clients)?;
         Ok(ClientSlot::new(permit, true))
     }

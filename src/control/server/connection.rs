@@ -20,7 +20,7 @@ pub(in crate::control) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 /// Interval at which an idle connection is checked for a disconnect.
 pub(in crate::control) const POLL: Duration = Duration::from_secs(1);
 
-/// The bytes of requests that are read at once.
+/// The maximum number of bytes of requests in one read.
 const READ_LEN: usize = 32 * 1024;
 
 /// Wraps one item of an answer.
@@ -48,18 +48,18 @@ impl ControlClient {
         Self(BufReader::with_capacity(READ_LEN, stream))
     }
 
-    /// Takes the socket out of the runtime. It stays non-blocking.
+    /// Removes the socket from the runtime. It stays non-blocking.
     pub(in crate::control) fn into_std(self) -> io::Result<std::os::unix::net::UnixStream> {
         self.0.into_inner().into_std()
     }
 
-    /// Waits until a request has begun to arrive, or the client has gone.
+    /// Waits until a request has begun to arrive, or the client has disconnected.
     pub(in crate::control) async fn arrival(&mut self) -> io::Result<()> {
         self.0.fill_buf().await.map(drop)
     }
 
-    /// Lets `answer` take requests that have arrived, and sends its answers together. Returns
-    /// whether it took any.
+    /// Lets `answer` consume the buffered requests, and sends its answers together. Returns whether
+    /// it consumed any.
     pub(in crate::control) async fn answer_arrived(
         &mut self,
         answer: impl FnOnce(&[u8], &mut LineBuffer) -> usize,
@@ -67,20 +67,23 @@ impl ControlClient {
         let mut answers = LineBuffer::default();
         let consumed = answer(self.0.buffer(), &mut answers);
         self.0.consume(consumed);
+
         timeout(ANSWER_WITHIN, self.0.write_all(&answers.bytes)).await??;
         Ok(consumed > 0)
     }
 
-    /// Reads a request, or says why the line is none. An overlong line is discarded, and the
-    /// connection stays usable.
+    /// Reads a request, or returns the reason why the line is not one. An overlong line is
+    /// discarded, and the connection stays usable.
     pub(in crate::control) async fn read(&mut self) -> io::Result<Result<Request, String>> {
         let mut line = Vec::new();
         let mut is_too_long = false;
+
         loop {
             let part = self.0.fill_buf().await?;
             if part.is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into()); // drops an unterminated line
             }
+
             let end = part.iter().position(|byte| *byte == b'\n');
             let consumed = end.map_or(part.len(), |end| end + 1);
             is_too_long |= line.len() + consumed > REQUEST_LEN_MAX;
@@ -89,18 +92,21 @@ impl ControlClient {
             } else {
                 line.extend_from_slice(&part[..consumed]);
             }
+
             self.0.consume(consumed);
             if end.is_some() {
                 break;
             }
         }
+
         if is_too_long {
             return Ok(Err(format!(
                 "the request has more than {REQUEST_LEN_MAX} bytes; send less at a time"
             )));
         }
-        Ok(serde_json::from_slice(&line)
-            .map_err(|error| format!("no request: {error}; see docs/control-socket.md")))
+
+        let request = serde_json::from_slice(&line);
+        Ok(request.map_err(|error| format!("no request: {error}; see docs/control-socket.md")))
     }
 
     /// Writes one line of an answer; fails if it is not read in time.
@@ -125,11 +131,8 @@ impl ControlClient {
     }
 
     pub(in crate::control) async fn is_gone(&self) -> bool {
-        self.0
-            .get_ref()
-            .ready(Interest::WRITABLE)
-            .await
-            .is_ok_and(Ready::is_write_closed)
+        let ready = self.0.get_ref().ready(Interest::WRITABLE).await;
+        ready.is_ok_and(Ready::is_write_closed)
     }
 }
 

@@ -27,6 +27,7 @@ impl PathLock {
     pub(super) fn take(socket: &Path) -> io::Result<Self> {
         let mut path = socket.to_owned();
         path.as_mut_os_string().push(".binding");
+
         loop {
             let file = files::open_lock(&path)?;
             let opened = file.metadata()?;
@@ -35,9 +36,13 @@ impl PathLock {
                     "another user owns the .binding file next to it",
                 ));
             }
+
             retry_on_intr(|| flock(&file, FlockOperation::LockExclusive))?;
-            // The previous holder has removed its file.
-            if fs::symlink_metadata(&path).is_ok_and(|current| current.ino() == opened.ino()) {
+
+            // The previous holder may have removed the file meanwhile. Then this lock excludes
+            // nobody.
+            let current = fs::symlink_metadata(&path);
+            if current.is_ok_and(|current| current.ino() == opened.ino()) {
                 return Ok(Self { path, file });
             }
         }
@@ -47,6 +52,7 @@ impl PathLock {
 impl Drop for PathLock {
     fn drop(&mut self) {
         let _ = files::remove(&self.path); // the next holder can use it
+
         // Closing is not enough if a child has inherited it.
         let _ = flock(&self.file, FlockOperation::Unlock);
     }

@@ -12,8 +12,10 @@ pub(in crate::control) struct RefusalLog(Option<Value>);
 impl RefusalLog {
     pub(in crate::control) fn of(request: &Request) -> Self {
         // A command on a terminal checks its grant first, and sends no order if that fails.
-        let matters = !access::is_read(request) || matches!(request, Request::CheckWrite { .. });
-        Self((matters && debug_log::is_on()).then(|| json!(request)))
+        let is_relevant =
+            !access::is_read(request) || matches!(request, Request::CheckWrite { .. });
+        let is_logged = is_relevant && debug_log::is_on();
+        Self(is_logged.then(|| json!(request)))
     }
 
     /// Logs the answer if it is a refusal. The request's other fields are left out, since a value
@@ -23,6 +25,7 @@ impl RefusalLog {
         let Some(reason) = answer["error"].as_str().or(answer["refusal"].as_str()) else {
             return;
         };
+
         tracing::debug!(
             target: "phalanx::control",
             node = %cluster.node_id(),

@@ -31,14 +31,16 @@ use crate::{
     Error,
     control::{
         Service,
-        handlers::dispatch::{self, ClientState},
+        handlers::{
+            dispatch::{self, ClientState},
+            pipelined::Pipeline,
+        },
         messages::{protocol::me, refusal::failure},
     },
     driver::for_operator,
     types::error::OneLine,
-    util::{files, task::boxed},
+    util::{clock, files, task::boxed},
 };
-use crate::{control::handlers::pipelined::Pipeline, util::clock};
 
 /// The system lowers this to its own maximum.
 const BACKLOG: i32 = i32::MAX;
@@ -46,10 +48,10 @@ const BACKLOG: i32 = i32::MAX;
 const OVERFLOW_USER: u32 = 65_534;
 /// Time allowed for a complete request before the connection is closed.
 const REQUEST_WITHIN: Duration = Duration::from_secs(60);
-/// A spare connection must send its first request in this time, or silent clients would keep them
-/// all.
+/// The time in which a spare connection must send its first request. Otherwise silent clients would
+/// occupy them all.
 const SPARE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause after a failed `accept`, as when file descriptors run out.
+/// The delay after a failed `accept`, as when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 
 /// A bound control socket. Dropping it removes its file.
@@ -78,22 +80,27 @@ impl ControlSocket {
     /// See [`open`](Self::open).
     pub fn open_with(path: &Path, readers: Option<u32>) -> Result<Self, Error> {
         let (socket, _lock) = bind(path, readers)?;
-        // Only the file's mode keeps strangers from reading, so the socket listens after that is
-        // set.
-        let opened = set_access(path, readers).and_then(|inode| {
-            let listener =
-                listen(socket).map_err(|error| unusable(path, "it cannot be opened", &error))?;
-            Ok(Self {
-                listener,
-                path: path.into(),
-                inode,
-                has_readers: readers.is_some(),
-            })
-        });
-        if opened.is_err() {
+
+        let result = Self::start_listening(socket, path, readers);
+        if result.is_err() {
             let _ = files::remove(path); // the next agent would replace it
         }
-        opened
+        result
+    }
+
+    fn start_listening(socket: Socket, path: &Path, readers: Option<u32>) -> Result<Self, Error> {
+        // Only the file's mode keeps other users from reading, so the socket listens after that is
+        // set.
+        let inode = set_access(path, readers)?;
+        let listener =
+            listen(socket).map_err(|error| unusable(path, "it cannot be opened", &error))?;
+
+        Ok(Self {
+            listener,
+            path: path.into(),
+            inode,
+            has_readers: readers.is_some(),
+        })
     }
 
     /// Checks that `path` can be bound, and leaves nothing behind.
@@ -103,6 +110,7 @@ impl ControlSocket {
     pub fn check(path: &Path) -> Result<(), Error> {
         let missing_dir_path = missing_dir(path);
         let result = bind_and_remove(path);
+
         if let Some(dir) = missing_dir_path {
             let _ = files::remove_dir(dir); // harmless if it stays
         }
@@ -117,60 +125,57 @@ impl ControlSocket {
 
     /// Accepts clients until the service stops, then finishes requests in progress.
     pub(in crate::control) async fn serve(self, service: &Service) {
-        let mut room = ClientSlots::new();
+        let mut slots = ClientSlots::new();
         let mut clients = JoinSet::new();
         let mut failures = LogLimit::default();
         let mut refusals = LogLimit::default();
+
         loop {
+            // Reap the tasks that have finished.
             while clients.try_join_next().is_some() {}
-            let stream = tokio::select! {
-                accepted = self.listener.accept() => match accepted {
-                    Ok((stream, _)) => stream,
-                    Err(error) => {
-                        if let Some(times) = failures.note() {
-                            tracing::warn!(
-                                target: "phalanx::control::socket",
-                                error = %OneLine(&error),
-                                times,
-                                advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
-                                "the control socket cannot accept clients; retrying in a second"
-                            );
-                        }
-                        sleep(ACCEPT_PAUSE).await;
-                        continue;
-                    }
-                },
+
+            let accepted = tokio::select! {
+                accepted = self.listener.accept() => accepted,
                 () = service.stopped() => break,
             };
-            let admitted = match self.access_of(&stream) {
-                Ok(access) => room.take(access).await.map(|slot| (access, slot)),
-                Err(fault) => Err(fault),
+            let stream = match accepted {
+                Ok((stream, _)) => stream,
+                Err(error) => {
+                    log_accept_failure(&mut failures, &error);
+                    sleep(ACCEPT_PAUSE).await;
+                    continue;
+                }
             };
-            let fault = match admitted {
+
+            match self.admit(&stream, &mut slots).await {
                 Ok((access, slot)) => {
                     let service = service.clone();
                     clients.spawn(boxed(async move {
                         let client = ControlClient::new(stream);
-                        // An error means that the client is gone.
+                        // An error means that the client has disconnected.
                         let _ = serve_client(client, access, slot, &service).await;
                     }));
-                    continue;
                 }
-                Err(fault) => fault,
-            };
-            if let Some(times) = refusals.note() {
-                tracing::warn!(
-                    target: "phalanx::control::socket",
-                    fault,
-                    times,
-                    advice = "use the agent's user or root, and close unused clients",
-                    "the control socket refused a client"
-                );
+                Err(reason) => {
+                    log_refusal(&mut refusals, &reason);
+                    clients.spawn(boxed(refuse(stream, reason)));
+                }
             }
-            clients.spawn(boxed(refuse(stream, fault)));
         }
+
         drop(self); // frees the path for a successor
         while clients.join_next().await.is_some() {}
+    }
+
+    /// The rights and the slot of a new client, or the reason to refuse it.
+    async fn admit(
+        &self,
+        stream: &UnixStream,
+        slots: &mut ClientSlots,
+    ) -> Result<(ClientAccess, ClientSlot), String> {
+        let access = self.access_of(stream)?;
+        let slot = slots.take(access).await?;
+        Ok((access, slot))
     }
 
     /// The rights of a client, or the reason to refuse it.
@@ -178,8 +183,8 @@ impl ControlSocket {
         let own_uid = me();
         match stream.peer_cred() {
             Ok(peer) if peer.uid() == own_uid || peer.uid() == 0 => Ok(ClientAccess::Full),
-            // The credentials lack supplementary groups, but the kernel has checked those against
-            // the file.
+            // The credentials do not include supplementary groups, but the kernel has checked those
+            // against the file.
             Ok(_) if self.has_readers => Ok(ClientAccess::ReadOnly),
             Ok(peer) => Err(format!(
                 "user {} may not control the agent of user {own_uid}; become that user, or root",
@@ -198,6 +203,30 @@ impl Drop for ControlSocket {
     }
 }
 
+fn log_accept_failure(limit: &mut LogLimit, error: &io::Error) {
+    if let Some(times) = limit.note() {
+        tracing::warn!(
+            target: "phalanx::control::socket",
+            error = %OneLine(error),
+            times,
+            advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
+            "the control socket cannot accept clients; retrying in a second"
+        );
+    }
+}
+
+fn log_refusal(limit: &mut LogLimit, reason: &str) {
+    if let Some(times) = limit.note() {
+        tracing::warn!(
+            target: "phalanx::control::socket",
+            fault = reason,
+            times,
+            advice = "use the agent's user or root, and close unused clients",
+            "the control socket refused a client"
+        );
+    }
+}
+
 /// Binds the socket. No other agent touches the path until the lock is dropped.
 fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> {
     if let Some(dir) = missing_dir(path) {
@@ -206,6 +235,7 @@ fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> 
             // A second call, because the umask applies to the first.
             result = files::set_mode(dir, 0o711);
         }
+
         // Another agent may have made the directory meanwhile.
         if let Err(error) = result
             && !dir.is_dir()
@@ -213,11 +243,13 @@ fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> 
             return Err(unusable(path, "its directory cannot be made", &error));
         }
     }
+
     let open_error = |error| unusable(path, "it cannot be opened", &error);
     // `bind` takes only a path. Taking the lock has then checked the links on the way to it.
     let lock = PathLock::take(path).map_err(open_error)?;
     let address = SockAddr::unix(path).map_err(open_error)?;
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None).map_err(open_error)?;
+
     let result = match socket.bind(&address) {
         Err(error) if error.kind() == ErrorKind::AddrInUse => {
             remove_stale(path)?;
@@ -239,29 +271,38 @@ fn bind_and_remove(path: &Path) -> Result<(), Error> {
 fn set_access(path: &Path, readers: Option<u32>) -> Result<u64, Error> {
     let mode_error = |error| unusable(path, "its mode cannot be set", &error);
     let file = fs::symlink_metadata(path).map_err(mode_error)?;
+
     if readers.is_some() && me() == OVERFLOW_USER {
         let reason = "in a user namespace, readers look like the user nobody; run the program as a user of its own";
         return Err(faulty(path, reason.into()));
     }
+
     // A sandbox may forbid the call, so it is made only if needed.
-    if let Some(group) = readers.filter(|group| *group != file.gid()) {
-        // To `chown`, the greatest id means "unchanged", which would admit the file's present
-        // group.
-        let given = if group == u32::MAX {
-            Err(ErrorKind::InvalidInput.into())
-        } else {
-            files::set_group(path, group)
-        };
-        given.map_err(|error| {
-            let remedy = "add this user to the group, and allow chown in its sandbox";
-            faulty(
-                path,
-                format!("it cannot be opened to group {group} ({error}); {remedy}"),
-            )
-        })?;
+    if let Some(group) = readers
+        && group != file.gid()
+    {
+        set_group(path, group)?;
     }
-    files::set_mode(path, if readers.is_some() { 0o660 } else { 0o600 }).map_err(mode_error)?;
+
+    let mode = if readers.is_some() { 0o660 } else { 0o600 };
+
+    files::set_mode(path, mode).map_err(mode_error)?;
     Ok(file.ino())
+}
+
+fn set_group(path: &Path, group: u32) -> Result<(), Error> {
+    // To `chown`, the greatest id means "unchanged", which would admit the file's current group.
+    let result = if group == u32::MAX {
+        Err(ErrorKind::InvalidInput.into())
+    } else {
+        files::set_group(path, group)
+    };
+
+    result.map_err(|error| {
+        let remedy = "add this user to the group, and allow chown in its sandbox";
+        let reason = format!("it cannot be opened to group {group} ({error}); {remedy}");
+        faulty(path, reason)
+    })
 }
 
 fn listen(socket: Socket) -> io::Result<UnixListener> {
@@ -290,25 +331,23 @@ fn faulty(path: &Path, reason: String) -> Error {
 fn remove_stale(path: &Path) -> Result<(), Error> {
     let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
     if !is_socket {
-        return Err(faulty(
-            path,
-            "the file there is not a socket; name another path".into(),
-        ));
+        let reason = "the file there is not a socket; name another path";
+        return Err(faulty(path, reason.into()));
     }
+
     match net::UnixStream::connect(path) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
             files::remove(path).map_err(|error| {
-                faulty(
-                    path,
-                    format!("the stale socket cannot be removed ({error}); remove it"),
-                )
+                let reason = format!("the stale socket cannot be removed ({error}); remove it");
+                faulty(path, reason)
             })
         }
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(faulty(
-            path,
-            format!("another user's program may listen there ({error}); name another path"),
-        )),
+        Err(error) => {
+            let reason =
+                format!("another user's program may listen there ({error}); name another path");
+            Err(faulty(path, reason))
+        }
         Ok(_) => Err(Error::SocketTaken { path: path.into() }),
     }
 }
@@ -327,8 +366,11 @@ async fn serve_client(
     slot: ClientSlot,
     service: &Service,
 ) -> io::Result<()> {
-    if slot.is_spare && timeout(SPARE_TIMEOUT, client.arrival()).await.is_err() {
-        return client.send(&failure(&too_many_clients())).await;
+    if slot.is_spare {
+        let first_input = timeout(SPARE_TIMEOUT, client.arrival()).await;
+        if first_input.is_err() {
+            return client.send(&failure(&too_many_clients())).await;
+        }
     }
 
     let mut state = ClientState::default();
@@ -337,27 +379,31 @@ async fn serve_client(
     loop {
         let deadline = clock::monotonic() + REQUEST_WITHIN;
         tokio::select! {
-            _ = timeout_at(deadline, client.arrival()) => {} // `read` meets a fault again
+            _ = timeout_at(deadline, client.arrival()) => {} // `read` reports any error
             () = &mut stopped => return Ok(()),
         }
-        if access == ClientAccess::Full
-            && !slot.is_spare
-            && for_operator(client.answer_arrived(|input, answers| {
+
+        if access == ClientAccess::Full && !slot.is_spare {
+            let has_answered = for_operator(client.answer_arrived(|input, answers| {
                 pipeline.answer_sets(service.cluster(), input, answers)
             }))
-            .await?
-        {
-            yield_now().await; // a flood must not keep other clients waiting
-            continue;
+            .await?;
+            if has_answered {
+                yield_now().await; // a flood must not keep other clients waiting
+                continue;
+            }
         }
+
         let read = tokio::select! {
             read = timeout_at(deadline, client.read()) => read,
             () = &mut stopped => return Ok(()),
         };
+
         let Ok(request) = read else {
             let reason = format!("no complete request within {REQUEST_WITHIN:?}; connect again");
             return client.send(&failure(&reason)).await;
         };
+
         match request? {
             Ok(request) if !slot.serves(&request) => {
                 return client.send(&failure(&too_many_clients())).await;
@@ -374,6 +420,7 @@ async fn serve_client(
             }
             Err(reason) => client.send(&failure(&reason)).await?,
         }
+
         if let Some(watch) = state.watch.take() {
             return watch.serve(client, service).await;
         }
@@ -388,7 +435,8 @@ impl LogLimit {
     /// Counts an occurrence, and returns the total if it is a power of ten.
     fn note(&mut self) -> Option<u64> {
         self.0 += 1;
-        (10_u64.pow(self.0.ilog10()) == self.0).then_some(self.0)
+        let is_power_of_ten = 10_u64.pow(self.0.ilog10()) == self.0;
+        is_power_of_ten.then_some(self.0)
     }
 }
 
@@ -402,17 +450,17 @@ mod tests {
         let path = dir.path().join("agent.sock");
         drop(net::UnixListener::bind(&path).unwrap());
         let lock = PathLock::take(&path).unwrap();
+
         let second_path = path.clone();
         let mut second =
             tokio::task::spawn_blocking(move || ControlSocket::open(&second_path).map(drop));
-        assert!(
-            timeout(Duration::from_millis(100), &mut second)
-                .await
-                .is_err()
-        );
+        let early_result = timeout(Duration::from_millis(100), &mut second).await;
+        assert!(early_result.is_err());
+
         fs::remove_file(&path).unwrap();
         let _first = net::UnixListener::bind(&path).unwrap();
         drop(lock);
+
         assert!(matches!(
             second.await.unwrap(),
             Err(Error::SocketTaken { .. })
@@ -428,9 +476,9 @@ mod tests {
     #[test]
     fn repeated_events_are_logged_at_powers_of_ten() {
         let mut limit = LogLimit::default();
-        assert_eq!(
-            (0..5_000).filter_map(|_| limit.note()).collect::<Vec<_>>(),
-            [1, 10, 100, 1_000]
-        );
+
+        let logged: Vec<_> = (0..5_000).filter_map(|_| limit.note()).collect();
+
+        assert_eq!(logged, [1, 10, 100, 1_000]);
     }
 }

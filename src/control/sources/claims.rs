@@ -1,8 +1,8 @@
-//! Elects the writer of a source among the nodes that run it, and shows their condition.
+//! Elects the writer of a source among the nodes that run it, and reports their condition.
 //!
 //! Each node has one record for each of its sources. A writer stays while it is able to. Without
 //! one, the able node with the lowest id claims the source, and of two claims the lower id's
-//! stands. This is no lock: both halves of an evenly split cluster have a writer. Their writes
+//! wins. This is not a lock: both halves of an evenly split cluster have a writer. Their writes
 //! merge, and the one writer after the split corrects the result.
 
 use std::{collections::BTreeSet, time::Duration};
@@ -26,8 +26,8 @@ use crate::{
 /// A record expires, so that a node that has restarted without the source loses its claim.
 const LASTS: Duration = Duration::from_secs(30);
 const RENEW_AFTER: Duration = Duration::from_secs(10);
-/// A claim stands for this long before the first write, so that a concurrent claim from another
-/// continent arrives.
+/// The time between a claim and the first write, so that a concurrent claim from another continent
+/// can arrive.
 const SETTLES: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,8 +58,8 @@ impl SourceCandidate {
         }
     }
 
-    /// Shares this node's condition, given the size of its last answer or the fault, and a writer's
-    /// `trouble`. Returns the time of its claim, if it may write now.
+    /// Shares this node's condition, given the size of its last answer or the error, and a writer's
+    /// `problem`. Returns the time of its claim, if it may write now.
     pub fn update(&mut self, answer: Result<usize, &str>, problem: &str) -> Option<Instant> {
         let (state, reason) = match (answer, self.obstacle()) {
             (Err(error), _) => (SourceState::Failing, error.into()),
@@ -67,47 +67,59 @@ impl SourceCandidate {
             (Ok(_), None) if self.has_turn() => (SourceState::Writing, problem.into()),
             (Ok(_), None) => (SourceState::Standby, String::new()),
         };
-        let cluster = self.service.cluster();
+
         let now = clock::monotonic();
         self.claimed_at = if state == SourceState::Writing {
             self.claimed_at.or(Some(now))
         } else {
             None
         };
+
         let record = SourceRecord {
             state,
             why: reason,
             found: answer.ok(),
         };
-        if self
-            .shared
-            .as_ref()
-            .is_none_or(|(shared, at)| *shared != record || at.elapsed() >= RENEW_AFTER)
-        {
-            let options = Options {
-                ttl: Some(LASTS),
-                urgent: true,
-            };
-            let written = cluster.broadcast_with(
-                BuiltIn::SourceClaim.state_type(),
-                &self.name,
-                &record,
-                options,
-            );
-            self.shared = written.is_ok().then_some((record, now));
+        if self.needs_sharing(&record) {
+            self.share_record(record, now);
         }
         if self.shared.is_none() {
-            self.claimed_at = None; // the other nodes have not been told of the claim
+            self.claimed_at = None; // the other nodes have not been notified of the claim
         }
-        self.claimed_at
-            .filter(|at| at.elapsed() >= SETTLES || cluster.cluster_size() == 1)
+
+        let claimed_at = self.claimed_at?;
+        let may_write =
+            claimed_at.elapsed() >= SETTLES || self.service.cluster().cluster_size() == 1;
+        may_write.then_some(claimed_at)
     }
 
+    fn needs_sharing(&self, record: &SourceRecord) -> bool {
+        match &self.shared {
+            Some((shared, shared_at)) => shared != record || shared_at.elapsed() >= RENEW_AFTER,
+            None => true,
+        }
+    }
+
+    fn share_record(&mut self, record: SourceRecord, now: Instant) {
+        let cluster = self.service.cluster();
+        let state_type = BuiltIn::SourceClaim.state_type();
+        let options = Options {
+            ttl: Some(LASTS),
+            urgent: true,
+        };
+
+        let result = cluster.broadcast_with(state_type, &self.name, &record, options);
+        self.shared = result.is_ok().then_some((record, now));
+    }
+
+    /// The reason why this node cannot be the writer, if there is one.
     fn obstacle(&self) -> Option<String> {
-        let lacks = |of: &str| self.service.cluster().check_grant(&of.into()).is_err();
+        let cluster = self.service.cluster();
+        let has_grant = |state_type: &str| cluster.check_grant(&state_type.into()).is_ok();
+
         let blocker = match self.service.fleet() {
             Err(error) => return Some(error),
-            Ok(_) if lacks(BACKENDS) || lacks(DRAINS) => {
+            Ok(_) if !has_grant(BACKENDS) || !has_grant(DRAINS) => {
                 "its certificate lacks the grants for backend and drain"
             }
             Ok(fleet) if fleet.is_observing() => "it only observes",
@@ -120,41 +132,60 @@ impl SourceCandidate {
 
     fn has_turn(&self) -> bool {
         let cluster = self.service.cluster();
-        // A smaller rank wins: a claim first, then the lower id.
-        let own = (self.claimed_at.is_none(), cluster.node_id());
-        let outranks = |row: &SourceRow| {
-            matches!(row.state, SourceState::Writing | SourceState::Standby)
-                && row.node_id != own.1
-                && (row.state != SourceState::Writing, &row.node_id) < (own.0, &own.1)
-        };
-        let rivals: Vec<_> = rows(cluster, Some(&self.name))
-            .into_iter()
-            .filter(outranks)
-            .collect();
-        if rivals.is_empty() || cluster.config().roles != Roles::Enforce {
-            return rivals.is_empty();
+        let local_id = cluster.node_id();
+        let has_claim = self.claimed_at.is_some();
+
+        let mut rivals = rows(cluster, Some(&self.name));
+        rivals.retain(|row| outranks(row, &local_id, has_claim));
+        if rivals.is_empty() {
+            return true;
         }
+        if cluster.config().roles != Roles::Enforce {
+            return false;
+        }
+
         // Any member can write a claim, but only one with the grant can act on it.
-        let may_write = |roles: &RolesStatus, node: &NodeId| {
-            roles
-                .members
-                .get(node)
-                .is_some_and(|member| member.grants.may_write(BACKENDS))
+        let Ok(roles) = cluster.roles() else {
+            return false;
         };
-        cluster
-            .roles()
-            .is_ok_and(|roles| !rivals.iter().any(|rival| may_write(&roles, &rival.node_id)))
+        !rivals
+            .iter()
+            .any(|rival| may_write_backends(&roles, &rival.node_id))
     }
+}
+
+/// Whether another node is able to write, and takes precedence over the local one.
+fn outranks(row: &SourceRow, local_id: &NodeId, has_claim: bool) -> bool {
+    let is_able = matches!(row.state, SourceState::Writing | SourceState::Standby);
+    if !is_able || row.node_id == *local_id {
+        return false;
+    }
+
+    // A smaller rank wins: a claim first, then the lower id.
+    let rival_rank = (row.state != SourceState::Writing, &row.node_id);
+    let local_rank = (!has_claim, local_id);
+    rival_rank < local_rank
+}
+
+fn may_write_backends(roles: &RolesStatus, node: &NodeId) -> bool {
+    let member = roles.members.get(node);
+    member.is_some_and(|member| member.grants.may_write(BACKENDS))
 }
 
 /// The records of the live nodes, for one source or for all.
 fn rows(cluster: &Cluster, only_source: Option<&str>) -> Vec<SourceRow> {
     let mut rows = Vec::new();
     cluster.for_each(&BuiltIn::SourceClaim.state_type(), |record| {
-        if only_source.is_none_or(|only| only == record.key)
-            && (cluster.is_alive(&record.source_node) || cluster.is_suspected(&record.source_node))
-            && let Ok(SourceRecord { state, why, found }) = record.value.decode_compact()
-        {
+        if only_source.is_some_and(|source| source != record.key) {
+            return;
+        }
+
+        let node = &record.source_node;
+        if !cluster.is_alive(node) && !cluster.is_suspected(node) {
+            return;
+        }
+
+        if let Ok(SourceRecord { state, why, found }) = record.value.decode_compact() {
             rows.push(SourceRow {
                 source: record.key,
                 node_id: record.source_node,
@@ -185,10 +216,12 @@ pub(in crate::control) fn running(cluster: &Cluster) -> BTreeSet<String> {
 
 /// The names of the sources that no node can write, or whose writer cannot follow its answer.
 pub(in crate::control) fn troubles(cluster: &Cluster) -> Vec<String> {
+    // The list is sorted by state, so a source's first row is that of its best candidate.
     let mut reasons = SmallMap::new();
     for row in list(cluster).sources {
         reasons.entry(row.source).or_insert(row.why);
     }
+
     reasons
         .into_iter()
         .filter(|(_, reason)| !reason.is_empty())

@@ -1,7 +1,7 @@
-//! Moves the shared list towards a source's answer: adds at once, drains once another backend
+//! Moves the shared list towards a source's answer: adds immediately, drains once another backend
 //! works, and removes after the drain.
 //!
-//! The entries name their source and the drains their author, so another node can go on at any
+//! The entries name their source and the drains their author, so another node can continue at any
 //! point.
 
 use std::{
@@ -30,8 +30,8 @@ use crate::{
     util::{clock, shown},
 };
 
-/// A drain outlasts its backend's removal by this long. A node that learnt of its end first would
-/// use the backend again.
+/// The time by which a drain outlasts its backend's removal. A node that learnt of the drain's end
+/// first would use the backend again.
 const DRAIN_LINGERS: Duration = Duration::from_secs(2);
 
 /// The writer's side of a source.
@@ -41,7 +41,7 @@ pub struct SourceFollower {
     author: String,
     drain_timeout: Duration,
     vanished: VanishedBackends,
-    /// The time since which this node has seen each gone backend draining.
+    /// The time since which this node has seen each missing backend draining.
     draining: BTreeMap<String, Instant>,
     /// The time since which each drain has been without its backend.
     lingering: BTreeMap<String, Instant>,
@@ -64,7 +64,7 @@ impl SourceFollower {
         }
     }
 
-    /// Keeps a backend in use until the answers have omitted it for this long.
+    /// Keeps a backend in use until the answers have omitted it for the time `hold`.
     #[must_use]
     pub const fn with_hold(mut self, hold: Duration) -> Self {
         self.vanished.hold = hold;
@@ -89,12 +89,12 @@ impl SourceFollower {
         let Ok(fleet) = self.service.fleet() else {
             return Vec::new();
         };
+
         fleet.backends().select(|_, listing| {
-            if listing.owner == self.owner {
-                listing.entry.address.as_ref()?.parse().ok()
-            } else {
-                None
+            if listing.owner != self.owner {
+                return None;
             }
+            listing.entry.address.as_ref()?.parse().ok()
         })
     }
 
@@ -106,13 +106,14 @@ impl SourceFollower {
         self.troubles.clear();
     }
 
-    /// Takes one step towards a validated answer. Returns whether another should follow soon.
+    /// Performs one step towards a validated answer. Returns whether another should follow soon.
     pub async fn step(&mut self, answer: &[DeclaredBackend]) -> bool {
         self.troubles.clear();
         let service = self.service.clone();
         let Ok(fleet) = service.fleet() else {
             return false;
         };
+
         match self.try_step(fleet, answer).await {
             Ok(has_more) => has_more,
             Err(error) => {
@@ -127,22 +128,28 @@ impl SourceFollower {
         let Some(has_added) = self.add(fleet, answer)? else {
             return Ok(false);
         };
+
         let missing = fleet.backends().select(|name, listing| {
-            (listing.owner == self.owner && !desired.contains(name)).then(|| name.to_owned())
+            let is_missing = listing.owner == self.owner && !desired.contains(name);
+            is_missing.then(|| name.to_owned())
         });
+
         let now = clock::monotonic();
         self.vanished.on_answer(&desired, &missing, now);
         let has_undrained = self.undrain(fleet, &desired, &missing)?;
         self.draining
             .retain(|name, _| missing.binary_search(name).is_ok());
+
         // The replacements reach the balancers before the drains do.
         if has_added || has_undrained {
             return Ok(true);
         }
+
         let (draining, mut in_use): (Vec<_>, Vec<_>) = missing
             .into_iter()
             .partition(|name| fleet.drains().status(name).state != DrainState::Active);
         in_use.retain(|name| !self.vanished.is_held(name, now));
+
         self.remove(fleet, &draining)?;
         let has_drained = self.drain(fleet, in_use, answer.is_empty()).await?;
         Ok(has_drained || !draining.is_empty() || !self.lingering.is_empty())
@@ -157,24 +164,23 @@ impl SourceFollower {
             let old = fleet.backends().listing(&backend.name);
             if old.owner != self.owner && list_plan::is_declared(&old) {
                 foreign.push(backend.name.clone());
-            } else {
-                writes.extend(list_plan::declare(
-                    fleet,
-                    &backend.name,
-                    old,
-                    backend.entry(),
-                    &self.owner,
-                ));
+                continue;
             }
+
+            let write = list_plan::declare(fleet, &backend.name, old, backend.entry(), &self.owner);
+            writes.extend(write);
         }
+
         self.note(
             "listed by hand, by a file or by another source, and left alone",
             &foreign,
         );
+
         if let Err(reason) = fleet.backends().check_room(&writes) {
             self.troubles.push(reason);
             return Ok(None);
         }
+
         list_plan::commit(&self.service, fleet, &writes, &self.author)?;
         Ok(Some(!writes.is_empty()))
     }
@@ -190,17 +196,17 @@ impl SourceFollower {
         let cluster = self.service.cluster();
         let earlier = std::mem::take(&mut self.lingering);
         let mut has_returned = false;
-        for (name, view) in fleet
-            .drains()
-            .all()
-            .into_iter()
-            .filter(|(name, _)| missing.binary_search(name).is_err())
-        {
-            for order in view
-                .orders
-                .iter()
-                .filter(|order| order.drain.who == self.author)
-            {
+
+        for (name, view) in fleet.drains().all() {
+            if missing.binary_search(&name).is_ok() {
+                continue;
+            }
+
+            for order in &view.orders {
+                if order.drain.who != self.author {
+                    continue;
+                }
+
                 let since = earlier.get(&name).copied().unwrap_or_else(clock::monotonic);
                 let is_desired = desired.contains(name.as_str());
                 if is_desired || since.elapsed() >= DRAIN_LINGERS {
@@ -213,6 +219,7 @@ impl SourceFollower {
                 }
             }
         }
+
         Ok(has_returned)
     }
 
@@ -224,14 +231,16 @@ impl SourceFollower {
                 .entry(name.clone())
                 .or_insert_with(clock::monotonic);
             if fleet.look(name).state == BackendState::Ready {
-                *since = clock::monotonic(); // this node holds the drain, so it has not begun
+                *since = clock::monotonic(); // this node is holding the drain back
                 continue;
             }
+
             let drain = fleet.drains().status(name);
             if drain.state != DrainState::Drained {
                 if since.elapsed() < self.drain_timeout {
                     continue;
                 }
+
                 let backend = shown::bare(name);
                 let open = drain.open;
                 tracing::warn!(
@@ -242,8 +251,10 @@ impl SourceFollower {
                     "a source removes a backend whose drain has not ended within drain-timeout"
                 );
             }
+
             writes.push(list_plan::withdraw(name, fleet.backends().listing(name)));
         }
+
         list_plan::commit(&self.service, fleet, &writes, &self.author)
     }
 
@@ -263,51 +274,56 @@ impl SourceFollower {
             taken,
             ..PoolChange::default()
         };
+
         let (margins, _) = fleet
             .margins_everywhere(self.service.cluster(), &change, FloorAnswers::default())
             .await;
-        if margins
+
+        let empties_a_pool = margins
             .iter()
-            .any(|margin| margin.is_last && (margin.floor > 0 || !is_answer_empty))
-        {
+            .any(|margin| margin.is_last && (margin.floor > 0 || !is_answer_empty));
+        if empties_a_pool {
             self.note("gone, but kept by the floor", &ready);
             ready.clear();
         }
-        // A new order would replace the one that an operator has given while the nodes were asked.
-        for name in unused
-            .iter()
-            .chain(&ready)
-            .filter(|name| fleet.drains().status(name).orders.is_empty())
-        {
+
+        for name in unused.iter().chain(&ready) {
+            // A new order would replace one that an operator has given while the nodes were
+            // queried.
+            if !fleet.drains().status(name).orders.is_empty() {
+                continue;
+            }
+
             let entry = fleet.backends().get(name).unwrap_or_default();
+            let pools = entry.pools().map(Into::into).collect();
+            let first_pool = entry.pool.unwrap_or_default();
+
             // The floor does not bound a removal. But a backend that fails here may be all that
             // works elsewhere.
             let drain = Drain {
                 below_floor: ready.binary_search(name).is_ok(),
-                pools: entry.pools().map(Into::into).collect(),
-                ..Drain::new(
-                    entry.pool.unwrap_or_default(),
-                    &self.author,
-                    "it has left its source",
-                )
+                pools,
+                ..Drain::new(first_pool, &self.author, "it has left its source")
             };
             fleet.drains().start(name, drain)?;
+
             self.draining.remove(name);
         }
+
         Ok(!(ready.is_empty() && unused.is_empty()))
     }
 
     fn note(&mut self, problem: &str, names: &[String]) {
-        if let [first, others @ ..] = names {
-            let others_and_verb = if others.is_empty() {
-                "is".into()
-            } else {
-                format!("and {} more are", others.len())
-            };
-            self.troubles.push(format!(
-                "{} {others_and_verb} {problem}",
-                shown::bare(first)
-            ));
-        }
+        let [first, others @ ..] = names else {
+            return;
+        };
+
+        let others_and_verb = if others.is_empty() {
+            "is".into()
+        } else {
+            format!("and {} more are", others.len())
+        };
+        let message = format!("{} {others_and_verb} {problem}", shown::bare(first));
+        self.troubles.push(message);
     }
 }

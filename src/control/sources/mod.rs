@@ -1,4 +1,5 @@
-//! Keeps a part of the shared list equal to a source's answer. The agent asks DNS or the command.
+//! Keeps a part of the shared list equal to a source's answer. The agent queries DNS or runs the
+//! command.
 //!
 //! `claims` elects the one node that writes, and `follower` adds, drains and removes the backends.
 

@@ -10,7 +10,7 @@ use std::{
 
 use tokio::time::Instant;
 
-/// A backend's returns are forgotten once it has neither vanished nor returned for this long.
+/// The time after which a backend's returns are forgotten, if it has neither vanished nor returned.
 const RETURNS_TTL: Duration = Duration::from_secs(600);
 /// A deploy and its rollback make a backend return twice.
 const RETURNS_TO_WARN: u32 = 3;
@@ -32,7 +32,7 @@ struct Absences {
 }
 
 impl VanishedBackends {
-    /// Takes the backends of an answer, and the listed ones that it omits.
+    /// Handles an answer, given its backends and the listed ones that it omits.
     pub(super) fn on_answer(&mut self, present: &BTreeSet<&str>, missing: &[String], now: Instant) {
         let earlier = std::mem::take(&mut self.missing_since);
         for name in missing {
@@ -40,10 +40,8 @@ impl VanishedBackends {
             self.missing_since.insert(name.clone(), since);
 
             if now - since >= self.hold {
-                let returns = self
-                    .expired
-                    .get(name)
-                    .map_or(0, |absences| absences.returns);
+                let previous = self.expired.get(name);
+                let returns = previous.map_or(0, |absences| absences.returns);
                 let absences = Absences {
                     is_absent: true,
                     returns,
@@ -55,6 +53,7 @@ impl VanishedBackends {
 
         self.expired
             .retain(|_, absences| now - absences.changed_at < RETURNS_TTL);
+
         for (name, absences) in &mut self.expired {
             if absences.is_absent && present.contains(name.as_str()) {
                 absences.is_absent = false;
@@ -108,11 +107,13 @@ mod tests {
             } else {
                 vanished.on_answer(&[].into(), &["a".into()], now);
             }
-            results.push(match vanished.returning() {
+
+            let symbol = match vanished.returning() {
                 Some(_) => '!',
                 None if vanished.is_held("a", now) => 'h',
                 None => '.',
-            });
+            };
+            results.push(symbol);
         }
         results
     }

@@ -1,4 +1,4 @@
-//! Keeps a roll's claim for as long as its client is connected and asks.
+//! Maintains a roll's claim for as long as its client is connected and sends requests.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
 
 /// A node that takes longer to confirm a claim is probably about to be declared dead.
 const CONFIRMS_WITHIN: Duration = Duration::from_secs(3);
-/// The longest pause between attempts, besides the round trips.
+/// The maximum delay between attempts, not counting the allowance for round trips.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A claim that this node has written. Dropping it withdraws the claim.
@@ -30,6 +30,7 @@ impl WrittenClaim {
     pub(super) fn write(cluster: &Cluster, mut claim: RollClaim) -> Result<Self, Error> {
         claim.id = format!("{:08x}", clock::entropy() >> 32);
         claim.node_id = cluster.node_id().to_string();
+
         let mut written_claim = Self {
             cluster: cluster.clone(),
             written: claim.clone(),
@@ -45,46 +46,54 @@ impl WrittenClaim {
 
     /// Waits until the live nodes have the claim, and then looks for rivals.
     pub(super) async fn contest(&self) -> Result<Contest, Error> {
+        let state_type = RollClaim::state_type();
         let holders = self
             .cluster
-            .holders(RollClaim::state_type(), &self.written.id, CONFIRMS_WITHIN)
+            .holders(state_type, &self.written.id, CONFIRMS_WITHIN)
             .await?;
         Ok(self.written.contest(&holders, &standing(&self.cluster)))
     }
 
-    /// Withdraws the claim, and pauses for a random time, so that two contenders do not meet again.
+    /// Withdraws the claim, and waits for a random time, so that two contenders do not collide
+    /// again.
     pub(super) async fn back_off(self) {
         let max_delay = PAUSE + self.written_at.elapsed().min(PAUSE * 4) * 4;
         drop(self);
-        sleep(max_delay.mul_f64(fastrand::Rng::with_seed(clock::entropy()).f64())).await;
+
+        let fraction = fastrand::Rng::with_seed(clock::entropy()).f64();
+        sleep(max_delay.mul_f64(fraction)).await;
     }
 
-    /// Says why the claim no longer stands, if it does not.
+    /// Returns the reason why the claim is no longer valid, if it is not.
     pub(super) fn why_lost(&self) -> Option<String> {
         if self.written_at.elapsed() >= LASTS {
             return Some(format!(
                 "the claim has expired, because the roll or its agent stood still for {LASTS:?}"
             ));
         }
+
         let claims = standing(&self.cluster);
         let rival = self.written.running_rival(&claims)?;
         Some(format!("the claim is lost: {}", rival.progress()))
     }
 
-    /// Writes the claim again, if it has changed or is due.
+    /// Writes the claim again, if it has changed or is due for renewal.
     pub(super) fn renew(&mut self, claim: RollClaim) -> Result<(), Error> {
         if claim == self.written && self.written_at.elapsed() < RENEW_AFTER {
             return Ok(());
         }
+
         self.replace(claim)
     }
 
     fn replace(&mut self, mut claim: RollClaim) -> Result<(), Error> {
         claim.epoch = self.cluster.local_node().epoch;
-        let record =
-            self.cluster
-                .broadcast_with(RollClaim::state_type(), &claim.id, &claim, OPTIONS)?;
+        let state_type = RollClaim::state_type();
+        let record = self
+            .cluster
+            .broadcast_with(state_type, &claim.id, &claim, OPTIONS)?;
         record.ok_or(Error::NotRunning)?;
+
         self.written = claim;
         self.written_at = clock::monotonic();
         Ok(())
@@ -93,13 +102,13 @@ impl WrittenClaim {
 
 impl Drop for WrittenClaim {
     fn drop(&mut self) {
-        let _ = self
-            .cluster
-            .remove(RollClaim::state_type(), &self.written.id); // otherwise it expires
+        // If this fails, the claim expires.
+        let state_type = RollClaim::state_type();
+        let _ = self.cluster.remove(state_type, &self.written.id);
     }
 }
 
-/// The rolls that are under way.
+/// The rolls that are in progress.
 pub(in crate::control) fn running(cluster: &Cluster) -> Vec<RollClaim> {
     standing(cluster)
         .into_iter()
@@ -117,6 +126,7 @@ pub(in crate::control) fn left_drained(
     let running = running(cluster);
     let is_abandoned =
         |order: &Order| is_of_roll(order) && !running.iter().any(|roll| roll.has_given(order));
+
     let mut abandoned = BTreeMap::new();
     for (backend, view) in fleet.drains().all() {
         if let Some(order) = view.orders.into_iter().find(is_abandoned) {
@@ -126,7 +136,7 @@ pub(in crate::control) fn left_drained(
     abandoned
 }
 
-/// Refuses a roll at a node that enforces roles, and is no operator.
+/// Refuses a roll at a node that enforces roles, and is not an operator.
 pub(super) fn check_operator(cluster: &Cluster) -> Result<(), String> {
     match enforced_roles(cluster) {
         Some(roles) if !is_operator(&roles, cluster.node_id().as_str()) => {
@@ -141,7 +151,9 @@ fn standing(cluster: &Cluster) -> Vec<RollClaim> {
     if records.is_empty() {
         return Vec::new();
     }
+
     let mut claims = RollClaim::standing(records, &cluster.all_nodes());
+
     // Any member can write a claim, but only an operator can act on it.
     let is_remote = |claim: &RollClaim| claim.node_id != cluster.node_id().as_str();
     if claims.iter().any(is_remote)
@@ -149,6 +161,7 @@ fn standing(cluster: &Cluster) -> Vec<RollClaim> {
     {
         claims.retain(|claim| is_operator(&roles, &claim.node_id));
     }
+
     claims
 }
 
@@ -161,8 +174,10 @@ fn enforced_roles(cluster: &Cluster) -> Option<RolesStatus> {
 }
 
 fn is_operator(roles: &RolesStatus, node: &str) -> bool {
-    let member = NodeId::new(node)
-        .ok()
-        .and_then(|node| roles.members.get(&node));
+    let Ok(node) = NodeId::new(node) else {
+        return false;
+    };
+
+    let member = roles.members.get(&node);
     member.is_some_and(|member| member.grants.is_operator())
 }

@@ -1,4 +1,5 @@
-//! Decides when a roll with `--then-close` goes on although a balancer cannot end its connections.
+//! Decides when a roll with `--then-close` continues although a balancer cannot end its
+//! connections.
 //!
 //! The deploy then ends them. The backend is not drained, and nothing but the roll treats it so.
 
@@ -9,17 +10,17 @@ use tokio::time::Instant;
 use crate::{
     NodeId,
     control::{
-        handlers::drains::awaited_balancers, messages::answers::AtBalancer,
+        handlers::drain_report::pending_balancers, messages::answers::AtBalancer,
         status::balancer_reports::BalancerReports,
     },
     lb::{DrainAnswer, DrainView},
     util::clock,
 };
 
-/// Short requests get this long to end after the last balancer has obeyed, unless `--then-close` is
-/// shorter.
+/// The time that short requests get to end after the last balancer has applied the order, unless
+/// `--then-close` is shorter.
 const SETTLES: Duration = Duration::from_secs(5);
-/// The balancers that can end connections get this long to do so.
+/// The time that balancers which can end connections get to do so.
 const CLOSES_WITHIN: Duration = Duration::from_secs(1);
 
 /// The times of one turn's drain.
@@ -44,20 +45,21 @@ impl Closing {
         self.ordered_at.elapsed() + SETTLES >= self.after
     }
 
-    /// Notes whether every balancer has the order now, and returns whether the roll may go on.
+    /// Records whether every balancer has the order now, and returns whether the roll may continue.
     pub(super) fn is_over(&mut self, is_applied: bool) -> bool {
         if !is_applied {
             self.obeyed_since = None;
             return false;
         }
-        let since = self.obeyed_since.get_or_insert_with(clock::monotonic);
-        since.elapsed() >= self.after.min(SETTLES)
-            && self.ordered_at.elapsed() >= self.after.saturating_add(CLOSES_WITHIN)
+
+        let applied_since = self.obeyed_since.get_or_insert_with(clock::monotonic);
+        let is_grace_over = applied_since.elapsed() >= self.after.min(SETTLES);
+        is_grace_over && self.ordered_at.elapsed() >= self.after.saturating_add(CLOSES_WITHIN)
     }
 }
 
-/// Says what is open at each balancer that a drain waits for. `None` unless all have the order, and
-/// can be counted.
+/// Describes the open connections at each balancer that a drain waits for. `None` unless all have
+/// the order, and their connections can be counted.
 ///
 /// A roll that `is_strict` also waits for old workers.
 pub(super) fn still_open(
@@ -66,12 +68,14 @@ pub(super) fn still_open(
     reports: &BalancerReports,
     is_strict: bool,
 ) -> Option<Vec<String>> {
-    if view.waiting_for.is_empty()
-        || (is_strict && view.nodes.values().any(|it| it.old_worker.is_some()))
-    {
+    if view.waiting_for.is_empty() {
         return None;
     }
-    let balancers = awaited_balancers(reports, target, view);
+    if is_strict && view.nodes.values().any(|node| node.old_worker.is_some()) {
+        return None;
+    }
+
+    let balancers = pending_balancers(reports, target, view);
     let mut notes = Vec::new();
     for node in &view.waiting_for {
         let progress = view.nodes.get(node)?;
@@ -79,33 +83,50 @@ pub(super) fn still_open(
         if progress.is_missing || progress.held.is_some() || !reports.nodes.contains_key(node) {
             return None;
         }
-        let own: Vec<_> = balancers
+
+        let node_balancers: Vec<_> = balancers
             .iter()
-            .filter(|at| at.node_id == node.as_str())
+            .filter(|balancer| balancer.node_id == node.as_str())
             .collect();
-        let has_old_worker = |at: &AtBalancer| has_old_worker(reports, node, at, target);
-        // The old worker is the only doubt that the deploy ends.
-        if progress.unknown.is_some() && !own.iter().any(|at| has_old_worker(at)) {
+        let has_old_worker = |balancer| has_old_worker(reports, node, balancer, target);
+
+        // An old worker is the only uncertainty that the deploy removes.
+        if progress.unknown.is_some() && !node_balancers.iter().copied().any(has_old_worker) {
             return None;
         }
-        for at in &own {
-            let is_counted =
-                matches!(at.answer, Some(DrainAnswer::Open { .. })) || has_old_worker(at);
-            if !at.obeys || at.silent || !is_counted || (is_strict && has_old_worker(at)) {
-                return None;
-            }
-            let worker = if has_old_worker(at) {
-                ", and an old worker still runs"
-            } else {
-                ""
-            };
-            notes.push(format!("{}{worker}", open_at(&at.place(), at.open)));
+
+        for &balancer in &node_balancers {
+            notes.push(balancer_note(
+                balancer,
+                has_old_worker(balancer),
+                is_strict,
+            )?);
         }
-        if own.is_empty() && open > 0 {
+        if node_balancers.is_empty() && open > 0 {
             notes.push(open_at(node.as_str(), open));
         }
     }
+
     Some(notes)
+}
+
+/// Describes one balancer's open connections. `None` if the roll must keep waiting for it.
+fn balancer_note(balancer: &AtBalancer, has_old_worker: bool, is_strict: bool) -> Option<String> {
+    let is_counted = matches!(balancer.answer, Some(DrainAnswer::Open { .. })) || has_old_worker;
+    if !balancer.obeys || balancer.silent || !is_counted {
+        return None;
+    }
+    if is_strict && has_old_worker {
+        return None;
+    }
+
+    let note = open_at(&balancer.place(), balancer.open);
+    let worker = if has_old_worker {
+        ", and an old worker still runs"
+    } else {
+        ""
+    };
+    Some(format!("{note}{worker}"))
 }
 
 fn has_old_worker(
@@ -131,45 +152,46 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::lb::{Drain, Order};
 
     /// The notes for a drain of `a` that waits for the nginx of lb-1. The arguments change its
     /// progress and its report.
     fn notes(progress: &Value, report: &Value, is_strict: bool) -> Option<Vec<String>> {
-        let merged = |mut base: Value, changes: &Value| {
-            base.as_object_mut()
-                .unwrap()
-                .extend(changes.as_object().unwrap().clone());
-            base
-        };
         let node = NodeId::new("lb-1").unwrap();
         let progress = merged(
             json!({ "open": 1, "done": false, "serves": true }),
             progress,
         );
+        let progress = serde_json::from_value(progress).unwrap();
+
         let mut view = DrainView::default();
         view.waiting_for.insert(node.clone());
-        view.nodes
-            .insert(node.clone(), serde_json::from_value(progress).unwrap());
-        let given_at = clock::wall_now();
-        let drain = crate::lb::Drain::default();
-        view.orders.push(crate::lb::Order {
+        view.nodes.insert(node.clone(), progress);
+        view.orders.push(Order {
             id: String::new(),
             given_through: node.clone(),
-            given_at,
-            drain,
+            given_at: clock::wall_now(),
+            drain: Drain::default(),
         });
-        let obeying = json!({ "carried": { "a": { "open": 1, "obeys": true } }, "is_silent": false, "differs": {} });
+
+        let obeying = json!({
+            "carried": { "a": { "open": 1, "obeys": true } },
+            "is_silent": false,
+            "differs": {},
+        });
         let report = serde_json::from_value(merged(obeying, report)).unwrap();
-        let nodes = [(node, [("nginx".into(), report)].into())].into();
-        still_open(
-            "a",
-            &view,
-            &BalancerReports {
-                nodes,
-                silent: Vec::new(),
-            },
-            is_strict,
-        )
+        let reports = BalancerReports {
+            nodes: [(node, [("nginx".into(), report)].into())].into(),
+            silent: Vec::new(),
+        };
+
+        still_open("a", &view, &reports, is_strict)
+    }
+
+    fn merged(mut base: Value, changes: &Value) -> Value {
+        let changes = changes.as_object().unwrap().clone();
+        base.as_object_mut().unwrap().extend(changes);
+        base
     }
 
     #[test]
@@ -178,12 +200,14 @@ mod tests {
         let uncertain = json!({ "unknown": "why" });
         let old_worker = json!({ "unknown": { "a": "why" }, "old_workers": { "a": "why" } });
         let open = "lb-1/nginx cannot close connections: 1 connection still open";
+
         assert_eq!(notes(&unchanged, &unchanged, true).unwrap(), [open]);
         assert_eq!(
             notes(&uncertain, &old_worker, false).unwrap(),
             [format!("{open}, and an old worker still runs")]
         );
         assert_eq!(notes(&uncertain, &old_worker, true), None);
+
         for (progress, report) in [
             (&json!({ "open": null }), &unchanged),
             (&json!({ "held": "the floor" }), &unchanged),
@@ -204,12 +228,14 @@ mod tests {
     async fn short_requests_get_their_time_after_a_balancer_that_obeys_late() {
         let mut closing = Closing::begin(Duration::from_secs(10));
         let mut end_seconds = Vec::new();
+
         for second in 0..30 {
             if closing.is_near() && closing.is_over(second >= 20) {
                 end_seconds.push(second);
             }
             tokio::time::advance(Duration::from_secs(1)).await;
         }
+
         assert_eq!(end_seconds[0], 25);
     }
 }

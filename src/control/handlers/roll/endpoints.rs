@@ -36,20 +36,22 @@ impl RollScope {
             listing.entry.address.as_ref()?;
             Some(listing.entry.pools().map(str::to_owned).collect::<Vec<_>>())
         });
+
         Self {
             pool,
             listed_pools: pools.into_iter().flatten().collect(),
         }
     }
 
-    pub(super) fn has(&self, known: &KnownServer) -> bool {
+    pub(super) fn has(&self, known_server: &KnownServer) -> bool {
         self.pool
             .as_ref()
-            .is_none_or(|pool| known.server.pool == *pool)
+            .is_none_or(|pool| known_server.server.pool == *pool)
     }
 
-    fn is_listed(&self, known: &KnownServer) -> bool {
-        known.origin == AddressOrigin::List || self.listed_pools.contains(&known.server.pool)
+    fn is_listed(&self, known_server: &KnownServer) -> bool {
+        known_server.origin == AddressOrigin::List
+            || self.listed_pools.contains(&known_server.server.pool)
     }
 }
 
@@ -61,7 +63,7 @@ pub(super) struct TurnEndpoints {
     pub(super) accepted: Vec<RollEndpoint>,
     /// The reasons for which no command gets the other addresses.
     pub(super) refused: BTreeSet<String>,
-    /// A listed host whose first lookup has not ended, so that it cannot be judged yet.
+    /// A listed host whose first lookup has not ended, so that it cannot be evaluated yet.
     pub(super) unresolved: Option<String>,
 }
 
@@ -72,51 +74,55 @@ impl TurnEndpoints {
         fleet: &Fleet,
     ) -> Result<Self, Refusal> {
         let mut endpoints = Self::default();
+
         let mut servers = servers.to_vec();
         // Listed servers come first, because they decide on the hosts of the others.
-        servers.cold_sort_by_key(|known| known.origin);
+        servers.cold_sort_by_key(|known_server| known_server.origin);
+
         let is_guarded = servers
             .iter()
-            .any(|known| scope.has(known) && scope.is_listed(known));
+            .any(|known_server| scope.has(known_server) && scope.is_listed(known_server));
+
         let mut ranked = Vec::new();
         let mut listed_hosts = BTreeSet::new();
-        for known in servers {
-            let Some(endpoint) = endpoint_of(known) else {
+        for known_server in servers {
+            let Some(endpoint) = endpoint_of(known_server) else {
                 continue;
             };
-            let accepted = if known.origin == AddressOrigin::List {
+            let accepted = if known_server.origin == AddressOrigin::List {
                 endpoints.test_networks(endpoint, fleet)
-            } else if scope.is_listed(known) {
-                endpoints.refuse(
-                    &endpoint,
-                    &format!(
-                        "the shared list of pool {} lacks it",
-                        bare(&known.server.pool)
-                    ),
-                )
+            } else if scope.is_listed(known_server) {
+                let pool = bare(&known_server.server.pool);
+                let reason = format!("the shared list of pool {pool} lacks it");
+                endpoints.refuse(&endpoint, &reason)
             } else if is_guarded {
-                endpoints.test_host(endpoint, known, &listed_hosts)
+                endpoints.test_host(endpoint, known_server, &listed_hosts)
             } else {
                 Some(endpoint)
             };
+
             let Some(endpoint) = accepted else { continue };
             check_for_shell(&endpoint)?;
-            if known.origin == AddressOrigin::List {
+            if known_server.origin == AddressOrigin::List {
                 listed_hosts.insert(endpoint.host.clone());
             }
-            ranked.push((!scope.has(known), known.origin, endpoint));
+            ranked.push((!scope.has(known_server), known_server.origin, endpoint));
         }
+
         ranked.cold_sort();
-        if ranked
+        let has_own_pool = ranked
             .first()
-            .is_some_and(|(is_of_other_pool, ..)| !is_of_other_pool)
-        {
-            let mut seen = BTreeSet::new();
-            endpoints.accepted = ranked.into_iter().map(|(.., endpoint)| endpoint).collect();
-            endpoints
-                .accepted
-                .retain(|endpoint| seen.insert(endpoint.clone()));
+            .is_some_and(|(is_of_other_pool, ..)| !is_of_other_pool);
+        if has_own_pool {
+            let mut unique = BTreeSet::new();
+            for (.., endpoint) in ranked {
+                let is_new = unique.insert(endpoint.clone());
+                if is_new {
+                    endpoints.accepted.push(endpoint);
+                }
+            }
         }
+
         Ok(endpoints)
     }
 
@@ -135,30 +141,30 @@ impl TurnEndpoints {
     fn test_host(
         &mut self,
         endpoint: RollEndpoint,
-        known: &KnownServer,
+        known_server: &KnownServer,
         listed_hosts: &BTreeSet<String>,
     ) -> Option<RollEndpoint> {
         if listed_hosts.contains(&endpoint.host) {
             return Some(endpoint);
         }
-        // The balancer alone says that its host name leads to the listed address, so the command
+
+        // Only the balancer claims that its host name leads to the listed address, so the command
         // gets that address.
-        match known
-            .server
-            .address
-            .filter(|address| listed_hosts.contains(&address.ip().to_string()))
-        {
-            Some(address) => Some(RollEndpoint {
-                host: address.ip().to_string(),
-                address: address.to_string(),
-                ..endpoint
-            }),
-            None => self.refuse(&endpoint, "the shared list does not have its host"),
+        match known_server.server.address {
+            Some(address) if listed_hosts.contains(&address.ip().to_string()) => {
+                Some(RollEndpoint {
+                    host: address.ip().to_string(),
+                    address: address.to_string(),
+                    ..endpoint
+                })
+            }
+            _ => self.refuse(&endpoint, "the shared list does not have its host"),
         }
     }
 
     fn refuse(&mut self, endpoint: &RollEndpoint, reason: &str) -> Option<RollEndpoint> {
         let RollEndpoint { name, address, .. } = endpoint;
+
         self.refused.insert(format!(
             "no command runs for {} at {}, because {reason}",
             bare(name),
@@ -168,14 +174,15 @@ impl TurnEndpoints {
     }
 }
 
-fn endpoint_of(known: &KnownServer) -> Option<RollEndpoint> {
-    let address = known.address.clone()?;
+fn endpoint_of(known_server: &KnownServer) -> Option<RollEndpoint> {
+    let address = known_server.address.clone()?;
     let host = host_of(&address)?;
-    // Balancers give a server of DNS different names, so its address stands in.
-    let name = if known.server.is_dynamic {
+
+    // Balancers give a server from DNS different names, so its address serves as the name.
+    let name = if known_server.server.is_dynamic {
         address.clone()
     } else {
-        known.server.name.clone()
+        known_server.server.name.clone()
     };
     Some(RollEndpoint {
         name,
@@ -192,8 +199,8 @@ pub(super) fn host_of(address: &str) -> Option<String> {
     }
 }
 
-/// Any member may have written a name, and `ssh` hands its arguments to another shell, however they
-/// were quoted here.
+/// Refuses characters that a shell would interpret. Any member may have written a name, and `ssh`
+/// passes its arguments to another shell, however they were quoted here.
 fn check_for_shell(endpoint: &RollEndpoint) -> Result<(), Refusal> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._:-".contains(c);
     for text in [&endpoint.name, &endpoint.host, &endpoint.address] {
@@ -228,24 +235,25 @@ mod tests {
             ..FleetRules::default()
         };
         let fleet = Fleet::attach_with(&Cluster::new(Config::default()).unwrap(), rules).unwrap();
+
         let entry = Backend {
             pool: Some("web".into()),
             ..Backend::at(listed)
         };
+
         let mut known_servers = KnownServers::default();
         known_servers.add_listed("a", &entry);
         for text in reported {
             let words: Vec<_> = text.split(' ').collect();
             let host = words.get(2).map(|host| (*host).to_owned());
-            known_servers.add(
-                PoolServer {
-                    address: words[1].parse().ok(),
-                    host,
-                    ..by_name(words[0], "a")
-                },
-                &entry,
-            );
+            let server = PoolServer {
+                address: words[1].parse().ok(),
+                host,
+                ..by_name(words[0], "a")
+            };
+            known_servers.add(server, &entry);
         }
+
         let scope = RollScope {
             pool: pool.map(Into::into),
             listed_pools: ["web".into(), "db".into()].into(),
@@ -253,6 +261,7 @@ mod tests {
         let Ok(endpoints) = TurnEndpoints::of(&known_servers.named("a"), &scope, &fleet) else {
             unreachable!()
         };
+
         let addresses: Vec<_> = endpoints
             .accepted
             .into_iter()

@@ -26,7 +26,7 @@ use crate::{
 };
 
 const HALF: MinReady = MinReady::percent(50);
-/// The most turns that a plan tests. Each test may ask all nodes.
+/// The maximum number of turns that a plan tests. Each test may query all nodes.
 const TESTS_MAX: usize = 16;
 const UNCOUNTED: &str =
     "no balancer says how many backends work; --min-ready 0 goes on without that";
@@ -34,14 +34,14 @@ const UNCOUNTED: &str =
 /// The floors' effect on a whole roll.
 pub(super) enum RoomOutlook {
     Enough,
-    /// A turn lacks room, and the roll itself will make none. The text says why.
+    /// A floor blocks a turn, and the roll itself will not change that. The string is the reason.
     Lacking(String),
-    /// A turn would lack room even if all other backends worked.
+    /// A floor would block a turn even if all other backends worked.
     TooSmall(String),
 }
 
-/// Tests one turn of each kind: turns that take equally many servers from the same pools have the
-/// same room.
+/// Tests one turn of each kind: the floors treat all turns alike that take equally many servers
+/// from the same pools.
 pub(super) async fn outlook(
     service: &Service,
     turns: &[FoundTurn],
@@ -49,54 +49,62 @@ pub(super) async fn outlook(
 ) -> Result<RoomOutlook, Refusal> {
     let mut kinds = SmallMap::new();
     for resolved in turns.iter().filter(|resolved| resolved.needs_room()) {
-        kinds
-            .entry((taken_by_pool(resolved), resolved.usage.backups.is_empty()))
-            .or_insert(resolved);
+        let kind = (taken_by_pool(resolved), resolved.usage.backups.is_empty());
+        kinds.entry(kind).or_insert(resolved);
     }
+
     // The backends that are out or down go first, and each then counts for the later turns.
-    let is_repaired = |resolved: &&FoundTurn| {
-        matches!(
-            resolved.turn.standing,
-            TurnStanding::Inherited | TurnStanding::Down
-        )
-    };
     let repaired: Vec<_> = turns
         .iter()
-        .filter(is_repaired)
+        .filter(|resolved| returns_a_backend(resolved))
         .map(taken_by_pool)
         .collect();
-    let mut outlook = RoomOutlook::Enough;
+
+    let mut forecast = RoomOutlook::Enough;
     for ((taken, _), resolved) in kinds.iter().take(TESTS_MAX) {
         let backend = &resolved.turn.backend;
-        let targets = resolve(service, &resolved.selectors, Purpose::Give { force: false }).await?;
+        let purpose = Purpose::Give { force: false };
+        let targets = resolve(service, &resolved.selectors, purpose).await?;
         let (margins, _) = margins(service, &targets, params).await?;
         if is_uncounted(&margins, &resolved.pools(), params) {
-            outlook = RoomOutlook::Lacking(format!("{backend} has no room: {UNCOUNTED}"));
+            forecast = RoomOutlook::Lacking(format!("{backend} has no room: {UNCOUNTED}"));
         }
+
         for margin in margins.iter().filter(|margin| margin.crosses_floor) {
             let pool = &margin.pool;
-            let rest = margin
+            let taken_count = taken.get(pool).copied().unwrap_or(1);
+            let best_case = margin
                 .size
-                .saturating_sub(taken.get(pool).copied().unwrap_or(1))
+                .saturating_sub(taken_count)
                 .max(margin.remaining);
-            if rest < margin.floor {
-                return Ok(RoomOutlook::TooSmall(too_small(
-                    backend, margin, rest, params,
-                )));
+            if best_case < margin.floor {
+                let reason = too_small(backend, margin, best_case, params);
+                return Ok(RoomOutlook::TooSmall(reason));
             }
+
             let gained: usize = repaired.iter().filter_map(|taken| taken.get(pool)).sum();
-            if margin.remaining + gained < margin.floor {
-                outlook = RoomOutlook::Lacking(format!(
+            let expected = margin.remaining + gained;
+            if expected < margin.floor {
+                forecast = RoomOutlook::Lacking(format!(
                     "{backend} has no room: {margin}; return a backend that is out, or lower {}",
-                    remedy(margin, rest.min(margin.remaining + gained), params)
+                    remedy(margin, best_case.min(expected), params)
                 ));
             }
         }
     }
-    Ok(outlook)
+
+    Ok(forecast)
 }
 
-/// Says why these targets cannot be out at once now.
+/// Whether a turn's backend is out or down now, so that its pools gain one by the turn.
+const fn returns_a_backend(resolved: &FoundTurn) -> bool {
+    matches!(
+        resolved.turn.standing,
+        TurnStanding::Inherited | TurnStanding::Down
+    )
+}
+
+/// The reason why these targets cannot all be out at the same time now.
 pub(super) async fn lack_of_room(
     service: &Service,
     targets: &[OrderTarget],
@@ -104,11 +112,10 @@ pub(super) async fn lack_of_room(
 ) -> Result<Option<String>, Refusal> {
     let (margins, silent) = margins(service, targets, params).await?;
     if !silent.is_empty() {
-        return Ok(Some(format!(
-            "{} does not answer",
-            listed(silent.iter().map(NodeId::as_str))
-        )));
+        let nodes = listed(silent.iter().map(NodeId::as_str));
+        return Ok(Some(format!("{nodes} does not answer")));
     }
+
     let pools = targets
         .iter()
         .flat_map(|target| &target.pools)
@@ -117,10 +124,9 @@ pub(super) async fn lack_of_room(
     if is_uncounted(&margins, &pools, params) {
         return Ok(Some(UNCOUNTED.into()));
     }
-    Ok(margins
-        .iter()
-        .find(|margin| margin.crosses_floor)
-        .map(ToString::to_string))
+
+    let crossed = margins.iter().find(|margin| margin.crosses_floor);
+    Ok(crossed.map(ToString::to_string))
 }
 
 async fn margins(
@@ -136,8 +142,9 @@ async fn margins(
     let (mut margins, silent) = fleet
         .margins_everywhere(service.cluster(), &change, FloorAnswers::default())
         .await;
-    // A node without balancers counts by the list alone, even in a pool that the fleet's balancers
-    // lack.
+
+    // A node without balancers counts by the list alone, even in a pool that no balancer of the
+    // fleet has.
     let records = BalancerRecords::of(service.cluster(), fleet);
     margins.retain(|margin| margin.pool.is_empty() || !records.lack(&margin.pool));
     Ok((margins, silent))
@@ -155,10 +162,8 @@ fn floors(params: &RollTerms) -> FloorRules {
 /// Whether the roll has a floor in these pools, and nobody counts their backends.
 fn is_uncounted(margins: &[PoolMargin], pools: &BTreeSet<String>, params: &RollTerms) -> bool {
     let floors = floors(params);
-    margins.is_empty()
-        && pools
-            .iter()
-            .any(|pool| floors.for_orders(pool) != MinReady::NONE)
+    let has_floor = |pool: &String| floors.for_orders(pool) != MinReady::NONE;
+    margins.is_empty() && pools.iter().any(has_floor)
 }
 
 /// The number of backends that a turn takes from each pool.
@@ -168,6 +173,7 @@ fn taken_by_pool(resolved: &FoundTurn) -> BTreeMap<String, usize> {
         .iter()
         .map(|server| (&server.pool, &server.name))
         .collect();
+
     let mut counts = BTreeMap::new();
     for (pool, _) in backends {
         *counts.entry(pool.clone()).or_default() += 1;
@@ -187,11 +193,12 @@ fn too_small(backend: &str, margin: &PoolMargin, remaining: usize, params: &Roll
     )
 }
 
-/// Names the setting that has made a margin's floor, and the value that would leave room with
-/// `rest` backends.
+/// Names the setting from which a margin's floor comes, and the value that would allow the turn
+/// with `remaining` backends.
 fn remedy(margin: &PoolMargin, remaining: usize, params: &RollTerms) -> String {
     let pool = bare(&margin.pool);
-    if floors(params).for_orders(&margin.pool).of(margin.size) < margin.floor {
+    let roll_floor = floors(params).for_orders(&margin.pool).of(margin.size);
+    if roll_floor < margin.floor {
         "the balancers' min-ready".into()
     } else if pool.is_empty() {
         format!("--min-ready to {remaining}")

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::lb::MinReady;
 pub use crate::lb::roll_claim::RollClaim;
 
-/// The backends of a roll, and the terms of their drains.
+/// The backends of a roll, and the parameters of their drains.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
@@ -34,7 +34,7 @@ pub struct RollTerms {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum RollStep {
-    /// Asks whether the floor has room for the backend.
+    /// Asks whether the floor allows the backend to be taken out.
     Room,
     Drain,
     /// Asks whether the backend is drained everywhere.
@@ -46,7 +46,7 @@ pub enum RollStep {
     Withdraw,
     /// Only keeps the claim, and names no backend.
     Renew,
-    /// Asks for the backend's present addresses.
+    /// Asks for the backend's current addresses.
     Addresses,
     /// Asks whether the backend is still in use, and no backend that the roll has returned is down.
     Review,
@@ -61,7 +61,7 @@ pub enum RollVerdict {
     Waiting,
     /// The backend stays as it is.
     Skipped,
-    /// The roll must not go on.
+    /// The roll must not continue.
     #[default]
     #[serde(other)]
     Stopped,
@@ -94,7 +94,8 @@ pub struct RollAnswer {
     /// The roll stops because somebody has ended its drain.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_undrained: bool,
-    /// The step `drained` passes by `then_close`, and `notes` say what is open.
+    /// The step `drained` has passed because of `then_close`, and `notes` describe the open
+    /// connections.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_cut_short: bool,
 }

@@ -1,8 +1,9 @@
-//! Handlers for the requests of `phalanx roll`. The client runs the commands and takes the steps in
-//! order.
+//! Handlers for the requests of `phalanx roll`. The client runs the commands and requests the steps
+//! in order.
 //!
 //! `survey` reads the backends, and `endpoints` chooses their addresses. `plan` orders the turns,
-//! `floor_check` knows the floors, and `claim` keeps other rolls out. `claimed` takes the steps.
+//! `floor_check` checks the floors, and `claim` keeps other rolls out. `claimed` performs the
+//! steps.
 
 mod claim;
 mod claimed;
@@ -36,13 +37,14 @@ use crate::{
     util::shown,
 };
 
-/// The most characters of a user's name in the author of a drain.
+/// The maximum number of characters of a user's name in the author of a drain.
 const WHO_MAX: usize = 120;
 
 /// Answers `plan-roll`. Its notes name the rolls that would keep this one out.
 pub(super) async fn plan(service: &Service, params: &RollTerms) -> Result<RollAnswer, Refusal> {
     let scope = RollScope::new(service.fleet()?, params.pool.clone());
     let (answer, pools) = planned(service, params, &scope).await?;
+
     let rivals = running(service.cluster())
         .into_iter()
         .filter(|rival| !rival.pools.is_disjoint(&pools));
@@ -64,6 +66,7 @@ pub(super) async fn claim(
     if answer.verdict != RollVerdict::Passed {
         return Ok(answer);
     }
+
     let who = shown::beginning(&params.who, WHO_MAX);
     let claim = RollClaim {
         pools,
@@ -73,6 +76,7 @@ pub(super) async fn claim(
         ..RollClaim::default()
     };
     let claim = WrittenClaim::write(service.cluster(), claim)?;
+
     match claim.contest().await? {
         Contest::Won => {
             *claimed = Some(ClaimedRoll::begin(service, params, scope, claim)?);
@@ -82,10 +86,13 @@ pub(super) async fn claim(
             claim.back_off().await;
             Ok(RollAnswer::waiting(reason))
         }
-        Contest::Lost(rival) => Ok(RollAnswer::stopped(format!(
-            "{}; wait for its end; nothing was changed",
-            rival.progress()
-        ))),
+        Contest::Lost(rival) => {
+            let reason = format!(
+                "{}; wait for its end; nothing was changed",
+                rival.progress()
+            );
+            Ok(RollAnswer::stopped(reason))
+        }
     }
 }
 
@@ -107,30 +114,32 @@ async fn planned(
     scope: &RollScope,
 ) -> Result<(RollAnswer, BTreeSet<String>), Refusal> {
     Drain::new("", "", &params.why).check()?;
-    // A node that is not in sync may lack a listed pool, which the scope would then leave to the
-    // balancers.
+
+    // A node that is not in sync may be missing a listed pool, which the scope would then leave to
+    // the balancers.
     let was_current = service.fleet()?.is_current();
-    let survey = Survey::take(service).await?;
-    let resolved = plan::turns(service, &survey, params, scope).await;
+    let fleet_servers = Survey::take(service).await?;
+    let resolved = plan::turns(service, &fleet_servers, params, scope).await;
     let pools: BTreeSet<_> = match &resolved {
         Ok(turns) => turns.iter().flat_map(FoundTurn::pools).collect(),
         Err(_) => [params.pool.clone().unwrap_or_default()].into(),
     };
-    if let Some(gap) = survey
+
+    let blocker = fleet_servers
         .gap(&pools)
-        .or_else(|| resolved.iter().flatten().find_map(FoundTurn::gap))
-    {
-        return Ok((RollAnswer::waiting(gap), BTreeSet::new()));
+        .or_else(|| resolved.iter().flatten().find_map(FoundTurn::gap));
+    if let Some(reason) = blocker {
+        return Ok((RollAnswer::waiting(reason), BTreeSet::new()));
     }
     if !was_current {
-        return Ok((
-            RollAnswer::waiting("this node has only now synced with its cluster"),
-            BTreeSet::new(),
-        ));
+        let answer = RollAnswer::waiting("this node has only now synced with its cluster");
+        return Ok((answer, BTreeSet::new()));
     }
+
     let turns = resolved?;
-    plan::check(service, &survey, &turns, params).await?;
-    let mut warnings = plan::warnings(&survey, &turns);
+    plan::check(service, &fleet_servers, &turns, params).await?;
+
+    let mut warnings = plan::warnings(&fleet_servers, &turns);
     match floor_check::outlook(service, &turns, params).await? {
         RoomOutlook::Enough => {}
         RoomOutlook::Lacking(reason) => {
@@ -138,14 +147,12 @@ async fn planned(
         }
         RoomOutlook::TooSmall(reason) => return Ok((RollAnswer::stopped(reason), BTreeSet::new())),
     }
-    let turns = turns.into_iter().map(|found| found.turn).collect();
-    Ok((
-        RollAnswer {
-            turns,
-            warnings,
-            can_review: true,
-            ..RollAnswer::passed()
-        },
-        pools,
-    ))
+
+    let answer = RollAnswer {
+        turns: turns.into_iter().map(|resolved| resolved.turn).collect(),
+        warnings,
+        can_review: true,
+        ..RollAnswer::passed()
+    };
+    Ok((answer, pools))
 }

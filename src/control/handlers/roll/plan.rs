@@ -1,4 +1,4 @@
-//! Puts the turns of a roll in order, and says what its user should know of them.
+//! Orders the turns of a roll, and collects the warnings for its user.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ use crate::{
 /// The turns in their order.
 pub(super) async fn turns(
     service: &Service,
-    survey: &Survey<'_>,
+    fleet_servers: &Survey<'_>,
     params: &RollTerms,
     scope: &RollScope,
 ) -> Result<Vec<FoundTurn>, Refusal> {
@@ -32,27 +32,32 @@ pub(super) async fn turns(
     if let Some(zone) = &params.zone {
         selectors.extend(targets::of_zone(service.fleet()?, zone)?);
     }
-    let pool_selectors = pool.map(|pool| survey.selectors_of(pool)).transpose()?;
+
+    let pool_selectors = pool
+        .map(|pool| fleet_servers.selectors_of(pool))
+        .transpose()?;
     if selectors.is_empty() {
         selectors.extend(pool_selectors.into_iter().flatten());
         selectors.cold_sort_by_cached_key(|selector| numbered(selector));
     }
+
     if selectors.is_empty() || selectors.len() > SELECTORS_MAX {
-        return Err(format!(
-            "a roll takes 1 to {SELECTORS_MAX} backends; name a pool, a zone or backends"
-        )
-        .into());
+        let reason =
+            format!("a roll takes 1 to {SELECTORS_MAX} backends; name a pool, a zone or backends");
+        return Err(reason.into());
     }
+
     let mut turns = Vec::new();
     let mut refused = Vec::new();
     let mut owners = BTreeMap::<PoolServer, String>::new();
     for selector in &selectors {
-        let Some(resolved) = survey.turn(selector, scope)? else {
+        let Some(resolved) = fleet_servers.turn(selector, scope)? else {
             if params.backends.contains(selector) {
                 return Err(unknown(service, selector, pool).await);
             }
             continue;
         };
+
         if resolved.turn.endpoints.is_empty() {
             refused.push(resolved);
         } else if has_own_server(&resolved, &owners) {
@@ -60,11 +65,10 @@ pub(super) async fn turns(
             turns.push(resolved);
         }
     }
-    turns.extend(
-        refused
-            .into_iter()
-            .filter(|resolved| has_own_server(resolved, &owners)),
-    );
+
+    refused.retain(|resolved| has_own_server(resolved, &owners));
+    turns.append(&mut refused);
+
     if turns.is_empty() {
         return Err(Refusal::Unknown {
             backend: "in that zone and pool".into(),
@@ -72,6 +76,7 @@ pub(super) async fn turns(
             can_force: false,
         });
     }
+
     turns.cold_sort_by_key(|resolved| match resolved.turn.standing {
         TurnStanding::Skipped { .. } => 0,
         TurnStanding::Inherited => 1,
@@ -85,11 +90,11 @@ pub(super) async fn turns(
 /// not exist.
 pub(super) async fn check(
     service: &Service,
-    survey: &Survey<'_>,
+    fleet_servers: &Survey<'_>,
     turns: &[FoundTurn],
     params: &RollTerms,
 ) -> Result<(), Refusal> {
-    let pools = survey.pools();
+    let pools = fleet_servers.pools();
     if let Some(pool) = params
         .min_ready_in
         .keys()
@@ -102,6 +107,7 @@ pub(super) async fn check(
             can_force: false,
         });
     }
+
     let selectors: BTreeSet<_> = turns
         .iter()
         .flat_map(|resolved| &resolved.selectors)
@@ -114,42 +120,41 @@ pub(super) async fn check(
 
 /// Names the addresses that no command gets, and the hosts on which a deploy may restart more than
 /// its turn.
-pub(super) fn warnings(survey: &Survey<'_>, turns: &[FoundTurn]) -> Vec<String> {
+pub(super) fn warnings(fleet_servers: &Survey<'_>, turns: &[FoundTurn]) -> Vec<String> {
     let mut by_host = BTreeMap::<String, Vec<&PoolServer>>::new();
-    for known in survey.known.all() {
-        if let Some(host) = known.address.as_deref().and_then(host_of) {
-            by_host.entry(host).or_default().push(&known.server);
+    for known_server in fleet_servers.known.all() {
+        if let Some(host) = known_server.address.as_deref().and_then(host_of) {
+            by_host.entry(host).or_default().push(&known_server.server);
         }
     }
+
     let mut warnings = Vec::new();
     let mut shared_hosts = BTreeMap::new();
-    for resolved in turns
-        .iter()
-        .filter(|it| !matches!(it.turn.standing, TurnStanding::Skipped { .. }))
-    {
+    for resolved in turns {
+        if matches!(resolved.turn.standing, TurnStanding::Skipped { .. }) {
+            continue;
+        }
         warnings.extend(resolved.refused.iter().cloned());
-        let Some((host, servers)) = resolved
-            .turn
-            .endpoints
-            .first()
-            .and_then(|it| by_host.get_key_value(&it.host))
-        else {
+
+        let Some(endpoint) = resolved.turn.endpoints.first() else {
             continue;
         };
-        if !shared_hosts.contains_key(host)
-            && servers
-                .iter()
-                .any(|server| !resolved.servers.contains(server))
-        {
-            shared_hosts.insert(
-                host,
-                servers
-                    .iter()
-                    .map(|server| bare(&server.name))
-                    .collect::<BTreeSet<_>>(),
-            );
+        let Some((host, servers)) = by_host.get_key_value(&endpoint.host) else {
+            continue;
+        };
+        if shared_hosts.contains_key(host) {
+            continue;
+        }
+
+        let has_other_server = servers
+            .iter()
+            .any(|server| !resolved.servers.contains(server));
+        if has_other_server {
+            let names: BTreeSet<_> = servers.iter().map(|server| bare(&server.name)).collect();
+            shared_hosts.insert(host, names);
         }
     }
+
     if let Some((host, names)) = shared_hosts.first_key_value() {
         warnings.push(format!(
             "{} share the host {host}, and are not drained together; if --run restarts the whole host, name the hosts \
@@ -167,11 +172,8 @@ pub(super) async fn resolve<'a>(
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
     let mut selectors = selectors.into_iter().cloned();
-    let selection = Named::new(
-        selectors.next().unwrap_or_default(),
-        selectors.collect(),
-        None,
-    );
+    let first = selectors.next().unwrap_or_default();
+    let selection = Named::new(first, selectors.collect(), None);
     targets::resolve(service, &selection, purpose)
         .await
         .map_err(Refusal::without_force)
@@ -193,12 +195,12 @@ fn assign_servers(
     let selector = &resolved.turn.backend;
     for server in &resolved.servers {
         // The end of one turn would end the other's drain.
-        if let Some(other) = owners.insert(server.clone(), selector.clone()) {
+        let previous_owner = owners.insert(server.clone(), selector.clone());
+        if let Some(other) = previous_owner {
             let name = bare(&server.name);
-            return Err(format!(
-                "{other} and {selector} both take {name} out; name their host instead"
-            )
-            .into());
+            let reason =
+                format!("{other} and {selector} both take {name} out; name their host instead");
+            return Err(reason.into());
         }
     }
     Ok(())
@@ -210,6 +212,7 @@ async fn unknown(service: &Service, selector: &str, pool: Option<&str>) -> Refus
         (Ok(()), Some(pool)) => format!("{selector} in pool {pool}"),
         (Ok(()), None) => format!("{selector} with an address"),
     };
+
     Refusal::Unknown {
         backend,
         near: None,
@@ -219,11 +222,6 @@ async fn unknown(service: &Service, selector: &str, pool: Option<&str>) -> Refus
 
 /// The key by which `web-9` comes before `web-10`.
 fn numbered(selector: &str) -> (String, usize, String) {
-    (
-        selector
-            .trim_end_matches(|c: char| c.is_ascii_digit())
-            .into(),
-        selector.len(),
-        selector.into(),
-    )
+    let prefix = selector.trim_end_matches(|c: char| c.is_ascii_digit());
+    (prefix.into(), selector.len(), selector.into())
 }

@@ -1,4 +1,5 @@
-//! Reads the servers of the list and of all balancers, and says which of them a turn takes out.
+//! Reads the servers of the list and of all balancers, and determines which of them a turn takes
+//! out.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -22,7 +23,7 @@ use crate::{
     util::shown::{self, listed},
 };
 
-/// The servers of the fleet at one moment.
+/// The servers of the fleet at one point in time.
 pub(super) struct Survey<'a> {
     service: &'a Service,
     fleet: &'a Fleet,
@@ -33,7 +34,7 @@ pub(super) struct Survey<'a> {
 /// A turn with all that it takes out.
 pub(super) struct FoundTurn {
     pub(super) turn: RollTurn,
-    /// The selector that means the turn's own servers.
+    /// The selector that matches the turn's own servers.
     own_selector: String,
     /// The selectors for its drain. They also cover the other names of its addresses, since those
     /// are the same processes.
@@ -42,12 +43,12 @@ pub(super) struct FoundTurn {
     /// The pools and names of its own servers, which a deploy may give other addresses.
     places: BTreeSet<(String, String)>,
     /// Its servers in the pool that the user has named, if they are in use. Another pool cannot
-    /// stand in for that one.
+    /// replace that one.
     required: BTreeSet<PoolServer>,
     pub(super) usage: ServerUsage,
     /// The addresses that no command gets, each with the reason.
     pub(super) refused: BTreeSet<String>,
-    /// A host that cannot be judged yet.
+    /// A host that cannot be evaluated yet.
     unresolved: Option<String>,
 }
 
@@ -68,12 +69,10 @@ impl FoundTurn {
             .collect()
     }
 
-    /// Says why the turn's addresses are not known yet.
+    /// The reason why the turn's addresses are not known yet.
     pub(super) fn gap(&self) -> Option<String> {
-        Some(format!(
-            "the lookup of {} has not ended",
-            shown::bare(self.unresolved.as_ref()?)
-        ))
+        let host = shown::bare(self.unresolved.as_ref()?);
+        Some(format!("the lookup of {host} has not ended"))
     }
 }
 
@@ -81,16 +80,19 @@ impl<'a> Survey<'a> {
     pub(super) async fn take(service: &'a Service) -> Result<Self, Refusal> {
         let fleet = service.fleet()?;
         let reports = service.shared.everywhere.ask(fleet).await?;
+
         let mut known_servers = KnownServers::default();
         for (name, entry) in fleet.backends().all() {
             known_servers.add_listed(&name, &entry);
         }
+
         for server in reports.balancers().flat_map(|(.., view)| servers_of(view)) {
             if !server.is_dynamic || server.address.is_some() {
                 let entry = fleet.backends().get(&server.name).unwrap_or_default();
                 known_servers.add(server, &entry);
             }
         }
+
         Ok(Self {
             service,
             fleet,
@@ -99,21 +101,20 @@ impl<'a> Survey<'a> {
         })
     }
 
-    /// Says why the survey may lack a server or a balancer of these pools. The pool without a name
-    /// stands for any.
+    /// The reason why a server or a balancer of these pools may be missing. The pool without a name
+    /// represents any pool.
     pub(super) fn gap(&self, pools: &BTreeSet<String>) -> Option<String> {
         if !self.fleet.is_current() {
             return Some("this node is not in sync with its cluster".into());
         }
+
+        // A node behind a hub never answers a query.
         let nodes = self.service.cluster().all_nodes();
-        if let Some(node) = self
-            .seen
-            .silent
-            .iter()
-            .find(|node| !nodes.get(*node).is_some_and(is_behind_hub))
-        {
+        let mut silent = self.seen.silent.iter();
+        if let Some(node) = silent.find(|node| !nodes.get(*node).is_some_and(is_behind_hub)) {
             return Some(format!("{node} does not answer"));
         }
+
         self.seen
             .unread()
             .find_map(|balancer| balancer.doubt_on(pools))
@@ -121,15 +122,12 @@ impl<'a> Survey<'a> {
 
     /// One selector for each backend of a pool.
     pub(super) fn selectors_of(&self, pool: &str) -> Result<BTreeSet<String>, Refusal> {
-        let selector = |server: &PoolServer| match server.address {
-            Some(address) if server.is_dynamic => address.to_string(),
-            _ => server.name.clone(),
-        };
-        let servers = self.known.all().map(|known| &known.server);
+        let servers = self.known.all().map(|known_server| &known_server.server);
         let selectors: BTreeSet<_> = servers
             .filter(|server| server.pool == pool)
-            .map(selector)
+            .map(default_selector)
             .collect();
+
         if selectors.is_empty() {
             let suggestion = near(pool, self.pools()).map(|pool| format!("--pool {pool}"));
             return Err(Refusal::Unknown {
@@ -138,14 +136,18 @@ impl<'a> Survey<'a> {
                 can_force: false,
             });
         }
+
         Ok(selectors)
     }
 
     pub(super) fn pools(&self) -> BTreeSet<&String> {
-        self.known.all().map(|known| &known.server.pool).collect()
+        self.known
+            .all()
+            .map(|known_server| &known_server.server.pool)
+            .collect()
     }
 
-    /// The turn that a selector means, if it means a server in the roll's scope.
+    /// The turn that a selector matches, if it matches a server in the roll's scope.
     pub(super) fn turn(
         &self,
         selector: &str,
@@ -158,20 +160,27 @@ impl<'a> Survey<'a> {
             _ => selector.to_owned(),
         };
         let matches = self.known.meant_by(&own_selector);
-        let Some(first) = matches.iter().find(|known| scope.has(known)) else {
+        let Some(first) = matches.iter().find(|known_server| scope.has(known_server)) else {
             return Ok(None);
         };
+
         let TurnEndpoints {
             accepted,
             refused,
             unresolved,
         } = TurnEndpoints::of(&matches, scope, self.fleet)?;
+
         if accepted.is_empty() && refused.is_empty() && unresolved.is_none() {
             let name = shown::bare(&first.server.name);
-            return Err(
-                format!("the address of {name} is not known; add it to the shared list").into(),
-            );
+            let reason = format!("the address of {name} is not known; add it to the shared list");
+            return Err(reason.into());
         }
+
+        let pools_and_names = matches
+            .iter()
+            .filter(|known_server| !known_server.server.is_dynamic)
+            .map(|known_server| place_of(known_server))
+            .collect();
         let mut resolved = FoundTurn {
             turn: RollTurn {
                 backend: selector.into(),
@@ -180,12 +189,11 @@ impl<'a> Survey<'a> {
             },
             own_selector,
             selectors: BTreeSet::new(),
-            servers: matches.iter().map(|known| known.server.clone()).collect(),
-            places: matches
+            servers: matches
                 .iter()
-                .filter(|known| !known.server.is_dynamic)
-                .map(|it| place_of(it))
+                .map(|known_server| known_server.server.clone())
                 .collect(),
+            places: pools_and_names,
             required: BTreeSet::new(),
             usage: ServerUsage::default(),
             refused,
@@ -197,21 +205,24 @@ impl<'a> Survey<'a> {
             };
             return Ok(Some(resolved));
         }
+
         self.add_twins(&mut resolved, &matches);
         resolved.usage = self.usage(&resolved.servers);
         resolved.turn.standing = self.standing(&resolved);
-        let own = matches
+
+        let in_scope = matches
             .iter()
-            .filter(|known| scope.has(known))
-            .map(|known| known.server.clone())
+            .filter(|known_server| scope.has(known_server))
+            .map(|known_server| known_server.server.clone())
             .collect();
-        if scope.pool.is_some() && self.usage(&own).is_used() {
-            resolved.required = own;
+        if scope.pool.is_some() && self.usage(&in_scope).is_used() {
+            resolved.required = in_scope;
         }
+
         Ok(Some(resolved))
     }
 
-    /// The present addresses of a turn that was found in an earlier survey.
+    /// The current addresses of a turn that was resolved earlier.
     pub(super) fn endpoints(
         &self,
         resolved: &FoundTurn,
@@ -219,12 +230,8 @@ impl<'a> Survey<'a> {
     ) -> Result<TurnEndpoints, Refusal> {
         let mut servers = self.known.meant_by(&resolved.own_selector);
         for (pool, name) in &resolved.places {
-            servers.extend(
-                self.known
-                    .named(name)
-                    .into_iter()
-                    .filter(|known| known.server.pool == *pool),
-            );
+            let same_name = self.known.named(name).into_iter();
+            servers.extend(same_name.filter(|known_server| known_server.server.pool == *pool));
         }
         TurnEndpoints::of(&servers, scope, self.fleet)
     }
@@ -237,7 +244,7 @@ impl<'a> Survey<'a> {
             .any(|server| !self.known.named(&server.name).is_empty())
     }
 
-    /// Says who else keeps one of these servers out, by a drain or in the list.
+    /// Describes who else keeps one of these servers out, by a drain or in the list.
     pub(super) fn foreign_order(&self, servers: &BTreeSet<PoolServer>) -> Option<String> {
         for key in keys_of(servers) {
             let orders = self.fleet.drains().status(&key).orders;
@@ -249,7 +256,9 @@ impl<'a> Survey<'a> {
                 };
                 return Some(with_reason(format!("{who} has drained {key}"), &drain.why));
             }
-            if let Some(reason) = self.fleet.backends().get(&key).unwrap_or_default().off() {
+
+            let entry = self.fleet.backends().get(&key).unwrap_or_default();
+            if let Some(reason) = entry.off() {
                 return Some(with_reason(format!("{key} is disabled"), reason));
             }
         }
@@ -265,16 +274,18 @@ impl<'a> Survey<'a> {
             .any(|order| sources::has_given(&order))
     }
 
-    /// The balancers' use of a turn that was found in an earlier survey.
+    /// The balancers' use of a turn that was resolved earlier.
     pub(super) fn usage_of(&self, resolved: &FoundTurn) -> ServerUsage {
         let mut usage = self.usage(&resolved.servers);
-        if !resolved.required.is_empty() {
-            let mut required = self.usage(&resolved.required);
-            required.failing.append(&mut usage.failing);
-            required.pending.append(&mut usage.pending);
-            return required;
+
+        if resolved.required.is_empty() {
+            return usage;
         }
-        usage
+
+        let mut required = self.usage(&resolved.required);
+        required.failing.append(&mut usage.failing);
+        required.pending.append(&mut usage.pending);
+        required
     }
 
     /// Whether some balancer is known to have one of these pools, even if it does not run.
@@ -287,17 +298,18 @@ impl<'a> Survey<'a> {
     }
 
     fn usage(&self, servers: &BTreeSet<PoolServer>) -> ServerUsage {
-        let use_of = |name: &str| {
-            let view = self.fleet.look(name);
-            BackendUse {
-                state: view.state,
-                why: view.why,
-                balancers: self.seen.of(name, None),
-            }
-        };
         let mut usage = ServerUsage::default();
-        usage.add(servers, &use_of);
+        usage.add(servers, &|name| self.backend_use(name));
         usage
+    }
+
+    fn backend_use(&self, name: &str) -> BackendUse {
+        let view = self.fleet.look(name);
+        BackendUse {
+            state: view.state,
+            why: view.why,
+            balancers: self.seen.of(name, None),
+        }
     }
 
     fn standing(&self, resolved: &FoundTurn) -> TurnStanding {
@@ -305,20 +317,16 @@ impl<'a> Survey<'a> {
         if let Some(reason) = self.foreign_order(servers) {
             return TurnStanding::Skipped { why: reason };
         }
-        if keys_of(servers)
+
+        let has_order = keys_of(servers)
             .iter()
-            .any(|key| !self.fleet.drains().status(key).orders.is_empty())
-        {
+            .any(|key| !self.fleet.drains().status(key).orders.is_empty());
+        if has_order {
             return TurnStanding::Inherited;
         }
-        // A balancer that has not been heard may use the backend.
-        let pools = resolved.pools();
-        let has_silent = !self.seen.silent.is_empty()
-            || self
-                .seen
-                .balancers()
-                .any(|(.., view)| view.is_silent && !are_apart(&pools, view.pools.as_ref()));
-        if has_silent || usage.is_used() {
+
+        // A balancer that has not answered may use the backend.
+        if self.has_silent_balancer(&resolved.pools()) || usage.is_used() {
             TurnStanding::Working
         } else if usage.obstacles().next().is_some() {
             TurnStanding::Down
@@ -331,7 +339,18 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Says why a turn has no address for the commands, and which balancers have its servers.
+    /// Whether a balancer that may have one of these pools has not answered.
+    fn has_silent_balancer(&self, pools: &BTreeSet<String>) -> bool {
+        if !self.seen.silent.is_empty() {
+            return true;
+        }
+
+        self.seen
+            .balancers()
+            .any(|(.., view)| view.is_silent && !are_apart(pools, view.pools.as_ref()))
+    }
+
+    /// Explains why a turn has no address for the commands, and which balancers have its servers.
     fn why_refused(&self, resolved: &FoundTurn) -> String {
         let reason = resolved.refused.first().cloned().unwrap_or_default();
         let balancers = resolved
@@ -349,33 +368,44 @@ impl<'a> Survey<'a> {
     /// Adds the selectors for the turn's drain, and the other servers at its addresses.
     fn add_twins(&self, resolved: &mut FoundTurn, matches: &[&KnownServer]) {
         resolved.selectors.insert(resolved.own_selector.clone());
-        for twin in self
-            .known
-            .all()
-            .filter(|known| matches.iter().any(|own| own.is_at(known)))
-        {
-            if resolved.servers.insert(twin.server.clone()) {
-                resolved.selectors.insert(self.selector_for(twin));
+
+        for known_server in self.known.all() {
+            if !matches.iter().any(|matched| matched.is_at(known_server)) {
+                continue;
+            }
+
+            let is_new = resolved.servers.insert(known_server.server.clone());
+            if is_new {
+                resolved.selectors.insert(self.selector_for(known_server));
             }
         }
     }
 
     /// The selector that takes a server out, and no other machine.
-    fn selector_for(&self, known: &KnownServer) -> String {
-        let server = &known.server;
+    fn selector_for(&self, known_server: &KnownServer) -> String {
+        let server = &known_server.server;
         let scope = if server.is_dynamic {
             server.scopes().last()
-        } else if self
-            .known
-            .named(&server.name)
-            .iter()
-            .all(|namesake| namesake.is_at(known))
-        {
+        } else if self.has_one_address(known_server) {
             None
         } else {
             server.scopes().next()
         };
         scope.unwrap_or_else(|| server.name.clone())
+    }
+
+    /// Whether all servers that have this server's name are at its address.
+    fn has_one_address(&self, known_server: &KnownServer) -> bool {
+        let same_name = self.known.named(&known_server.server.name);
+        same_name.iter().all(|other| other.is_at(known_server))
+    }
+}
+
+/// A server's name, or its address if it comes from DNS.
+fn default_selector(server: &PoolServer) -> String {
+    match server.address {
+        Some(address) if server.is_dynamic => address.to_string(),
+        _ => server.name.clone(),
     }
 }
 
@@ -383,6 +413,7 @@ fn servers_of(view: &BalancerView) -> Vec<PoolServer> {
     if !view.servers.is_empty() {
         return view.servers.clone();
     }
+
     // A large balancer sends only the names.
     let members = view.members.iter();
     members
@@ -390,8 +421,11 @@ fn servers_of(view: &BalancerView) -> Vec<PoolServer> {
         .collect()
 }
 
-fn place_of(known: &KnownServer) -> (String, String) {
-    (known.server.pool.clone(), known.server.name.clone())
+fn place_of(known_server: &KnownServer) -> (String, String) {
+    (
+        known_server.server.pool.clone(),
+        known_server.server.name.clone(),
+    )
 }
 
 /// The keys of all orders that could apply to these servers.

@@ -1,10 +1,10 @@
-//! Asks other nodes for the servers that an order means, and for their floors in the same round
-//! trip.
+//! Queries other nodes for the servers that an order matches, and for their floors in the same
+//! round trip.
 //!
-//! The question for floors names the order's targets, which are certain only once all servers are
-//! known. So it is sent for the targets that the servers known so far give. If the targets turn out
-//! to differ, the check of the floor asks again. One combined question would not help with nodes of
-//! earlier releases.
+//! The floor query names the order's targets, which are certain only once all servers are known. So
+//! it is sent for the targets that follow from the servers known so far. If the targets turn out to
+//! differ, the floor check queries again. One combined query would not help with nodes of earlier
+//! releases.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,7 @@ pub(super) struct ServerSearch<'a> {
 }
 
 pub(super) struct FoundServers {
-    /// The servers that the selectors mean at any balancer or in the list, with all others of the
+    /// The servers that the selectors match at any balancer or in the list, with all others of the
     /// same names.
     pub(super) servers: KnownServers,
     /// The nodes whose answer is missing.
@@ -35,10 +35,10 @@ pub(super) struct FoundServers {
     pub(super) floors: FloorAnswers,
 }
 
-/// The answers to the questions that follow from an order's servers.
+/// The answers to the queries that follow from an order's servers.
 #[derive(Default)]
 struct FollowUps {
-    /// The selectors and names whose servers have been asked for.
+    /// The selectors and names whose servers have been queried.
     asked: BTreeSet<String>,
     namesakes: BTreeSet<PoolServer>,
     floors: FloorAnswers,
@@ -51,21 +51,24 @@ impl ServerSearch<'_> {
             asked: self.selectors.iter().cloned().collect(),
             ..FollowUps::default()
         };
+
         let early_queries = async {
             if self.fleet.must_ask_for_servers(cluster, self.selectors) {
                 let local_servers = self.fleet.own_servers(self.selectors);
-                self.follow_up(&local_servers, &self.names(&local_servers), &mut answers)
-                    .await;
+                let names = self.names(&local_servers);
+                self.follow_up(&local_servers, &names, &mut answers).await;
             }
         };
         let ((mut servers, silent), ()) = tokio::join!(
             self.fleet.servers_everywhere(cluster, self.selectors),
             early_queries
         );
+
         let names = self.names(&servers);
         if !names.is_subset(&answers.asked) {
             self.follow_up(&servers, &names, &mut answers).await;
         }
+
         servers.append(&mut answers.namesakes);
         FoundServers {
             servers: self.with_list(servers, &names),
@@ -74,7 +77,7 @@ impl ServerSearch<'_> {
         }
     }
 
-    /// Sends all questions at once that the order needs if it means these servers.
+    /// Sends, concurrently, all queries that the order needs if it matches these servers.
     async fn follow_up(
         &self,
         servers: &BTreeSet<PoolServer>,
@@ -83,26 +86,24 @@ impl ServerSearch<'_> {
     ) {
         let cluster = self.service.cluster();
         let targets = self.expected_targets(servers, names);
-        let change = taking(
-            targets
-                .iter()
-                .filter(|target| (self.takes_out)(&target.key)),
-        );
-        // A name that was found by an address may be another machine at a balancer that lacks that
-        // address.
+        let taken_out = targets
+            .iter()
+            .filter(|target| (self.takes_out)(&target.key));
+        let change = taking(taken_out);
+
+        // A name that was found by an address may be another machine at a balancer that does not
+        // have that address.
         let new_names = Vec::from_iter(names - &answers.asked);
-        let namesakes = async {
+        let same_name_servers = async {
             if !new_names.is_empty() {
-                answers
-                    .namesakes
-                    .extend(self.fleet.servers_everywhere(cluster, &new_names).await.0);
+                let (servers, _) = self.fleet.servers_everywhere(cluster, &new_names).await;
+                answers.namesakes.extend(servers);
             }
         };
         let floors = async {
             if !change.taken.is_empty() {
-                self.fleet
-                    .ask_floors(cluster, &change, &mut answers.floors)
-                    .await;
+                let floors = &mut answers.floors;
+                self.fleet.ask_floors(cluster, &change, floors).await;
             }
         };
         let reports = async {
@@ -111,12 +112,13 @@ impl ServerSearch<'_> {
                 let _ = self.service.shared.everywhere.ask(self.fleet).await;
             }
         };
-        tokio::join!(namesakes, floors, reports);
+
+        tokio::join!(same_name_servers, floors, reports);
         answers.asked.extend(new_names);
     }
 
-    /// The targets of a new order if there are no other servers than these. A selector that means
-    /// none is taken for a name.
+    /// The targets of a new order if there are no other servers than these. A selector that matches
+    /// none is treated as a name.
     fn expected_targets(
         &self,
         servers: &BTreeSet<PoolServer>,
@@ -125,6 +127,7 @@ impl ServerSearch<'_> {
         if !matches!(self.purpose, Purpose::Give { .. }) {
             return Vec::new();
         }
+
         let servers = self.with_list(servers.clone(), names);
         let mut targets = Vec::new();
         for selector in self.selectors {
@@ -138,38 +141,34 @@ impl ServerSearch<'_> {
             }
             targets.extend(selected);
         }
+
         let keys = targets.iter().map(|target| target.key.clone()).collect();
         targets.extend(twins(self.fleet, &keys).into_iter().map(OrderTarget::new));
         targets
     }
 
-    /// The names of these servers, and of the listed backends that the selectors mean.
+    /// The names of these servers, and of the listed backends that the selectors match.
     fn names(&self, servers: &BTreeSet<PoolServer>) -> BTreeSet<String> {
         let mut names: BTreeSet<_> = servers.iter().map(|server| server.name.clone()).collect();
-        names.extend(
-            self.selectors
-                .iter()
-                .filter(|selector| self.entry(selector).address.is_some())
-                .cloned(),
-        );
-        // Only a selector that is no name costs a search of the list.
-        let others: Vec<_> = self
+        for selector in self.selectors {
+            if self.entry(selector).address.is_some() {
+                names.insert(selector.clone());
+            }
+        }
+
+        // Only a selector that is not a name costs a search of the list.
+        let other_selectors: Vec<_> = self
             .selectors
             .iter()
             .filter(|selector| !names.contains(*selector))
             .collect();
-        if !others.is_empty() {
-            names.extend(self.fleet.backends().select(|name, it| {
-                let mut servers = it
-                    .entry
-                    .servers(name)
-                    .into_iter()
-                    .map(|server| KnownServer::new(server, &it.entry));
-                let is_meant = servers
-                    .any(|server| others.iter().any(|selector| server.is_meant_by(selector)));
-                is_meant.then(|| name.to_owned())
-            }));
+        if !other_selectors.is_empty() {
+            let listed_names = self.fleet.backends().select(|name, listing| {
+                matches_any(name, &listing.entry, &other_selectors).then(|| name.to_owned())
+            });
+            names.extend(listed_names);
         }
+
         names
     }
 
@@ -189,6 +188,19 @@ impl ServerSearch<'_> {
     fn entry(&self, name: &str) -> Backend {
         self.fleet.backends().get(name).unwrap_or_default()
     }
+}
+
+/// Whether a selector matches a server of a listed backend.
+fn matches_any(name: &str, entry: &Backend, selectors: &[&String]) -> bool {
+    entry
+        .servers(name)
+        .into_iter()
+        .map(|server| KnownServer::new(server, entry))
+        .any(|server| {
+            selectors
+                .iter()
+                .any(|selector| server.is_meant_by(selector))
+        })
 }
 
 #[cfg(all(test, feature = "testing"))]

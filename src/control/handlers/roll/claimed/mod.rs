@@ -1,4 +1,4 @@
-//! Takes the steps of a roll that has its claim: those up to the backend's return here, and the
+//! Performs the steps of a roll that has its claim: those up to the backend's return here, and the
 //! later ones in `review`.
 
 mod review;
@@ -19,7 +19,7 @@ use crate::{
     control::{
         Service,
         handlers::{
-            drains::{self, Strictness},
+            drain_report::{self, Strictness},
             targets::{OrderTarget, Purpose},
         },
         messages::refusal::Refusal,
@@ -41,9 +41,9 @@ pub(in crate::control) struct ClaimedRoll {
     terms: RollTerms,
     scope: RollScope,
     claim: WrittenClaim,
-    /// The turns that have had room, by their selector.
+    /// The turns that have passed the floor check, by their selector.
     turns: SmallMap<String, BegunTurn>,
-    /// The number of turns that have had room or were skipped.
+    /// The number of turns that have passed the floor check or were skipped.
     begun: usize,
 }
 
@@ -52,9 +52,9 @@ struct BegunTurn {
     targets: Vec<OrderTarget>,
     phase: TurnPhase,
     closing: Option<Closing>,
-    /// The client has asked for the addresses, so it will also ask for a review.
+    /// The client has requested the addresses, so it will also request a review.
     has_read_addresses: bool,
-    /// The value of `begun` when the client was last told to check the backend.
+    /// The value of `begun` when the client was last instructed to check the backend.
     checked_at: usize,
 }
 
@@ -66,7 +66,7 @@ enum TurnPhase {
     /// Every balancer has used the backend, and the client still checks it.
     OnTrial,
     Done,
-    /// The backend went down after its return, and the client has been told.
+    /// The backend went down after its return, and the client has been notified.
     Failed,
 }
 
@@ -108,22 +108,25 @@ impl ClaimedRoll {
             (RollStep::Undrain, None) => self.undrain(selector).await?,
             (RollStep::Renew, None) => RollAnswer::passed(),
         };
+
         if loss_reason.is_none() {
             self.share()?;
         }
         Ok(answer)
     }
 
+    /// Answers the step `room`: starts a turn, once the floors allow its backends to be taken out.
     async fn room(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
-        let survey = Survey::take(&service).await?;
-        if let Some(reason) = survey.gap(&self.claim.get().pools) {
+        let fleet_servers = Survey::take(&service).await?;
+        if let Some(reason) = fleet_servers.gap(&self.claim.get().pools) {
             return Ok(RollAnswer::waiting(reason));
         }
-        if let Some(answer) = self.stop_for_failed(&survey) {
+        if let Some(answer) = self.stop_for_failed(&fleet_servers) {
             return Ok(answer);
         }
-        let Some(resolved) = survey.turn(selector, &self.scope)? else {
+
+        let Some(resolved) = fleet_servers.turn(selector, &self.scope)? else {
             return Ok(self.skip("it has been removed"));
         };
         if let Some(reason) = resolved.gap() {
@@ -132,32 +135,25 @@ impl ClaimedRoll {
         if let TurnStanding::Skipped { why: reason } = &resolved.turn.standing {
             return Ok(self.skip(reason));
         }
+
         if let Some(pool) = resolved.pools().difference(&self.claim.get().pools).next() {
             return Ok(RollAnswer::stopped(format!(
                 "{selector} has joined pool {pool} since the roll began"
             )));
         }
+
         let targets = plan::resolve(
             &service,
             &resolved.selectors,
             Purpose::Give { force: false },
         )
         .await?;
-        if resolved.needs_room() {
-            // The orders of the current turns may not have reached every balancer yet.
-            let out = self
-                .turns
-                .values()
-                .filter(|it| matches!(it.phase, TurnPhase::Out | TurnPhase::Undrained));
-            let all: Vec<_> = out
-                .flat_map(|turn| &turn.targets)
-                .chain(&targets)
-                .cloned()
-                .collect();
-            if let Some(reason) = floor_check::lack_of_room(&service, &all, &self.terms).await? {
-                return Ok(RollAnswer::waiting(reason));
-            }
+        if resolved.needs_room()
+            && let Some(reason) = self.floor_blocker(&targets).await?
+        {
+            return Ok(RollAnswer::waiting(reason));
         }
+
         let turns = vec![resolved.turn.clone()];
         self.begun += 1;
         let turn = BegunTurn {
@@ -169,10 +165,27 @@ impl ClaimedRoll {
             checked_at: self.begun,
         };
         self.turns.insert(selector.into(), turn);
+
         Ok(RollAnswer {
             turns,
             ..RollAnswer::passed()
         })
+    }
+
+    /// The reason why the floors do not allow these targets to be out beside those of the current
+    /// turns.
+    async fn floor_blocker(&self, targets: &[OrderTarget]) -> Result<Option<String>, Refusal> {
+        // The orders of the current turns may not have reached every balancer yet.
+        let all_targets: Vec<_> = self
+            .turns
+            .values()
+            .filter(|turn| matches!(turn.phase, TurnPhase::Out | TurnPhase::Undrained))
+            .flat_map(|turn| &turn.targets)
+            .chain(targets)
+            .cloned()
+            .collect();
+
+        floor_check::lack_of_room(&self.service, &all_targets, &self.terms).await
     }
 
     fn skip(&mut self, reason: &str) -> RollAnswer {
@@ -184,27 +197,25 @@ impl ClaimedRoll {
     fn drain(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         self.give_orders(&self.turn(selector)?.targets)?;
         let closing = self.close_after().map(Closing::begin);
+
         let turn = self.turn_mut(selector)?;
         turn.phase = TurnPhase::Out;
         turn.closing = closing;
         Ok(RollAnswer::passed())
     }
 
-    /// Gives the roll's orders, in place of those that earlier rolls have left.
+    /// Issues the roll's orders, replacing those that earlier rolls have left behind.
     fn give_orders(&self, targets: &[OrderTarget]) -> Result<(), Refusal> {
         let fleet = self.service.fleet()?;
         for OrderTarget { key, pools, .. } in targets {
-            let pool = fleet
-                .backends()
-                .get(key)
-                .and_then(|entry| entry.pool)
-                .unwrap_or_default();
+            let entry = fleet.backends().get(key);
+            let pool = entry.and_then(|entry| entry.pool).unwrap_or_default();
             let mut drain = Drain::new(pool, self.claim.get().author(), &self.terms.why);
             drain.close_after = self.close_after();
             drain.pools.clone_from(pools);
-            fleet
-                .drains()
-                .replace(key, drain, &self.order_keys(key, is_of_roll)?)?;
+
+            let replaced = self.order_keys(key, is_of_roll)?;
+            fleet.drains().replace(key, drain, &replaced)?;
         }
         Ok(())
     }
@@ -213,11 +224,12 @@ impl ClaimedRoll {
         if let Some(answer) = self.stop_if_undrained(selector)? {
             return Ok(answer);
         }
+
         let mut answer = RollAnswer::passed();
         let mut open_drains = Vec::new();
         let strictness = Strictness {
-            of_lost_nodes: true,
-            of_old_workers: self.terms.strict,
+            includes_lost_nodes: true,
+            includes_old_workers: self.terms.strict,
         };
         for target in &self.turn(selector)?.targets {
             let view = self.service.fleet()?.drains().status(&target.key);
@@ -228,12 +240,13 @@ impl ClaimedRoll {
                     listed(view.unconfirmed.iter().map(NodeId::as_str))
                 )));
             }
-            let report = drains::report(&self.service, strictness, target, &view, None).await;
+
+            let report = drain_report::build(&self.service, strictness, target, &view, None).await;
             answer.notes.extend(report.progress.notes());
             match report.answer() {
                 DrainAnswer::Drained => {}
                 DrainAnswer::Unknown { because } => {
-                    open_drains.push((target.key.clone(), view, because))
+                    open_drains.push((target.key.clone(), view, because));
                 }
                 DrainAnswer::Open { .. } => {
                     let reason = report.progress.still_open() + self.advice_on(&view);
@@ -241,6 +254,7 @@ impl ClaimedRoll {
                 }
             }
         }
+
         if let Some((.., reason)) = open_drains.first() {
             let drains = open_drains
                 .iter()
@@ -251,6 +265,7 @@ impl ClaimedRoll {
             answer.is_cut_short = !notes.is_empty();
             answer.notes.extend(notes);
         }
+
         if self.extend_drain(selector).await? {
             return Ok(RollAnswer::waiting("it has got another backend"));
         }
@@ -265,36 +280,37 @@ impl ClaimedRoll {
         }
     }
 
-    /// Says what is open, if the time of `--then-close` is over and only open connections hold
-    /// these drains.
+    /// Describes the open connections, if the time of `--then-close` is over and only they keep
+    /// these drains from completing.
     async fn cut_short(
         &mut self,
         selector: &str,
         drains: Vec<(&str, &DrainView)>,
     ) -> Result<Option<Vec<String>>, Refusal> {
         let fleet = self.service.fleet()?;
-        if !self
-            .turn(selector)?
-            .closing
-            .as_ref()
-            .is_some_and(Closing::is_near)
-            || !fleet.is_current()
-        {
+        let closing = self.turn(selector)?.closing.as_ref();
+        if !closing.is_some_and(Closing::is_near) || !fleet.is_current() {
             return Ok(None);
         }
+
         let reports = self.service.shared.everywhere.ask(fleet).await?;
         let notes: Option<Vec<_>> = drains
             .iter()
             .map(|(key, view)| closing::still_open(key, view, &reports, self.terms.strict))
             .collect();
-        let closing = self.turn_mut(selector)?.closing.as_mut();
-        if closing.is_some_and(|closing| closing.is_over(notes.is_some())) {
-            return Ok(notes.map(|notes| notes.concat()));
+
+        let Some(closing) = &mut self.turn_mut(selector)?.closing else {
+            return Ok(None);
+        };
+        let is_over = closing.is_over(notes.is_some());
+        if !is_over {
+            return Ok(None);
         }
-        Ok(None)
+
+        Ok(notes.map(|notes| notes.concat()))
     }
 
-    /// Drains the backends that a turn's host has got meanwhile. Returns whether there are any.
+    /// Drains the backends that a turn's host has gained meanwhile. Returns whether there are any.
     async fn extend_drain(&mut self, selector: &str) -> Result<bool, Refusal> {
         let turn = self.turn(selector)?;
         let mut new_target =
@@ -307,6 +323,7 @@ impl ClaimedRoll {
         if new_target.is_empty() {
             return Ok(false);
         }
+
         let closing = self.close_after().map(Closing::begin);
         let turn = self.turn_mut(selector)?;
         turn.targets.extend_from_slice(&new_target);
@@ -319,22 +336,26 @@ impl ClaimedRoll {
         if let Some(answer) = self.stop_if_undrained(selector)? {
             return Ok(answer);
         }
-        if !std::mem::replace(&mut self.turn_mut(selector)?.has_read_addresses, true) {
+
+        let turn = self.turn_mut(selector)?;
+        if !turn.has_read_addresses {
+            turn.has_read_addresses = true;
             self.service.shared.everywhere.clear().await; // the reports are from before the deploy
         }
+
         let resolved = &self.turn(selector)?.found;
-        let survey = Survey::take(&self.service).await?;
-        if let Some(reason) = survey.gap(&resolved.pools()) {
+        let fleet_servers = Survey::take(&self.service).await?;
+        if let Some(reason) = fleet_servers.gap(&resolved.pools()) {
             return Ok(RollAnswer::waiting(reason));
         }
-        let endpoints = survey.endpoints(resolved, &self.scope)?;
+
+        let endpoints = fleet_servers.endpoints(resolved, &self.scope)?;
         if endpoints.accepted.is_empty() || endpoints.unresolved.is_some() {
-            let reason = endpoints
-                .refused
-                .first()
-                .map_or("no address of it is known now", String::as_str);
+            let first_refusal = endpoints.refused.first();
+            let reason = first_refusal.map_or("no address of it is known now", String::as_str);
             return Ok(RollAnswer::waiting(reason));
         }
+
         let turns = vec![RollTurn {
             endpoints: endpoints.accepted,
             ..resolved.turn.clone()
@@ -349,6 +370,7 @@ impl ClaimedRoll {
         if let Some(answer) = self.stop_if_undrained(selector)? {
             return Ok(answer);
         }
+
         self.end_orders(selector)?;
         self.turn_mut(selector)?.phase = TurnPhase::Undrained;
         self.service.shared.everywhere.clear().await;
@@ -362,18 +384,20 @@ impl ClaimedRoll {
                 "an earlier roll has left it drained",
             ));
         }
+
         self.end_orders(selector)?;
         self.turns.remove(selector);
         Ok(RollAnswer::passed())
     }
 
-    /// The answer that stops the roll if a backend that should be out lacks one of the roll's
+    /// The answer that stops the roll if a backend that should be out is missing one of the roll's
     /// orders.
     fn stop_if_undrained(&self, selector: &str) -> Result<Option<RollAnswer>, Refusal> {
         let turn = self.turn(selector)?;
         if turn.phase != TurnPhase::Out {
             return Ok(None);
         }
+
         for OrderTarget { key, .. } in &turn.targets {
             if self.own_order_keys(key)?.is_empty() {
                 let answer = RollAnswer::stopped(format!("somebody has ended the drain of {key}"));
@@ -390,10 +414,8 @@ impl ClaimedRoll {
     fn end_orders(&self, selector: &str) -> Result<(), Refusal> {
         for OrderTarget { key, .. } in &self.turn(selector)?.targets {
             let line = OrderLine::undrain(key);
-            self.service
-                .fleet()?
-                .drains()
-                .end(&self.own_order_keys(key)?)?;
+            let fleet = self.service.fleet()?;
+            fleet.drains().end(&self.own_order_keys(key)?)?;
             line.note_author(self.service.cluster(), &self.claim.get().author());
         }
         Ok(())
@@ -439,6 +461,7 @@ impl ClaimedRoll {
         let backends = current_turns
             .map(|(selector, _)| selector.clone())
             .collect();
+
         let claim = RollClaim {
             is_running: true,
             backends,

@@ -13,50 +13,51 @@ use crate::{
     util::{cold::ColdSort as _, shown::listed},
 };
 
-/// The most earlier backends that the client checks again after a turn, so that a roll's commands
-/// grow only in step with its pool. After the last turn it checks all.
+/// The maximum number of earlier backends that the client checks again after a turn, so that a
+/// roll's commands grow only in proportion to its pool. After the last turn the client checks all.
 const RECHECKED_MAX: usize = 8;
 
 impl ClaimedRoll {
     pub(super) async fn in_use(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
-        let survey = Survey::take(&service).await?;
+        let fleet_servers = Survey::take(&service).await?;
         let phase = if self.turn(selector)?.has_read_addresses {
             TurnPhase::OnTrial
         } else {
             TurnPhase::Done
         };
-        self.advance_if_used(selector, &survey, phase)
+        self.advance_if_used(selector, &fleet_servers, phase)
     }
 
     pub(super) async fn review(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
-        let survey = Survey::take(&service).await?;
-        if let Some(reason) = survey.gap(&self.claim.get().pools) {
+        let fleet_servers = Survey::take(&service).await?;
+        if let Some(reason) = fleet_servers.gap(&self.claim.get().pools) {
             return Ok(RollAnswer::waiting(reason));
         }
-        if let Some(answer) = self.stop_for_failed(&survey) {
+        if let Some(answer) = self.stop_for_failed(&fleet_servers) {
             return Ok(answer);
         }
-        let mut answer = self.advance_if_used(selector, &survey, TurnPhase::Done)?;
+
+        let mut answer = self.advance_if_used(selector, &fleet_servers, TurnPhase::Done)?;
         if answer.verdict != RollVerdict::Waiting {
-            answer.turns = self.take_rechecks(selector, &survey)?;
+            answer.turns = self.take_rechecks(selector, &fleet_servers)?;
         }
         Ok(answer)
     }
 
     /// The answer that stops the roll if a backend that was in use after its deploy is down now.
-    pub(super) fn stop_for_failed(&mut self, survey: &Survey<'_>) -> Option<RollAnswer> {
+    pub(super) fn stop_for_failed(&mut self, fleet_servers: &Survey<'_>) -> Option<RollAnswer> {
         let mut turns = Vec::new();
         let mut first_cause = None;
-        for turn in self
-            .turns
-            .values_mut()
-            .filter(|it| matches!(it.phase, TurnPhase::OnTrial | TurnPhase::Done))
-        {
-            let Some(cause) = why_down(&turn.found, survey) else {
+        for turn in self.turns.values_mut() {
+            if !matches!(turn.phase, TurnPhase::OnTrial | TurnPhase::Done) {
+                continue;
+            }
+            let Some(cause) = why_down(&turn.found, fleet_servers) else {
                 continue;
             };
+
             first_cause.get_or_insert(cause);
             turn.phase = TurnPhase::Failed;
             turns.push(RollTurn {
@@ -64,11 +65,10 @@ impl ClaimedRoll {
                 ..turn.found.turn.clone()
             });
         }
+
+        let cause = first_cause?;
         let names = listed(turns.iter().map(|turn| &turn.backend));
-        let reason = format!(
-            "the release seems bad: {names} went down after the deploy ({})",
-            first_cause?
-        );
+        let reason = format!("the release seems bad: {names} went down after the deploy ({cause})");
         Some(RollAnswer {
             turns,
             ..RollAnswer::stopped(reason)
@@ -80,11 +80,11 @@ impl ClaimedRoll {
     fn advance_if_used(
         &mut self,
         selector: &str,
-        survey: &Survey<'_>,
+        fleet_servers: &Survey<'_>,
         phase: TurnPhase,
     ) -> Result<RollAnswer, Refusal> {
         let turn = self.turn_mut(selector)?;
-        let answer = use_of(&turn.found, survey);
+        let answer = use_of(&turn.found, fleet_servers);
         match answer.verdict {
             RollVerdict::Passed => turn.phase = phase,
             RollVerdict::Skipped => _ = self.turns.remove(selector),
@@ -93,28 +93,29 @@ impl ClaimedRoll {
         Ok(answer)
     }
 
-    /// The earlier turns that have gone longest without a check, with their present addresses.
+    /// The earlier turns that have gone longest without a check, with their current addresses.
     fn take_rechecks(
         &mut self,
         selector: &str,
-        survey: &Survey<'_>,
+        fleet_servers: &Survey<'_>,
     ) -> Result<Vec<RollTurn>, Refusal> {
         let max = if self.begun < self.claim.get().total {
             RECHECKED_MAX
         } else {
             usize::MAX
         };
-        let is_earlier = |turn: &&mut BegunTurn| {
-            turn.phase == TurnPhase::Done
-                && turn.found.turn.backend != selector
-                && survey.foreign_order(&turn.found.servers).is_none()
-        };
-        let mut earlier: Vec<_> = self.turns.values_mut().filter(is_earlier).collect();
+
+        let mut earlier: Vec<_> = self
+            .turns
+            .values_mut()
+            .filter(|turn| can_recheck(turn, selector, fleet_servers))
+            .collect();
         earlier.cold_sort_by_key(|turn| turn.checked_at);
+
         let mut turns = Vec::new();
         for turn in earlier.into_iter().take(max) {
             turn.checked_at = self.begun;
-            let endpoints = survey.endpoints(&turn.found, &self.scope)?.accepted;
+            let endpoints = fleet_servers.endpoints(&turn.found, &self.scope)?.accepted;
             turns.push(RollTurn {
                 endpoints,
                 ..turn.found.turn.clone()
@@ -124,32 +125,39 @@ impl ClaimedRoll {
     }
 }
 
+/// Whether a turn other than that of `selector` is done, and nobody else keeps its backend out.
+fn can_recheck(turn: &BegunTurn, selector: &str, fleet_servers: &Survey<'_>) -> bool {
+    turn.phase == TurnPhase::Done
+        && turn.found.turn.backend != selector
+        && fleet_servers.foreign_order(&turn.found.servers).is_none()
+}
+
 /// Passes if every balancer uses a turn's backend, and skips if somebody else keeps it out.
-fn use_of(resolved: &FoundTurn, survey: &Survey<'_>) -> RollAnswer {
-    if survey.has_left_source(&resolved.servers) {
+fn use_of(resolved: &FoundTurn, fleet_servers: &Survey<'_>) -> RollAnswer {
+    if fleet_servers.has_left_source(&resolved.servers) {
         return RollAnswer::waiting(left_source(resolved));
     }
-    if let Some(reason) = survey.foreign_order(&resolved.servers) {
+    if let Some(reason) = fleet_servers.foreign_order(&resolved.servers) {
         return RollAnswer::new(RollVerdict::Skipped, reason);
     }
-    if let Some(reason) = survey.gap(&resolved.pools()) {
+    if let Some(reason) = fleet_servers.gap(&resolved.pools()) {
         return RollAnswer::waiting(reason);
     }
-    let usage = survey.usage_of(resolved);
+
+    let usage = fleet_servers.usage_of(resolved);
     if let Some(blocker) = usage.obstacles().next() {
         return RollAnswer::waiting(blocker);
     }
+
     // Without any balancer for its pools, as before the first is set up, nothing could ever use the
     // backend.
-    let is_expected = resolved.usage.has_balancer || survey.has_balancer_of(&resolved.pools());
+    let is_expected =
+        resolved.usage.has_balancer || fleet_servers.has_balancer_of(&resolved.pools());
     if is_expected && !usage.is_used() {
-        return RollAnswer::waiting(
-            usage
-                .set_aside
-                .first()
-                .map_or("no balancer has it", String::as_str),
-        );
+        let reason = usage.set_aside.first();
+        return RollAnswer::waiting(reason.map_or("no balancer has it", String::as_str));
     }
+
     let notes = [usage.backups, usage.set_aside].concat();
     RollAnswer {
         balancers: usage.users.len(),
@@ -158,22 +166,23 @@ fn use_of(resolved: &FoundTurn, survey: &Survey<'_>) -> RollAnswer {
     }
 }
 
-/// Says why a backend that was in use is down. An operator's order is no failure.
-fn why_down(resolved: &FoundTurn, survey: &Survey<'_>) -> Option<String> {
+/// The reason why a backend that was in use is down. An operator's order is not a failure.
+fn why_down(resolved: &FoundTurn, fleet_servers: &Survey<'_>) -> Option<String> {
     // A service that dies leaves its registry, and its source then drains and removes it.
-    if survey.has_left_source(&resolved.servers) {
+    if fleet_servers.has_left_source(&resolved.servers) {
         return Some(left_source(resolved));
     }
-    if survey.foreign_order(&resolved.servers).is_some() {
+    if fleet_servers.foreign_order(&resolved.servers).is_some() {
         return None;
     }
-    if !survey.knows(resolved) {
+
+    if !fleet_servers.knows(resolved) {
         return Some(format!(
             "neither the shared list nor a balancer has {}",
             resolved.turn.backend
         ));
     }
-    survey.usage_of(resolved).failing.into_iter().next()
+    fleet_servers.usage_of(resolved).failing.into_iter().next()
 }
 
 fn left_source(resolved: &FoundTurn) -> String {

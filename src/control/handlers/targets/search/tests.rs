@@ -46,9 +46,11 @@ impl TwoZones {
         };
         let nodes = TestCluster::start_with(4, in_zone).await.unwrap();
         nodes.delay(&[&[0, 1]], ROUND_TRIP / 2);
+
         let sockets = tempfile::tempdir().unwrap();
         let mut rules = FleetRules::default();
         rules.min_ready.orders = MinReady::percent(50);
+
         let mut agents = Vec::new();
         for (node, servers) in nodes.iter().zip([near, near, far, far]) {
             let fleet = Fleet::attach_with(node, rules.clone()).unwrap();
@@ -56,14 +58,13 @@ impl TwoZones {
             let view = view_of(servers);
             fleet.set_pools(view.members.clone());
             balancer.report_all(view);
+
             let socket = sockets.path().join(node.node_id().as_str());
-            let serving = Control::new(node)
-                .with_fleet(&fleet)
-                .serve(socket)
-                .await
-                .unwrap();
+            let control = Control::new(node).with_fleet(&fleet);
+            let serving = control.serve(socket).await.unwrap();
             agents.push((fleet, serving, balancer));
         }
+
         sleep(Duration::from_secs(20)).await;
         Self {
             nodes,
@@ -77,19 +78,17 @@ impl TwoZones {
         if command == "weight" {
             request["weight"] = 0.into();
         }
-        let (stream, _other_end) = UnixStream::pair().unwrap();
+
         let request = serde_json::from_value(request).unwrap();
-        backends::answer(
-            request,
-            self.agents[0].1.service(),
-            &mut ControlClient::new(stream),
-        )
-        .await
-        .unwrap()
-        .unwrap()
+
+        let (stream, _other_end) = UnixStream::pair().unwrap();
+        let mut client = ControlClient::new(stream);
+        let service = self.agents[0].1.service();
+        let answer = backends::answer(request, service, &mut client).await;
+        answer.unwrap().unwrap()
     }
 
-    /// The whole round trips that pass before an order is written under `key`.
+    /// The number of full round trips that pass before an order is written under `key`.
     async fn round_trips(&self, command: &str, selector: &str, key: &str) -> u128 {
         let fleet = &self.agents[0].0;
         let is_written =
@@ -98,6 +97,7 @@ impl TwoZones {
             self.order(command, selector),
             self.nodes.until(selector, |_| is_written())
         );
+
         assert!(answer.is_ok(), "{command} {selector}");
         elapsed.as_millis() / ROUND_TRIP.as_millis()
     }
@@ -112,16 +112,16 @@ fn view_of(servers: &[&str]) -> BalancerView {
         let (scope, address) = server.split_once(' ').unwrap();
         let (pool, name) = scope.split_once('/').unwrap();
         let address = address.parse().ok();
+
         view.servers.push(PoolServer {
             pool: pool.into(),
             name: name.into(),
             address,
             ..PoolServer::default()
         });
-        view.members
-            .entry(pool.into())
-            .or_default()
-            .push(name.into());
+        let members = view.members.entry(pool.into()).or_default();
+        members.push(name.into());
+
         view.carried.insert(name.into(), Carried::default());
     }
     view
@@ -143,13 +143,9 @@ mod slow {
             ("web/other 10.0.0.1:80", "10.0.0.1"),
         ] {
             let zones = TwoZones::start(SERVERS, &[far]).await;
-            assert!(
-                matches!(
-                    zones.order("drain", selector).await,
-                    Err(Refusal::Floor { .. })
-                ),
-                "{selector}"
-            );
+
+            let answer = zones.order("drain", selector).await;
+            assert!(matches!(answer, Err(Refusal::Floor { .. })), "{selector}");
         }
     }
 
@@ -163,8 +159,10 @@ mod slow {
                 all[0].stats().gossip.counters.zones_lost > 0
             })
             .await;
+
         let started_at = clock::monotonic();
         let answer = zones.order("drain", "a").await.ok().unwrap();
+
         assert!(
             started_at.elapsed() < ROUND_TRIP,
             "{:?}",
@@ -185,11 +183,9 @@ mod slow {
             (&[], "drain", "a", "a"),
         ] {
             let zones = TwoZones::start(near, SERVERS).await;
-            assert_eq!(
-                zones.round_trips(command, selector, key).await,
-                1,
-                "{command} {selector}"
-            );
+
+            let round_trips = zones.round_trips(command, selector, key).await;
+            assert_eq!(round_trips, 1, "{command} {selector}");
         }
     }
 }

@@ -1,0 +1,204 @@
+//! Reports the progress of a drain, and decides whether it has succeeded.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    balancers::{is_behind_hub, why_gone},
+    targets::{self, OrderTarget},
+};
+use crate::{
+    ClusterView, NodeId,
+    control::{
+        Service,
+        messages::{
+            answers::{AtBalancer, DrainProgress, DrainReport},
+            json::readable_as,
+        },
+        status::balancer_reports::BalancerReports,
+    },
+    lb::{DrainAnswer, DrainState, DrainView, NodeProgress},
+    util::cold::CollectMap as _,
+};
+
+/// The uncertainties that keep a drain from succeeding, instead of only being reported.
+#[derive(Clone, Copy)]
+pub(super) struct Strictness {
+    pub(super) includes_lost_nodes: bool,
+    pub(super) includes_old_workers: bool,
+}
+
+pub(super) async fn build(
+    service: &Service,
+    strict: Strictness,
+    target: &OrderTarget,
+    view: &DrainView,
+    reports: Option<&BalancerReports>,
+) -> DrainReport {
+    let mut progress = progress(service, &target.key, view);
+    if let Some(reports) = reports {
+        mark_silent_nodes(service, &mut progress, view, reports);
+    }
+    if strict.includes_old_workers {
+        progress.unknown.append(&mut progress.old_workers);
+    }
+
+    let is_drained = view.state == DrainState::Drained;
+    let uncertainty = match progress.unknown.first_key_value() {
+        Some((node, reason)) => Some(format!("at {node}, {reason}")),
+        None if is_drained => unproven_reason(service, strict, target, view).await,
+        None => None,
+    };
+    let answer = match uncertainty {
+        Some(because) => DrainAnswer::Unknown { because },
+        None if is_drained => DrainAnswer::Drained,
+        None => DrainAnswer::Open {
+            count: view.open,
+            why: None,
+        },
+    };
+    if answer != DrainAnswer::Drained && progress.state == DrainState::Drained {
+        progress.state = DrainState::Draining;
+    }
+
+    let balancers = match reports {
+        Some(reports) if !view.waiting_for.is_empty() => {
+            Some(pending_balancers(reports, &target.key, view))
+        }
+        _ => None,
+    };
+    let served_by = view.nodes.values().filter(|node| node.serves).count();
+
+    DrainReport {
+        progress,
+        answer: Some(answer),
+        order: view.orders.last().map(readable_as),
+        other_orders: view.orders.iter().rev().skip(1).map(readable_as).collect(),
+        served_by,
+        may_keep_idle: view.nodes.values().any(|node| node.counts_requests),
+        departed: BTreeSet::new(),
+        balancers,
+    }
+}
+
+pub(super) fn progress(service: &Service, backend: &str, view: &DrainView) -> DrainProgress {
+    let mut held_by = BTreeMap::new();
+    let mut unknown = BTreeMap::new();
+    for (node, progress) in &view.nodes {
+        if !view.waiting_for.contains(node) {
+            continue;
+        }
+
+        if let Some(reason) = &progress.held {
+            held_by.insert(node.clone(), reason.clone());
+        }
+
+        if progress.is_missing
+            && let Some(info) = service.cluster().all_nodes().get(node)
+        {
+            unknown.insert(node.clone(), why_gone(info));
+        } else if let Some(reason) = &progress.unknown {
+            unknown.insert(node.clone(), reason.clone());
+        }
+    }
+
+    let mut caveats = notes_by_node(view, |progress| &progress.caveat);
+    for blind_spot in service.cluster().driver().blind_spots() {
+        let caveat = caveats.entry(service.cluster().node_id()).or_default();
+        let label = if caveat.is_empty() { "agent: " } else { "; " };
+        caveat.extend([label, &blind_spot]);
+    }
+
+    DrainProgress {
+        backend: backend.into(),
+        state: view.state,
+        open: view.open,
+        waiting_for: view.waiting_for.clone(),
+        held_by,
+        unknown,
+        unconfirmed: view.unconfirmed.clone(),
+        old_workers: notes_by_node(view, |progress| &progress.old_worker),
+        caveats,
+    }
+}
+
+/// Collects one optional field from each node's progress.
+fn notes_by_node(
+    view: &DrainView,
+    field: fn(&NodeProgress) -> &Option<String>,
+) -> BTreeMap<NodeId, String> {
+    view.nodes
+        .iter()
+        .filter_map(|(node, progress)| Some((node.clone(), field(progress).clone()?)))
+        .collect_map()
+}
+
+/// Marks the progress of the pending nodes that did not answer the query as unknown.
+fn mark_silent_nodes(
+    service: &Service,
+    progress: &mut DrainProgress,
+    view: &DrainView,
+    reports: &BalancerReports,
+) {
+    let nodes = service.cluster().all_nodes();
+    for node in &reports.silent {
+        // A node behind a hub answers no query, but its records are current.
+        if !view.waiting_for.contains(node) || nodes.get(node).is_some_and(is_behind_hub) {
+            continue;
+        }
+
+        let reason = progress.unknown.entry(node.clone());
+        reason.or_insert_with(|| "it does not answer".into());
+    }
+}
+
+/// The reason why a drain that waits for no node is still not a success.
+async fn unproven_reason(
+    service: &Service,
+    strict: Strictness,
+    target: &OrderTarget,
+    view: &DrainView,
+) -> Option<String> {
+    // The table waits for the first sync only for `DrainRules::absence`.
+    if service.is_joining() {
+        return Some("this node has not joined its cluster; check its seeds and its log".into());
+    }
+
+    if strict.includes_lost_nodes {
+        let blind_spots = service.cluster().driver().blind_spots();
+        if let Some(blind_spot) = blind_spots.into_iter().next() {
+            return Some(blind_spot);
+        }
+    }
+
+    let lost_nodes: Vec<_> = view.unconfirmed.iter().map(NodeId::as_str).collect();
+    let is_isolated = service.cluster().view() != ClusterView::Connected;
+    let needs_confirmation = strict.includes_lost_nodes || is_isolated;
+    if lost_nodes.is_empty() || !needs_confirmation {
+        return targets::blind_balancer(service, target).await;
+    }
+
+    let cause = if is_isolated {
+        "this node is cut off from most of its cluster, and "
+    } else {
+        ""
+    };
+    Some(format!(
+        "{cause}{} never confirmed; phalanx forget removes a node whose balancer is gone",
+        lost_nodes.join(", ")
+    ))
+}
+
+/// The balancers of the pending nodes at which a backend is not drained.
+pub(super) fn pending_balancers(
+    reports: &BalancerReports,
+    backend: &str,
+    view: &DrainView,
+) -> Vec<AtBalancer> {
+    let mut balancers = reports.of(backend, Some(view));
+    balancers.retain(|balancer| {
+        let mut pending_nodes = view.waiting_for.iter();
+        balancer.answer != Some(DrainAnswer::Drained)
+            && pending_nodes.any(|node| node.as_str() == balancer.node_id)
+    });
+    balancers
+}
