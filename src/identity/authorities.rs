@@ -47,9 +47,9 @@ pub(crate) struct NewAuthorities {
 
 impl NewAuthorities {
     pub(super) fn add(&self, authority: CertificateDer<'_>) {
-        let mut new = lock(&self.new);
-        if new.len() < SHOWN_MAX && !new.contains(&authority) {
-            new.push(authority.into_owned());
+        let mut pending = lock(&self.new);
+        if pending.len() < SHOWN_MAX && !pending.contains(&authority) {
+            pending.push(authority.into_owned());
             self.news.notify_one();
         }
     }
@@ -238,12 +238,12 @@ impl Authorities {
 fn grants_of_path(path: &[Facts], anchor: &Facts) -> Grants {
     // An intermediate needs the grant even where it acts as a root, or nodes that have its root
     // would decide otherwise.
-    let most = if anchor.subject == anchor.issuer {
+    let ceiling = if anchor.subject == anchor.issuer {
         Grants::operator()
     } else {
         anchor.grants.clone()
     };
-    path.iter().fold(most, |grants, certificate| {
+    path.iter().fold(ceiling, |grants, certificate| {
         grants.intersection(&certificate.grants)
     })
 }
@@ -277,7 +277,7 @@ fn check_revoked(
 /// file if they fit.
 pub(super) fn as_sent(
     mut chain: Vec<CertificateDer<'static>>,
-    known: &[CertificateDer<'static>],
+    ca_file: &[CertificateDer<'static>],
 ) -> Vec<CertificateDer<'static>> {
     let is_root =
         |der: &CertificateDer<'_>| x509::facts(der).is_ok_and(|facts| has_issued(&facts, &facts));
@@ -285,7 +285,7 @@ pub(super) fn as_sent(
     chain.retain(|certificate| !is_root(certificate));
     chain.insert(0, leaf);
     for _ in 0..CHAIN_MAX {
-        let Some(issuer) = missing_issuer(&chain, known) else {
+        let Some(issuer) = missing_issuer(&chain, ca_file) else {
             break;
         };
         let len = encoded_len(&chain) + encoded_len(std::slice::from_ref(issuer));
@@ -301,7 +301,7 @@ pub(super) fn as_sent(
 /// lacks.
 fn missing_issuer<'a>(
     chain: &[CertificateDer<'static>],
-    known: &'a [CertificateDer<'static>],
+    ca_file: &'a [CertificateDer<'static>],
 ) -> Option<&'a CertificateDer<'static>> {
     let sent: Vec<_> = chain
         .iter()
@@ -311,7 +311,7 @@ fn missing_issuer<'a>(
         |certificate: &Facts| sent.iter().any(|issuer| has_issued(issuer, certificate));
     let now = clock::wall_now();
     let mut candidates = Vec::new();
-    for der in known {
+    for der in ca_file {
         let Ok(issuer) = x509::facts(der) else {
             continue;
         };
@@ -330,14 +330,16 @@ fn missing_issuer<'a>(
 }
 
 /// Whether the authority at `at` chains to another certificate of `all` that acts as a root.
-fn is_below_a_root(at: usize, all: &[Facts]) -> bool {
-    let mut path = vec![at];
-    let mut last = at;
+fn is_below_a_root(index: usize, certificates: &[Facts]) -> bool {
+    let mut path = vec![index];
+    let mut last = index;
     loop {
-        let is_issuer = |other: &usize| *other != last && has_issued(&all[*other], &all[last]);
-        let issuers: Vec<_> = (0..all.len()).filter(is_issuer).collect();
-        if issuers.is_empty() || has_issued(&all[last], &all[last]) {
-            return last != at;
+        let is_issuer = |other: &usize| {
+            *other != last && has_issued(&certificates[*other], &certificates[last])
+        };
+        let issuers: Vec<_> = (0..certificates.len()).filter(is_issuer).collect();
+        if issuers.is_empty() || has_issued(&certificates[last], &certificates[last]) {
+            return last != index;
         }
         match issuers.into_iter().find(|issuer| !path.contains(issuer)) {
             Some(issuer) => {
@@ -361,13 +363,13 @@ pub(super) fn encoded_len(chain: &[CertificateDer<'_>]) -> usize {
 }
 
 /// The certificate authorities of a CA file, each once.
-pub(super) fn roots(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
+pub(super) fn roots(pem: &[u8], label: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
     let mut roots = Vec::new();
-    for (at, root) in pem::certificates(pem, what)?.into_iter().enumerate() {
+    for (index, root) in pem::certificates(pem, label)?.into_iter().enumerate() {
         if let Err(text) = check_authority(&root) {
-            let text = format!("certificate {} in it: {text}", at + 1);
+            let text = format!("certificate {} in it: {text}", index + 1);
             return Err(fault(
-                what,
+                label,
                 text,
                 "list the authorities' certificates, and nothing else",
             ));

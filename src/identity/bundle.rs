@@ -44,13 +44,13 @@ pub(crate) struct Files<'a> {
 
 impl<'a> Files<'a> {
     pub(crate) fn read(paths: &'a FilePaths) -> Result<Self, Error> {
-        let crl = |path: &Path| file::read(path, "revocation list", CRL_LEN_MAX);
+        let read_crl = |path: &Path| file::read(path, "revocation list", CRL_LEN_MAX);
         Ok(Self {
             paths,
             ca: file::read(&paths.ca, "CA file", PEM_LEN_MAX)?,
             cert: file::read(&paths.cert, "certificate", PEM_LEN_MAX)?,
             key: file::read_secret(&paths.key, "private key", PEM_LEN_MAX)?,
-            crl: paths.crl.as_deref().map(crl).transpose()?,
+            crl: paths.crl.as_deref().map(read_crl).transpose()?,
         })
     }
 

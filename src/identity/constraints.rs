@@ -26,11 +26,12 @@ impl UriLimits {
     /// Removes the URI constraints from an anchor. Unreadable constraints stay, and webpki refuses
     /// them.
     pub(super) fn take_from(anchor: &mut TrustAnchor<'static>) -> Self {
-        let Some((limits, others)) = anchor.name_constraints.as_deref().and_then(split) else {
+        let Some((uri_constraints, others)) = anchor.name_constraints.as_deref().and_then(split)
+        else {
             return Self::default();
         };
         anchor.name_constraints = (!others.is_empty()).then(|| Der::from(others));
-        limits
+        uri_constraints
     }
 
     /// Whether a certificate satisfies the constraints.
@@ -48,7 +49,7 @@ impl UriLimits {
         let Some(host) = host_of(uri) else {
             return false;
         };
-        let is_in = |hosts: &[String]| hosts.iter().any(|limit| is_within(host, limit));
+        let is_in = |hosts: &[String]| hosts.iter().any(|constraint| is_within(host, constraint));
         (self.permitted.is_empty() || is_in(&self.permitted)) && !is_in(&self.excluded)
     }
 }
@@ -56,32 +57,32 @@ impl UriLimits {
 /// Splits name constraints into those on URIs and the rest, in webpki's form without the outer
 /// sequence.
 fn split(mut constraints: &[u8]) -> Option<(UriLimits, Vec<u8>)> {
-    let mut limits = UriLimits::default();
+    let mut uri_constraints = UriLimits::default();
     let mut others = Vec::new();
     while !constraints.is_empty() {
-        let (list, mut subtrees, after) = element(constraints)?;
+        let (list_tag, mut subtrees, after) = element(constraints)?;
         constraints = after;
-        let mut kept = Vec::new();
+        let mut other_subtrees = Vec::new();
         while !subtrees.is_empty() {
             let (_, base, after) = element(subtrees)?;
             match element(base)? {
                 (URI, host, []) => {
-                    let hosts = if list == EXCLUDED {
-                        &mut limits.excluded
+                    let hosts = if list_tag == EXCLUDED {
+                        &mut uri_constraints.excluded
                     } else {
-                        &mut limits.permitted
+                        &mut uri_constraints.permitted
                     };
                     hosts.push(str::from_utf8(host).ok()?.to_ascii_lowercase());
                 }
-                _ => kept.extend(&subtrees[..subtrees.len() - after.len()]),
+                _ => other_subtrees.extend(&subtrees[..subtrees.len() - after.len()]),
             }
             subtrees = after;
         }
-        if !kept.is_empty() {
-            others.extend(wrapped(list, &kept));
+        if !other_subtrees.is_empty() {
+            others.extend(wrapped(list_tag, &other_subtrees));
         }
     }
-    Some((limits, others))
+    Some((uri_constraints, others))
 }
 
 /// The first element of some DER: its tag, its contents, and what follows it.
@@ -110,12 +111,12 @@ fn host_of(uri: &str) -> Option<&str> {
     (!host.is_empty()).then_some(host)
 }
 
-fn is_within(host: &str, limit: &str) -> bool {
+fn is_within(host: &str, constraint: &str) -> bool {
     let host = host.to_ascii_lowercase();
-    if limit.starts_with('.') {
-        host.ends_with(limit)
+    if constraint.starts_with('.') {
+        host.ends_with(constraint)
     } else {
-        host == limit
+        host == constraint
     }
 }
 
@@ -177,29 +178,41 @@ mod tests {
 
     #[test]
     fn a_host_is_within_itself_and_below_a_dot() {
-        let limits = |permitted: &[&str], excluded: &[&str]| {
+        let constraints = |permitted: &[&str], excluded: &[&str]| {
             let owned = |hosts: &[&str]| hosts.iter().map(ToString::to_string).collect();
             UriLimits {
                 permitted: owned(permitted),
                 excluded: owned(excluded),
             }
         };
-        for (limits, uri, allowed) in [
-            (limits(&["edge"], &[]), "spiffe://edge/node/a", true),
-            (limits(&["edge"], &[]), "spiffe://Edge/node/a", true),
-            (limits(&["edge"], &[]), "spiffe://x.edge/node/a", false),
+        for (constraints, uri, is_allowed) in [
+            (constraints(&["edge"], &[]), "spiffe://edge/node/a", true),
+            (constraints(&["edge"], &[]), "spiffe://Edge/node/a", true),
+            (constraints(&["edge"], &[]), "spiffe://x.edge/node/a", false),
             (
-                limits(&[".example.com"], &[]),
+                constraints(&[".example.com"], &[]),
                 "https://user@a.example.com:1/?x#y",
                 true,
             ),
-            (limits(&[".example.com"], &[]), "https://example.com", false),
-            (limits(&[], &["edge"]), "spiffe://edge/node/a", false),
-            (limits(&[], &["edge"]), "spiffe://core/node/a", true),
-            (limits(&["edge", "core"], &["core"]), "spiffe://core", false),
-            (limits(&["edge"], &[]), "urn:edge", false),
+            (
+                constraints(&[".example.com"], &[]),
+                "https://example.com",
+                false,
+            ),
+            (constraints(&[], &["edge"]), "spiffe://edge/node/a", false),
+            (constraints(&[], &["edge"]), "spiffe://core/node/a", true),
+            (
+                constraints(&["edge", "core"], &["core"]),
+                "spiffe://core",
+                false,
+            ),
+            (constraints(&["edge"], &[]), "urn:edge", false),
         ] {
-            assert_eq!(limits.allow_uri(uri), allowed, "{limits:?} {uri}");
+            assert_eq!(
+                constraints.allow_uri(uri),
+                is_allowed,
+                "{constraints:?} {uri}"
+            );
         }
     }
 
@@ -208,13 +221,13 @@ mod tests {
         let long = wrapped(0x30, &wrapped(0x82, &[b'x'; 300]));
         let edge = wrapped(0x30, &wrapped(URI, b"edge"));
         let both = wrapped(0xa0, &[long.as_slice(), &edge].concat());
-        let (limits, others) = split(&both).unwrap();
+        let (constraints, others) = split(&both).unwrap();
         assert_eq!(
-            (limits.permitted, others),
+            (constraints.permitted, others),
             (vec!["edge".to_owned()], wrapped(0xa0, &long))
         );
-        for cut in 1..both.len() {
-            assert!(split(&both[..cut]).is_none(), "{cut}");
+        for len in 1..both.len() {
+            assert!(split(&both[..len]).is_none(), "{len}");
         }
         assert!(split(&[]).is_some_and(|(_, others)| others.is_empty()));
     }

@@ -58,11 +58,11 @@ impl RevocationList {
     pub(super) fn read(
         der: &CertificateRevocationListDer<'_>,
         signers: &[Facts],
-        what: &str,
+        label: &str,
     ) -> Result<Arc<Self>, Error> {
         let facts = x509::list_facts(der).map_err(|text| {
             fault(
-                what,
+                label,
                 text,
                 "name the authority's complete list of nodes' certificates",
             )
@@ -75,29 +75,29 @@ impl RevocationList {
             if signers.iter().any(has_its_name) && !is_accepted(&facts.algorithm) {
                 let text = format!("it is signed with {}", algorithm(&facts.algorithm));
                 let remedy = "have the authority sign it with SHA-256 (for RSA-PSS, with a salt of 32 bytes)";
-                return Err(fault(what, text, remedy));
+                return Err(fault(label, text, remedy));
             }
             if signers
                 .iter()
                 .any(|signer| has_its_name(signer) && has_its_key(signer))
             {
                 let text = "it was changed since its authority signed it";
-                return Err(fault(what, text, "fetch the authority's list again"));
+                return Err(fault(label, text, "fetch the authority's list again"));
             }
         }
         Ok(Arc::new(list))
     }
 
-    fn new(der: Bytes, facts: &ListFacts) -> Self {
+    fn new(der: Bytes, parsed_list: &ListFacts) -> Self {
         Self {
             der,
-            issuer: facts.issuer.clone(),
-            key_id: facts.key_id.clone(),
-            scope: facts.scope.clone(),
-            age: age_in_bytes(facts).into(),
-            number: facts.number(),
-            next_update: facts.next_update,
-            revoked: facts
+            issuer: parsed_list.issuer.clone(),
+            key_id: parsed_list.key_id.clone(),
+            scope: parsed_list.scope.clone(),
+            age: age_in_bytes(parsed_list).into(),
+            number: parsed_list.number(),
+            next_update: parsed_list.next_update,
+            revoked: parsed_list
                 .revoked
                 .iter()
                 .map(|(serial, at)| (x509::significant(serial).to_vec(), *at))
@@ -122,11 +122,11 @@ impl RevocationList {
     /// Whether `authority` issued the list, by name and signature. `cRLSign` is not required: the
     /// holder of that key could issue certificates anyway.
     pub(super) fn is_by(&self, authority: &Facts) -> bool {
-        let mut verdicts = lock(&self.verdicts);
-        if verdicts.len() >= VERDICTS_MAX {
-            verdicts.clear();
+        let mut cache = lock(&self.verdicts);
+        if cache.len() >= VERDICTS_MAX {
+            cache.clear();
         }
-        *verdicts.entry(issuer_id(authority)).or_insert_with(|| {
+        *cache.entry(issuer_id(authority)).or_insert_with(|| {
             x509::is_same_name(&self.issuer, &authority.subject)
                 && x509::list_facts(&self.der)
                     .is_ok_and(|facts| is_signed_by(&facts.signed, &facts.signature, authority))
@@ -134,8 +134,8 @@ impl RevocationList {
     }
 
     /// Whether the list's scope covers CA certificates, or else node certificates.
-    pub(super) fn is_about(&self, authorities: bool) -> bool {
-        if authorities {
+    pub(super) fn is_about(&self, is_authority: bool) -> bool {
+        if is_authority {
             self.scope.authorities
         } else {
             self.scope.nodes
@@ -186,17 +186,17 @@ pub(super) fn entry_of_nodes_of(token: &str) -> Vec<u8> {
 ///
 /// Seventeen bytes, positive and without a leading zero. The authority's real serial numbers have
 /// sixteen.
-fn entry(text: &str) -> Vec<u8> {
-    [&[1], &digest(text.as_bytes())[..16]].concat()
+fn entry(name: &str) -> Vec<u8> {
+    [&[1], &digest(name.as_bytes())[..16]].concat()
 }
 
 /// Merges lists, keeping the newest of each issuer and scope. Refuses one that is older than the
 /// list in force.
 pub(super) fn merge(
-    known: &[Arc<RevocationList>],
+    current: &[Arc<RevocationList>],
     added: Vec<Arc<RevocationList>>,
     signers: &[Facts],
-    what: &str,
+    label: &str,
 ) -> Result<Vec<Arc<RevocationList>>, Error> {
     let mut fresh: Vec<Arc<RevocationList>> = Vec::new();
     for list in added {
@@ -209,14 +209,14 @@ pub(super) fn merge(
             None => fresh.push(list),
         }
     }
-    let mut kept = known.to_vec();
+    let mut kept = current.to_vec();
     for list in fresh {
         match kept
             .iter_mut()
             .find(|other| other.is_edition_of(&list, signers))
         {
             Some(other) if other.age > list.age => {
-                return Err(older(what, &list.number, &other.number));
+                return Err(older(label, &list.number, &other.number));
             }
             Some(other) => *other = list,
             None => kept.push(list),
@@ -238,11 +238,11 @@ pub(super) fn refuse_older(new: &[ListInForce], current: &[ListInForce]) -> Resu
     Ok(())
 }
 
-fn older(what: &str, new: &str, known: &str) -> Error {
-    let text = format!("its number {new} is older than {known}, which is in force");
+fn older(label: &str, new: &str, current: &str) -> Error {
+    let reason = format!("its number {new} is older than {current}, which is in force");
     fault(
-        what,
-        text,
+        label,
+        reason,
         "fetch the authority's newest list; the newer one stays in force",
     )
 }
@@ -258,8 +258,8 @@ pub(super) fn issuer_id(signer: &Facts) -> u64 {
 }
 
 /// Whether the list id `number` belongs to the issuer id `authority`.
-pub(super) fn is_part_of(number: u64, authority: u64) -> bool {
-    number == authority || (number ^ authority) & !PART == 0
+pub(super) fn is_part_of(list_id: u64, issuer_id: u64) -> bool {
+    list_id == issuer_id || (list_id ^ issuer_id) & !PART == 0
 }
 
 /// A list in force, as reported to operators and peers.
@@ -304,8 +304,8 @@ impl ListInForce {
 }
 
 /// Encodes `ListFacts::age`, preserving its order.
-fn age_in_bytes(facts: &ListFacts) -> Vec<u8> {
-    let (len, number, time) = &facts.age;
+fn age_in_bytes(parsed_list: &ListFacts) -> Vec<u8> {
+    let (len, number, time) = &parsed_list.age;
     let len = u16::try_from(*len).unwrap_or(u16::MAX).to_be_bytes();
     // Flipping the sign bit sorts times before 1970 first.
     let time = (time.cast_unsigned() ^ 1 << 63).to_be_bytes();

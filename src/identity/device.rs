@@ -101,14 +101,14 @@ impl Device {
         if lock(&self.queue).is_too_long() {
             return Err("too many handshakes wait for it".into());
         }
-        let (answer, answered) = sync_channel(1);
-        let number = self.submit(KeyUse::Handshake, message.to_vec(), move |signed| {
-            let _ = answer.try_send(signed); // the wait may have timed out
+        let (sender, receiver) = sync_channel(1);
+        let job_id = self.submit(KeyUse::Handshake, message.to_vec(), move |result| {
+            let _ = sender.try_send(result); // the wait may have timed out
         })?;
-        if let Ok(signed) = answered.recv_timeout(SIGN_MAX) {
-            return signed;
+        if let Ok(result) = receiver.recv_timeout(SIGN_MAX) {
+            return result;
         }
-        lock(&self.queue).jobs.retain(|job| job.number != number);
+        lock(&self.queue).jobs.retain(|job| job.number != job_id);
         Err(format!("no answer within {SIGN_MAX:?}"))
     }
 
@@ -118,7 +118,7 @@ impl Device {
         &self,
         usage: KeyUse,
         message: Vec<u8>,
-        answer: impl FnOnce(SignResult) + Send + 'static,
+        on_signed: impl FnOnce(SignResult) + Send + 'static,
     ) -> Result<u64, String> {
         let mut worker = lock(&self.worker);
         let worker = match &mut *worker {
@@ -130,15 +130,15 @@ impl Device {
             return Err("too many signatures wait for it".into());
         }
         queue.last_number += 1;
-        let number = queue.last_number;
+        let job_id = queue.last_number;
         queue.jobs.push_back(Job {
-            number,
+            number: job_id,
             usage,
             message,
-            answer: Box::new(answer),
+            answer: Box::new(on_signed),
         });
         let _ = worker.waker.try_send(()); // one pending wake-up is enough
-        Ok(number)
+        Ok(job_id)
     }
 
     /// Ends the signing thread, so that the program may fork. The next signature starts a new one.
@@ -151,11 +151,11 @@ impl Device {
     }
 
     fn start_thread(&self) -> Result<Worker, String> {
-        let (waker, woken) = sync_channel(1);
+        let (waker, wakeups) = sync_channel(1);
         let key = Arc::clone(&self.key);
         let queue = Arc::clone(&self.queue);
         let builder = thread::Builder::new().name("phalanx-signer".into());
-        match builder.spawn(move || serve(&*key, &queue, &woken)) {
+        match builder.spawn(move || serve(&*key, &queue, &wakeups)) {
             Ok(thread) => Ok(Worker { waker, thread }),
             Err(error) => Err(format!("no thread for it: {error}")),
         }
@@ -185,7 +185,7 @@ impl TlsKey for Device {
 impl Signer for Device {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
         Self::sign(self, message)
-            .map_err(|fault| rustls::Error::General(format!("the signing key: {fault}")))
+            .map_err(|reason| rustls::Error::General(format!("the signing key: {reason}")))
     }
 
     fn scheme(&self) -> SignatureScheme {
@@ -259,21 +259,21 @@ impl Queue {
     }
 }
 
-fn serve(key: &SignFn, queue: &Mutex<Queue>, woken: &Receiver<()>) {
-    while woken.recv().is_ok() {
+fn serve(key: &SignFn, queue: &Mutex<Queue>, wakeups: &Receiver<()>) {
+    while wakeups.recv().is_ok() {
         for Job {
             message, answer, ..
         } in std::iter::from_fn(|| lock(queue).next())
         {
             let begun = clock::monotonic();
-            let signed = catch_unwind(AssertUnwindSafe(|| key(&message)));
+            let result = catch_unwind(AssertUnwindSafe(|| key(&message)));
             {
                 let mut queue = lock(queue);
                 queue.pace = begun.elapsed();
                 queue.is_busy = false;
             }
             guarded("a log subscriber", || {
-                answer(signed.unwrap_or_else(|_| Err("it panicked".into())));
+                answer(result.unwrap_or_else(|_| Err("it panicked".into())));
             });
         }
     }
@@ -323,10 +323,10 @@ mod tests {
     fn a_slower_key_takes_fewer_handshakes_at_a_time() {
         let scheme = (SignatureScheme::ED25519, SignatureAlgorithm::ED25519);
         let device = Device::new(scheme, Arc::new(|_| Ok(Vec::new())));
-        for (pace, expected) in [(1, 16), (100, 3), (500, 1)] {
-            lock(&device.queue).pace = Duration::from_millis(pace);
-            let turns: Vec<_> = std::iter::from_fn(|| device.try_turn()).collect();
-            assert_eq!(turns.len(), expected, "at {pace} ms");
+        for (millis, expected) in [(1, 16), (100, 3), (500, 1)] {
+            lock(&device.queue).pace = Duration::from_millis(millis);
+            let permits: Vec<_> = std::iter::from_fn(|| device.try_turn()).collect();
+            assert_eq!(permits.len(), expected, "at {millis} ms");
         }
         lock(&device.queue).jobs.extend([Handshake; 5].map(job));
         assert!(

@@ -36,9 +36,9 @@ pub(crate) fn left_out(paths: &FilePaths) -> Vec<String> {
         let wanted: Vec<_> = settings.map(|(.., wanted)| *wanted).collect();
         // Read errors were reported when the file was loaded.
         let text = Zeroizing::new(file::read(path, "file", CRL_LEN_MAX).unwrap_or_default());
-        for (line, what) in pem::others(&text, &wanted) {
+        for (line, label) in pem::others(&text, &wanted) {
             warnings.push(format!(
-                "{key} = {}: {what} in line {line} is not read there",
+                "{key} = {}: {label} in line {line} is not read there",
                 shown::path(path)
             ));
         }
@@ -53,38 +53,39 @@ pub(crate) fn fault_in_ca(path: &Path) -> Option<Error> {
 }
 
 pub(crate) fn fault_in_certificate(path: &Path, rule: Option<&NameRule>) -> Option<Error> {
-    let what = named("certificate", path);
+    let label = named("certificate", path);
     let chain = file::read(path, "certificate", PEM_LEN_MAX)
-        .and_then(|text| pem::certificates(&text, &what));
+        .and_then(|text| pem::certificates(&text, &label));
     let chain = match chain {
         Ok(chain) => chain,
         Err(error) => return Some(error),
     };
-    if let Err(error) = name_in(&chain, rule, &what) {
+    if let Err(error) = name_in(&chain, rule, &label) {
         return Some(error);
     }
-    let text = match x509::facts(&chain[0]) {
+    let reason = match x509::facts(&chain[0]) {
         Ok(facts) => format!("its key is {}", facts.weakness?),
-        Err(text) => text,
+        Err(reason) => reason,
     };
-    Some(fault(what, text, "issue a new one"))
+    Some(fault(label, reason, "issue a new one"))
 }
 
 /// The node that a chain names, in its first certificate.
 pub(super) fn name_in(
     chain: &[CertificateDer<'_>],
     rule: Option<&NameRule>,
-    what: &str,
+    label: &str,
 ) -> Result<SpiffeName, Error> {
-    NameRule::name_in(rule, &chain[0]).map_err(|text| explain_missing_name(chain, rule, what, text))
+    NameRule::name_in(rule, &chain[0])
+        .map_err(|reason| explain_missing_name(chain, rule, label, reason))
 }
 
 /// The error for a chain whose first certificate names no node, for the reason `text`.
 fn explain_missing_name(
     chain: &[CertificateDer<'_>],
     rule: Option<&NameRule>,
-    what: &str,
-    text: String,
+    label: &str,
+    reason: String,
 ) -> Error {
     let is_authority =
         |certificate: &CertificateDer<'_>| x509::facts(certificate).is_ok_and(|facts| facts.is_ca);
@@ -94,22 +95,22 @@ fn explain_missing_name(
     {
         Some(0) if rule.is_some() => {
             let remedy = "issue it with one name that has the node's id in place of the *, or correct tls.names";
-            fault(what, text, remedy)
+            fault(label, reason, remedy)
         }
         Some(0) => {
             let remedy = "issue it with one URI name: spiffe://<cluster>/node/<node-id>; or set tls.names, to take the id \
                           from a DNS name or another SPIFFE id";
-            fault(what, text, remedy)
+            fault(label, reason, remedy)
         }
         Some(at) => {
             let number = at + 1;
             let text = format!(
                 "an authority's certificate comes first in it, and the node's own is number {number}"
             );
-            fault(what, text, "put the node's own first, then its issuer's")
+            fault(label, text, "put the node's own first, then its issuer's")
         }
         None => fault(
-            what,
+            label,
             "it is an authority's certificate",
             "name the one that was issued to the node",
         ),
@@ -117,16 +118,16 @@ fn explain_missing_name(
 }
 
 pub(crate) fn fault_in_key(path: &Path) -> Option<Error> {
-    let what = named("private key", path);
+    let label = named("private key", path);
     let keys = file::read_secret(path, "private key", PEM_LEN_MAX)
-        .and_then(|text| pem::private_keys(&text, &what));
+        .and_then(|text| pem::private_keys(&text, &label));
     let key = match keys {
         Ok((key, _)) => key,
         Err(error) => return Some(error),
     };
     let error = provider().key_provider.load_private_key(key).err()?;
     Some(fault(
-        what,
+        label,
         format!("it cannot be used ({error})"),
         "use a key for ECDSA on P-256",
     ))

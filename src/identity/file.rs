@@ -26,47 +26,47 @@ pub(super) const CRL_LEN_MAX: u64 = 16 << 20;
 
 /// An error about the certificate, key or list labelled `what`.
 pub(crate) fn fault(
-    what: impl Into<String>,
-    fault: impl Into<String>,
+    label: impl Into<String>,
+    reason: impl Into<String>,
     remedy: impl Into<String>,
 ) -> Error {
     Error::Identity {
-        what: what.into(),
-        fault: fault.into(),
+        what: label.into(),
+        fault: reason.into(),
         remedy: remedy.into(),
         source: None,
     }
 }
 
 /// The contents of a public file.
-pub(super) fn read(path: &Path, what: &str, len_max: u64) -> Result<Vec<u8>, Error> {
-    let (file, _) = open(path, what)?;
-    read_open(file, path, what, len_max, Vec::new())
+pub(super) fn read(path: &Path, label: &str, len_max: u64) -> Result<Vec<u8>, Error> {
+    let (file, _) = open(path, label)?;
+    read_open(file, path, label, len_max, Vec::new())
 }
 
 /// The contents of a file that only its owner may read, wiped when they are dropped.
 pub(super) fn read_secret(
     path: &Path,
-    what: &str,
+    label: &str,
     len_max: u64,
 ) -> Result<Zeroizing<Vec<u8>>, Error> {
-    let (file, metadata) = open(path, what)?;
+    let (file, metadata) = open(path, label)?;
     // The mode of the opened file, not of the path: a symbolic link is followed, its target counts.
-    refuse_open_mode(path, what, &metadata)?;
+    refuse_open_mode(path, label, &metadata)?;
     // Allocated at once: a growing buffer leaves copies of the secret behind.
-    let room = usize::try_from(metadata.len().min(len_max) + 1).unwrap_or(0);
-    read_open(file, path, what, len_max, Vec::with_capacity(room)).map(Zeroizing::new)
+    let capacity = usize::try_from(metadata.len().min(len_max) + 1).unwrap_or(0);
+    read_open(file, path, label, len_max, Vec::with_capacity(capacity)).map(Zeroizing::new)
 }
 
 /// A file's label in error messages: `private key /etc/lb/key.pem`.
-pub(super) fn named(what: &str, path: &Path) -> String {
-    format!("{what} {}", shown::path(path))
+pub(super) fn named(label: &str, path: &Path) -> String {
+    format!("{label} {}", shown::path(path))
 }
 
-fn open(path: &Path, what: &str) -> Result<(File, Metadata), Error> {
+fn open(path: &Path, label: &str) -> Result<(File, Metadata), Error> {
     // Checked before opening, because opening a device can have side effects.
     let metadata = fs::metadata(path).map_err(|source| unreadable(path, source))?;
-    refuse_irregular(path, what, &metadata)?;
+    refuse_irregular(path, label, &metadata)?;
     let mut options = File::options();
     options.read(true);
     // Non-blocking, and checked again: a FIFO swapped in meanwhile would wait for its writer.
@@ -76,14 +76,14 @@ fn open(path: &Path, what: &str) -> Result<(File, Metadata), Error> {
         .open(path)
         .map_err(|source| unreadable(path, source))?;
     let metadata = file.metadata().map_err(|source| unreadable(path, source))?;
-    refuse_irregular(path, what, &metadata)?;
+    refuse_irregular(path, label, &metadata)?;
     Ok((file, metadata))
 }
 
 fn read_open(
     file: File,
     path: &Path,
-    what: &str,
+    label: &str,
     len_max: u64,
     mut bytes: Vec<u8>,
 ) -> Result<Vec<u8>, Error> {
@@ -91,13 +91,13 @@ fn read_open(
         .read_to_end(&mut bytes)
         .map_err(|source| unreadable(path, source))?;
     if bytes.len() as u64 > len_max {
-        let fault_text = format!("it has more than {len_max} bytes");
-        return Err(fault(named(what, path), fault_text, "name the right file"));
+        let reason = format!("it has more than {len_max} bytes");
+        return Err(fault(named(label, path), reason, "name the right file"));
     }
     Ok(bytes)
 }
 
-fn refuse_irregular(path: &Path, what: &str, metadata: &Metadata) -> Result<(), Error> {
+fn refuse_irregular(path: &Path, label: &str, metadata: &Metadata) -> Result<(), Error> {
     if metadata.is_file() {
         return Ok(());
     }
@@ -106,7 +106,7 @@ fn refuse_irregular(path: &Path, what: &str, metadata: &Metadata) -> Result<(), 
     } else {
         "it is not a regular file"
     };
-    Err(fault(named(what, path), kind, "name a PEM file"))
+    Err(fault(named(label, path), kind, "name a PEM file"))
 }
 
 fn unreadable(path: &Path, source: io::Error) -> Error {
@@ -124,13 +124,13 @@ fn unreadable(path: &Path, source: io::Error) -> Error {
 }
 
 #[cfg(unix)]
-fn refuse_open_mode(path: &Path, what: &str, metadata: &Metadata) -> Result<(), Error> {
+fn refuse_open_mode(path: &Path, label: &str, metadata: &Metadata) -> Result<(), Error> {
     use std::os::unix::fs::MetadataExt;
 
     match mode_fault(metadata.mode(), metadata.uid()) {
         None => Ok(()),
         Some(text) => Err(fault(
-            named(what, path),
+            named(label, path),
             text,
             key_permissions::remedy(path, metadata.uid()),
         )),
@@ -172,12 +172,15 @@ impl Drop for Draft<'_> {
 
 /// Writes files into `dir`, creating it if needed. All go to temporary files first and are then
 /// renamed in order, so a crash leaves each file either old or complete.
-pub(super) fn write_all(dir: &Path, drafts: &[Draft<'_>]) -> Result<Vec<PathBuf>, Error> {
+pub(super) fn write_all(dir: &Path, pending_files: &[Draft<'_>]) -> Result<Vec<PathBuf>, Error> {
     prepare(dir)?;
-    let paths: Vec<_> = drafts.iter().map(|draft| dir.join(draft.name)).collect();
-    let mut staged = Vec::with_capacity(drafts.len());
-    for (path, draft) in paths.iter().zip(drafts) {
-        staged.push(stage(path, draft).map_err(|source| unwritable(path, source))?);
+    let paths: Vec<_> = pending_files
+        .iter()
+        .map(|file| dir.join(file.name))
+        .collect();
+    let mut staged = Vec::with_capacity(pending_files.len());
+    for (path, file) in paths.iter().zip(pending_files) {
+        staged.push(stage(path, file).map_err(|source| unwritable(path, source))?);
     }
     for (path, replacement) in paths.iter().zip(staged) {
         replacement
@@ -191,13 +194,18 @@ pub(super) fn write_all(dir: &Path, drafts: &[Draft<'_>]) -> Result<Vec<PathBuf>
 
 /// Writes one file, like `write_all`.
 #[cfg(feature = "authority")]
-pub(super) fn write(path: &Path, what: &str, bytes: Vec<u8>, secret: bool) -> Result<(), Error> {
+pub(super) fn write(
+    path: &Path,
+    label: &str,
+    bytes: Vec<u8>,
+    is_secret: bool,
+) -> Result<(), Error> {
     let (Some(dir), Some(name)) = (
         path.parent(),
         path.file_name().and_then(|name| name.to_str()),
     ) else {
         return Err(fault(
-            named(what, path),
+            named(label, path),
             "it is not a file name",
             "name a file",
         ));
@@ -212,7 +220,7 @@ pub(super) fn write(path: &Path, what: &str, bytes: Vec<u8>, secret: bool) -> Re
         &[Draft {
             name,
             bytes,
-            secret,
+            secret: is_secret,
         }],
     )
     .map(drop)
@@ -257,10 +265,10 @@ fn unfinished(path: &Path, source: io::Error) -> Error {
 }
 
 /// Writes a draft to disk under a hidden name.
-fn stage(target: &Path, draft: &Draft<'_>) -> io::Result<Replacement> {
-    let mut replacement = Replacement::anew(target, if draft.secret { 0o600 } else { 0o644 })?;
+fn stage(target: &Path, file: &Draft<'_>) -> io::Result<Replacement> {
+    let mut replacement = Replacement::anew(target, if file.secret { 0o600 } else { 0o644 })?;
     step();
-    replacement.write_all(&draft.bytes)?;
+    replacement.write_all(&file.bytes)?;
     replacement.sync()?;
     step();
     Ok(replacement)
@@ -303,7 +311,7 @@ mod tests {
 
     #[test]
     fn only_the_owner_may_read_a_key_and_roots_group() {
-        for (mode, uid, good) in [
+        for (mode, uid, is_allowed) in [
             (0o100_600, 1000, true),
             (0o100_400, 1000, true),
             (0o100_640, 1000, false),
@@ -314,7 +322,11 @@ mod tests {
             (0o100_660, 0, false),
             (0o100_601, 0, false),
         ] {
-            assert_eq!(mode_fault(mode, uid).is_none(), good, "{mode:o} of {uid}");
+            assert_eq!(
+                mode_fault(mode, uid).is_none(),
+                is_allowed,
+                "{mode:o} of {uid}"
+            );
         }
     }
 
@@ -347,14 +359,14 @@ mod tests {
                 .unwrap()
                 .success()
         );
-        for (path, says) in [
+        for (path, expected) in [
             (fifo.as_path(), "it is not a regular file"),
             (dir.path(), "it is a directory"),
             (Path::new("/dev/zero"), "it is not a regular file"),
             (&dir.path().join("none"), "check the path"),
         ] {
             let error = read(path, "certificate", 10).unwrap_err().to_string();
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected), "{error}");
             assert!(error.contains(&path.display().to_string()), "{error}");
         }
         fs::write(dir.path().join("long"), "12345678901").unwrap();
@@ -367,7 +379,7 @@ mod tests {
     #[test]
     fn files_are_replaced_whole_and_leave_nothing_beside_them() {
         let dir = tempfile::tempdir().unwrap();
-        let below = dir.path().join("a/b");
+        let subdir = dir.path().join("a/b");
         for bytes in ["old", "new"] {
             let draft = |name, secret| Draft {
                 name,
@@ -375,16 +387,16 @@ mod tests {
                 secret,
             };
             let paths =
-                write_all(&below, &[draft("ca.pem", false), draft("key.pem", true)]).unwrap();
+                write_all(&subdir, &[draft("ca.pem", false), draft("key.pem", true)]).unwrap();
             assert_eq!(fs::read_to_string(&paths[1]).unwrap(), bytes);
             assert_eq!(
                 fs::metadata(&paths[1]).unwrap().permissions().mode() & 0o777,
                 0o600
             );
-            assert_eq!(fs::read_dir(&below).unwrap().count(), 2);
+            assert_eq!(fs::read_dir(&subdir).unwrap().count(), 2);
             assert_eq!(
                 files::tests::SYNCED.take().last(),
-                Some(&below),
+                Some(&subdir),
                 "after the last rename"
             );
         }

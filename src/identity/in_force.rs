@@ -21,11 +21,11 @@ impl Credentials {
     fn new(
         identity: &Identity,
         policy: Policy,
-        shown: &Arc<NewAuthorities>,
+        new_authorities: &Arc<NewAuthorities>,
     ) -> Result<Arc<Self>, Error> {
         Ok(Arc::new(Self {
             identity: identity.clone(),
-            trust: Trust::reporting_to(identity, policy, Arc::clone(shown))?,
+            trust: Trust::reporting_to(identity, policy, Arc::clone(new_authorities))?,
             signer: Signer::new(identity),
             // The key was matched with the certificate when the identity was created.
             certified: Arc::new(CertifiedKey::new(
@@ -45,11 +45,11 @@ pub(crate) struct InForce {
 
 impl InForce {
     pub(crate) fn new(identity: &Identity, policy: Policy) -> Result<Self, Error> {
-        let shown = Arc::default();
-        let credentials = ArcSwap::new(Credentials::new(identity, policy, &shown)?);
+        let new_authorities = Arc::default();
+        let credentials = ArcSwap::new(Credentials::new(identity, policy, &new_authorities)?);
         Ok(Self {
             credentials: Arc::new(credentials),
-            shown,
+            shown: new_authorities,
         })
     }
 
@@ -75,7 +75,7 @@ impl InForce {
         Credentials::new(identity, policy, &self.shown)
     }
 
-    pub(crate) fn replace(&self, successor: Arc<Credentials>) {
-        self.credentials.store(successor);
+    pub(crate) fn replace(&self, replacement: Arc<Credentials>) {
+        self.credentials.store(replacement);
     }
 }

@@ -88,14 +88,14 @@ impl Drop for Secret {
 
 impl Key {
     /// Loads a key from its bytes; `what` labels it in errors.
-    pub(super) fn of_bytes(key: PrivateKeyDer<'static>, what: &str) -> Result<Self, Error> {
+    pub(super) fn of_bytes(key: PrivateKeyDer<'static>, label: &str) -> Result<Self, Error> {
         let secret = Secret(key);
         // The provider takes its copy by value; it wipes its own.
         let signing = provider()
             .key_provider
             .load_private_key(secret.0.clone_key());
         let signing = signing.map_err(|source| Error::Identity {
-            what: what.into(),
+            what: label.into(),
             fault: format!("it cannot be used ({source})"),
             remedy: "use a key for ECDSA (P-256, P-384), Ed25519 or RSA of at least 2048 bits"
                 .into(),

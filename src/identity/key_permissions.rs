@@ -8,7 +8,7 @@ use std::{
 
 /// The remedy for a key file that other users may read.
 pub(super) fn remedy(path: &Path, owner: u32) -> String {
-    let shown = path.display();
+    let file = path.display();
     if is_mounted_read_only(path) {
         return "it is mounted read-only, where chmod cannot work; set the mode where it comes from: in Kubernetes \
                 defaultMode: 0400 at the secret's volume (and fsGroup in the pod's securityContext, unless the process is \
@@ -18,9 +18,9 @@ pub(super) fn remedy(path: &Path, owner: u32) -> String {
     match rustix::process::geteuid().as_raw() {
         // `chmod` alone would lock this process out as well.
         uid if uid != owner && uid != 0 => {
-            format!("run as root: chown {uid} {shown} && chmod 600 {shown}")
+            format!("run as root: chown {uid} {file} && chmod 600 {file}")
         }
-        _ => format!("run: chmod 600 {shown}"),
+        _ => format!("run: chmod 600 {file}"),
     }
 }
 
@@ -96,7 +96,7 @@ mod tests {
             33 21 0:45 / /certs ro,relatime master:7 - tmpfs tmpfs rw\n\
             34 21 0:46 / /with\\040blank rw - squashfs /dev/loop0 ro\n\
             nonsense\n";
-        for (path, read_only) in [
+        for (path, is_read_only) in [
             ("/etc/key.pem", false),
             ("/run/other/key.pem", false),
             ("/run/secrets/key", true),
@@ -106,7 +106,7 @@ mod tests {
         ] {
             assert_eq!(
                 is_read_only_in(mounts, Path::new(path)),
-                read_only,
+                is_read_only,
                 "{path}"
             );
         }

@@ -75,8 +75,8 @@ impl Identity {
     /// assert!(error.to_string().contains("its first label has no *"));
     /// ```
     pub fn from_pem_named(ca: &[u8], cert: &[u8], key: &[u8], names: &str) -> Result<Self, Error> {
-        let rule =
-            NameRule::parse(names).map_err(|(text, remedy)| fault("tls.names", text, remedy))?;
+        let rule = NameRule::parse(names)
+            .map_err(|(reason, remedy)| fault("tls.names", reason, remedy))?;
         Self::assemble(ca, cert, key, Some(&rule), &Labels::of_texts())
     }
 

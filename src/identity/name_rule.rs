@@ -41,9 +41,12 @@ impl NameRule {
             Some(rest) => Self::parse_spiffe(rest),
             None => Self::parse_dns(&text.to_ascii_lowercase()),
         };
-        let rule = rule.map_err(|fault| (fault.to_owned(), REMEDY))?;
+        let rule = rule.map_err(|reason| (reason.to_owned(), REMEDY))?;
         match cluster_fault(rule.cluster()) {
-            Some(fault) => Err((format!("its domain cannot name a cluster: {fault}"), REMEDY)),
+            Some(reason) => Err((
+                format!("its domain cannot name a cluster: {reason}"),
+                REMEDY,
+            )),
             None => Ok(rule),
         }
     }
@@ -74,13 +77,13 @@ impl NameRule {
             .trim_end_matches('.')
             .split_once('.')
             .ok_or("it has no domain")?;
-        let (before, after) = label.split_once('*').ok_or("its first label has no *")?;
-        if NodeId::new(format!("{before}x{after}")).is_err() {
+        let (prefix, suffix) = label.split_once('*').ok_or("its first label has no *")?;
+        if NodeId::new(format!("{prefix}x{suffix}")).is_err() {
             return Err("its first label may have one *, and otherwise only a-z 0-9 _ -");
         }
         Ok(Self::Dns {
-            before: before.into(),
-            after: after.into(),
+            before: prefix.into(),
+            after: suffix.into(),
             domain: domain.into(),
         })
     }
@@ -137,14 +140,14 @@ impl NameRule {
     fn node_of(&self, name: &str) -> Option<Named> {
         let id = match self {
             Self::Dns {
-                before,
-                after,
+                before: prefix,
+                after: suffix,
                 domain,
             } => {
                 let (label, _) = name.split_once('.').filter(|(_, rest)| rest == domain)?;
                 match label
-                    .strip_prefix(before.as_str())?
-                    .strip_suffix(after.as_str())?
+                    .strip_prefix(prefix.as_str())?
+                    .strip_suffix(suffix.as_str())?
                 {
                     "" => return None,
                     "*" => return Some(Named(None)),
@@ -174,10 +177,10 @@ impl fmt::Display for NameRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Dns {
-                before,
-                after,
+                before: prefix,
+                after: suffix,
                 domain,
-            } => write!(f, "\"{before}*{after}.{domain}\""),
+            } => write!(f, "\"{prefix}*{suffix}.{domain}\""),
             Self::Spiffe { domain, path } => write!(f, "\"spiffe://{domain}{path}/*\""),
         }
     }
@@ -201,7 +204,7 @@ mod tests {
     #[test]
     fn only_a_name_within_the_rule_yields_a_node() {
         let (shared, outside) = ("(shared)", "(outside)");
-        for (rule, name, node) in [
+        for (rule, name, expected) in [
             ("*.lb.example.com", "edge-1.lb.example.com", "edge-1"),
             ("*.LB.example.com.", "edge-1.lb.example.com", "edge-1"),
             ("*.lb.example.com", "*.lb.example.com", shared),
@@ -260,11 +263,11 @@ mod tests {
             ("spiffe://td", "spiffe://td.evil/lb-1", outside),
             ("spiffe://td", "spiffe://td", outside),
         ] {
-            let found = match NameRule::parse(rule).unwrap().node_of(name) {
+            let actual = match NameRule::parse(rule).unwrap().node_of(name) {
                 None => outside.into(),
                 Some(Named(node)) => node.map_or(shared.into(), |node| node.to_string()),
             };
-            assert_eq!(found, node, "{name} by {rule}");
+            assert_eq!(actual, expected, "{name} by {rule}");
         }
     }
 

@@ -73,29 +73,29 @@ impl Identity {
         self.with_crl(&pem, &named("revocation list", path))
     }
 
-    pub(super) fn with_crl(self, pem: &[u8], what: &str) -> Result<Self, Error> {
+    pub(super) fn with_crl(self, pem: &[u8], label: &str) -> Result<Self, Error> {
         if pem.len() as u64 > CRL_LEN_MAX {
-            let text = format!("it has more than {CRL_LEN_MAX} bytes");
+            let reason = format!("it has more than {CRL_LEN_MAX} bytes");
             return Err(fault(
-                what,
-                text,
+                label,
+                reason,
                 "use certificates of a shorter life instead",
             ));
         }
-        self.with_lists(&pem::revocation_lists(pem, what)?, what)
+        self.with_lists(&pem::revocation_lists(pem, label)?, label)
     }
 
     pub(super) fn with_lists(
         mut self,
         lists: &[CertificateRevocationListDer<'_>],
-        what: &str,
+        label: &str,
     ) -> Result<Self, Error> {
         let signers = self.signer_facts();
         let added = lists
             .iter()
-            .map(|der| RevocationList::read(der, &signers, what))
+            .map(|der| RevocationList::read(der, &signers, label))
             .collect::<Result<_, _>>()?;
-        self.crls = crl::merge(&self.crls, added, &signers, what)?.into();
+        self.crls = crl::merge(&self.crls, added, &signers, label)?.into();
         Ok(self)
     }
 
@@ -109,7 +109,7 @@ impl Identity {
     }
 
     /// Adds a list from a peer, which announced it with the age `promised`.
-    pub(crate) fn with_list_of_peer(&self, der: &[u8], promised: &[u8]) -> ListOutcome {
+    pub(crate) fn with_list_of_peer(&self, der: &[u8], announced: &[u8]) -> ListOutcome {
         const WHAT: &str = "revocation list of a peer";
         const REMEDY: &str = "none; the peer is not asked again for a while";
 
@@ -119,12 +119,12 @@ impl Identity {
             Err(error) => return ListOutcome::Bad(error),
         };
         let Some(received) = ListInForce::of(&list, &signers) else {
-            let text = "none of the identity's certificate authorities signed it";
-            return ListOutcome::Bad(fault(WHAT, text, REMEDY));
+            let reason = "none of the identity's certificate authorities signed it";
+            return ListOutcome::Bad(fault(WHAT, reason, REMEDY));
         };
-        if received.age < promised {
-            let text = format!("its number {} is older than promised", received.number);
-            return ListOutcome::Bad(fault(WHAT, text, REMEDY));
+        if received.age < announced {
+            let reason = format!("its number {} is older than promised", received.number);
+            return ListOutcome::Bad(fault(WHAT, reason, REMEDY));
         }
         if self
             .lists()
@@ -163,10 +163,11 @@ impl Identity {
         mut presented: Vec<CertificateDer<'static>>,
         now: SystemTime,
     ) -> Vec<CertificateDer<'static>> {
-        let mut known: BTreeSet<_> = self.signer_facts().iter().map(crl::issuer_id).collect();
+        let mut known_ids: BTreeSet<_> = self.signer_facts().iter().map(crl::issuer_id).collect();
         presented.retain(|authority| {
-            x509::facts(authority)
-                .is_ok_and(|facts| facts.not_after >= now && known.insert(crl::issuer_id(&facts)))
+            x509::facts(authority).is_ok_and(|facts| {
+                facts.not_after >= now && known_ids.insert(crl::issuer_id(&facts))
+            })
         });
 
         presented.truncate(authorities::SHOWN_MAX.saturating_sub(self.shown.len()));

@@ -45,9 +45,9 @@ impl Identity {
 
     /// A warning if the certificate names a grant that is not effective.
     pub(super) fn grants_warning(&self) -> Option<String> {
-        let named = self.named_grants();
+        let named_grants = self.named_grants();
         let effective = self.grants();
-        if named == effective {
+        if named_grants == effective {
             return None;
         }
         let reason = match self.node_id() {
@@ -57,7 +57,7 @@ impl Identity {
             None => "a shared certificate grants nothing; give the node its own",
         };
         Some(format!(
-            "a grant of the certificate has no effect (named: {named}; effective: {effective}): {reason}"
+            "a grant of the certificate has no effect (named: {named_grants}; effective: {effective}): {reason}"
         ))
     }
 

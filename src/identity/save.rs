@@ -50,8 +50,8 @@ impl Identity {
         let dir = dir.as_ref();
         let [ca, cert, key, crl] =
             ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.join(name));
-        let before = self.predecessor_in(&ca, &cert, &key);
-        file::write_all(dir, &self.drafts(secret, before.as_ref()))?;
+        let previous = self.predecessor_in(&ca, &cert, &key);
+        file::write_all(dir, &self.drafts(secret, previous.as_ref()))?;
         Ok(Paths {
             ca,
             cert,
@@ -78,46 +78,46 @@ impl Identity {
 
     /// The files in the order of writing. The key and roots of `before` stay until its certificate
     /// is replaced.
-    fn drafts(&self, secret: &PrivateKeyDer<'_>, before: Option<&Self>) -> Vec<Draft<'static>> {
+    fn drafts(&self, secret: &PrivateKeyDer<'_>, previous: Option<&Self>) -> Vec<Draft<'static>> {
         let mut both_roots = self.roots.to_vec();
         let mut old_key = None;
-        if let Some(before) = before {
+        if let Some(previous) = previous {
             both_roots.extend(
-                before
+                previous
                     .roots
                     .iter()
                     .filter(|root| !self.roots.contains(root))
                     .cloned(),
             );
-            old_key = before
+            old_key = previous
                 .secret()
                 .filter(|old| old.secret_der() != secret.secret_der());
         }
-        let mut drafts = vec![roots_draft(&both_roots)];
+        let mut files = vec![roots_draft(&both_roots)];
         match old_key {
-            Some(old) => drafts.push(keys_draft(&[old, secret])),
-            None => drafts.push(keys_draft(&[secret])),
+            Some(old) => files.push(keys_draft(&[old, secret])),
+            None => files.push(keys_draft(&[secret])),
         }
-        drafts.push(Draft {
+        files.push(Draft {
             name: "cert.pem",
             bytes: pem::certificates_pem(self.chain()),
             secret: false,
         });
         if !self.crls.is_empty() {
             let bytes = pem::lists_pem(self.crls.iter().map(|list| &list.der()[..]));
-            drafts.push(Draft {
+            files.push(Draft {
                 name: "crl.pem",
                 bytes,
                 secret: false,
             });
         }
         if both_roots.len() > self.roots.len() {
-            drafts.push(roots_draft(&self.roots));
+            files.push(roots_draft(&self.roots));
         }
         if old_key.is_some() {
-            drafts.push(keys_draft(&[secret]));
+            files.push(keys_draft(&[secret]));
         }
-        drafts
+        files
     }
 }
 

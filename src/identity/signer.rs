@@ -55,7 +55,7 @@ impl Signer {
         let device = identity
             .device()
             .map(|device| (device.clone(), identity.chain()[0].clone()));
-        let known = identity
+        let ca_file = identity
             .roots()
             .iter()
             .filter_map(|root| x509::facts(root).ok())
@@ -64,7 +64,7 @@ impl Signer {
             key: Arc::clone(identity.signing()),
             device,
             chain: encode_chain(identity.chain()),
-            known,
+            known: ca_file,
         }
     }
 
@@ -111,12 +111,12 @@ impl Signer {
         &self,
         usage: KeyUse,
         message: Vec<u8>,
-        answer: impl FnOnce(Result<Bytes, String>) + Send + 'static,
+        on_signed: impl FnOnce(Result<Bytes, String>) + Send + 'static,
     ) -> Result<(), String> {
         let (device, leaf) = self.device.clone().ok_or("it is not in a device")?;
         let scheme = device.scheme();
-        device.submit(usage, message.clone(), move |signed| {
-            answer(checked(&leaf, &message, scheme, signed));
+        device.submit(usage, message.clone(), move |result| {
+            on_signed(checked(&leaf, &message, scheme, result));
         })?;
         Ok(())
     }
@@ -127,9 +127,9 @@ fn checked(
     leaf: &CertificateDer<'_>,
     message: &[u8],
     scheme: SignatureScheme,
-    answer: SignResult,
+    result: SignResult,
 ) -> Result<Bytes, String> {
-    let signature = encode_signature(scheme, &answer?);
+    let signature = encode_signature(scheme, &result?);
     if !verify_signature(leaf, message, &signature) {
         return Err(UNFIT.into());
     }
@@ -169,8 +169,8 @@ impl Trust {
 
     /// The reason why `verify_claim` refuses a claim whose signature matches its chain.
     pub(crate) fn explain_claim(&self, chain: &[u8]) -> String {
-        let judged = decode_chain(chain).map(|chain| self.judge(&chain, Role::Signer, ANY_TIME));
-        match judged {
+        let result = decode_chain(chain).map(|chain| self.judge(&chain, Role::Signer, ANY_TIME));
+        match result {
             None => "its certificates cannot be read".into(),
             Some(Err(rejection)) => rejection.reason,
             Some(Ok(_)) => "its certificate is for another node or zone".into(),
@@ -179,8 +179,8 @@ impl Trust {
 
     /// The kind of fault for which `verify_claim` refuses a readable chain.
     pub(crate) fn rejection_of_claim(&self, chain: &[u8]) -> Option<RejectionKind> {
-        let judged = self.judge(&decode_chain(chain)?, Role::Signer, ANY_TIME);
-        judged.err().map(|rejection| rejection.kind)
+        let result = self.judge(&decode_chain(chain)?, Role::Signer, ANY_TIME);
+        result.err().map(|rejection| rejection.kind)
     }
 
     /// Whether `chain` leads to the roots and names `node`, which a shared certificate never does.
@@ -237,16 +237,16 @@ pub(crate) fn is_by(chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
 pub(super) fn check_signs_for(
     key: &Arc<dyn SigningKey>,
     leaf: &CertificateDer<'_>,
-    what: &str,
+    label: &str,
 ) -> Result<(), Error> {
     const MESSAGE: &[u8] = b"phalanx: is this the certificate's key?";
 
     let signer = key.choose_scheme(&SCHEMES);
-    let signer =
-        signer.ok_or_else(|| fault(what, "its scheme is not one of TLS 1.3", "use another key"))?;
+    let signer = signer
+        .ok_or_else(|| fault(label, "its scheme is not one of TLS 1.3", "use another key"))?;
     let signature = signer.sign(MESSAGE).map_err(|error| {
         fault(
-            what,
+            label,
             format!("it does not sign ({error})"),
             "check the device and the session with it",
         )
@@ -254,7 +254,7 @@ pub(super) fn check_signs_for(
     let remedy =
         "use the key that the certificate was issued for, and the scheme that it signs with";
     checked(leaf, MESSAGE, signer.scheme(), Ok(signature))
-        .map_err(|text| fault(what, text, remedy))?;
+        .map_err(|text| fault(label, text, remedy))?;
     Ok(())
 }
 

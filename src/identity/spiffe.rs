@@ -94,9 +94,9 @@ impl fmt::Display for SpiffeName {
 pub(crate) fn check_cluster_name(name: &str) -> Result<(), Error> {
     match cluster_fault(name) {
         None => Ok(()),
-        Some(fault) => Err(Error::InvalidClusterName {
+        Some(reason) => Err(Error::InvalidClusterName {
             name: shown::beginning(name, SHOWN_MAX),
-            fault,
+            fault: reason,
         }),
     }
 }
@@ -129,14 +129,14 @@ mod tests {
 
     #[test]
     fn a_name_has_one_spelling() {
-        for good in [
+        for uri in [
             "spiffe://edge/node/lb-1.fra",
             "spiffe://edge/zone/Fra-1/node/lb-1",
             "spiffe://e_d.g-9/shared",
             "spiffe://node/node/node",
             "spiffe://zone/zone/zone/node/zone",
         ] {
-            assert_eq!(SpiffeName::parse(good).unwrap().to_string(), good);
+            assert_eq!(SpiffeName::parse(uri).unwrap().to_string(), uri);
         }
         let longest = format!("spiffe://{}/node/{}", "c".repeat(255), "n".repeat(128));
         assert_eq!(SpiffeName::parse(&longest).unwrap().to_string(), longest);
@@ -147,7 +147,7 @@ mod tests {
         let long_id = format!("spiffe://c/node/{}", "n".repeat(129));
         let long_zone = format!("spiffe://c/zone/{}/node/n", "z".repeat(65));
         let long_cluster = format!("spiffe://{}/node/n", "c".repeat(256));
-        for (bad, says) in [
+        for (uri, expected) in [
             ("", "does not begin"),
             ("https://c/node/n", "does not begin"),
             ("SPIFFE://c/node/n", "does not begin"),
@@ -183,11 +183,11 @@ mod tests {
             (&long_id, "node id"),
             (&long_cluster, "256 characters"),
         ] {
-            let fault = SpiffeName::parse(bad).unwrap_err();
-            assert!(fault.contains(says), "{bad:?}: {fault}");
+            let error = SpiffeName::parse(uri).unwrap_err();
+            assert!(error.contains(expected), "{uri:?}: {error}");
             assert!(
-                !fault.contains(char::is_control) && fault.len() < 500,
-                "{fault:?}"
+                !error.contains(char::is_control) && error.len() < 500,
+                "{error:?}"
             );
         }
     }

@@ -37,8 +37,8 @@ impl SubjectMarks {
 
     /// Adds marks to a subject. Their values have no spaces.
     #[cfg(feature = "authority")]
-    pub(super) fn put(subject: &mut rcgen::DistinguishedName, marks: &[(&str, String)]) {
-        let words: Vec<_> = marks
+    pub(super) fn put(subject: &mut rcgen::DistinguishedName, attributes: &[(&str, String)]) {
+        let words: Vec<_> = attributes
             .iter()
             .map(|(name, value)| format!("{name}={value}"))
             .collect();

@@ -142,12 +142,12 @@ impl Trust {
     pub(super) fn reporting_to(
         identity: &Identity,
         policy: Policy,
-        shown: Arc<NewAuthorities>,
+        new_authorities: Arc<NewAuthorities>,
     ) -> Result<Self, Error> {
         Ok(Self {
             lists: identity.crls().to_vec(),
             issuers: identity.signer_facts().iter().map(crl::issuer_id).collect(),
-            shown,
+            shown: new_authorities,
             rule: identity.name_rule().cloned(),
             policy,
             ..Self::of_roots(identity.roots(), identity.cluster_name())?
@@ -161,7 +161,7 @@ impl Trust {
     ) -> Result<Self, Error> {
         Ok(Self {
             authorities: Authorities::new(roots)
-                .map_err(|text| fault("CA file", text, "load the identity again"))?,
+                .map_err(|reason| fault("CA file", reason, "load the identity again"))?,
             lists: Vec::new(),
             issuers: Vec::new(),
             shown: Arc::default(),
@@ -323,8 +323,8 @@ impl Trust {
     /// Moves the blame for a handshake's refusal to the intermediates, if the leaf is valid.
     fn locate(
         &self,
-        refusal: Refusal,
-        end: &EndEntityCert<'_>,
+        error: Refusal,
+        leaf: &EndEntityCert<'_>,
         issuers: &[CertificateDer<'_>],
         role: Role,
         now: UnixTime,
@@ -332,24 +332,24 @@ impl Trust {
         let usage = match role {
             Role::Dialled => KeyUsage::server_auth(),
             Role::Dialler => KeyUsage::client_auth(),
-            Role::Signer | Role::Writer => return refusal,
+            Role::Signer | Role::Writer => return error,
         };
 
         let issuers = self.authorities.with_intermediates(issuers);
-        let Some(names) = faulty_issuer::above_valid_leaf(end, &issuers, now, usage) else {
-            return refusal;
+        let Some(names) = faulty_issuer::above_valid_leaf(leaf, &issuers, now, usage) else {
+            return error;
         };
         Refusal {
-            reason: format!("the intermediate {names} is at fault: {}", refusal.reason),
+            reason: format!("the intermediate {names} is at fault: {}", error.reason),
             is_of_intermediate: true,
-            ..refusal
+            ..error
         }
     }
 
     /// Checks path, validity, purpose and revocation. Returns the longest-lived path.
     fn verify(
         &self,
-        end: &EndEntityCert<'_>,
+        leaf: &EndEntityCert<'_>,
         issuers: &[CertificateDer<'_>],
         time: UnixTime,
         usage: KeyUsage,
@@ -375,7 +375,7 @@ impl Trust {
             }
         };
         let anchors = self.authorities.anchors();
-        let result = end.verify_for_usage(
+        let result = leaf.verify_for_usage(
             algorithms,
             anchors,
             &issuers,
@@ -422,14 +422,14 @@ impl Trust {
     /// validity.
     fn verify_signer(
         &self,
-        end: &EndEntityCert<'_>,
+        leaf: &EndEntityCert<'_>,
         issuers: &[CertificateDer<'_>],
         now: UnixTime,
         rules: &PathRules<'_>,
     ) -> Result<ValidPath, webpki::Error> {
         let mut time = now;
         let mut usage = KeyUsage::server_auth();
-        let mut result = self.verify(end, issuers, time, usage, rules);
+        let mut result = self.verify(leaf, issuers, time, usage, rules);
         for _ in 0..CHAIN_MAX {
             match &result {
                 Err(webpki::Error::CertExpired { not_after, .. }) => time = *not_after,
@@ -439,7 +439,7 @@ impl Trust {
                 }
                 _ => break,
             }
-            result = self.verify(end, issuers, time, usage, rules);
+            result = self.verify(leaf, issuers, time, usage, rules);
         }
         result
     }
@@ -483,7 +483,7 @@ impl fmt::Debug for Trust {
 }
 
 /// Checks the leaf's key usages. webpki lets a leaf without any purpose pass in every role.
-fn check_purpose(facts: &Facts, role: Role) -> Result<(), Refusal> {
+fn check_purpose(leaf: &Facts, role: Role) -> Result<(), Refusal> {
     let required = match role {
         Role::Dialled | Role::Signer | Role::Writer => ExtendedKeyPurpose::ServerAuth,
         Role::Dialler => ExtendedKeyPurpose::ClientAuth,
@@ -495,10 +495,10 @@ fn check_purpose(facts: &Facts, role: Role) -> Result<(), Refusal> {
         };
         Err(Refusal::new(RejectionKind::Purpose, error, reason.into()))
     };
-    if !facts.has_purposes {
+    if !leaf.has_purposes {
         return refuse("it has no extended key usage; serverAuth and clientAuth are needed");
     }
-    if !facts.may_sign {
+    if !leaf.may_sign {
         return refuse("its key usage lacks digitalSignature");
     }
     Ok(())

@@ -53,21 +53,24 @@ impl Term {
     }
 
     fn notices(&self) -> [Duration; 3] {
-        let life = self.end.duration_since(self.begin).unwrap_or_default();
-        NOTICES.map(|(part, most)| (life / part).min(most))
+        let lifetime = self.end.duration_since(self.begin).unwrap_or_default();
+        NOTICES.map(|(divisor, max)| (lifetime / divisor).min(max))
     }
 
     /// The phase at `now`, and the time until the next one.
     pub(crate) fn phase(&self, now: SystemTime) -> (Phase, Option<Duration>) {
         // A certificate is valid up to and including its last moment.
-        let Ok(left) = self.end.duration_since(now) else {
+        let Ok(remaining) = self.end.duration_since(now) else {
             return (Phase::Ended, None);
         };
         let notices = self.notices();
-        let due = notices.iter().filter(|notice| left <= **notice).count();
+        let due = notices
+            .iter()
+            .filter(|notice| remaining <= **notice)
+            .count();
         let next = notices
             .get(due)
-            .map_or(left, |notice| left.saturating_sub(*notice));
+            .map_or(remaining, |notice| remaining.saturating_sub(*notice));
         (
             if due == 0 {
                 Phase::Good
@@ -100,7 +103,7 @@ impl Ending {
             .term
             .end
             .duration_since(now)
-            .map(|left| left.as_secs() / 60)
+            .map(|remaining| remaining.as_secs() / 60)
         {
             Ok(minutes @ 120..) => format!("ends at {end}, in {} hours", minutes / 60),
             Ok(minutes) => format!("ends at {end}, in {minutes} minutes"),
@@ -149,14 +152,14 @@ impl Identity {
         if let Some(issuer) = node.as_str().strip_prefix("issuer-") {
             return issuer_cure(issuer);
         }
-        let life = self
+        let lifetime = self
             .own
             .not_after
             .duration_since(self.own.not_before)
             .unwrap_or_default();
         // The authority shortens each lifetime at random. Round up, or every renewal would be
         // shorter than the last.
-        let days = life.as_secs() / DAY.as_secs();
+        let days = lifetime.as_secs() / DAY.as_secs();
         let days = [90, 400]
             .into_iter()
             .find(|usual| days <= *usual)
@@ -185,7 +188,7 @@ impl Identity {
 /// to the root.
 pub(super) fn path<'a>(
     chain: &'a [Facts],
-    known: &'a [Facts],
+    ca_file: &'a [Facts],
     has_issued: fn(&Facts, &Facts) -> bool,
 ) -> Vec<&'a Facts> {
     let mut path: Vec<_> = chain.first().into_iter().collect();
@@ -195,7 +198,7 @@ pub(super) fn path<'a>(
         }
         let issuers = chain[1..]
             .iter()
-            .chain(known)
+            .chain(ca_file)
             .filter(|issuer| has_issued(issuer, last));
         // If an issuer was renewed with the same name and key, its latest expiry counts.
         let Some(issuer) = issuers.max_by_key(|issuer| issuer.not_after) else {
@@ -234,27 +237,30 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3_600);
 
-    fn term(life: Duration) -> Term {
-        let begin = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+    fn term(lifetime: Duration) -> Term {
+        let start = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         Term {
-            begin,
-            end: begin + life,
+            begin: start,
+            end: start + lifetime,
         }
     }
 
     #[test]
     fn an_end_is_reported_three_times_and_of_a_long_life_thirty_seven_and_one_days_before() {
-        for (life, notices) in [
+        for (lifetime, thresholds) in [
             (3_650 * DAY, [30 * DAY, 7 * DAY, DAY]),
             (90 * DAY, [6 * DAY, 36 * HOUR, 6 * HOUR]),
             (DAY, [96 * HOUR / 60, 24 * HOUR / 60, 4 * HOUR / 60]),
         ] {
-            let (term, milli) = (term(life), Duration::from_millis(1));
-            assert_eq!(term.renew_by(), term.end - notices[0]);
-            let at = |left: Duration| term.phase(term.end - left);
-            assert_eq!(at(life), (Phase::Good, life.checked_sub(notices[0])));
+            let (term, milli) = (term(lifetime), Duration::from_millis(1));
+            assert_eq!(term.renew_by(), term.end - thresholds[0]);
+            let at = |remaining: Duration| term.phase(term.end - remaining);
+            assert_eq!(
+                at(lifetime),
+                (Phase::Good, lifetime.checked_sub(thresholds[0]))
+            );
             let mut before = Phase::Good;
-            for (count, notice) in notices.into_iter().enumerate() {
+            for (count, notice) in thresholds.into_iter().enumerate() {
                 assert_eq!(at(notice + milli), (before, Some(milli)));
                 before = Phase::Ending(count + 1);
                 assert_eq!(at(notice).0, before);
@@ -267,16 +273,16 @@ mod tests {
     #[test]
     fn no_warning_comes_before_a_program_that_renews_has_acted() {
         for hours in [1, 24, 7 * 24, 90 * 24, 365 * 24, 3_650 * 24] {
-            let life = hours * HOUR;
-            for (program, left) in [
-                ("cert-manager, step", life / 3),
-                ("kubelet", life / 10),
-                ("Vault", life * 8 / 100),
+            let lifetime = hours * HOUR;
+            for (tool, remaining) in [
+                ("cert-manager, step", lifetime / 3),
+                ("kubelet", lifetime / 10),
+                ("Vault", lifetime * 8 / 100),
             ] {
                 assert_eq!(
-                    term(life).phase(term(life).end - left).0,
+                    term(lifetime).phase(term(lifetime).end - remaining).0,
                     Phase::Good,
-                    "{program}, {hours} h"
+                    "{tool}, {hours} h"
                 );
             }
         }

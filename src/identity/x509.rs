@@ -146,17 +146,17 @@ pub(super) fn uris(der: &CertificateDer<'_>) -> Result<(Vec<String>, bool), Stri
 pub(super) fn only_uri(der: &CertificateDer<'_>) -> Result<String, String> {
     let certificate = webpki::EndEntityCert::try_from(der)
         .map_err(|error| format!("it is not a readable certificate ({error})"))?;
-    let (uris, invalid) = uris(der)?;
-    if invalid {
+    let (uris, has_unreadable_name) = uris(der)?;
+    if has_unreadable_name {
         return Err("one of its alternative names cannot be read".into());
     }
     let uri = match uris.as_slice() {
         [uri] => uri,
         [] => return Err("it has no URI among its alternative names".into()),
-        more => {
+        several => {
             return Err(format!(
                 "it has {} URIs among its alternative names",
-                more.len()
+                several.len()
             ));
         }
     };
@@ -430,8 +430,8 @@ pub(super) fn name(der: &[u8]) -> String {
 }
 
 /// Compares DER names regardless of string type and case (RFC 5280 §7.1).
-pub(super) fn is_same_name(one: &[u8], other: &[u8]) -> bool {
-    one == other || name(one).eq_ignore_ascii_case(&name(other))
+pub(super) fn is_same_name(first: &[u8], second: &[u8]) -> bool {
+    first == second || name(first).eq_ignore_ascii_case(&name(second))
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {
@@ -466,12 +466,12 @@ pub(super) fn written_unix(time: UnixTime) -> String {
 fn system_time(time: ASN1Time) -> SystemTime {
     let seconds = time.timestamp();
     let distance = Duration::from_secs(seconds.unsigned_abs());
-    let moment = if seconds < 0 {
+    let converted = if seconds < 0 {
         UNIX_EPOCH.checked_sub(distance)
     } else {
         UNIX_EPOCH.checked_add(distance)
     };
-    moment.unwrap_or(UNIX_EPOCH)
+    converted.unwrap_or(UNIX_EPOCH)
 }
 
 pub(crate) fn unix_time(time: SystemTime) -> UnixTime {

@@ -49,7 +49,7 @@ fn no_certificate_is_refused() {
 fn expired_and_not_yet_valid_certificates_are_refused_with_both_clocks() {
     let authority = authority();
     let now = clock::wall_now();
-    let here = trust(&authority.issue(&id("a")).unwrap());
+    let local = trust(&authority.issue(&id("a")).unwrap());
     let at = |from, to| {
         authority
             .issue_for(&id("b"), Validity::between(from, to))
@@ -59,7 +59,7 @@ fn expired_and_not_yet_valid_certificates_are_refused_with_both_clocks() {
     let old = at(now - 2 * DAY, now - DAY);
     let says = [x509::written(now - DAY), x509::written(now)];
     refused(
-        judged_at(&here, old.chain(), now),
+        judged_at(&local, old.chain(), now),
         RejectionKind::Expired,
         45,
         &[
@@ -72,7 +72,7 @@ fn expired_and_not_yet_valid_certificates_are_refused_with_both_clocks() {
     );
     let early = at(now + HOUR, now + DAY);
     refused(
-        judged(&here, early.chain()),
+        judged(&local, early.chain()),
         RejectionKind::NotYetValid,
         45,
         &["is valid from", "the clock here says"],
@@ -129,20 +129,20 @@ fn another_authority_is_refused_even_under_the_same_name() {
             "no certificate authority trusted here",
         ],
     );
-    let twin = Anything::new("one");
+    let same_name = Anything::new("one");
     refused(
-        judged(&a.trust(), &[twin.leaf(|_| {})]),
+        judged(&a.trust(), &[same_name.leaf(|_| {})]),
         RejectionKind::UnknownIssuer,
         51,
         &["did not sign it"],
     );
-    let stranger = Authority::generate("edge")
+    let foreign = Authority::generate("edge")
         .unwrap()
         .issue(&id("b"))
         .unwrap();
-    let here = trust(&authority().issue(&id("a")).unwrap());
+    let local = trust(&authority().issue(&id("a")).unwrap());
     refused(
-        judged(&here, stranger.chain()),
+        judged(&local, foreign.chain()),
         RejectionKind::UnknownIssuer,
         48,
         &[],
@@ -154,9 +154,9 @@ fn a_self_signed_certificate_is_refused() {
     let mut params = CertificateParams::default();
     params.subject_alt_names = vec![uri("spiffe://edge/node/a")];
     params.extended_key_usages = vec![Eku::ServerAuth, Eku::ClientAuth];
-    let own = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+    let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
     refused(
-        judged(&Anything::new("one").trust(), &[own.der().clone()]),
+        judged(&Anything::new("one").trust(), &[certificate.der().clone()]),
         RejectionKind::UnknownIssuer,
         48,
         &[],
@@ -182,36 +182,39 @@ fn another_cluster_is_refused_by_both_names() {
 #[test]
 fn exactly_one_readable_uri_names_a_node() {
     let ca = Anything::new("one");
-    let named = |names: Vec<SanType>| ca.leaf(|leaf| leaf.subject_alt_names = names);
+    let leaf_with = |names: Vec<SanType>| ca.leaf(|leaf| leaf.subject_alt_names = names);
     let dns = || SanType::DnsName("phalanx.cluster".try_into().unwrap());
     let node = || uri("spiffe://edge/node/a");
-    assert!(judged(&ca.trust(), &[named(vec![dns(), node()])]).is_ok());
-    for (leaf, says) in [
-        (named(vec![]), "no URI"),
-        (named(vec![dns()]), "no URI"),
-        (named(vec![node(), node()]), "2 URIs"),
-        (named(vec![node(), uri("https://example.com/")]), "2 URIs"),
+    assert!(judged(&ca.trust(), &[leaf_with(vec![dns(), node()])]).is_ok());
+    for (leaf, expected) in [
+        (leaf_with(vec![]), "no URI"),
+        (leaf_with(vec![dns()]), "no URI"),
+        (leaf_with(vec![node(), node()]), "2 URIs"),
         (
-            named(vec![uri("SPIFFE://edge/node/a")]),
+            leaf_with(vec![node(), uri("https://example.com/")]),
+            "2 URIs",
+        ),
+        (
+            leaf_with(vec![uri("SPIFFE://edge/node/a")]),
             "does not begin with spiffe://",
         ),
-        (named(vec![uri("spiffe://edge/node/")]), "node id"),
-        (named(vec![uri("spiffe://edge/node/..")]), "node id"),
+        (leaf_with(vec![uri("spiffe://edge/node/")]), "node id"),
+        (leaf_with(vec![uri("spiffe://edge/node/..")]), "node id"),
         (
-            named(vec![uri("spiffe://EDGE/node/a")]),
+            leaf_with(vec![uri("spiffe://EDGE/node/a")]),
             "'E' is not allowed",
         ),
         (
-            named(vec![uri("spiffe://edge/node/a\n\u{7f}")]),
+            leaf_with(vec![uri("spiffe://edge/node/a\n\u{7f}")]),
             r"\n\u{7f}",
         ),
-        (named(vec![uri("spiffe://edge")]), "names no node"),
+        (leaf_with(vec![uri("spiffe://edge")]), "names no node"),
     ] {
         refused(
             judged(&ca.trust(), &[leaf]),
             RejectionKind::Name,
             49,
-            &[says],
+            &[expected],
         );
     }
 }
@@ -220,7 +223,7 @@ fn exactly_one_readable_uri_names_a_node() {
 fn a_second_name_cannot_hide_behind_bytes_that_one_parser_skips() {
     let ca = Anything::new("one");
     let hidden = b"spiffe://edge/node/\xff".to_vec();
-    for (tag, says) in [
+    for (tag, expected) in [
         (0x86, "cannot be read"),
         (0x82, "cannot be read"),
         (0xa9, ""),
@@ -239,7 +242,7 @@ fn a_second_name_cannot_hide_behind_bytes_that_one_parser_skips() {
         assert!(
             SpiffeName::from_certificate(&leaf)
                 .unwrap_err()
-                .contains(says),
+                .contains(expected),
             "{tag:x}"
         );
         assert!(judged(&ca.trust(), &[leaf]).is_err(), "{tag:x}");
@@ -251,15 +254,15 @@ fn a_shared_certificate_enters_only_where_that_is_on() {
     let authority = authority();
     let shared = authority.issue_shared().unwrap();
     assert_eq!((shared.node_id(), shared.cluster_name()), (None, "edge"));
-    let own = authority.issue(&id("a")).unwrap();
+    let node = authority.issue(&id("a")).unwrap();
     refused(
-        judged(&trust(&own), shared.chain()),
+        judged(&trust(&node), shared.chain()),
         RejectionKind::Name,
         49,
         &["tls.shared-certificate is off here"],
     );
-    let open = Trust::new(&own, SHARED).unwrap();
-    assert_eq!(judged(&open, shared.chain()).unwrap().node, None);
+    let permissive = Trust::new(&node, SHARED).unwrap();
+    assert_eq!(judged(&permissive, shared.chain()).unwrap().node, None);
     assert!(shared.check_usable(SHARED, clock::wall_now()).is_ok());
     let error = shared
         .check_usable(Policy::default(), clock::wall_now())
@@ -271,44 +274,44 @@ fn a_shared_certificate_enters_only_where_that_is_on() {
 #[test]
 fn a_certificate_serves_only_the_purposes_it_names() {
     let ca = Anything::new("one");
-    let here = ca.trust();
+    let local = ca.trust();
     let now = unix_time(clock::wall_now());
-    let with = |purposes: Vec<Eku>| [ca.leaf(|leaf| leaf.extended_key_usages = purposes)];
+    let chain_with = |purposes: Vec<Eku>| [ca.leaf(|leaf| leaf.extended_key_usages = purposes)];
 
-    let server = with(vec![Eku::ServerAuth]);
-    assert!(here.judge(&server, Role::Dialled, now).is_ok());
-    assert!(here.judge(&server, Role::Signer, now).is_ok());
+    let server = chain_with(vec![Eku::ServerAuth]);
+    assert!(local.judge(&server, Role::Dialled, now).is_ok());
+    assert!(local.judge(&server, Role::Signer, now).is_ok());
     refused(
-        here.judge(&server, Role::Dialler, now),
+        local.judge(&server, Role::Dialler, now),
         RejectionKind::Purpose,
         43,
         &["lacks clientAuth"],
     );
 
-    let client = with(vec![Eku::ClientAuth]);
-    assert!(here.judge(&client, Role::Dialler, now).is_ok());
-    assert!(here.judge(&client, Role::Signer, now).is_ok());
+    let client = chain_with(vec![Eku::ClientAuth]);
+    assert!(local.judge(&client, Role::Dialler, now).is_ok());
+    assert!(local.judge(&client, Role::Signer, now).is_ok());
     refused(
-        here.judge(&client, Role::Dialled, now),
+        local.judge(&client, Role::Dialled, now),
         RejectionKind::Purpose,
         43,
         &["lacks serverAuth"],
     );
 
     for purposes in [vec![], vec![Eku::CodeSigning], vec![Eku::Any]] {
-        let leaf = with(purposes);
+        let leaf = chain_with(purposes);
         for role in [Role::Dialled, Role::Dialler, Role::Signer] {
             refused(
-                here.judge(&leaf, role, now),
+                local.judge(&leaf, role, now),
                 RejectionKind::Purpose,
                 43,
                 &["extended key usage"],
             );
         }
     }
-    let mute = ca.leaf(|leaf| leaf.key_usages = vec![KeyUsagePurpose::KeyAgreement]);
+    let cannot_sign = ca.leaf(|leaf| leaf.key_usages = vec![KeyUsagePurpose::KeyAgreement]);
     refused(
-        judged(&here, &[mute]),
+        judged(&local, &[cannot_sign]),
         RejectionKind::Purpose,
         43,
         &["digitalSignature"],
@@ -353,7 +356,7 @@ fn what_an_authority_may_not_certify_is_refused_with_the_true_reason() {
     const URI: u8 = 0x86;
     const DNS: u8 = 0x82;
 
-    for (authority, says) in [
+    for (authority, expected) in [
         (
             limited(PERMITTED, &[(URI, b"core")]),
             r#"may certify URIs of ["core"] only (name constraints), not of "edge""#,
@@ -372,14 +375,14 @@ fn what_an_authority_may_not_certify_is_refused_with_the_true_reason() {
             judged(&trust(&node), node.chain()),
             RejectionKind::Constraints,
             46,
-            &[says],
+            &[expected],
         );
         let error = node
             .check_usable(Policy::default(), clock::wall_now())
             .unwrap_err()
             .to_string();
         assert!(
-            error.contains(says) && error.contains("an authority that may issue it"),
+            error.contains(expected) && error.contains("an authority that may issue it"),
             "{error}"
         );
     }
@@ -395,12 +398,12 @@ fn what_an_authority_may_not_certify_is_refused_with_the_true_reason() {
     // Constraints on other kinds of names do not matter.
     let node = limited(PERMITTED, &[(DNS, b"example.com")]).identity(|_| {});
     assert!(judged(&trust(&node), node.chain()).is_ok());
-    let named = limited(PERMITTED, &[(DNS, b"example.com")]).identity(|leaf| {
+    let violating = limited(PERMITTED, &[(DNS, b"example.com")]).identity(|leaf| {
         leaf.subject_alt_names
             .push(SanType::DnsName("example.org".try_into().unwrap()));
     });
     refused(
-        judged(&trust(&named), named.chain()),
+        judged(&trust(&violating), violating.chain()),
         RejectionKind::Constraints,
         46,
         &["that one of its names breaks"],
@@ -413,20 +416,20 @@ fn weak_keys_and_signatures_are_refused_by_name() {
 
     let own = Anything::new("one").identity(|_| {});
     let cert = pem::encode("CERTIFICATE", &own.chain()[0]);
-    let here =
+    let local =
         Identity::from_pem(CA, cert.as_bytes(), pem::encode_key(own.key()).as_bytes()).unwrap();
-    let here = trust(&here);
-    for (pem_text, alert, says) in [
+    let local = trust(&local);
+    for (pem_text, alert, expected) in [
         (RSA1024, 46, "RSA of 1024 bits"),
         (P224, 46, "P-224"),
         (SHA1, 51, "SHA-1 and ECDSA"),
     ] {
         let chain = pem::certificates(pem_text, "x").unwrap();
         refused(
-            judged(&here, &chain),
+            judged(&local, &chain),
             RejectionKind::Algorithm,
             alert,
-            &[says],
+            &[expected],
         );
     }
     let error = Identity::from_pem(CA, RSA1024, pem::encode_key(own.key()).as_bytes())

@@ -6,21 +6,21 @@ use super::*;
 fn an_authority_survives_its_directory() {
     let dir = tempfile::tempdir().unwrap();
     let first = authority();
-    let gone = first.issue(&id("gone")).unwrap();
-    first.revoke(&gone).unwrap();
+    let revoked_first = first.issue(&id("gone")).unwrap();
+    first.revoke(&revoked_first).unwrap();
     first.write_to(dir.path()).unwrap();
 
     let second = Authority::load(dir.path()).unwrap();
     assert_eq!(second.cluster_name(), "edge");
     assert_eq!(second.crl_pem(), first.crl_pem());
-    let kept = second.issue(&id("kept")).unwrap();
+    let revoked_second = second.issue(&id("kept")).unwrap();
     refused(
-        judged(&trust(&kept), gone.chain()),
+        judged(&trust(&revoked_second), revoked_first.chain()),
         RejectionKind::Revoked,
         44,
         &[],
     );
-    second.revoke(&kept).unwrap();
+    second.revoke(&revoked_second).unwrap();
     second.write_to(dir.path()).unwrap();
 
     let here = trust(
@@ -29,7 +29,7 @@ fn an_authority_survives_its_directory() {
             .issue(&id("here"))
             .unwrap(),
     );
-    for revoked in [&gone, &kept] {
+    for revoked in [&revoked_first, &revoked_second] {
         refused(
             judged(&here, revoked.chain()),
             RejectionKind::Revoked,
@@ -132,7 +132,7 @@ fn a_damaged_directory_is_no_authority() {
 fn a_validity_that_no_certificate_can_carry_is_refused() {
     let authority = authority();
     let now = clock::wall_now();
-    for (validity, says) in [
+    for (validity, expected) in [
         (Validity::between(now, now - HOUR), "ends before it begins"),
         (Validity::between(UNIX_EPOCH - HOUR, now), "1970 to 9999"),
         (Validity::days(u32::MAX), "1970 to 9999"),
@@ -141,7 +141,7 @@ fn a_validity_that_no_certificate_can_carry_is_refused() {
             .issue_for(&id("a"), validity)
             .unwrap_err()
             .to_string();
-        assert!(error.contains(says), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
     let week = authority.issue_for(&id("a"), Validity::days(7)).unwrap();
     assert!(week.not_after() < now + 8 * DAY);
@@ -152,14 +152,20 @@ fn a_validity_that_no_certificate_can_carry_is_refused() {
 fn no_certificate_outlives_its_authority_however_it_is_made() {
     let (authority, now) = (authority(), clock::wall_now());
     let request = SigningRequest::generate(&id("a")).unwrap().csr_pem();
-    let ages = Validity::between(now, now + 365_000 * DAY);
+    let millennia = Validity::between(now, now + 365_000 * DAY);
     let end = authority.not_after();
     assert_eq!(
-        authority.issue_for(&id("a"), ages).unwrap().not_after(),
+        authority
+            .issue_for(&id("a"), millennia)
+            .unwrap()
+            .not_after(),
         end
     );
     assert_eq!(
-        authority.renew_for(&id("a"), ages).unwrap().not_after(),
+        authority
+            .renew_for(&id("a"), millennia)
+            .unwrap()
+            .not_after(),
         end
     );
     assert_eq!(
@@ -169,14 +175,14 @@ fn no_certificate_outlives_its_authority_however_it_is_made() {
     );
     assert_eq!(
         authority
-            .renew_certificate(&id("a"), ages)
+            .renew_certificate(&id("a"), millennia)
             .unwrap()
             .not_after(),
         end
     );
     assert_eq!(
         authority
-            .sign_csr_for(&request, &id("b"), ages)
+            .sign_csr_for(&request, &id("b"), millennia)
             .unwrap()
             .not_after(),
         end
@@ -221,13 +227,13 @@ fn a_renewal_ends_later_than_what_it_replaces() {
 
 #[test]
 fn cluster_names_are_checked() {
-    for bad in ["", "Edge", "a/b", "a b", &"c".repeat(256)] {
+    for name in ["", "Edge", "a/b", "a b", &"c".repeat(256)] {
         assert!(
             matches!(
-                Authority::generate(bad),
+                Authority::generate(name),
                 Err(Error::InvalidClusterName { .. })
             ),
-            "{bad:?}"
+            "{name:?}"
         );
     }
     assert!(

@@ -9,27 +9,27 @@ fn a_claim_is_accepted_only_from_the_node_that_signed_it() {
         authority.issue(&id("a")).unwrap(),
         authority.issue(&id("b")).unwrap(),
     );
-    let here = trust(&b);
+    let local = trust(&b);
     let signer = Signer::new(&a);
     let (chain, signature) = (signer.chain(), signer.sign(b"I am here").unwrap());
     assert_eq!(signature[..2], [0x04, 0x03]); // ecdsa_secp256r1_sha256
-    assert!(here.verify_claim((&id("a"), None), &chain, b"I am here", &signature));
-    assert!(!here.verify_claim((&id("b"), None), &chain, b"I am here", &signature));
-    assert!(!here.verify_claim((&id("a"), None), &chain, b"I am gone", &signature));
-    assert!(!here.verify_claim(
+    assert!(local.verify_claim((&id("a"), None), &chain, b"I am here", &signature));
+    assert!(!local.verify_claim((&id("b"), None), &chain, b"I am here", &signature));
+    assert!(!local.verify_claim((&id("a"), None), &chain, b"I am gone", &signature));
+    assert!(!local.verify_claim(
         (&id("a"), None),
         &Signer::new(&b).chain(),
         b"I am here",
         &signature
     ));
     for cut in 0..chain.len() {
-        assert!(!here.verify_claim((&id("a"), None), &chain[..cut], b"I am here", &signature));
+        assert!(!local.verify_claim((&id("a"), None), &chain[..cut], b"I am here", &signature));
     }
     for cut in 0..signature.len() {
-        assert!(!here.verify_claim((&id("a"), None), &chain, b"I am here", &signature[..cut]));
+        assert!(!local.verify_claim((&id("a"), None), &chain, b"I am here", &signature[..cut]));
     }
     let other_scheme = [&[0x08, 0x07], &signature[2..]].concat();
-    assert!(!here.verify_claim((&id("a"), None), &chain, b"I am here", &other_scheme));
+    assert!(!local.verify_claim((&id("a"), None), &chain, b"I am here", &other_scheme));
     let stranger = trust(
         &Authority::generate("edge")
             .unwrap()
@@ -42,14 +42,14 @@ fn a_claim_is_accepted_only_from_the_node_that_signed_it() {
         let zeros = vec![0; usize::from(length)];
         [&chain[..], &length.to_be_bytes(), &zeros].concat()
     };
-    assert!(here.verify_claim((&id("a"), None), &longer(10), b"I am here", &signature));
-    assert!(!here.verify_claim(
+    assert!(local.verify_claim((&id("a"), None), &longer(10), b"I am here", &signature));
+    assert!(!local.verify_claim(
         (&id("a"), None),
         &longer(16 * 1024),
         b"I am here",
         &signature
     ));
-    assert!(!here.verify_claim((&id("a"), None), &vec![0; 20_000], b"I am here", &signature));
+    assert!(!local.verify_claim((&id("a"), None), &vec![0; 20_000], b"I am here", &signature));
 }
 
 #[test]
@@ -67,8 +67,8 @@ fn a_claim_is_signed_as_tls_1_3_signs() {
     let identity =
         Identity::from_pem(ca.0.pem().as_bytes(), cert.as_bytes(), key.as_bytes()).unwrap();
     let signer = Signer::new(&identity);
-    let here = ca.trust();
-    assert!(here.verify_claim(
+    let local = ca.trust();
+    assert!(local.verify_claim(
         (&id("a"), None),
         &signer.chain(),
         b"m",
@@ -83,23 +83,23 @@ fn a_claim_is_signed_as_tls_1_3_signs() {
         .sign(b"m")
         .unwrap();
     let signature = [&u16::from(old).to_be_bytes()[..], &signature].concat();
-    assert!(!here.verify_claim((&id("a"), None), &signer.chain(), b"m", &signature));
+    assert!(!local.verify_claim((&id("a"), None), &signer.chain(), b"m", &signature));
 }
 
 #[test]
 fn a_claim_outlives_its_certificate_but_not_its_revocation() {
     let authority = authority();
     let now = clock::wall_now();
-    let here = authority.issue(&id("b")).unwrap();
+    let local = authority.issue(&id("b")).unwrap();
     for (from, to) in [(now - 2 * DAY, now - DAY), (now + DAY, now + 2 * DAY)] {
         let other = authority
             .issue_for(&id("a"), Validity::between(from, to))
             .unwrap();
         let signer = Signer::new(&other);
         let signature = signer.sign(b"m").unwrap();
-        assert!(trust(&here).verify_claim((&id("a"), None), &signer.chain(), b"m", &signature));
+        assert!(trust(&local).verify_claim((&id("a"), None), &signer.chain(), b"m", &signature));
         authority.revoke(&other).unwrap();
-        let warned = here.clone().with_crl_pem(&authority.crl_pem()).unwrap();
+        let warned = local.clone().with_crl_pem(&authority.crl_pem()).unwrap();
         assert!(!trust(&warned).verify_claim((&id("a"), None), &signer.chain(), b"m", &signature));
     }
 }
@@ -107,26 +107,26 @@ fn a_claim_outlives_its_certificate_but_not_its_revocation() {
 #[test]
 fn a_shared_certificate_speaks_for_any_node_only_where_that_is_on() {
     let authority = authority();
-    let own = authority.issue(&id("b")).unwrap();
+    let node = authority.issue(&id("b")).unwrap();
     let signer = Signer::new(&authority.issue_shared().unwrap());
     let signature = signer.sign(b"m").unwrap();
-    assert!(!trust(&own).verify_claim((&id("x"), None), &signer.chain(), b"m", &signature));
-    let open = Trust::new(&own, SHARED).unwrap();
-    assert!(open.verify_claim((&id("x"), None), &signer.chain(), b"m", &signature));
-    assert!(open.verify_claim((&id("y"), None), &signer.chain(), b"m", &signature));
+    assert!(!trust(&node).verify_claim((&id("x"), None), &signer.chain(), b"m", &signature));
+    let permissive = Trust::new(&node, SHARED).unwrap();
+    assert!(permissive.verify_claim((&id("x"), None), &signer.chain(), b"m", &signature));
+    assert!(permissive.verify_claim((&id("y"), None), &signer.chain(), b"m", &signature));
 }
 
 #[test]
 fn a_claim_of_another_zone_than_the_certificate_pins_is_refused() {
     let authority = authority();
-    let here = trust(&authority.issue(&id("b")).unwrap());
+    let local = trust(&authority.issue(&id("b")).unwrap());
     authority.pin_zone(&id("a"), Some("fra")).unwrap();
     let signer = Signer::new(&authority.issue(&id("a")).unwrap());
     let signature = signer.sign(b"m").unwrap();
-    for (zone, good) in [(Some("fra"), true), (Some("ams"), false), (None, false)] {
+    for (zone, is_accepted) in [(Some("fra"), true), (Some("ams"), false), (None, false)] {
         assert_eq!(
-            here.verify_claim((&id("a"), zone), &signer.chain(), b"m", &signature),
-            good,
+            local.verify_claim((&id("a"), zone), &signer.chain(), b"m", &signature),
+            is_accepted,
             "{zone:?}"
         );
     }
@@ -153,7 +153,7 @@ fn no_bytes_make_a_parser_or_a_judge_panic() {
         authority.issue(&id("b")).unwrap(),
     );
     authority.revoke(&b).unwrap();
-    let here = trust(&b.with_crl_pem(&authority.crl_pem()).unwrap());
+    let local = trust(&b.with_crl_pem(&authority.crl_pem()).unwrap());
     let signer = Signer::new(&a);
     let (chain, signature) = (signer.chain(), signer.sign(b"m").unwrap());
     let leaf = a.chain()[0].to_vec();
@@ -173,16 +173,16 @@ fn no_bytes_make_a_parser_or_a_judge_panic() {
         let certificate = CertificateDer::from(changed);
         let _ = SpiffeName::from_certificate(&certificate);
         let _ = x509::facts(&certificate);
-        let verdict = here.judge(std::slice::from_ref(&certificate), Role::Dialler, now);
+        let verdict = local.judge(std::slice::from_ref(&certificate), Role::Dialler, now);
         prop_assert_eq!(verdict.is_ok(), untouched);
         if let Err(rejection) = verdict {
             prop_assert!(!rejection.reason.contains(char::is_control) && rejection.reason.len() < 2_000);
         }
         let (c, s) = (edited(&chain, &e), edited(&signature, &f));
         let same = c == chain[..] && s == signature[..];
-        prop_assert_eq!(here.verify_claim((&id("a"), None), &c, b"m", &s), same);
-        prop_assert!(!here.verify_claim((&id("a"), None), &junk, b"m", &signature));
-        prop_assert!(!here.verify_claim((&id("a"), None), &chain, b"m", &junk));
+        prop_assert_eq!(local.verify_claim((&id("a"), None), &c, b"m", &s), same);
+        prop_assert!(!local.verify_claim((&id("a"), None), &junk, b"m", &signature));
+        prop_assert!(!local.verify_claim((&id("a"), None), &chain, b"m", &junk));
         let _ = SpiffeName::from_certificate(&CertificateDer::from(junk.clone()));
         let _ = x509::list_facts(&junk);
         let _ = Identity::from_pem(&junk, &junk, &junk);
@@ -202,8 +202,8 @@ fn the_first_group_offered_is_the_post_quantum_one() {
 fn a_record_outlives_its_writers_certificate_and_its_revocation() {
     let authority = authority();
     let now = clock::wall_now();
-    let here = authority.issue(&id("b")).unwrap();
-    let stranger = trust(
+    let local = authority.issue(&id("b")).unwrap();
+    let foreign = trust(
         &Authority::generate("edge")
             .unwrap()
             .issue(&id("b"))
@@ -223,21 +223,21 @@ fn a_record_outlives_its_writers_certificate_and_its_revocation() {
             .unwrap();
         let chain = Signer::new(&writer).chain();
         authority.revoke(&writer).unwrap();
-        let warned = here.clone().with_crl_pem(&authority.crl_pem()).unwrap();
+        let with_list = local.clone().with_crl_pem(&authority.crl_pem()).unwrap();
         for trust in [
-            trust(&here),
-            trust(&warned),
-            Trust::new(&here, strict).unwrap(),
+            trust(&local),
+            trust(&with_list),
+            Trust::new(&local, strict).unwrap(),
         ] {
             assert!(trust.has_issued(&id("a"), &chain));
             assert!(!trust.has_issued(&id("b"), &chain));
             assert!(!trust.has_issued(&id("a"), &chain[..chain.len() - 1]));
         }
-        assert!(!stranger.has_issued(&id("a"), &chain));
+        assert!(!foreign.has_issued(&id("a"), &chain));
     }
     let shared = Signer::new(&authority.issue_shared().unwrap()).chain();
     assert!(
-        !Trust::new(&here, SHARED)
+        !Trust::new(&local, SHARED)
             .unwrap()
             .has_issued(&id("a"), &shared),
         "it names nobody"

@@ -56,12 +56,13 @@ fn the_openssl_commands_of_the_readme_make_identities_that_trust_one_another() {
     };
     let (a, b) = (load("lb-1"), load("lb-2"));
     assert_eq!((a.cluster_name(), a.node_id()), ("edge", Some(id("lb-1"))));
-    for (here, there) in [(&a, &b), (&b, &a)] {
-        here.check_usable(Policy::default(), clock::wall_now())
+    for (local, peer) in [(&a, &b), (&b, &a)] {
+        local
+            .check_usable(Policy::default(), clock::wall_now())
             .unwrap();
         assert_eq!(
-            judged(&trust(here), there.chain()).unwrap().node,
-            there.node_id()
+            judged(&trust(local), peer.chain()).unwrap().node,
+            peer.node_id()
         );
     }
     run(list);
@@ -73,8 +74,8 @@ fn the_openssl_commands_of_the_readme_make_identities_that_trust_one_another() {
         &[],
     );
 
-    let taken_over = Authority::load(dir.path()).unwrap();
-    let c = taken_over.issue(&id("lb-3")).unwrap();
+    let authority = Authority::load(dir.path()).unwrap();
+    let c = authority.issue(&id("lb-3")).unwrap();
     assert!(judged(&trust(&a), c.chain()).is_ok());
     refused(
         judged(&trust(&c), b.chain()),
@@ -82,8 +83,8 @@ fn the_openssl_commands_of_the_readme_make_identities_that_trust_one_another() {
         44,
         &[],
     );
-    taken_over.revoke(&c).unwrap();
-    let a = a.with_crl_pem(&taken_over.crl_pem()).unwrap();
+    authority.revoke(&c).unwrap();
+    let a = a.with_crl_pem(&authority.crl_pem()).unwrap();
     refused(
         judged(&trust(&a), c.chain()),
         RejectionKind::Revoked,

@@ -11,14 +11,14 @@ fn an_identity_written_is_the_identity_read() {
     let identity = authority.issue(&id("lb-1")).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let paths = identity.write_to(dir.path().join("new/dir")).unwrap();
-    let back = Identity::from_pem_files(&paths.ca, &paths.cert, &paths.key).unwrap();
-    let back = back.with_crl_file(paths.crl.unwrap()).unwrap();
-    assert_eq!(back.key().secret_der(), identity.key().secret_der());
+    let loaded = Identity::from_pem_files(&paths.ca, &paths.cert, &paths.key).unwrap();
+    let loaded = loaded.with_crl_file(paths.crl.unwrap()).unwrap();
+    assert_eq!(loaded.key().secret_der(), identity.key().secret_der());
     assert_eq!(
-        (back.chain(), back.roots(), back.crls()),
+        (loaded.chain(), loaded.roots(), loaded.crls()),
         (identity.chain(), identity.roots(), identity.crls())
     );
-    assert_eq!(back.node_id(), Some(id("lb-1")));
+    assert_eq!(loaded.node_id(), Some(id("lb-1")));
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn parts_that_do_not_belong_together_are_refused() {
     let no_name = Anything::new("one");
     let (no_name_cert, no_name_key) = no_name.leaf_and_key(|leaf| leaf.subject_alt_names.clear());
     let no_name_cert = pem::encode("CERTIFICATE", &no_name_cert).into_bytes();
-    for (ca, cert, key, says) in [
+    for (ca, cert, key, expected) in [
         (
             &ca,
             &cert_b,
@@ -127,7 +127,7 @@ fn parts_that_do_not_belong_together_are_refused() {
         ),
     ] {
         let error = Identity::from_pem(ca, cert, key).unwrap_err().to_string();
-        assert!(error.starts_with(says), "{says}: {error}");
+        assert!(error.starts_with(expected), "{expected}: {error}");
         assert!(error.contains("; "), "a remedy: {error}");
     }
 }
@@ -226,12 +226,16 @@ fn another_node_or_cluster_is_no_successor() {
             .is_ok()
     );
     let other = Authority::generate("core").unwrap();
-    for wrong in [
+    for replacement in [
         authority.issue(&id("b")),
         authority.issue_shared(),
         other.issue(&id("a")),
     ] {
-        let error = wrong.unwrap().check_successor(&a).unwrap_err().to_string();
+        let error = replacement
+            .unwrap()
+            .check_successor(&a)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("runs as spiffe://edge/node/a"), "{error}");
     }
 }
@@ -267,8 +271,8 @@ fn what_is_in_force_is_replaced_only_by_an_identity_of_the_node_that_its_own_roo
     let authority = authority();
     let now = clock::wall_now();
     let identity = authority.issue(&id("a")).unwrap();
-    let in_force = InForce::new(&identity, Policy::default()).unwrap();
-    let refused = |identity: &Identity| match in_force.successor(identity, Policy::default(), now) {
+    let current = InForce::new(&identity, Policy::default()).unwrap();
+    let refused = |identity: &Identity| match current.successor(identity, Policy::default(), now) {
         Ok(_) => panic!("{identity:?}"),
         Err(error) => error.to_string(),
     };
@@ -281,12 +285,8 @@ fn what_is_in_force_is_replaced_only_by_an_identity_of_the_node_that_its_own_roo
     let error = refused(&identity.clone().with_crl_pem(&authority.crl_pem()).unwrap());
     assert!(error.contains("its authority has revoked it"), "{error}");
     let renewed = authority.issue(&id("a")).unwrap();
-    let handshakes = in_force.clone();
-    in_force.replace(
-        in_force
-            .successor(&renewed, Policy::default(), now)
-            .unwrap(),
-    );
+    let handshakes = current.clone();
+    current.replace(current.successor(&renewed, Policy::default(), now).unwrap());
     assert_eq!(handshakes.get().certified.cert, renewed.chain(), "one copy");
     refused_by(&handshakes, &identity);
 }

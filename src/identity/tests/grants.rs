@@ -151,15 +151,15 @@ fn several_paths_grant_alike_in_any_order_and_an_ungranted_one_hides_no_revocati
             .is_empty()
     );
     for (revoked, is_revoked) in [("other", false), ("plain", false), ("granted", true)] {
-        let here = root
+        let local = root
             .identity(|_| {})
             .with_crl_pem(list_of(&root.0, revoked).as_bytes())
             .unwrap();
         for _ in 1..chain.len() {
             chain[1..].rotate_left(1);
-            let found = rights(&trust(&here), "a", &chain).unwrap();
+            let signer = rights(&trust(&local), "a", &chain).unwrap();
             assert_eq!(
-                (found.grants, found.is_revoked),
+                (signer.grants, signer.is_revoked),
                 (Grants::operator(), is_revoked),
                 "{revoked}"
             );
@@ -170,11 +170,11 @@ fn several_paths_grant_alike_in_any_order_and_an_ungranted_one_hides_no_revocati
 #[test]
 fn a_stranger_another_node_and_a_shared_certificate_have_no_rights() {
     let root = Anything::new("root");
-    let (operator, here) = (
+    let (operator, local) = (
         root.identity(with_unit(OPERATOR)),
         Trust::new(&root.identity(|_| {}), SHARED).unwrap(),
     );
-    assert!(rights(&here, "b", operator.chain()).is_none());
+    assert!(rights(&local, "b", operator.chain()).is_none());
     assert!(rights(&Anything::new("root").trust(), "a", operator.chain()).is_none());
     let name = SpiffeName {
         cluster: "edge".into(),
@@ -186,7 +186,7 @@ fn a_stranger_another_node_and_a_shared_certificate_have_no_rights() {
         params.subject_alt_names = vec![uri(&name)];
         with_unit(OPERATOR)(params);
     });
-    assert!(rights(&here, "a", shared.chain()).is_none() && shared.grants().is_empty());
+    assert!(rights(&local, "a", shared.chain()).is_none() && shared.grants().is_empty());
     assert!(shared.warnings()[0].contains("a shared certificate grants nothing"));
 }
 
@@ -195,44 +195,44 @@ fn an_expired_certificate_keeps_its_grants_until_its_id_is_revoked() {
     let (authority, ops) = (authority(), id("ops"));
     authority.issue_for(&ops, expired()).unwrap();
     authority.grant_next(&ops, &Grants::operator());
-    let (old, here) = (
+    let (old, local) = (
         authority.issue_for(&ops, expired()).unwrap(),
         authority.issue(&id("b")).unwrap(),
     );
     let without_list = Trust::new(
-        &here,
+        &local,
         Policy {
             crl_required: true,
             ..Policy::default()
         },
     )
     .unwrap();
-    let found = rights(&without_list, "ops", old.chain()).unwrap();
-    assert!(found.grants.is_operator() && !found.is_revoked);
+    let signer = rights(&without_list, "ops", old.chain()).unwrap();
+    assert!(signer.grants.is_operator() && !signer.is_revoked);
     assert_eq!(
         (
-            &*found.serial,
-            UNIX_EPOCH + Duration::from_millis(found.end_ms)
+            &*signer.serial,
+            UNIX_EPOCH + Duration::from_millis(signer.end_ms)
         ),
         (old.serial(), old.not_after())
     );
 
     assert_eq!(authority.revoke_node(&ops).unwrap().len(), 1);
-    let here = here
+    let local = local
         .with_crl_pem(&authority.refresh_crl().unwrap())
         .unwrap();
-    let found = rights(&trust(&here), "ops", old.chain()).unwrap();
-    assert!(found.grants.is_operator() && found.is_revoked);
+    let signer = rights(&trust(&local), "ops", old.chain()).unwrap();
+    assert!(signer.grants.is_operator() && signer.is_revoked);
 }
 
 #[test]
 fn renewals_and_a_rotation_keep_grants_and_a_revocation_ends_them() {
     let (dir, first, ops) = (tempfile::tempdir().unwrap(), authority(), id("ops"));
-    let (given, request) = (
+    let (granted, request) = (
         grants("writes:a, writes:b, writes:ü"),
         SigningRequest::generate(&ops).unwrap().csr_pem(),
     );
-    first.issue_granted(&ops, &given).unwrap();
+    first.issue_granted(&ops, &granted).unwrap();
     first.write_to(dir.path()).unwrap();
     let mut authority = Authority::load(dir.path()).unwrap();
     authority
@@ -240,13 +240,13 @@ fn renewals_and_a_rotation_keep_grants_and_a_revocation_ends_them() {
         .unwrap();
     authority.sign_csr(&request, &ops).unwrap();
     authority.begin_rotation().unwrap();
-    assert_eq!(authority.renew(&ops).unwrap().grants(), given);
+    assert_eq!(authority.renew(&ops).unwrap().grants(), granted);
     assert!(
         authority
             .revoke_node(&ops)
             .unwrap()
             .iter()
-            .all(|leaf| leaf.grants == given)
+            .all(|leaf| leaf.grants == granted)
     );
     authority.sign_csr(&request, &ops).unwrap();
     assert!(authority.renew(&ops).unwrap().grants().is_empty());
@@ -285,7 +285,7 @@ fn a_demotion_is_refused_until_the_earlier_certificates_and_tokens_are_revoked()
                 .serial,
         )
         .unwrap();
-    let of_group = token(TokenTerms::for_group(id("ops"), 2), &all).unwrap();
+    let group_token = token(TokenTerms::for_group(id("ops"), 2), &all).unwrap();
     for node in ["issued", "enrolled", "ops-0123456789abcdef0123"].map(id) {
         let demote = || {
             let (plain, granted) = (
@@ -315,7 +315,7 @@ fn a_demotion_is_refused_until_the_earlier_certificates_and_tokens_are_revoked()
             .ends_with("phalanx token revoke ops --with-nodes")
     );
     authority
-        .revoke_token_with_nodes(&of_group.info().serial)
+        .revoke_token_with_nodes(&group_token.info().serial)
         .unwrap();
     demote().unwrap();
 }

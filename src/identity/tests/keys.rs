@@ -54,27 +54,27 @@ fn pems(authority: &Authority, identity: &Identity) -> [Vec<u8>; 2] {
     ]
 }
 
-fn token(identity: &Identity, scheme: SignatureScheme, then: Then) -> Arc<Token> {
+fn token(identity: &Identity, scheme: SignatureScheme, behaviour: Then) -> Arc<Token> {
     Arc::new(Token {
         key: Arc::clone(identity.signing()),
         scheme,
         asked: AtomicU64::new(0),
-        then,
+        then: behaviour,
     })
 }
 
-fn held(then: Then) -> (Authority, Identity, Arc<Token>) {
+fn held(behaviour: Then) -> (Authority, Identity, Arc<Token>) {
     let authority = authority();
     let issued = authority.issue(&id("a")).unwrap();
     let [ca, cert] = pems(&authority, &issued);
-    let token = token(&issued, SignatureScheme::EcdsaP256Sha256, then);
-    let identity = Identity::from_signing_key(&ca, &cert, Arc::clone(&token) as _).unwrap();
-    (authority, identity, token)
+    let device = token(&issued, SignatureScheme::EcdsaP256Sha256, behaviour);
+    let identity = Identity::from_signing_key(&ca, &cert, Arc::clone(&device) as _).unwrap();
+    (authority, identity, device)
 }
 
 #[test]
 fn a_node_whose_device_signs_is_accepted_as_any_other() {
-    let (authority, identity, token) = held(Then::Signs);
+    let (authority, identity, device) = held(Then::Signs);
     assert_eq!(
         (identity.node_id(), identity.cluster_name()),
         (Some(id("a")), "edge")
@@ -84,10 +84,10 @@ fn a_node_whose_device_signs_is_accepted_as_any_other() {
         .unwrap();
     let signer = Signer::new(&identity);
     let signature = signer.sign(b"I am here").unwrap();
-    let here = trust(&authority.issue(&id("b")).unwrap());
-    assert!(here.verify_claim((&id("a"), None), &signer.chain(), b"I am here", &signature));
+    let local = trust(&authority.issue(&id("b")).unwrap());
+    assert!(local.verify_claim((&id("a"), None), &signer.chain(), b"I am here", &signature));
     assert_eq!(
-        token.asked.load(SeqCst),
+        device.asked.load(SeqCst),
         2,
         "once at loading, once for the claim"
     );
@@ -98,44 +98,44 @@ fn a_node_whose_device_signs_is_accepted_as_any_other() {
 #[test]
 fn a_device_with_another_key_or_scheme_is_refused_at_loading() {
     let authority = authority();
-    let (mine, other) = (
+    let (node, other) = (
         authority.issue(&id("a")).unwrap(),
         authority.issue(&id("b")).unwrap(),
     );
-    let [ca, cert] = pems(&authority, &mine);
+    let [ca, cert] = pems(&authority, &node);
     let load = |identity: &Identity, scheme| {
-        let token = token(identity, scheme, Then::Signs);
-        Identity::from_signing_key(&ca, &cert, token)
+        let device = token(identity, scheme, Then::Signs);
+        Identity::from_signing_key(&ca, &cert, device)
             .unwrap_err()
             .to_string()
     };
     let error = load(&other, SignatureScheme::EcdsaP256Sha256);
     assert!(error.contains("does not match the certificate"), "{error}");
-    let error = load(&mine, SignatureScheme::Ed25519);
+    let error = load(&node, SignatureScheme::Ed25519);
     assert!(error.contains("does not match the certificate"), "{error}");
 }
 
 #[test]
 fn a_device_that_fails_or_panics_makes_no_signature_and_is_asked_again() {
-    for (then, says) in [
+    for (behaviour, expected) in [
         (Then::Fails, "the token was pulled out"),
         (Then::Panics, "it panicked"),
     ] {
-        let (_, identity, token) = held(then);
+        let (_, identity, device) = held(behaviour);
         let signer = identity
             .signing()
             .choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
         let signer = signer.unwrap();
-        for asked in [2, 3] {
+        for calls in [2, 3] {
             let error = signer.sign(b"m").unwrap_err().to_string();
-            assert!(error.contains(says), "{error}");
-            assert_eq!(token.asked.load(SeqCst), asked);
+            assert!(error.contains(expected), "{error}");
+            assert_eq!(device.asked.load(SeqCst), calls);
         }
         assert!(
             Signer::new(&identity)
                 .sign(b"m")
                 .unwrap_err()
-                .contains(says)
+                .contains(expected)
         );
     }
 }
@@ -168,8 +168,8 @@ mod slow {
 
     #[test]
     fn a_handshake_gives_up_on_a_device_that_hangs_and_a_claim_waits_for_it() {
-        let (go, waits) = mpsc::channel();
-        let (authority, identity, token) = held(Then::Waits(Mutex::new(waits)));
+        let (release, released) = mpsc::channel();
+        let (authority, identity, device) = held(Then::Waits(Mutex::new(released)));
         let signer = Signer::new(&identity);
         let claim = submitted(&signer, b"I am here");
         let tls = identity
@@ -178,13 +178,13 @@ mod slow {
             .unwrap();
         let error = tls.sign(b"m").unwrap_err().to_string();
         assert!(error.contains("no answer within 4s"), "{error}");
-        drop(go);
+        drop(release);
         let signature = claim.recv().unwrap().unwrap();
-        let here = trust(&authority.issue(&id("b")).unwrap());
-        assert!(here.verify_claim((&id("a"), None), &signer.chain(), b"I am here", &signature));
+        let local = trust(&authority.issue(&id("b")).unwrap());
+        assert!(local.verify_claim((&id("a"), None), &signer.chain(), b"I am here", &signature));
         tls.sign(b"m").unwrap();
         assert_eq!(
-            token.asked.load(SeqCst),
+            device.asked.load(SeqCst),
             3,
             "at loading, for the claim, and for the second handshake"
         );

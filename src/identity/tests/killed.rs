@@ -54,7 +54,7 @@ mod slow {
             read(&dir.join("next")).write_to(dir.join("here")).unwrap();
             return;
         }
-        let ours = authority();
+        let old_authority = authority();
         let issue = |authority: &Authority| {
             authority
                 .revoke(&authority.issue(&id("gone")).unwrap())
@@ -62,8 +62,8 @@ mod slow {
             authority.issue(&id("a")).unwrap()
         };
         // Renewed by its authority, and replaced by one whose roots are others.
-        for next in [issue(&ours), issue(&authority())] {
-            let (old, mut kept) = (issue(&ours), Vec::new());
+        for next in [issue(&old_authority), issue(&authority())] {
+            let (old, mut kept) = (issue(&old_authority), Vec::new());
             for step in 1.. {
                 let dir = tempfile::tempdir().unwrap();
                 old.write_to(dir.path().join("here")).unwrap();
@@ -113,16 +113,17 @@ mod slow {
             let dir = tempfile::tempdir().unwrap();
             old.write_to(dir.path()).unwrap();
             let was_killed = killed(SELF, dir.path(), step);
-            let left = Authority::load(dir.path())
+            let loaded = Authority::load(dir.path())
                 .unwrap_or_else(|error| panic!("at step {step}: {error}"));
-            let roots = pem::certificates(&left.ca_pem(), "x").unwrap();
+            let roots = pem::certificates(&loaded.ca_pem(), "x").unwrap();
             assert!(roots.len() == 1 || roots.len() == 2);
-            left.issue(&id("n"))
+            loaded
+                .issue(&id("n"))
                 .unwrap()
                 .check_usable(Policy::default(), clock::wall_now())
                 .unwrap();
             // The error explains how to remove the stale lock.
-            if let Err(error) = left.write_to(dir.path()) {
+            if let Err(error) = loaded.write_to(dir.path()) {
                 let lock = dir.path().join(".lock");
                 assert!(
                     error
@@ -131,7 +132,7 @@ mod slow {
                     "{error}"
                 );
                 fs::remove_file(lock).unwrap();
-                left.write_to(dir.path()).unwrap();
+                loaded.write_to(dir.path()).unwrap();
             }
             if !was_killed {
                 assert!(step > 10 && roots.len() == 2, "after {step} steps");

@@ -76,7 +76,12 @@ fn judged_at(
     server
 }
 
-fn refused(result: Result<Peer, Rejection>, kind: RejectionKind, alert: u8, says: &[&str]) {
+fn refused(
+    result: Result<Peer, Rejection>,
+    kind: RejectionKind,
+    alert: u8,
+    expected_parts: &[&str],
+) {
     let rejection = result.unwrap_err();
     assert_eq!(rejection.kind, kind, "{rejection:?}");
     let rustls::Error::InvalidCertificate(error) = rejection.error else {
@@ -88,7 +93,7 @@ fn refused(result: Result<Peer, Rejection>, kind: RejectionKind, alert: u8, says
         "{}",
         rejection.reason
     );
-    for part in says {
+    for part in expected_parts {
         assert!(
             rejection.reason.contains(part),
             "{part:?} is not in: {}",

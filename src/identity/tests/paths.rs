@@ -64,18 +64,18 @@ fn a_signature_teaches_no_intermediate_that_is_invented_or_revoked() {
     });
     let current = below(&root, "current", |_| {});
 
-    let shown = std::sync::Arc::new(authorities::NewAuthorities::default());
+    let new_authorities = std::sync::Arc::new(authorities::NewAuthorities::default());
     let policy = Policy {
         crl_required: true,
         ..Policy::default()
     };
-    let here = Trust::reporting_to(&identity, policy, shown.clone()).unwrap();
+    let local = Trust::reporting_to(&identity, policy, new_authorities.clone()).unwrap();
     for issuer in [&invented, &revoked, &current] {
         let chain = signer::encode_chain(&[issuer.leaf(|_| {}), issuer.0.der().clone()]);
-        here.verify_claim((&id("a"), None), &chain, b"claim", b"");
+        local.verify_claim((&id("a"), None), &chain, b"claim", b"");
     }
 
-    let learned = futures_util::FutureExt::now_or_never(shown.next());
+    let learned = futures_util::FutureExt::now_or_never(new_authorities.next());
     assert_eq!(learned, Some(vec![current.0.der().clone()]));
 }
 
@@ -111,13 +111,13 @@ fn a_certificate_ends_with_the_first_authority_above_it() {
         below(&root, "long", until(3100)),
         below(&root, "short", until(2500)),
     );
-    let here = trusting(&[&root]);
+    let local = trusting(&[&root]);
     for (issuer, end) in [(&long, 3000), (&short, 2500)] {
         let chain = [issuer.leaf(|_| {}), issuer.0.der().clone()];
-        assert_eq!(judged(&here, &chain).unwrap().not_after, end_of(end));
+        assert_eq!(judged(&local, &chain).unwrap().not_after, end_of(end));
     }
     assert_eq!(
-        judged(&here, &[root.leaf(until(2100))]).unwrap().not_after,
+        judged(&local, &[root.leaf(until(2100))]).unwrap().not_after,
         end_of(2100)
     );
 }
@@ -185,9 +185,9 @@ fn two_authorities_that_certified_each_other_both_count() {
         let key = KeyPair::try_from(key.serialize_der()).unwrap();
         Anything(CertifiedIssuer::signed_by(authority_named(name, |_| {}), key, &issuer.0).unwrap())
     };
-    let here = trusting(&[&by(&two, &keys[0], "one"), &by(&one, &keys[1], "two")]);
+    let local = trusting(&[&by(&two, &keys[0], "one"), &by(&one, &keys[1], "two")]);
     assert!(
-        judged(&here, &[one.leaf(|_| {})]).is_ok() && judged(&here, &[two.leaf(|_| {})]).is_ok()
+        judged(&local, &[one.leaf(|_| {})]).is_ok() && judged(&local, &[two.leaf(|_| {})]).is_ok()
     );
 }
 
@@ -200,12 +200,12 @@ fn an_authority_issues_no_more_than_those_above_it_allow() {
         CertifiedIssuer::self_signed(authority_named("r", strict), KeyPair::generate().unwrap())
             .unwrap(),
     );
-    let here = trusting(&[&root]);
-    assert!(judged(&here, &[root.leaf(|_| {})]).is_ok());
+    let local = trusting(&[&root]);
+    assert!(judged(&local, &[root.leaf(|_| {})]).is_ok());
     let beyond = below(&root, "beyond", |_| {});
     let chain = [beyond.leaf(|_| {}), beyond.0.der().clone()];
     refused(
-        judged(&here, &chain),
+        judged(&local, &chain),
         RejectionKind::Malformed,
         46,
         &["pathlen"],
@@ -226,25 +226,25 @@ fn an_authority_issues_no_more_than_those_above_it_allow() {
 #[test]
 fn a_claim_outlives_its_root_but_none_was_signed_below_one_that_had_ended() {
     let key = KeyPair::generate().unwrap();
-    let (valid, ended) = (
+    let (valid, expired) = (
         edition(&key, "root", |_| {}),
         edition(&key, "root", until(2020)),
     );
-    let here = trusting(&[&ended]);
-    for (begins, stands) in [(2019, true), (2021, false)] {
-        let writer = valid.identity(|leaf| leaf.not_before = date_time_ymd(begins, 1, 1));
+    let local = trusting(&[&expired]);
+    for (year, is_valid) in [(2019, true), (2021, false)] {
+        let writer = valid.identity(|leaf| leaf.not_before = date_time_ymd(year, 1, 1));
         let signer = Signer::new(&writer);
         let (chain, signature) = (signer.chain(), signer.sign(b"m").unwrap());
         assert_eq!(
-            here.verify_claim((&id("a"), None), &chain, b"m", &signature),
-            stands,
-            "{begins}"
+            local.verify_claim((&id("a"), None), &chain, b"m", &signature),
+            is_valid,
+            "{year}"
         );
-        assert_eq!(here.has_issued(&id("a"), &chain), stands, "{begins}");
+        assert_eq!(local.has_issued(&id("a"), &chain), is_valid, "{year}");
         assert_eq!(
-            here.is_of_unknown_root(&id("a"), &chain),
-            !stands,
-            "not forged: {begins}"
+            local.is_of_unknown_root(&id("a"), &chain),
+            !is_valid,
+            "not forged: {year}"
         );
     }
 }
@@ -314,19 +314,19 @@ fn a_root_of_version_1_is_an_authority() {
     let old = signed_again(ca.0.der(), &[1, 2, 3, 4, 5, 6], ca.0.key());
     let (own, key) = ca.leaf_and_key(|_| {});
     let [root, own] = [&old[..], &own].map(|der| pem::encode("CERTIFICATE", der));
-    let here = Identity::from_pem(
+    let local = Identity::from_pem(
         root.as_bytes(),
         own.as_bytes(),
         key.serialize_pem().as_bytes(),
     )
     .unwrap();
-    assert!(judged(&trust(&here), &[ca.leaf(|_| {})]).is_ok());
+    assert!(judged(&trust(&local), &[ca.leaf(|_| {})]).is_ok());
 }
 
 #[test]
 fn a_list_counts_without_a_number_and_a_next_one_announced() {
     let ca = Anything::new("one");
-    let lost = ca.leaf(|leaf| leaf.serial_number = Some(vec![2].into()));
+    let revoked = ca.leaf(|leaf| leaf.serial_number = Some(vec![2].into()));
     let params = rcgen::CertificateRevocationListParams {
         this_update: date_time_ymd(2026, 1, 1),
         next_update: date_time_ymd(2027, 1, 1),
@@ -344,13 +344,13 @@ fn a_list_counts_without_a_number_and_a_next_one_announced() {
     // Version, algorithm, issuer, this update, the next, what is revoked, extensions.
     for (keep, number) in [(&[0, 1, 2, 3, 5, 6][..], "0x07"), (&[1, 2, 3, 5], "none")] {
         let text = pem::encode("X509 CRL", &signed_again(signed.der(), keep, ca.0.key()));
-        let here = ca.identity(|_| {}).with_crl_pem(text.as_bytes()).unwrap();
+        let local = ca.identity(|_| {}).with_crl_pem(text.as_bytes()).unwrap();
         assert_eq!(
-            (here.lists()[0].next_update, &here.lists()[0].number[..]),
+            (local.lists()[0].next_update, &local.lists()[0].number[..]),
             (None, number)
         );
         refused(
-            judged(&trust(&here), std::slice::from_ref(&lost)),
+            judged(&trust(&local), std::slice::from_ref(&revoked)),
             RejectionKind::Revoked,
             44,
             &[],
@@ -383,11 +383,11 @@ fn a_chain_below_a_former_root_of_the_same_name_is_unknown_and_verifies_nothing(
 
     for algorithm in [&PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ED25519] {
         let key = KeyPair::generate_for(algorithm).unwrap();
-        let here = trusting(&[&edition(&key, "root", |_| {})]);
+        let local = trusting(&[&edition(&key, "root", |_| {})]);
 
-        assert!(here.is_of_unknown_root(&id("a"), &chain), "{algorithm:?}");
-        assert!(!here.is_of_unknown_root(&id("b"), &chain));
-        assert!(!here.has_issued(&id("a"), &chain));
-        assert!(!here.verify_claim((&id("a"), None), &chain, b"m", &signature));
+        assert!(local.is_of_unknown_root(&id("a"), &chain), "{algorithm:?}");
+        assert!(!local.is_of_unknown_root(&id("b"), &chain));
+        assert!(!local.has_issued(&id("a"), &chain));
+        assert!(!local.verify_claim((&id("a"), None), &chain, b"m", &signature));
     }
 }

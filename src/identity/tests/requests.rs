@@ -128,7 +128,7 @@ fn a_weak_key_is_refused_though_it_proves_itself() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    for (arguments, says) in [
+    for (arguments, expected) in [
         ("-newkey rsa:1024", "its key is RSA of 1024 bits"),
         (
             "-newkey ec -pkeyopt ec_paramgen_curve:secp224r1",
@@ -153,7 +153,7 @@ fn a_weak_key_is_refused_though_it_proves_itself() {
             .unwrap_err()
             .to_string();
         assert!(
-            error.contains(says) && error.contains("weak.csr"),
+            error.contains(expected) && error.contains("weak.csr"),
             "{error}"
         );
     }
@@ -182,7 +182,7 @@ fn a_serial_number_has_many_spellings_and_one_meaning() {
             "{spelling}"
         );
     }
-    for bad in [
+    for input in [
         "",
         "0",
         "0x",
@@ -191,7 +191,7 @@ fn a_serial_number_has_many_spellings_and_one_meaning() {
         &"f".repeat(41),
         &"f".repeat(100_000),
     ] {
-        let error = authority.revoke_serial(bad).unwrap_err().to_string();
+        let error = authority.revoke_serial(input).unwrap_err().to_string();
         assert!(
             error.contains("it is not a serial number") && error.len() < 300,
             "{error}"

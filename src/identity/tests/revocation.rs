@@ -104,17 +104,22 @@ fn an_authority_without_a_list_revokes_nothing_while_another_has_one() {
     let (old, new) = (authority(), authority());
     let ca = [old.ca_pem(), new.ca_pem()].concat();
     let mine = old.issue(&id("a")).unwrap();
-    let (bad, good) = (
+    let (revoked, valid) = (
         old.issue(&id("bad")).unwrap(),
         new.issue(&id("good")).unwrap(),
     );
-    old.revoke(&bad).unwrap();
+    old.revoke(&revoked).unwrap();
     let cert = pem::encode("CERTIFICATE", &mine.chain()[0]);
     let bundle =
         Identity::from_pem(&ca, cert.as_bytes(), pem::encode_key(mine.key()).as_bytes()).unwrap();
-    let here = trust(&bundle.with_crl_pem(&old.crl_pem()).unwrap());
-    refused(judged(&here, bad.chain()), RejectionKind::Revoked, 44, &[]);
-    assert!(judged(&here, good.chain()).is_ok());
+    let local = trust(&bundle.with_crl_pem(&old.crl_pem()).unwrap());
+    refused(
+        judged(&local, revoked.chain()),
+        RejectionKind::Revoked,
+        44,
+        &[],
+    );
+    assert!(judged(&local, valid.chain()).is_ok());
 }
 
 /// An authority under that one, with the serial number 5.
@@ -130,37 +135,45 @@ fn below(root: &Anything) -> Anything {
 #[test]
 fn a_list_counts_whichever_authorities_the_ca_file_has() {
     let root = Anything::new("root");
-    let below = below(&root);
+    let intermediate = below(&root);
     let (own, key) = root.leaf_and_key(serial(1));
     let cert = pem::encode("CERTIFICATE", &own);
-    for ca in [[root.0.pem(), below.0.pem()], [below.0.pem(), root.0.pem()]] {
-        let here = Identity::from_pem(
+    for ca in [
+        [root.0.pem(), intermediate.0.pem()],
+        [intermediate.0.pem(), root.0.pem()],
+    ] {
+        let local = Identity::from_pem(
             ca.concat().as_bytes(),
             cert.as_bytes(),
             key.serialize_pem().as_bytes(),
         );
-        let here = trust(
-            &here
+        let local = trust(
+            &local
                 .unwrap()
-                .with_crl_pem(list(&below, &[2]).as_bytes())
+                .with_crl_pem(list(&intermediate, &[2]).as_bytes())
                 .unwrap(),
         );
-        let chain = |number| [below.leaf(serial(number)), below.0.der().clone()];
-        refused(judged(&here, &chain(2)), RejectionKind::Revoked, 44, &[]);
-        assert!(judged(&here, &chain(3)).is_ok());
+        let chain = |number| {
+            [
+                intermediate.leaf(serial(number)),
+                intermediate.0.der().clone(),
+            ]
+        };
+        refused(judged(&local, &chain(2)), RejectionKind::Revoked, 44, &[]);
+        assert!(judged(&local, &chain(3)).is_ok());
     }
 }
 
 #[test]
 fn nobody_is_let_in_by_an_authority_that_was_revoked() {
     let root = Anything::new("root");
-    let below = below(&root);
-    let chain = [below.leaf(serial(3)), below.0.der().clone()];
-    let here = root.identity(|_| {});
-    assert!(judged(&trust(&here), &chain).is_ok());
-    let here = here.with_crl_pem(list(&root, &[5]).as_bytes()).unwrap();
+    let intermediate = below(&root);
+    let chain = [intermediate.leaf(serial(3)), intermediate.0.der().clone()];
+    let local = root.identity(|_| {});
+    assert!(judged(&trust(&local), &chain).is_ok());
+    let local = local.with_crl_pem(list(&root, &[5]).as_bytes()).unwrap();
     refused(
-        judged(&trust(&here), &chain),
+        judged(&trust(&local), &chain),
         RejectionKind::Revoked,
         44,
         &[],
@@ -183,44 +196,44 @@ fn nobody_is_let_in_by_an_authority_that_was_revoked() {
 #[test]
 fn a_list_about_authorities_alone_stands_beside_that_about_nodes() {
     let root = Anything::new("root");
-    let below = below(&root);
-    let through = [below.leaf(serial(3)), below.0.der().clone()];
-    let of_nodes = list(&root, &[2]);
-    let of_authorities = made(
+    let intermediate = below(&root);
+    let via_intermediate = [intermediate.leaf(serial(3)), intermediate.0.der().clone()];
+    let node_list = list(&root, &[2]);
+    let authority_list = made(
         &root,
         9,
         &[5, 7],
         Some(point("http://ca.example/cas", Some(CrlScope::CaCertsOnly))),
     );
-    for lists in [[&of_nodes, &of_authorities], [&of_authorities, &of_nodes]] {
-        let here = root
+    for lists in [[&node_list, &authority_list], [&authority_list, &node_list]] {
+        let local = root
             .identity(|_| {})
             .with_crl_pem(lists.map(|list| &list[..]).concat().as_bytes())
             .unwrap();
-        assert_eq!(here.lists().len(), 2);
+        assert_eq!(local.lists().len(), 2);
         refused(
-            judged(&trust(&here), &[root.leaf(serial(2))]),
+            judged(&trust(&local), &[root.leaf(serial(2))]),
             RejectionKind::Revoked,
             44,
             &[],
         );
         refused(
-            judged(&trust(&here), &through),
+            judged(&trust(&local), &via_intermediate),
             RejectionKind::Revoked,
             44,
             &[],
         );
         assert!(
-            judged(&trust(&here), &[root.leaf(serial(7))]).is_ok(),
+            judged(&trust(&local), &[root.leaf(serial(7))]).is_ok(),
             "that number is an authority's"
         );
     }
     // A list that covers only authorities does not satisfy the requirement.
-    let here = root
+    let local = root
         .identity(|_| {})
-        .with_crl_pem(of_authorities.as_bytes())
+        .with_crl_pem(authority_list.as_bytes())
         .unwrap();
-    let strict = Trust::new(&here, REQUIRED).unwrap();
+    let strict = Trust::new(&local, REQUIRED).unwrap();
     refused(
         judged(&strict, &[root.leaf(serial(8))]),
         RejectionKind::NoList,
@@ -241,29 +254,29 @@ fn a_list_counts_wherever_it_and_a_certificate_say_that_lists_are_published() {
             leaf.crl_distribution_points = at.into_iter().collect();
         })]
     };
-    for published in [
+    for list_point in [
         None,
         Some("https://ca.example/1.0/crl"),
         Some("ldap://dir.example/cn=edge"),
     ] {
-        let list = made(&ca, 7, &[2], published.map(|uri| point(uri, None)));
-        let here = ca.identity(|_| {}).with_crl_pem(list.as_bytes()).unwrap();
-        for told in [
+        let list = made(&ca, 7, &[2], list_point.map(|uri| point(uri, None)));
+        let local = ca.identity(|_| {}).with_crl_pem(list.as_bytes()).unwrap();
+        for leaf_point in [
             None,
             Some("http://ca.example/1.0/crl"),
             Some("https://ca.example/1.0/crl"),
         ] {
             for policy in [Policy::default(), REQUIRED] {
-                let here = Trust::new(&here, policy).unwrap();
+                let local = Trust::new(&local, policy).unwrap();
                 refused(
-                    judged(&here, &leaf(2, told)),
+                    judged(&local, &leaf(2, leaf_point)),
                     RejectionKind::Revoked,
                     44,
                     &[],
                 );
                 assert!(
-                    judged(&here, &leaf(3, told)).is_ok(),
-                    "{published:?} {told:?} {policy:?}"
+                    judged(&local, &leaf(3, leaf_point)).is_ok(),
+                    "{list_point:?} {leaf_point:?} {policy:?}"
                 );
             }
         }
@@ -280,25 +293,25 @@ fn each_of_several_lists_of_one_authority_counts_in_its_newest_edition() {
         part("http://ca/2", 900, &[2]),
         made(&ca, 70, &[3], None),
     ];
-    let here = ca
+    let local = ca
         .identity(|_| {})
         .with_crl_pem(lists.concat().as_bytes())
         .unwrap();
-    let says = |here: &Identity| {
+    let says = |local: &Identity| {
         (1..7)
-            .map(|number| judged(&trust(here), &[ca.leaf(serial(number))]).is_ok())
+            .map(|number| judged(&trust(local), &[ca.leaf(serial(number))]).is_ok())
             .collect::<Vec<_>>()
     };
-    assert_eq!(says(&here), [false, false, false, true, true, true]);
+    assert_eq!(says(&local), [false, false, false, true, true, true]);
     let newer = part("http://ca/1", 6, &[4]);
-    let here = here.with_crl_pem(newer.as_bytes()).unwrap();
+    let local = local.with_crl_pem(newer.as_bytes()).unwrap();
     assert_eq!(
-        says(&here),
+        says(&local),
         [true, false, false, false, true, true],
         "the first part alone was replaced"
     );
     assert!(
-        here.clone().with_crl_pem(lists[0].as_bytes()).is_err(),
+        local.clone().with_crl_pem(lists[0].as_bytes()).is_err(),
         "it is older"
     );
     // A reload with one of them forgets none.
@@ -306,11 +319,11 @@ fn each_of_several_lists_of_one_authority_counts_in_its_newest_edition() {
         .identity(|_| {})
         .with_crl_pem(newer.as_bytes())
         .unwrap()
-        .with_lists_of(&here);
-    assert_eq!(says(&reloaded), says(&here));
+        .with_lists_of(&local);
+    assert_eq!(says(&reloaded), says(&local));
     // Each list is announced, and the newest also under the id that version 0.1 knows.
-    let parts: Vec<_> = here.lists().iter().map(|list| list.part).collect();
-    assert!(parts.iter().all(|part| trust(&here).trusts_issuer(*part)));
+    let parts: Vec<_> = local.lists().iter().map(|list| list.part).collect();
+    assert!(parts.iter().all(|part| trust(&local).trusts_issuer(*part)));
     assert_eq!(
         parts
             .iter()
@@ -362,31 +375,36 @@ fn a_list_that_is_not_a_whole_one_about_certificates_is_refused_with_its_reason(
 #[test]
 fn the_list_of_an_issuer_below_the_root_counts() {
     let root = Anything::new("root");
-    let below = below(&root);
-    let below_der = below.0.der().clone();
-    let (leaf, key) = below.leaf_and_key(serial(1));
+    let intermediate = below(&root);
+    let below_der = intermediate.0.der().clone();
+    let (leaf, key) = intermediate.leaf_and_key(serial(1));
     let cert: String = [&leaf, &below_der, root.0.der()]
         .map(|der| pem::encode("CERTIFICATE", der))
         .concat();
-    let here = Identity::from_pem(
+    let local = Identity::from_pem(
         root.0.pem().as_bytes(),
         cert.as_bytes(),
         key.serialize_pem().as_bytes(),
     )
     .unwrap();
     assert_eq!(
-        here.chain(),
+        local.chain(),
         [leaf, below_der.clone()],
         "the root is not sent"
     );
-    here.check_usable(Policy::default(), clock::wall_now())
+    local
+        .check_usable(Policy::default(), clock::wall_now())
         .unwrap();
-    let here = trust(&here.with_crl_pem(list(&below, &[2]).as_bytes()).unwrap());
-    let gone = [below.leaf(serial(2)), below_der.clone()];
-    refused(judged(&here, &gone), RejectionKind::Revoked, 44, &[]);
-    assert!(judged(&here, &[below.leaf(serial(3)), below_der]).is_ok());
+    let local = trust(
+        &local
+            .with_crl_pem(list(&intermediate, &[2]).as_bytes())
+            .unwrap(),
+    );
+    let revoked = [intermediate.leaf(serial(2)), below_der.clone()];
+    refused(judged(&local, &revoked), RejectionKind::Revoked, 44, &[]);
+    assert!(judged(&local, &[intermediate.leaf(serial(3)), below_der]).is_ok());
     assert!(
-        judged(&here, &[root.leaf(serial(2))]).is_ok(),
+        judged(&local, &[root.leaf(serial(2))]).is_ok(),
         "another issuer's number"
     );
 }
@@ -430,8 +448,8 @@ fn the_list_of_the_former_intermediate_stays_in_force_after_renewals_under_anoth
     ));
 }
 
-fn serial(n: u8) -> impl FnOnce(&mut CertificateParams) {
-    move |leaf| leaf.serial_number = Some(vec![n].into())
+fn serial(number: u8) -> impl FnOnce(&mut CertificateParams) {
+    move |leaf| leaf.serial_number = Some(vec![number].into())
 }
 
 /// A revocation list with one entry.
@@ -478,7 +496,7 @@ fn two_keys_of_one_authority_name_each_have_their_list() {
     let (own, key) = old.leaf_and_key(serial(9));
     let ca = [old.0.pem(), new.0.pem()].concat();
     let cert = pem::encode("CERTIFICATE", &own);
-    let here = Identity::from_pem(
+    let local = Identity::from_pem(
         ca.as_bytes(),
         cert.as_bytes(),
         key.serialize_pem().as_bytes(),
@@ -486,17 +504,17 @@ fn two_keys_of_one_authority_name_each_have_their_list() {
     .unwrap();
     let lists = [list(&old, &[1]), list(&new, &[2])];
     for lists in [lists.concat(), lists.iter().rev().cloned().collect()] {
-        let here = here.clone().with_crl_pem(lists.as_bytes()).unwrap();
-        assert_eq!(here.crls().len(), 2);
-        let here = trust(&here);
-        for (ca, revoked, kept) in [(&old, 1, 2), (&new, 2, 1)] {
+        let local = local.clone().with_crl_pem(lists.as_bytes()).unwrap();
+        assert_eq!(local.crls().len(), 2);
+        let local = trust(&local);
+        for (ca, revoked, accepted) in [(&old, 1, 2), (&new, 2, 1)] {
             refused(
-                judged(&here, &[ca.leaf(serial(revoked))]),
+                judged(&local, &[ca.leaf(serial(revoked))]),
                 RejectionKind::Revoked,
                 44,
                 &[],
             );
-            assert!(judged(&here, &[ca.leaf(serial(kept))]).is_ok());
+            assert!(judged(&local, &[ca.leaf(serial(accepted))]).is_ok());
         }
     }
 }
@@ -509,15 +527,15 @@ fn an_identity_may_follow_where_a_new_key_of_its_authority_has_begun_to_count_ag
         [old.0.pem(), new.0.pem()].concat(),
         pem::encode("CERTIFICATE", &own),
     );
-    let here = Identity::from_pem(
+    let local = Identity::from_pem(
         ca.as_bytes(),
         cert.as_bytes(),
         key.serialize_pem().as_bytes(),
     )
     .unwrap();
     let lists = [numbered(&old, 500), numbered(&new, 1)].concat();
-    let here = here.with_crl_pem(lists.as_bytes()).unwrap();
-    here.check_successor(&here).unwrap();
+    let local = local.with_crl_pem(lists.as_bytes()).unwrap();
+    local.check_successor(&local).unwrap();
 }
 
 #[test]
@@ -531,30 +549,35 @@ fn a_list_of_an_authority_that_is_not_known_here_counts_for_nobody_and_is_named(
     );
     let renewed = Anything::new("one");
     for (other, name) in [(&renamed, "CN=two"), (&renewed, "CN=one")] {
-        let here = ca
+        let local = ca
             .identity(|_| {})
             .with_crl_pem(list(other, &[1]).as_bytes())
             .unwrap();
-        assert!(judged(&trust(&here), &[ca.leaf(serial(1))]).is_ok());
-        assert_eq!((here.lists().len(), here.warnings().len()), (0, 1));
-        assert!(here.warnings()[0].contains(&format!("list of {name:?} has an unknown issuer")));
+        assert!(judged(&trust(&local), &[ca.leaf(serial(1))]).is_ok());
+        assert_eq!((local.lists().len(), local.warnings().len()), (0, 1));
+        assert!(local.warnings()[0].contains(&format!("list of {name:?} has an unknown issuer")));
     }
 }
 
 #[test]
 fn the_list_of_an_authority_below_the_root_counts_once_a_peer_shows_that_authority() {
     let root = Anything::new("root");
-    let below = below(&root);
-    let here = root
+    let intermediate = below(&root);
+    let local = root
         .identity(|_| {})
-        .with_crl_pem(list(&below, &[2]).as_bytes())
+        .with_crl_pem(list(&intermediate, &[2]).as_bytes())
         .unwrap();
-    assert_eq!((here.lists().len(), here.warnings().len()), (0, 1));
+    assert_eq!((local.lists().len(), local.warnings().len()), (0, 1));
     for policy in [Policy::default(), REQUIRED] {
-        let here = Trust::new(&here, policy).unwrap();
-        let chain = |number| [below.leaf(serial(number)), below.0.der().clone()];
-        refused(judged(&here, &chain(2)), RejectionKind::Revoked, 44, &[]);
-        assert!(judged(&here, &chain(3)).is_ok());
+        let local = Trust::new(&local, policy).unwrap();
+        let chain = |number| {
+            [
+                intermediate.leaf(serial(number)),
+                intermediate.0.der().clone(),
+            ]
+        };
+        refused(judged(&local, &chain(2)), RejectionKind::Revoked, 44, &[]);
+        assert!(judged(&local, &chain(3)).is_ok());
     }
 }
 
@@ -562,7 +585,7 @@ fn the_list_of_an_authority_below_the_root_counts_once_a_peer_shows_that_authori
 fn a_list_that_cannot_be_used_is_refused_at_loading() {
     let authority = authority();
     let a = authority.issue(&id("a")).unwrap();
-    let good = pem::revocation_lists(&authority.crl_pem(), "x")
+    let valid = pem::revocation_lists(&authority.crl_pem(), "x")
         .unwrap()
         .remove(0)
         .to_vec();
@@ -570,30 +593,34 @@ fn a_list_that_cannot_be_used_is_refused_at_loading() {
         a.clone()
             .with_crl_pem(pem::encode("X509 CRL", der).as_bytes())
     };
-    for cut in 0..good.len() {
-        assert!(load(&good[..cut]).is_err(), "cut at {cut}");
-        let mut changed = good.clone();
-        changed[cut] ^= 0x04;
+    for offset in 0..valid.len() {
+        assert!(load(&valid[..offset]).is_err(), "cut at {offset}");
+        let mut changed = valid.clone();
+        changed[offset] ^= 0x04;
         // Where the name of its issuer or of the key was changed it seems to be of another
         // authority.
         if let Ok(identity) = load(&changed) {
             assert_eq!(
                 (identity.lists().len(), identity.warnings().len()),
                 (0, 1),
-                "changed at {cut}"
+                "changed at {offset}"
             );
         }
     }
     // The last digit of the first UTCTime. With its lowest bit changed, it is a valid time on any
     // day.
-    let second = good.windows(2).position(|head| head == [0x17, 13]).unwrap() + 13;
-    let changed = [&good[..second], &[good[second] ^ 1], &good[second + 1..]].concat();
+    let second = valid
+        .windows(2)
+        .position(|head| head == [0x17, 13])
+        .unwrap()
+        + 13;
+    let changed = [&valid[..second], &[valid[second] ^ 1], &valid[second + 1..]].concat();
     let error = load(&changed).unwrap_err().to_string();
     assert!(
         error.contains("it was changed since its authority signed it"),
         "{error}"
     );
-    assert!(load(&good).is_ok());
+    assert!(load(&valid).is_ok());
     let error = a
         .clone()
         .with_crl_pem(&vec![b' '; (16 << 20) + 1])
@@ -633,13 +660,13 @@ fn a_list_with_empty_reasons_is_refused_without_panic() {
 
 #[test]
 fn where_a_list_is_required_an_authority_without_one_is_not_trusted() {
-    let (one, two) = (authority(), authority());
-    let ca = [one.ca_pem(), two.ca_pem()].concat();
-    let own = one.issue(&id("a")).unwrap();
+    let (first, second) = (authority(), authority());
+    let ca = [first.ca_pem(), second.ca_pem()].concat();
+    let own = first.issue(&id("a")).unwrap();
     let cert = pem::encode("CERTIFICATE", &own.chain()[0]);
-    let here =
+    let local =
         Identity::from_pem(&ca, cert.as_bytes(), pem::encode_key(own.key()).as_bytes()).unwrap();
-    let error = here
+    let error = local
         .check_usable(REQUIRED, clock::wall_now())
         .unwrap_err()
         .to_string();
@@ -647,27 +674,27 @@ fn where_a_list_is_required_an_authority_without_one_is_not_trusted() {
         error.contains("tls.crl-required is on, and there is none"),
         "{error}"
     );
-    let none = Trust::new(&here, REQUIRED).unwrap();
-    let peer = one.issue(&id("b")).unwrap();
+    let without_lists = Trust::new(&local, REQUIRED).unwrap();
+    let peer = first.issue(&id("b")).unwrap();
     refused(
-        judged(&none, peer.chain()),
+        judged(&without_lists, peer.chain()),
         RejectionKind::NoList,
         48,
         &["has no revocation list here"],
     );
-    let here = here.with_crl_pem(&one.crl_pem()).unwrap();
-    here.check_usable(REQUIRED, clock::wall_now()).unwrap();
-    let here_trust = Trust::new(&here, REQUIRED).unwrap();
-    assert!(judged(&here_trust, peer.chain()).is_ok());
-    let stranger = two.issue(&id("c")).unwrap();
+    let local = local.with_crl_pem(&first.crl_pem()).unwrap();
+    local.check_usable(REQUIRED, clock::wall_now()).unwrap();
+    let local_trust = Trust::new(&local, REQUIRED).unwrap();
+    assert!(judged(&local_trust, peer.chain()).is_ok());
+    let other_peer = second.issue(&id("c")).unwrap();
     refused(
-        judged(&here_trust, stranger.chain()),
+        judged(&local_trust, other_peer.chain()),
         RejectionKind::NoList,
         48,
         &[],
     );
-    let both = here.with_crl_pem(&two.crl_pem()).unwrap();
-    assert!(judged(&Trust::new(&both, REQUIRED).unwrap(), stranger.chain()).is_ok());
+    let both = local.with_crl_pem(&second.crl_pem()).unwrap();
+    assert!(judged(&Trust::new(&both, REQUIRED).unwrap(), other_peer.chain()).is_ok());
 }
 
 /// Reads what a peer sent.
@@ -721,16 +748,19 @@ fn a_list_of_a_peer_is_taken_only_if_it_is_newer_and_good() {
     let foreign =
         pem::revocation_lists(&Authority::generate("edge").unwrap().crl_pem(), "x").unwrap();
     assert!(matches!(told(&a, &foreign[0], &[]), ListOutcome::Bad(_)));
-    for cut in 0..second.len() {
+    for offset in 0..second.len() {
         let mut changed = second.to_vec();
-        changed[cut] ^= 0x04;
+        changed[offset] ^= 0x04;
         assert!(
             matches!(told(&with_first, &changed, &[]), ListOutcome::Bad(_)),
-            "changed at {cut}"
+            "changed at {offset}"
         );
         assert!(
-            matches!(told(&with_first, &second[..cut], &[]), ListOutcome::Bad(_)),
-            "cut at {cut}"
+            matches!(
+                told(&with_first, &second[..offset], &[]),
+                ListOutcome::Bad(_)
+            ),
+            "cut at {offset}"
         );
     }
     proptest!(|(bytes: Vec<u8>)| prop_assert!(matches!(told(&a, &bytes, &[]), ListOutcome::Bad(_))));
@@ -739,36 +769,36 @@ fn a_list_of_a_peer_is_taken_only_if_it_is_newer_and_good() {
 #[test]
 fn ages_are_ordered_as_numbers_and_all_nodes_name_an_authority_alike() {
     let ca = Anything::new("one");
-    let (here, there) = (ca.identity(|_| {}), ca.identity(|_| {}));
-    let mut before = Bytes::new();
+    let (local, remote) = (ca.identity(|_| {}), ca.identity(|_| {}));
+    let mut previous = Bytes::new();
     for number in [0, 1, 9, 255, 256, 65_535, 1 << 40, u64::MAX] {
         let list = numbered(&ca, number);
-        let here = here
+        let local = local
             .clone()
             .with_crl_pem(list.as_bytes())
             .unwrap()
             .lists()
             .remove(0);
-        let there = there
+        let remote = remote
             .clone()
             .with_crl_pem(list.as_bytes())
             .unwrap()
             .lists()
             .remove(0);
-        assert_eq!((here.issuer, &here.age), (there.issuer, &there.age));
+        assert_eq!((local.issuer, &local.age), (remote.issuer, &remote.age));
         assert!(
-            here.age > before,
-            "{number}: {:?} after {before:?}",
-            here.age
+            local.age > previous,
+            "{number}: {:?} after {previous:?}",
+            local.age
         );
-        before = here.age;
+        previous = local.age;
     }
     let other = Anything::new("one").identity(|_| {});
     assert!(
         !trust(&other).trusts_issuer(here_issuer(&ca)),
         "another key is another authority"
     );
-    assert!(trust(&there).trusts_issuer(here_issuer(&ca)));
+    assert!(trust(&remote).trusts_issuer(here_issuer(&ca)));
 }
 
 fn here_issuer(ca: &Anything) -> u64 {

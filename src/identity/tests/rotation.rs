@@ -26,48 +26,48 @@ fn new_dir(root: &Path, name: &str) -> std::path::PathBuf {
 #[test]
 fn old_and_new_admit_one_another_while_both_roots_are_trusted() {
     let mut authority = authority();
-    let before = authority.issue(&id("before")).unwrap();
+    let old = authority.issue(&id("before")).unwrap();
     authority.begin_rotation().unwrap();
     let (a, b) = (
         authority.issue(&id("a")).unwrap(),
         authority.issue(&id("b")).unwrap(),
     );
     // The old certificate, beside the CA file with both.
-    let cert = pem::encode("CERTIFICATE", &before.chain()[0]);
-    let key = pem::encode_key(before.key());
+    let cert = pem::encode("CERTIFICATE", &old.chain()[0]);
+    let key = pem::encode_key(old.key());
     let both = Identity::from_pem(&authority.ca_pem(), cert.as_bytes(), key.as_bytes()).unwrap();
-    for (here, there) in [(&both, &a), (&a, &both), (&a, &b)] {
-        assert!(judged(&trust(here), there.chain()).is_ok());
+    for (local, peer) in [(&both, &a), (&a, &both), (&a, &b)] {
+        assert!(judged(&trust(local), peer.chain()).is_ok());
     }
     refused(
-        judged(&trust(&before), a.chain()),
+        judged(&trust(&old), a.chain()),
         RejectionKind::UnknownIssuer,
         48,
         &[],
     );
 
     // What the old root revoked stays revoked, and the new one revokes too.
-    authority.revoke(&before).unwrap();
+    authority.revoke(&old).unwrap();
     authority.revoke(&b).unwrap();
-    let here = trust(&authority.issue(&id("c")).unwrap());
-    for revoked in [&before, &b] {
+    let local = trust(&authority.issue(&id("c")).unwrap());
+    for revoked in [&old, &b] {
         refused(
-            judged(&here, revoked.chain()),
+            judged(&local, revoked.chain()),
             RejectionKind::Revoked,
             44,
             &[],
         );
     }
-    assert!(judged(&here, a.chain()).is_ok());
+    assert!(judged(&local, a.chain()).is_ok());
     authority.finish_rotation(&Shown::default()).unwrap();
-    let here = trust(&authority.issue(&id("d")).unwrap());
+    let local = trust(&authority.issue(&id("d")).unwrap());
     refused(
-        judged(&here, before.chain()),
+        judged(&local, old.chain()),
         RejectionKind::UnknownIssuer,
         48,
         &[],
     );
-    assert!(judged(&here, a.chain()).is_ok());
+    assert!(judged(&local, a.chain()).is_ok());
 }
 
 #[test]
@@ -78,10 +78,10 @@ fn an_old_certificate_that_may_be_in_use_blocks_the_end_of_a_rotation() {
     authority
         .issue_for(&id("expired"), Validity::between(now - DAY, now - HOUR))
         .unwrap();
-    let gone = authority.issue(&id("gone")).unwrap();
+    let revoked = authority.issue(&id("gone")).unwrap();
     let shared = authority.issue_shared().unwrap();
     authority.begin_rotation().unwrap();
-    authority.revoke(&gone).unwrap();
+    authority.revoke(&revoked).unwrap();
     let waiting = |authority: &Authority, shown: &Shown| -> Vec<_> {
         authority
             .rotation(shown)
@@ -105,12 +105,12 @@ fn an_old_certificate_that_may_be_in_use_blocks_the_end_of_a_rotation() {
     );
 
     let renewed = authority.renew(&id("a")).unwrap();
-    let mut shown = Shown::default();
-    shown.add_der(&renewed.chain()[0]).unwrap();
-    shown.add_pem(&authority.ca_pem()).unwrap(); // an authority's own is no node's
-    assert_eq!(shown.len(), 1);
+    let mut presented = Shown::default();
+    presented.add_der(&renewed.chain()[0]).unwrap();
+    presented.add_pem(&authority.ca_pem()).unwrap(); // an authority's own is no node's
+    assert_eq!(presented.len(), 1);
     assert_eq!(
-        waiting(&authority, &shown),
+        waiting(&authority, &presented),
         [None],
         "one holder says nothing of the others"
     );
@@ -126,9 +126,12 @@ fn an_old_certificate_that_may_be_in_use_blocks_the_end_of_a_rotation() {
         .add_der(&super::authority().issue(&id("a")).unwrap().chain()[0])
         .unwrap();
     assert_eq!(waiting(&authority, &forged), [Some(id("a"))]);
-    authority.finish_rotation(&shown).unwrap();
-    assert!(authority.rotation(&shown).is_none());
-    let error = authority.finish_rotation(&shown).unwrap_err().to_string();
+    authority.finish_rotation(&presented).unwrap();
+    assert!(authority.rotation(&presented).is_none());
+    let error = authority
+        .finish_rotation(&presented)
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("none is under way"), "{error}");
 }
 
@@ -142,34 +145,34 @@ fn what_is_seen_under_the_old_root_counts_even_if_it_is_not_on_record() {
     let mut authority = Authority::load(dir.path()).unwrap();
     assert_eq!(authority.issued(), []);
     authority.begin_rotation().unwrap();
-    let mut shown = Shown::default();
-    shown.add_der(&unrecorded.chain()[0]).unwrap();
-    let waiting = authority.rotation(&shown).unwrap().waiting;
+    let mut presented = Shown::default();
+    presented.add_der(&unrecorded.chain()[0]).unwrap();
+    let waiting = authority.rotation(&presented).unwrap().waiting;
     assert_eq!(
         (waiting.len(), waiting[0].seen, &waiting[0].node_id),
         (1, true, &Some(id("u")))
     );
-    assert!(authority.finish_rotation(&shown).is_err());
+    assert!(authority.finish_rotation(&presented).is_err());
     authority.revoke(&unrecorded).unwrap();
-    authority.finish_rotation(&shown).unwrap();
+    authority.finish_rotation(&presented).unwrap();
 }
 
 #[test]
 fn an_authoritys_own_records_show_nothing_of_what_nodes_use() {
     let root = tempfile::tempdir().unwrap();
-    let (home, node) = (root.path().join("ca"), root.path().join("issued/lb-1"));
+    let (ca_dir, node_dir) = (root.path().join("ca"), root.path().join("issued/lb-1"));
     let mut authority = authority();
     authority
         .issue(&id("lb-1"))
         .unwrap()
-        .write_to(&node)
+        .write_to(&node_dir)
         .unwrap();
     authority.begin_rotation().unwrap();
     let renewed = authority.renew(&id("lb-1")).unwrap();
-    authority.write_to(&home).unwrap();
+    authority.write_to(&ca_dir).unwrap();
     // Its copy, too: a backup beside it.
     fs::create_dir_all(root.path().join("backup/issued")).unwrap();
-    for record in fs::read_dir(home.join("issued")).unwrap() {
+    for record in fs::read_dir(ca_dir.join("issued")).unwrap() {
         let path = record.unwrap().path();
         fs::copy(
             &path,
@@ -189,7 +192,7 @@ fn an_authoritys_own_records_show_nothing_of_what_nodes_use() {
         authority.finish_rotation(&shown()).is_err(),
         "the record of the new one is no evidence either"
     );
-    renewed.write_to(&node).unwrap();
+    renewed.write_to(&node_dir).unwrap();
     authority.finish_rotation(&shown()).unwrap();
 }
 
@@ -202,8 +205,8 @@ fn an_authority_that_was_killed_at_any_step_loads() {
         new_dir(root.path(), "new"),
     );
     let mut authority = authority();
-    let gone = authority.issue(&id("gone")).unwrap();
-    authority.revoke(&gone).unwrap();
+    let revoked = authority.issue(&id("gone")).unwrap();
+    authority.revoke(&revoked).unwrap();
     authority.write_to(&old).unwrap();
     copied(&old, &both, &FILES);
     authority.begin_rotation().unwrap();
@@ -216,26 +219,26 @@ fn an_authority_that_was_killed_at_any_step_loads() {
 
     // The order in which `write_to` puts the files in place: `ca.pem` decides, so one root more
     // comes last and one root less comes first.
-    let begun = ["next.key", "ca.key", "crl.pem", "ca.pem"];
-    let finished = ["ca.pem", "ca.key", "crl.pem", "next.key"];
+    let begin_order = ["next.key", "ca.key", "crl.pem", "ca.pem"];
+    let finish_order = ["ca.pem", "ca.key", "crl.pem", "next.key"];
     for (name, from, to, order) in [
-        ("begun", &old, &both, begun),
-        ("finished", &both, &new, finished),
+        ("begun", &old, &both, begin_order),
+        ("finished", &both, &new, finish_order),
     ] {
-        for done in 0..=order.len() {
-            let dir = new_dir(root.path(), &format!("{name}-{done}"));
+        for files_done in 0..=order.len() {
+            let dir = new_dir(root.path(), &format!("{name}-{files_done}"));
             copied(from, &dir, &FILES);
-            copied(to, &dir, &order[..done]);
-            let mut loaded =
-                Authority::load(&dir).unwrap_or_else(|error| panic!("{name} {done}: {error}"));
+            copied(to, &dir, &order[..files_done]);
+            let mut loaded = Authority::load(&dir)
+                .unwrap_or_else(|error| panic!("{name} {files_done}: {error}"));
             // It is one of the two, whole: it issues, and what it issues trusts itself.
             let roots = pem::certificates(&loaded.ca_pem(), "x").unwrap().len();
-            let expected = match (name, done) {
+            let expected = match (name, files_done) {
                 ("begun", 0..=3) => 1,
                 ("begun", _) | (_, 0) => 2,
                 _ => 1,
             };
-            assert_eq!(roots, expected, "{name} {done}");
+            assert_eq!(roots, expected, "{name} {files_done}");
             loaded
                 .issue(&id("n"))
                 .unwrap()
@@ -250,15 +253,15 @@ fn an_authority_that_was_killed_at_any_step_loads() {
             loaded.revoke_node(&id("n")).unwrap();
             loaded.finish_rotation(&Shown::default()).unwrap();
             loaded.write_to(&dir).unwrap();
-            let mut left = fs::read_dir(&dir)
+            let mut file_names = fs::read_dir(&dir)
                 .unwrap()
                 .map(|entry| entry.unwrap().file_name().into_string().unwrap())
                 .collect::<Vec<_>>();
-            left.sort();
+            file_names.sort();
             assert_eq!(
-                left,
+                file_names,
                 ["ca.format", "ca.key", "ca.pem", "crl.pem", "issued"],
-                "{name} {done}"
+                "{name} {files_done}"
             );
         }
     }
