@@ -25,7 +25,7 @@ use crate::{
     util::{clock, sync::lock},
 };
 
-/// The most intermediate authorities learned from peers: far more than a cluster has.
+/// The maximum number of intermediate authorities learned from peers: far more than a cluster has.
 pub(super) const SHOWN_MAX: usize = 64;
 
 /// The authorities that a node trusts.
@@ -83,33 +83,38 @@ pub(super) struct ValidPath {
 impl Authorities {
     /// Sorts the certificates of a CA file into roots and intermediates.
     pub(super) fn new(certificates: &[CertificateDer<'static>]) -> Result<Self, String> {
-        let facts = certificates
+        let parsed_certificates: Vec<_> = certificates
             .iter()
             .map(x509::facts)
-            .collect::<Result<Vec<_>, _>>()?;
+            .collect::<Result<_, _>>()?;
+        let is_intermediate: Vec<_> = (0..parsed_certificates.len())
+            .map(|index| is_below_a_root(index, &parsed_certificates))
+            .collect();
+
         let mut authorities = Self {
             anchors: Vec::new(),
             roots: Vec::new(),
             limits: Vec::new(),
             below: Vec::new(),
         };
-        let is_below: Vec<_> = (0..facts.len())
-            .map(|at| is_below_a_root(at, &facts))
-            .collect();
-        for ((certificate, facts), is_below) in certificates.iter().zip(facts).zip(is_below) {
-            if is_below {
-                // Not an anchor, so that its root's expiry, revocations and constraints apply to
-                // it.
-                authorities.below.push(certificate.clone());
-            } else {
-                let anchor = webpki::anchor_from_trusted_cert(certificate)
-                    .map_err(|error| error.to_string())?;
-                let mut anchor = anchor.to_owned();
-                authorities.limits.push(UriLimits::take_from(&mut anchor));
-                authorities.anchors.push(anchor);
-                authorities.roots.push(facts);
+        for (index, certificate) in parsed_certificates.into_iter().enumerate() {
+            let der = &certificates[index];
+            if is_intermediate[index] {
+                // An intermediate is not an anchor, so that its root's expiry, revocations and
+                // constraints apply to it.
+                authorities.below.push(der.clone());
+                continue;
             }
+
+            let anchor =
+                webpki::anchor_from_trusted_cert(der).map_err(|error| error.to_string())?;
+            let mut anchor = anchor.to_owned();
+            let constraints = UriLimits::take_from(&mut anchor);
+            authorities.limits.push(constraints);
+            authorities.anchors.push(anchor);
+            authorities.roots.push(certificate);
         }
+
         Ok(authorities)
     }
 
@@ -140,12 +145,13 @@ impl Authorities {
         &'a self,
         sent: &'a [CertificateDer<'_>],
     ) -> Vec<CertificateDer<'a>> {
-        let here = self
-            .below
-            .iter()
-            .filter(|here| !sent.iter().any(|sent| sent[..] == here[..]));
-        let sent = sent.iter().map(|sent| CertificateDer::from(&sent[..]));
-        sent.chain(here.map(|here| CertificateDer::from(&here[..])))
+        let was_sent = |der: &CertificateDer<'_>| sent.iter().any(|other| other[..] == der[..]);
+        let from_ca_file = self.below.iter().filter(|der| !was_sent(der));
+
+        sent.iter()
+            .map(|der| &der[..])
+            .chain(from_ca_file.map(|der| &der[..]))
+            .map(CertificateDer::from)
             .collect()
     }
 
@@ -158,81 +164,144 @@ impl Authorities {
         let index = self
             .anchors
             .iter()
-            .position(|anchor| std::ptr::eq(anchor, path.anchor()));
-        let index = index.ok_or(webpki::Error::UnknownIssuer)?;
+            .position(|anchor| std::ptr::eq(anchor, path.anchor()))
+            .ok_or(webpki::Error::UnknownIssuer)?;
         let root = &self.roots[index];
-        let limits = &self.limits[index];
-        let mut issuers = path.intermediate_certificates();
-        if !limits.allow(&path.end_entity().der())
-            || !issuers.all(|issuer| limits.allow(&issuer.der()))
-        {
-            return Err(webpki::Error::NameConstraintViolation);
+
+        check_uri_constraints(path, &self.limits[index])?;
+
+        let mut certificates = parse_path(path)?;
+        let leaf = &certificates[0];
+        check_links(&certificates, root, rules)?;
+        check_enrolment_revoked(leaf, root, rules)?;
+        check_path_len(&certificates[1..], root, rules)?;
+        if let Some(now) = rules.now {
+            check_root_validity(root, now)?;
         }
-        let read = |der: &CertificateDer<'_>| x509::facts(der).map_err(|_| webpki::Error::BadDer);
-        let mut on_path = vec![read(&path.end_entity().der())?];
-        for issuer in path.intermediate_certificates() {
-            on_path.push(read(&issuer.der())?);
-        }
-        // Other nodes may have accepted such a path, so a signature under it is unknown, not
-        // forged.
-        let fault = |error| {
-            if rules.now.is_some() {
-                error
-            } else {
-                webpki::Error::UnknownIssuer
-            }
-        };
-        let issuers = on_path[1..].iter().chain([root]);
-        for (at, (certificate, issuer)) in on_path.iter().zip(issuers).enumerate() {
-            check_revoked(certificate, issuer, at > 0, rules)?;
-            if at > 0 && !certificate.may_issue {
-                return Err(fault(webpki::Error::EndEntityUsedAsCa));
-            }
-            // A claim's validity must not change with time, so its authority may have expired
-            // since.
-            if rules.now.is_none() && issuer.not_after < certificate.not_before {
-                return Err(webpki::Error::UnknownIssuer);
-            }
-        }
-        if let Some(enrolled) = on_path[0].marks.enrolled()
-            && rules
-                .lists
-                .iter()
-                .any(|list| list.revokes_enrolled(enrolled) && list.is_by(root))
-        {
-            return Err(webpki::Error::CertRevoked);
-        }
-        // Self-issued certificates do not count (RFC 5280 §6.1.4 (l)).
-        let steps = on_path[1..]
+
+        let not_after = certificates
             .iter()
-            .filter(|issuer| issuer.subject != issuer.issuer)
-            .count();
-        if root.path_len.is_some_and(|most| steps > most as usize) {
-            return Err(fault(webpki::Error::PathLenConstraintViolated));
-        }
-        if let Some(time) = rules.now {
-            let [not_before, not_after] = [root.not_before, root.not_after].map(unix_time);
-            if time < not_before {
-                return Err(webpki::Error::CertNotValidYet { time, not_before });
-            }
-            if time > not_after {
-                return Err(webpki::Error::CertExpired { time, not_after });
-            }
-        }
-        let end = on_path
-            .iter()
-            .map(|facts| facts.not_after)
+            .map(|certificate| certificate.not_after)
             .fold(root.not_after, SystemTime::min);
         // Expiry does not matter for claims, so any path will do.
-        let is_longest = end == on_path[0].not_after || rules.now.is_none();
-        let grants = grants_of_path(&on_path, root);
+        let is_longest = not_after == leaf.not_after || rules.now.is_none();
+        let grants = grants_of_path(&certificates, root);
+
         Ok(ValidPath {
-            leaf: on_path.swap_remove(0),
-            end,
+            leaf: certificates.swap_remove(0),
+            end: not_after,
             is_longest,
             grants,
         })
     }
+}
+
+impl PathRules<'_> {
+    /// The error to report for a path that breaks a constraint which webpki does not check.
+    ///
+    /// Other nodes may have accepted such a path, so a signature under it is unknown, not forged.
+    fn constraint_error(&self, error: webpki::Error) -> webpki::Error {
+        if self.now.is_some() {
+            error
+        } else {
+            webpki::Error::UnknownIssuer
+        }
+    }
+}
+
+fn check_uri_constraints(
+    path: &VerifiedPath<'_>,
+    constraints: &UriLimits,
+) -> Result<(), webpki::Error> {
+    if !constraints.allow(&path.end_entity().der()) {
+        return Err(webpki::Error::NameConstraintViolation);
+    }
+
+    for issuer in path.intermediate_certificates() {
+        if !constraints.allow(&issuer.der()) {
+            return Err(webpki::Error::NameConstraintViolation);
+        }
+    }
+    Ok(())
+}
+
+/// Parses the leaf, followed by the intermediates.
+fn parse_path(path: &VerifiedPath<'_>) -> Result<Vec<Facts>, webpki::Error> {
+    let parse = |der| x509::facts(&der).map_err(|_| webpki::Error::BadDer);
+
+    let mut certificates = vec![parse(path.end_entity().der())?];
+    for issuer in path.intermediate_certificates() {
+        certificates.push(parse(issuer.der())?);
+    }
+    Ok(certificates)
+}
+
+/// Checks each certificate of a path against its issuer.
+fn check_links(path: &[Facts], root: &Facts, rules: &PathRules<'_>) -> Result<(), webpki::Error> {
+    for (index, certificate) in path.iter().enumerate() {
+        let issuer = path.get(index + 1).unwrap_or(root);
+        let is_authority = index > 0;
+
+        check_revoked(certificate, issuer, is_authority, rules)?;
+        if is_authority && !certificate.may_issue {
+            return Err(rules.constraint_error(webpki::Error::EndEntityUsedAsCa));
+        }
+
+        // A claim's validity must not change with time, so its authority may have expired since.
+        if rules.now.is_none() && issuer.not_after < certificate.not_before {
+            return Err(webpki::Error::UnknownIssuer);
+        }
+    }
+    Ok(())
+}
+
+/// Refuses an enrolled node that a list of the root revokes by its id or by its token.
+fn check_enrolment_revoked(
+    leaf: &Facts,
+    root: &Facts,
+    rules: &PathRules<'_>,
+) -> Result<(), webpki::Error> {
+    let Some(enrolment) = leaf.marks.enrolled() else {
+        return Ok(());
+    };
+
+    for list in rules.lists {
+        if list.revokes_enrolled(enrolment) && list.is_by(root) {
+            return Err(webpki::Error::CertRevoked);
+        }
+    }
+    Ok(())
+}
+
+/// Checks the root's `pathLenConstraint`.
+fn check_path_len(
+    intermediates: &[Facts],
+    root: &Facts,
+    rules: &PathRules<'_>,
+) -> Result<(), webpki::Error> {
+    // Self-issued certificates do not count (RFC 5280 §6.1.4 (l)).
+    let path_len = intermediates
+        .iter()
+        .filter(|intermediate| intermediate.subject != intermediate.issuer)
+        .count();
+
+    if root.path_len.is_some_and(|max| path_len > max as usize) {
+        return Err(rules.constraint_error(webpki::Error::PathLenConstraintViolated));
+    }
+    Ok(())
+}
+
+fn check_root_validity(root: &Facts, time: UnixTime) -> Result<(), webpki::Error> {
+    let not_before = unix_time(root.not_before);
+    if time < not_before {
+        return Err(webpki::Error::CertNotValidYet { time, not_before });
+    }
+
+    let not_after = unix_time(root.not_after);
+    if time > not_after {
+        return Err(webpki::Error::CertExpired { time, not_after });
+    }
+    Ok(())
 }
 
 fn grants_of_path(path: &[Facts], anchor: &Facts) -> Grants {
@@ -243,6 +312,7 @@ fn grants_of_path(path: &[Facts], anchor: &Facts) -> Grants {
     } else {
         anchor.grants.clone()
     };
+
     path.iter().fold(ceiling, |grants, certificate| {
         grants.intersection(&certificate.grants)
     })
@@ -257,16 +327,18 @@ fn check_revoked(
     rules: &PathRules<'_>,
 ) -> Result<(), webpki::Error> {
     let mut has_list = false;
-    for list in rules
-        .lists
-        .iter()
-        .filter(|list| list.is_about(is_authority) && list.is_by(issuer))
-    {
+    for list in rules.lists {
+        let applies = list.is_about(is_authority) && list.is_by(issuer);
+        if !applies {
+            continue;
+        }
+
         if list.revokes(certificate) {
             return Err(webpki::Error::CertRevoked);
         }
         has_list = true;
     }
+
     if rules.needs_list && !is_authority && !has_list {
         return Err(webpki::Error::UnknownRevocationStatus);
     }
@@ -279,26 +351,31 @@ pub(super) fn as_sent(
     mut chain: Vec<CertificateDer<'static>>,
     ca_file: &[CertificateDer<'static>],
 ) -> Vec<CertificateDer<'static>> {
-    let is_root =
-        |der: &CertificateDer<'_>| x509::facts(der).is_ok_and(|facts| has_issued(&facts, &facts));
     let leaf = chain.remove(0);
-    chain.retain(|certificate| !is_root(certificate));
+    chain.retain(|certificate| !is_self_signed(certificate));
     chain.insert(0, leaf);
+
     for _ in 0..CHAIN_MAX {
         let Some(issuer) = missing_issuer(&chain, ca_file) else {
             break;
         };
+
         let len = encoded_len(&chain) + encoded_len(std::slice::from_ref(issuer));
         if chain.len() == CHAIN_MAX || len > CHAIN_LEN_MAX {
             break;
         }
         chain.push(issuer.clone());
     }
+
     chain
 }
 
-/// An intermediate in `known` that has issued a certificate of `chain`, whose issuer the chain
-/// lacks.
+fn is_self_signed(der: &CertificateDer<'_>) -> bool {
+    x509::facts(der).is_ok_and(|certificate| has_issued(&certificate, &certificate))
+}
+
+/// An intermediate in `ca_file` that has issued a certificate of `chain` whose issuer is missing
+/// from the chain.
 fn missing_issuer<'a>(
     chain: &[CertificateDer<'static>],
     ca_file: &'a [CertificateDer<'static>],
@@ -310,37 +387,41 @@ fn missing_issuer<'a>(
     let has_issuer =
         |certificate: &Facts| sent.iter().any(|issuer| has_issued(issuer, certificate));
     let now = clock::wall_now();
+
     let mut candidates = Vec::new();
     for der in ca_file {
         let Ok(issuer) = x509::facts(der) else {
             continue;
         };
+
         let is_needed = sent
             .iter()
-            .any(|below| has_issued(&issuer, below) && !has_issuer(below));
+            .any(|certificate| has_issued(&issuer, certificate) && !has_issuer(certificate));
         if is_needed && !has_issued(&issuer, &issuer) {
             candidates.push((der, issuer));
         }
     }
+
     // The CA file may still list an intermediate next to its renewal.
     let (best, _) = candidates
         .into_iter()
-        .max_by_key(|(_, facts)| (facts.not_before <= now, facts.not_after))?;
+        .max_by_key(|(_, issuer)| (issuer.not_before <= now, issuer.not_after))?;
     Some(best)
 }
 
-/// Whether the authority at `at` chains to another certificate of `all` that acts as a root.
+/// Whether the authority at `index` chains to another of the `certificates` that acts as a root.
 fn is_below_a_root(index: usize, certificates: &[Facts]) -> bool {
     let mut path = vec![index];
     let mut last = index;
     loop {
-        let is_issuer = |other: &usize| {
-            *other != last && has_issued(&certificates[*other], &certificates[last])
-        };
-        let issuers: Vec<_> = (0..certificates.len()).filter(is_issuer).collect();
-        if issuers.is_empty() || has_issued(&certificates[last], &certificates[last]) {
+        let certificate = &certificates[last];
+        let issuers: Vec<_> = (0..certificates.len())
+            .filter(|&other| other != last && has_issued(&certificates[other], certificate))
+            .collect();
+        if issuers.is_empty() || has_issued(certificate, certificate) {
             return last != index;
         }
+
         match issuers.into_iter().find(|issuer| !path.contains(issuer)) {
             Some(issuer) => {
                 path.push(issuer);
@@ -362,18 +443,16 @@ pub(super) fn encoded_len(chain: &[CertificateDer<'_>]) -> usize {
     chain.iter().map(|certificate| 2 + certificate.len()).sum()
 }
 
-/// The certificate authorities of a CA file, each once.
+/// Parses the certificate authorities of a CA file, and drops duplicates.
 pub(super) fn roots(pem: &[u8], label: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
     let mut roots = Vec::new();
     for (index, root) in pem::certificates(pem, label)?.into_iter().enumerate() {
-        if let Err(text) = check_authority(&root) {
-            let text = format!("certificate {} in it: {text}", index + 1);
-            return Err(fault(
-                label,
-                text,
-                "list the authorities' certificates, and nothing else",
-            ));
+        if let Err(reason) = check_authority(&root) {
+            let reason = format!("certificate {} in it: {reason}", index + 1);
+            let remedy = "list the authorities' certificates, and nothing else";
+            return Err(fault(label, reason, remedy));
         }
+
         if !roots.contains(&root) {
             roots.push(root);
         }
@@ -385,6 +464,7 @@ fn check_authority(certificate: &CertificateDer<'_>) -> Result<(), String> {
     if !x509::facts(certificate)?.is_ca {
         return Err("it is not a certificate authority's".into());
     }
+
     webpki::anchor_from_trusted_cert(certificate).map_err(|error| error.to_string())?;
     Ok(())
 }

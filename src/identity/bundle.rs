@@ -23,14 +23,13 @@ pub(crate) struct FilePaths {
 }
 
 impl FilePaths {
-    /// Whether each can be replaced without harm to another.
+    /// Whether the paths all differ, so that replacing one file cannot overwrite another.
     #[cfg(feature = "authority")]
     pub(crate) fn are_distinct(&self) -> bool {
-        let all: Vec<_> = [&self.ca, &self.cert, &self.key]
-            .into_iter()
-            .chain(&self.crl)
-            .collect();
-        (1..all.len()).all(|at| !all[..at].contains(&all[at]))
+        let mut paths = vec![&self.ca, &self.cert, &self.key];
+        paths.extend(&self.crl);
+
+        (1..paths.len()).all(|index| !paths[..index].contains(&paths[index]))
     }
 }
 
@@ -45,6 +44,7 @@ pub(crate) struct Files<'a> {
 impl<'a> Files<'a> {
     pub(crate) fn read(paths: &'a FilePaths) -> Result<Self, Error> {
         let read_crl = |path: &Path| file::read(path, "revocation list", CRL_LEN_MAX);
+
         Ok(Self {
             paths,
             ca: file::read(&paths.ca, "CA file", PEM_LEN_MAX)?,
@@ -56,13 +56,11 @@ impl<'a> Files<'a> {
 
     /// A keyed hash of the contents, which detects changes without revealing the key.
     pub(crate) fn fingerprint(&self, secret: (u64, u64)) -> u128 {
+        let crl = self.crl.as_deref().unwrap_or_default();
+        let parts: [&[u8]; 4] = [&self.ca, &self.cert, &self.key, crl];
+
         let mut hasher = SipHasher13::new_with_keys(secret.0, secret.1);
-        for part in [
-            &self.ca,
-            &self.cert,
-            &*self.key,
-            self.crl.as_ref().unwrap_or(&Vec::new()),
-        ] {
+        for part in parts {
             hasher.write(&(part.len() as u64).to_be_bytes());
             hasher.write(part);
         }
@@ -76,6 +74,7 @@ impl<'a> Files<'a> {
             cert: named("certificate", cert),
             key: named("private key", key),
         };
+
         let identity = Identity::assemble(&self.ca, &self.cert, &self.key, rule, &labels)?;
         match (&self.crl, crl) {
             (Some(list), Some(path)) => identity.with_crl(list, &named("revocation list", path)),

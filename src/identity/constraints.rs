@@ -30,6 +30,7 @@ impl UriLimits {
         else {
             return Self::default();
         };
+
         anchor.name_constraints = (!others.is_empty()).then(|| Der::from(others));
         uri_constraints
     }
@@ -39,6 +40,7 @@ impl UriLimits {
         if self.permitted.is_empty() && self.excluded.is_empty() {
             return true;
         }
+
         let Ok((uris, has_unreadable_name)) = x509::uris(der) else {
             return false;
         };
@@ -49,8 +51,10 @@ impl UriLimits {
         let Some(host) = host_of(uri) else {
             return false;
         };
-        let is_in = |hosts: &[String]| hosts.iter().any(|constraint| is_within(host, constraint));
-        (self.permitted.is_empty() || is_in(&self.permitted)) && !is_in(&self.excluded)
+
+        let matches = |hosts: &[String]| hosts.iter().any(|entry| is_within(host, entry));
+        let is_permitted = self.permitted.is_empty() || matches(&self.permitted);
+        is_permitted && !matches(&self.excluded)
     }
 }
 
@@ -63,21 +67,23 @@ fn split(mut constraints: &[u8]) -> Option<(UriLimits, Vec<u8>)> {
         let (list_tag, mut subtrees, after) = element(constraints)?;
         constraints = after;
         let mut other_subtrees = Vec::new();
+
         while !subtrees.is_empty() {
             let (_, base, after) = element(subtrees)?;
-            match element(base)? {
-                (URI, host, []) => {
-                    let hosts = if list_tag == EXCLUDED {
-                        &mut uri_constraints.excluded
-                    } else {
-                        &mut uri_constraints.permitted
-                    };
-                    hosts.push(str::from_utf8(host).ok()?.to_ascii_lowercase());
-                }
-                _ => other_subtrees.extend(&subtrees[..subtrees.len() - after.len()]),
+            if let (URI, host, []) = element(base)? {
+                let hosts = if list_tag == EXCLUDED {
+                    &mut uri_constraints.excluded
+                } else {
+                    &mut uri_constraints.permitted
+                };
+                hosts.push(str::from_utf8(host).ok()?.to_ascii_lowercase());
+            } else {
+                let subtree_len = subtrees.len() - after.len();
+                other_subtrees.extend(&subtrees[..subtree_len]);
             }
             subtrees = after;
         }
+
         if !other_subtrees.is_empty() {
             others.extend(wrapped(list_tag, &other_subtrees));
         }
@@ -85,29 +91,31 @@ fn split(mut constraints: &[u8]) -> Option<(UriLimits, Vec<u8>)> {
     Some((uri_constraints, others))
 }
 
-/// The first element of some DER: its tag, its contents, and what follows it.
+/// Splits off the first element of some DER. Returns its tag, its contents, and the remaining
+/// bytes.
 fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (&[tag, length], rest) = der.split_first_chunk::<2>()?;
     let (length, rest) = match length {
         0..=0x7f => (usize::from(length), rest),
         0x81..=0x83 => {
             let (bytes, rest) = rest.split_at_checked(usize::from(length & 0x7f))?;
-            (
-                bytes
-                    .iter()
-                    .fold(0, |length, byte| length << 8 | usize::from(*byte)),
-                rest,
-            )
+            let length = bytes
+                .iter()
+                .fold(0, |length, byte| length << 8 | usize::from(*byte));
+            (length, rest)
         }
         _ => return None,
     };
+
     let (content, rest) = rest.split_at_checked(length)?;
     Some((tag, content, rest))
 }
 
 fn host_of(uri: &str) -> Option<&str> {
-    let authority = uri.split_once("://")?.1.split(['/', '?', '#']).next()?;
-    let host = authority.rsplit('@').next()?.split(':').next()?;
+    let (_scheme, rest) = uri.split_once("://")?;
+    let authority = rest.split(['/', '?', '#']).next()?;
+    let host_and_port = authority.rsplit('@').next()?;
+    let host = host_and_port.split(':').next()?;
     (!host.is_empty()).then_some(host)
 }
 
@@ -120,42 +128,53 @@ fn is_within(host: &str, constraint: &str) -> bool {
     }
 }
 
-/// Explains a name constraint violation, given the intermediates and the anchors' `limits`.
+/// Explains a name constraint violation, given the intermediates and the anchors' constraints.
 pub(super) fn explain(
     name: Option<&SpiffeName>,
     issuers: &[CertificateDer<'_>],
-    limits: &[UriLimits],
+    anchor_constraints: &[UriLimits],
 ) -> String {
-    let refuses =
-        |limits: &&UriLimits| name.is_some_and(|name| !limits.allow_uri(&name.to_string()));
-    if let Some(UriLimits {
-        permitted,
-        excluded,
-    }) = limits.iter().find(refuses)
+    if let Some(name) = name
+        && let Some(explanation) = explain_for_anchors(name, anchor_constraints)
     {
-        let cluster = name.map_or("", |name| &name.cluster);
-        return if permitted.is_empty() {
-            format!("its authority may certify no URIs of {excluded:?} (name constraints)")
-        } else {
-            format!(
-                "its authority may certify URIs of {permitted:?} only (name constraints), not of {cluster:?}"
-            )
-        };
+        return explanation;
     }
+
     if issuers.iter().any(has_limits_on_uris) {
         return "an authority between it and the root has name constraints on URIs, which can be checked only of \
                 authorities that the CA file names: name that one there, in place of the root above it"
             .into();
     }
+
     "an authority above it has name constraints that one of its names breaks, or that are on directory names, which cannot \
      be checked"
         .into()
+}
+
+/// Explains which anchor's URI constraints `name` violates, if any.
+fn explain_for_anchors(name: &SpiffeName, anchor_constraints: &[UriLimits]) -> Option<String> {
+    let violated = anchor_constraints
+        .iter()
+        .find(|constraints| !constraints.allow_uri(&name.to_string()))?;
+
+    let permitted = &violated.permitted;
+    let excluded = &violated.excluded;
+    let cluster = &name.cluster;
+    let explanation = if permitted.is_empty() {
+        format!("its authority may certify no URIs of {excluded:?} (name constraints)")
+    } else {
+        format!(
+            "its authority may certify URIs of {permitted:?} only (name constraints), not of {cluster:?}"
+        )
+    };
+    Some(explanation)
 }
 
 fn has_limits_on_uris(issuer: &CertificateDer<'_>) -> bool {
     let Ok(issuer) = x509::parse(issuer) else {
         return false;
     };
+
     issuer.extensions().iter().any(|extension| {
         let ParsedExtension::NameConstraints(constraints) = extension.parsed_extension() else {
             return false;
@@ -176,38 +195,34 @@ fn has_limits_on_uris(issuer: &CertificateDer<'_>) -> bool {
 mod tests {
     use super::*;
 
+    fn uri_constraints(permitted: &[&str], excluded: &[&str]) -> UriLimits {
+        UriLimits {
+            permitted: permitted.iter().map(ToString::to_string).collect(),
+            excluded: excluded.iter().map(ToString::to_string).collect(),
+        }
+    }
+
     #[test]
     fn a_host_is_within_itself_and_below_a_dot() {
-        let constraints = |permitted: &[&str], excluded: &[&str]| {
-            let owned = |hosts: &[&str]| hosts.iter().map(ToString::to_string).collect();
-            UriLimits {
-                permitted: owned(permitted),
-                excluded: owned(excluded),
-            }
-        };
-        for (constraints, uri, is_allowed) in [
-            (constraints(&["edge"], &[]), "spiffe://edge/node/a", true),
-            (constraints(&["edge"], &[]), "spiffe://Edge/node/a", true),
-            (constraints(&["edge"], &[]), "spiffe://x.edge/node/a", false),
+        let cases: [(&[&str], &[&str], &str, bool); 9] = [
+            (&["edge"], &[], "spiffe://edge/node/a", true),
+            (&["edge"], &[], "spiffe://Edge/node/a", true),
+            (&["edge"], &[], "spiffe://x.edge/node/a", false),
             (
-                constraints(&[".example.com"], &[]),
+                &[".example.com"],
+                &[],
                 "https://user@a.example.com:1/?x#y",
                 true,
             ),
-            (
-                constraints(&[".example.com"], &[]),
-                "https://example.com",
-                false,
-            ),
-            (constraints(&[], &["edge"]), "spiffe://edge/node/a", false),
-            (constraints(&[], &["edge"]), "spiffe://core/node/a", true),
-            (
-                constraints(&["edge", "core"], &["core"]),
-                "spiffe://core",
-                false,
-            ),
-            (constraints(&["edge"], &[]), "urn:edge", false),
-        ] {
+            (&[".example.com"], &[], "https://example.com", false),
+            (&[], &["edge"], "spiffe://edge/node/a", false),
+            (&[], &["edge"], "spiffe://core/node/a", true),
+            (&["edge", "core"], &["core"], "spiffe://core", false),
+            (&["edge"], &[], "urn:edge", false),
+        ];
+
+        for (permitted, excluded, uri, is_allowed) in cases {
+            let constraints = uri_constraints(permitted, excluded);
             assert_eq!(
                 constraints.allow_uri(uri),
                 is_allowed,
@@ -221,11 +236,11 @@ mod tests {
         let long = wrapped(0x30, &wrapped(0x82, &[b'x'; 300]));
         let edge = wrapped(0x30, &wrapped(URI, b"edge"));
         let both = wrapped(0xa0, &[long.as_slice(), &edge].concat());
+
         let (constraints, others) = split(&both).unwrap();
-        assert_eq!(
-            (constraints.permitted, others),
-            (vec!["edge".to_owned()], wrapped(0xa0, &long))
-        );
+        assert_eq!(constraints.permitted, ["edge"]);
+        assert_eq!(others, wrapped(0xa0, &long));
+
         for len in 1..both.len() {
             assert!(split(&both[..len]).is_none(), "{len}");
         }

@@ -17,12 +17,12 @@ use rustls::{
 
 use super::x509::{self, Facts};
 
-/// The cryptography of every handshake and signature: aws-lc-rs, the post-quantum hybrid
-/// X25519MLKEM768 first; or ring, which has no such hybrid, where that feature is on and aws-lc-rs
-/// is off.
+/// The cryptography of every handshake and signature. This is aws-lc-rs, which prefers the
+/// post-quantum hybrid X25519MLKEM768. If that feature is off and ring's is on, it is ring, which
+/// has no such hybrid.
 ///
-/// Passed to every builder, because rustls' process-wide default depends on what else the program
-/// links.
+/// The provider is passed to every builder, because rustls' process-wide default depends on what
+/// else the application links.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     Arc::clone(PROVIDER.get_or_init(|| Arc::new(backend::default_provider())))
@@ -31,34 +31,35 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 /// SHA-256, by the provider in use.
 pub(crate) fn digest(bytes: &[u8]) -> Bytes {
     static SHA_256: OnceLock<&'static dyn Hash> = OnceLock::new();
-    let hash = SHA_256.get_or_init(|| {
-        let suites = provider();
-        let suites = suites
-            .cipher_suites
-            .iter()
-            .filter_map(SupportedCipherSuite::tls13);
-        let mut hashes = suites.map(|suite| suite.common.hash_provider);
-        // RFC 8446 §9.1 demands it of every implementation.
-        hashes
-            .find(|hash| hash.algorithm() == HashAlgorithm::SHA256)
-            .expect("TLS_AES_128_GCM_SHA256 is there")
-    });
+    let hash = SHA_256.get_or_init(find_sha_256);
     Bytes::copy_from_slice(hash.hash(bytes).as_ref())
 }
 
+fn find_sha_256() -> &'static dyn Hash {
+    // RFC 8446 §9.1 requires this cipher suite of every implementation.
+    provider()
+        .cipher_suites
+        .iter()
+        .filter_map(SupportedCipherSuite::tls13)
+        .map(|suite| suite.common.hash_provider)
+        .find(|hash| hash.algorithm() == HashAlgorithm::SHA256)
+        .expect("TLS_AES_128_GCM_SHA256 is there")
+}
+
 pub(super) fn is_signed_by(message: &[u8], signature: &[u8], signer: &Facts) -> bool {
-    let mut algorithms = provider().signature_verification_algorithms.all.iter();
-    algorithms.any(|algorithm| {
-        algorithm
-            .verify_signature(&signer.key, message, signature)
-            .is_ok()
+    let algorithms = provider().signature_verification_algorithms.all;
+    algorithms.iter().any(|algorithm| {
+        let result = algorithm.verify_signature(&signer.key, message, signature);
+        result.is_ok()
     })
 }
 
 /// Whether the provider supports a signature algorithm, given in DER with its parameters.
 pub(super) fn is_accepted(algorithm: &[u8]) -> bool {
-    let mut accepted = provider().signature_verification_algorithms.all.iter();
-    accepted.any(|accepted| accepted.signature_alg_id().as_ref() == algorithm)
+    let supported = provider().signature_verification_algorithms.all;
+    supported
+        .iter()
+        .any(|candidate| candidate.signature_alg_id().as_ref() == algorithm)
 }
 
 /// Describes an unsupported signature algorithm, by name if it is a common one.
@@ -89,15 +90,13 @@ pub(super) fn algorithm(identifier: &[u8]) -> String {
             "SHA-224 and RSA",
         ),
     ];
-    let found = NAMES
-        .iter()
-        .find(|(oid, _)| identifier.windows(oid.len()).any(|part| part == *oid));
-    let name = match found {
-        Some((_, name)) => (*name).to_owned(),
-        None => format!(
-            "the algorithm {}",
-            x509::hex(&identifier[..identifier.len().min(32)])
-        ),
+
+    let contains = |oid: &[u8]| identifier.windows(oid.len()).any(|part| part == oid);
+    let name = if let Some((_, name)) = NAMES.iter().find(|(oid, _)| contains(oid)) {
+        (*name).to_owned()
+    } else {
+        let prefix = &identifier[..identifier.len().min(32)];
+        format!("the algorithm {}", x509::hex(prefix))
     };
     format!("{name}, which is not accepted")
 }

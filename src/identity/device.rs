@@ -25,20 +25,21 @@ use crate::util::{
 
 /// The longest wait for a handshake's signature; the peer gives up a second later.
 const SIGN_MAX: Duration = Duration::from_secs(4);
-/// An incoming handshake gets a turn if those ahead of it should be done within this time. A peer
-/// that calls a restarted node waits only a second, so a longer queue would be signed for peers
-/// that have given up.
+/// An incoming handshake gets a permit if those ahead of it should be done within this delay. A
+/// peer that dials a restarted node waits only a second, so a longer queue would be signed for
+/// peers that have given up.
 const TURN_WITHIN: Duration = Duration::from_millis(250);
-/// The most requests queued for each purpose. Each handshake among them occupies a thread.
+/// The maximum number of requests queued for each purpose. Each handshake among them occupies a
+/// thread.
 const WAITING_MAX: usize = 32;
-/// The most signatures made while a record waits. Handshakes go first, since a node without
-/// connections is suspected; but anyone can start them.
+/// The maximum number of signatures made while a record waits. Handshakes go first, since a node
+/// without connections is suspected; but anyone can start them.
 const OVERTAKEN_MAX: u32 = 4;
 
 pub(super) type SignResult = Result<Vec<u8>, String>;
 type SignFn = dyn Fn(&[u8]) -> SignResult + Send + Sync;
 
-/// The use of a signature, which decides its place in the queue.
+/// The use of a signature, which decides its priority in the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeyUse {
     Claim,
@@ -88,10 +89,11 @@ impl Device {
     pub(crate) fn try_turn(&self) -> Option<KeyTurn> {
         let mut queue = lock(&self.queue);
         let ahead = queue.turns.max(queue.handshakes());
-        // Half of the places stay free for this node's own dials.
+        // Half of the queue stays free for this node's own dials.
         if ahead >= WAITING_MAX / 2 || queue.time_for(ahead) > TURN_WITHIN {
             return None;
         }
+
         queue.turns += 1;
         Some(KeyTurn(Arc::clone(&self.queue)))
     }
@@ -101,6 +103,7 @@ impl Device {
         if lock(&self.queue).is_too_long() {
             return Err("too many handshakes wait for it".into());
         }
+
         let (sender, receiver) = sync_channel(1);
         let job_id = self.submit(KeyUse::Handshake, message.to_vec(), move |result| {
             let _ = sender.try_send(result); // the wait may have timed out
@@ -108,11 +111,12 @@ impl Device {
         if let Ok(result) = receiver.recv_timeout(SIGN_MAX) {
             return result;
         }
+
         lock(&self.queue).jobs.retain(|job| job.number != job_id);
         Err(format!("no answer within {SIGN_MAX:?}"))
     }
 
-    /// Queues a message and returns the job's number. `answer` runs on the key's thread, before the
+    /// Queues a message and returns the job's id. `on_signed` runs on the key's thread, before the
     /// next signature.
     pub(super) fn submit(
         &self,
@@ -125,10 +129,12 @@ impl Device {
             Some(worker) => worker,
             none => none.insert(self.start_thread()?),
         };
+
         let mut queue = lock(&self.queue);
         if queue.waiting(usage) >= WAITING_MAX {
             return Err("too many signatures wait for it".into());
         }
+
         queue.last_number += 1;
         let job_id = queue.last_number;
         queue.jobs.push_back(Job {
@@ -137,15 +143,18 @@ impl Device {
             message,
             answer: Box::new(on_signed),
         });
+
         let _ = worker.waker.try_send(()); // one pending wake-up is enough
         Ok(job_id)
     }
 
-    /// Ends the signing thread, so that the program may fork. The next signature starts a new one.
+    /// Ends the signing thread, so that the application may fork. The next signature starts a new
+    /// one.
     pub(super) fn stop_thread(&self) {
         let Some(Worker { waker, thread }) = lock(&self.worker).take() else {
             return;
         };
+
         drop(waker);
         let _ = thread.join(); // or a fork could inherit the queue locked
     }
@@ -154,6 +163,7 @@ impl Device {
         let (waker, wakeups) = sync_channel(1);
         let key = Arc::clone(&self.key);
         let queue = Arc::clone(&self.queue);
+
         let builder = thread::Builder::new().name("phalanx-signer".into());
         match builder.spawn(move || serve(&*key, &queue, &wakeups)) {
             Ok(thread) => Ok(Worker { waker, thread }),
@@ -172,9 +182,10 @@ impl fmt::Debug for Device {
 
 impl TlsKey for Device {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        offered
-            .contains(&self.scheme.0)
-            .then(|| Box::new(self.clone()) as _)
+        if !offered.contains(&self.scheme.0) {
+            return None;
+        }
+        Some(Box::new(self.clone()))
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
@@ -204,12 +215,12 @@ struct Job {
 struct Queue {
     jobs: VecDeque<Job>,
     last_number: u64,
-    /// The use of the latest job, and whether the key still works on it.
+    /// The use of the latest job, and whether the key is still signing it.
     latest: Option<KeyUse>,
     is_busy: bool,
     /// Signatures made since a record began to wait.
     overtaken: u32,
-    /// The time that the last signature took.
+    /// The duration of the last signature.
     pace: Duration,
     /// The number of live `KeyTurn`s.
     turns: usize,
@@ -221,13 +232,13 @@ impl Queue {
     }
 
     fn handshakes(&self) -> usize {
-        self.waiting(KeyUse::Handshake)
-            + usize::from(self.is_busy && self.latest == Some(KeyUse::Handshake))
+        let is_signing_one = self.is_busy && self.latest == Some(KeyUse::Handshake);
+        self.waiting(KeyUse::Handshake) + usize::from(is_signing_one)
     }
 
     fn time_for(&self, signatures: usize) -> Duration {
-        self.pace
-            .saturating_mul(u32::try_from(signatures).unwrap_or(u32::MAX))
+        let count = u32::try_from(signatures).unwrap_or(u32::MAX);
+        self.pace.saturating_mul(count)
     }
 
     /// Whether one more handshake would time out, given that claims and records take some of the
@@ -236,47 +247,54 @@ impl Queue {
         self.time_for(self.handshakes()) > SIGN_MAX / 2
     }
 
-    /// Takes the next job. A claim may be a refutation and goes first, but not twice in a row.
+    /// Removes the next job from the queue, and marks the key as busy with it.
     fn next(&mut self) -> Option<Job> {
-        let rank = |job: &Job| match job.usage {
-            KeyUse::Claim if self.latest != Some(KeyUse::Claim) => 0,
-            KeyUse::Record if self.overtaken >= OVERTAKEN_MAX => 1,
-            KeyUse::Handshake => 2,
-            KeyUse::Record => 3,
-            KeyUse::Claim => 4,
-        };
-        let (at, _) = self
-            .jobs
-            .iter()
-            .enumerate()
-            .min_by_key(|(_, job)| rank(job))?;
-        let job = self.jobs.remove(at)?;
+        let index = (0..self.jobs.len()).min_by_key(|&index| self.rank(self.jobs[index].usage))?;
+        let job = self.jobs.remove(index)?;
+
         let overtakes = job.usage != KeyUse::Record && self.waiting(KeyUse::Record) > 0;
         self.overtaken = if overtakes { self.overtaken + 1 } else { 0 };
         self.latest = Some(job.usage);
         self.is_busy = true;
         Some(job)
     }
+
+    /// The lowest rank is signed first. A claim may be a refutation and goes first, but not twice
+    /// in a row.
+    fn rank(&self, usage: KeyUse) -> u8 {
+        match usage {
+            KeyUse::Claim if self.latest != Some(KeyUse::Claim) => 0,
+            KeyUse::Record if self.overtaken >= OVERTAKEN_MAX => 1,
+            KeyUse::Handshake => 2,
+            KeyUse::Record => 3,
+            KeyUse::Claim => 4,
+        }
+    }
 }
 
 fn serve(key: &SignFn, queue: &Mutex<Queue>, wakeups: &Receiver<()>) {
     while wakeups.recv().is_ok() {
-        for Job {
-            message, answer, ..
-        } in std::iter::from_fn(|| lock(queue).next())
-        {
-            let begun = clock::monotonic();
-            let result = catch_unwind(AssertUnwindSafe(|| key(&message)));
-            {
-                let mut queue = lock(queue);
-                queue.pace = begun.elapsed();
-                queue.is_busy = false;
-            }
-            guarded("a log subscriber", || {
-                answer(result.unwrap_or_else(|_| Err("it panicked".into())));
-            });
+        // The queue is unlocked while a job runs.
+        for job in std::iter::from_fn(|| lock(queue).next()) {
+            run_job(key, queue, job);
         }
     }
+}
+
+fn run_job(key: &SignFn, queue: &Mutex<Queue>, job: Job) {
+    let started_at = clock::monotonic();
+    let result = catch_unwind(AssertUnwindSafe(|| key(&job.message)));
+
+    {
+        let mut queue = lock(queue);
+        queue.pace = started_at.elapsed();
+        queue.is_busy = false;
+    }
+
+    let on_signed = job.answer;
+    guarded("a log subscriber", || {
+        on_signed(result.unwrap_or_else(|_| Err("it panicked".into())));
+    });
 }
 
 #[cfg(test)]
@@ -292,7 +310,7 @@ mod tests {
         }
     }
 
-    /// The order of signatures if each use asks again as soon as it is served.
+    /// The order of signatures if each use submits a new job as soon as it is served.
     fn order<const N: usize>(uses: &[KeyUse]) -> [KeyUse; N] {
         let mut queue = Queue {
             jobs: uses.iter().copied().map(job).collect(),
@@ -323,17 +341,15 @@ mod tests {
     fn a_slower_key_takes_fewer_handshakes_at_a_time() {
         let scheme = (SignatureScheme::ED25519, SignatureAlgorithm::ED25519);
         let device = Device::new(scheme, Arc::new(|_| Ok(Vec::new())));
+
         for (millis, expected) in [(1, 16), (100, 3), (500, 1)] {
             lock(&device.queue).pace = Duration::from_millis(millis);
             let permits: Vec<_> = std::iter::from_fn(|| device.try_turn()).collect();
             assert_eq!(permits.len(), expected, "at {millis} ms");
         }
+
         lock(&device.queue).jobs.extend([Handshake; 5].map(job));
-        assert!(
-            device
-                .sign(b"m")
-                .unwrap_err()
-                .contains("too many handshakes")
-        );
+        let error = device.sign(b"m").unwrap_err();
+        assert!(error.contains("too many handshakes"));
     }
 }

@@ -1,4 +1,4 @@
-//! Checks each file of an identity separately, so that a fault in one does not hide those in the
+//! Checks each file of an identity separately, so that an error in one does not hide those in the
 //! others.
 
 use std::path::Path;
@@ -14,8 +14,8 @@ use super::{
 };
 use crate::{Error, util::shown};
 
-/// A warning for each PEM block that its file is not read for. Several settings may name the same
-/// file.
+/// A warning for each PEM block of a kind that is ignored in its file. Several settings may name
+/// the same file.
 pub(crate) fn left_out(paths: &FilePaths) -> Vec<String> {
     let files = [
         ("tls.ca", Some(&paths.ca), &pem::CERTIFICATES),
@@ -23,22 +23,28 @@ pub(crate) fn left_out(paths: &FilePaths) -> Vec<String> {
         ("tls.key", Some(&paths.key), &pem::KEYS),
         ("tls.crl", paths.crl.as_ref(), &pem::LISTS),
     ];
+
     let mut warnings = Vec::new();
-    for (at, (key, path, _)) in files.iter().enumerate() {
+    for (index, (key, path, _)) in files.iter().enumerate() {
         let Some(path) = *path else { continue };
-        if files[..at]
+        let is_repeated = files[..index]
             .iter()
-            .any(|(_, earlier, _)| *earlier == Some(path))
-        {
+            .any(|(_, earlier, _)| *earlier == Some(path));
+        if is_repeated {
             continue;
         }
-        let settings = files.iter().filter(|(_, other, _)| *other == Some(path));
-        let wanted: Vec<_> = settings.map(|(.., wanted)| *wanted).collect();
+
+        let expected_kinds: Vec<_> = files
+            .iter()
+            .filter(|(_, other, _)| *other == Some(path))
+            .map(|(.., kind)| *kind)
+            .collect();
+
         // Read errors were reported when the file was loaded.
         let text = Zeroizing::new(file::read(path, "file", CRL_LEN_MAX).unwrap_or_default());
-        for (line, label) in pem::others(&text, &wanted) {
+        for (line, block) in pem::others(&text, &expected_kinds) {
             warnings.push(format!(
-                "{key} = {}: {label} in line {line} is not read there",
+                "{key} = {}: {block} in line {line} is not read there",
                 shown::path(path)
             ));
         }
@@ -60,11 +66,13 @@ pub(crate) fn fault_in_certificate(path: &Path, rule: Option<&NameRule>) -> Opti
         Ok(chain) => chain,
         Err(error) => return Some(error),
     };
+
     if let Err(error) = name_in(&chain, rule, &label) {
         return Some(error);
     }
+
     let reason = match x509::facts(&chain[0]) {
-        Ok(facts) => format!("its key is {}", facts.weakness?),
+        Ok(leaf) => format!("its key is {}", leaf.weakness?),
         Err(reason) => reason,
     };
     Some(fault(label, reason, "issue a new one"))
@@ -80,19 +88,17 @@ pub(super) fn name_in(
         .map_err(|reason| explain_missing_name(chain, rule, label, reason))
 }
 
-/// The error for a chain whose first certificate names no node, for the reason `text`.
+/// The error for a chain whose first certificate names no node, for the given `reason`.
 fn explain_missing_name(
     chain: &[CertificateDer<'_>],
     rule: Option<&NameRule>,
     label: &str,
     reason: String,
 ) -> Error {
-    let is_authority =
-        |certificate: &CertificateDer<'_>| x509::facts(certificate).is_ok_and(|facts| facts.is_ca);
-    match chain
-        .iter()
-        .position(|certificate| !is_authority(certificate))
-    {
+    let is_authority = |der| x509::facts(der).is_ok_and(|certificate| certificate.is_ca);
+    let leaf_index = chain.iter().position(|der| !is_authority(der));
+
+    match leaf_index {
         Some(0) if rule.is_some() => {
             let remedy = "issue it with one name that has the node's id in place of the *, or correct tls.names";
             fault(label, reason, remedy)
@@ -102,18 +108,17 @@ fn explain_missing_name(
                           from a DNS name or another SPIFFE id";
             fault(label, reason, remedy)
         }
-        Some(at) => {
-            let number = at + 1;
-            let text = format!(
+        Some(index) => {
+            let number = index + 1;
+            let reason = format!(
                 "an authority's certificate comes first in it, and the node's own is number {number}"
             );
-            fault(label, text, "put the node's own first, then its issuer's")
+            fault(label, reason, "put the node's own first, then its issuer's")
         }
-        None => fault(
-            label,
-            "it is an authority's certificate",
-            "name the one that was issued to the node",
-        ),
+        None => {
+            let remedy = "name the one that was issued to the node";
+            fault(label, "it is an authority's certificate", remedy)
+        }
     }
 }
 
@@ -125,16 +130,15 @@ pub(crate) fn fault_in_key(path: &Path) -> Option<Error> {
         Ok((key, _)) => key,
         Err(error) => return Some(error),
     };
+
     let error = provider().key_provider.load_private_key(key).err()?;
-    Some(fault(
-        label,
-        format!("it cannot be used ({error})"),
-        "use a key for ECDSA on P-256",
-    ))
+    let reason = format!("it cannot be used ({error})");
+    Some(fault(label, reason, "use a key for ECDSA on P-256"))
 }
 
 pub(crate) fn fault_in_lists(path: &Path) -> Option<Error> {
-    let text = file::read(path, "revocation list", CRL_LEN_MAX);
-    text.and_then(|text| pem::revocation_lists(&text, &named("revocation list", path)))
+    let label = named("revocation list", path);
+    file::read(path, "revocation list", CRL_LEN_MAX)
+        .and_then(|text| pem::revocation_lists(&text, &label))
         .err()
 }

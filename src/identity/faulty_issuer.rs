@@ -1,17 +1,17 @@
-//! Finds out whether a chain's fault is in an intermediate authority. webpki reports a fault
-//! without the certificate that has it, and a new leaf cannot mend an intermediate.
+//! Finds out whether an intermediate authority is the cause of a chain's error. webpki reports an
+//! error without the certificate that has it, and a new leaf cannot fix an intermediate.
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
 use super::{crypto::provider, x509};
 
-/// The remedy for such a fault.
+/// The remedy for an error in an intermediate.
 pub(super) const REMEDY: &str = "a new certificate of the node cannot help; have that authority's \
      certificate issued again, or put it into tls.ca in place of the root";
 
-/// Names the intermediates, if the leaf is valid below one of them. That costs at most one check of
-/// a signature for each.
+/// Returns the names of the intermediates, if the leaf is valid below one of them. That costs at
+/// most one signature check for each.
 pub(super) fn above_valid_leaf(
     leaf: &EndEntityCert<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -23,8 +23,10 @@ pub(super) fn above_valid_leaf(
         .filter_map(|issuer| webpki::anchor_from_trusted_cert(issuer).ok())
         .collect();
     let algorithms = provider().signature_verification_algorithms.all;
-    leaf.verify_for_usage(algorithms, &anchors, &[], now, usage, None, None)
-        .ok()?;
+    let path = leaf.verify_for_usage(algorithms, &anchors, &[], now, usage, None, None);
+    if path.is_err() {
+        return None;
+    }
 
     let names: Vec<_> = intermediates
         .iter()

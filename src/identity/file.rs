@@ -24,7 +24,7 @@ pub(super) const PEM_LEN_MAX: u64 = 1 << 20;
 /// The longest revocation list, in bytes: some 200,000 entries.
 pub(super) const CRL_LEN_MAX: u64 = 16 << 20;
 
-/// An error about the certificate, key or list labelled `what`.
+/// An error about the certificate, key or list with this `label`.
 pub(crate) fn fault(
     label: impl Into<String>,
     reason: impl Into<String>,
@@ -51,11 +51,13 @@ pub(super) fn read_secret(
     len_max: u64,
 ) -> Result<Zeroizing<Vec<u8>>, Error> {
     let (file, metadata) = open(path, label)?;
-    // The mode of the opened file, not of the path: a symbolic link is followed, its target counts.
-    refuse_open_mode(path, label, &metadata)?;
-    // Allocated at once: a growing buffer leaves copies of the secret behind.
+    // The mode of the opened file counts, so for a symbolic link that of its target.
+    check_key_mode(path, label, &metadata)?;
+
+    // The buffer is allocated once: a growing one leaves copies of the secret behind.
     let capacity = usize::try_from(metadata.len().min(len_max) + 1).unwrap_or(0);
-    read_open(file, path, label, len_max, Vec::with_capacity(capacity)).map(Zeroizing::new)
+    let buffer = Vec::with_capacity(capacity);
+    read_open(file, path, label, len_max, buffer).map(Zeroizing::new)
 }
 
 /// A file's label in error messages: `private key /etc/lb/key.pem`.
@@ -66,17 +68,20 @@ pub(super) fn named(label: &str, path: &Path) -> String {
 fn open(path: &Path, label: &str) -> Result<(File, Metadata), Error> {
     // Checked before opening, because opening a device can have side effects.
     let metadata = fs::metadata(path).map_err(|source| unreadable(path, source))?;
-    refuse_irregular(path, label, &metadata)?;
+    check_regular_file(path, label, &metadata)?;
+
     let mut options = File::options();
     options.read(true);
-    // Non-blocking, and checked again: a FIFO swapped in meanwhile would wait for its writer.
+    // A FIFO swapped in meanwhile would wait for its writer, so the file is opened without
+    // blocking, and checked again.
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::custom_flags(&mut options, libc::O_NONBLOCK);
     let file = options
         .open(path)
         .map_err(|source| unreadable(path, source))?;
+
     let metadata = file.metadata().map_err(|source| unreadable(path, source))?;
-    refuse_irregular(path, label, &metadata)?;
+    check_regular_file(path, label, &metadata)?;
     Ok((file, metadata))
 }
 
@@ -90,6 +95,7 @@ fn read_open(
     file.take(len_max + 1)
         .read_to_end(&mut bytes)
         .map_err(|source| unreadable(path, source))?;
+
     if bytes.len() as u64 > len_max {
         let reason = format!("it has more than {len_max} bytes");
         return Err(fault(named(label, path), reason, "name the right file"));
@@ -97,10 +103,11 @@ fn read_open(
     Ok(bytes)
 }
 
-fn refuse_irregular(path: &Path, label: &str, metadata: &Metadata) -> Result<(), Error> {
+fn check_regular_file(path: &Path, label: &str, metadata: &Metadata) -> Result<(), Error> {
     if metadata.is_file() {
         return Ok(());
     }
+
     let kind = if metadata.is_dir() {
         "it is a directory"
     } else {
@@ -124,22 +131,20 @@ fn unreadable(path: &Path, source: io::Error) -> Error {
 }
 
 #[cfg(unix)]
-fn refuse_open_mode(path: &Path, label: &str, metadata: &Metadata) -> Result<(), Error> {
+fn check_key_mode(path: &Path, label: &str, metadata: &Metadata) -> Result<(), Error> {
     use std::os::unix::fs::MetadataExt;
 
-    match mode_fault(metadata.mode(), metadata.uid()) {
-        None => Ok(()),
-        Some(text) => Err(fault(
-            named(label, path),
-            text,
-            key_permissions::remedy(path, metadata.uid()),
-        )),
-    }
+    let Some(reason) = mode_fault(metadata.mode(), metadata.uid()) else {
+        return Ok(());
+    };
+
+    let remedy = key_permissions::remedy(path, metadata.uid());
+    Err(fault(named(label, path), reason, remedy))
 }
 
 #[cfg(not(unix))]
 #[expect(clippy::unnecessary_wraps, reason = "the signature of the Unix twin")]
-fn refuse_open_mode(_: &Path, _: &str, _: &Metadata) -> Result<(), Error> {
+fn check_key_mode(_: &Path, _: &str, _: &Metadata) -> Result<(), Error> {
     Ok(())
 }
 
@@ -150,15 +155,18 @@ fn refuse_open_mode(_: &Path, _: &str, _: &Metadata) -> Result<(), Error> {
 #[cfg(unix)]
 fn mode_fault(mode: u32, uid: u32) -> Option<String> {
     let allowed = if uid == 0 { 0o740 } else { 0o700 };
-    (mode & 0o777 & !allowed != 0)
-        .then(|| format!("other users have access (mode {:04o})", mode & 0o777))
+    let permissions = mode & 0o777;
+    if permissions & !allowed == 0 {
+        return None;
+    }
+    Some(format!("other users have access (mode {permissions:04o})"))
 }
 
 /// A file to be written.
 pub(super) struct Draft<'a> {
     pub(super) name: &'a str,
     pub(super) bytes: Vec<u8>,
-    /// Only the owner may read it. Wiped from memory once it is written.
+    /// Only the owner may read the file, and its bytes are wiped from memory on drop.
     pub(super) secret: bool,
 }
 
@@ -178,16 +186,20 @@ pub(super) fn write_all(dir: &Path, pending_files: &[Draft<'_>]) -> Result<Vec<P
         .iter()
         .map(|file| dir.join(file.name))
         .collect();
+
     let mut staged = Vec::with_capacity(pending_files.len());
     for (path, file) in paths.iter().zip(pending_files) {
-        staged.push(stage(path, file).map_err(|source| unwritable(path, source))?);
+        let replacement = stage(path, file).map_err(|source| unwritable(path, source))?;
+        staged.push(replacement);
     }
+
     for (path, replacement) in paths.iter().zip(staged) {
         replacement
             .publish()
             .map_err(|source| unfinished(path, source))?;
         step();
     }
+
     files::sync(dir).map_err(|source| unfinished(dir, source))?;
     Ok(paths)
 }
@@ -200,52 +212,44 @@ pub(super) fn write(
     bytes: Vec<u8>,
     is_secret: bool,
 ) -> Result<(), Error> {
-    let (Some(dir), Some(name)) = (
-        path.parent(),
-        path.file_name().and_then(|name| name.to_str()),
-    ) else {
-        return Err(fault(
-            named(label, path),
-            "it is not a file name",
-            "name a file",
-        ));
+    let name = path.file_name().and_then(|name| name.to_str());
+    let (Some(dir), Some(name)) = (path.parent(), name) else {
+        let reason = "it is not a file name";
+        return Err(fault(named(label, path), reason, "name a file"));
     };
     let dir = if dir.as_os_str().is_empty() {
         Path::new(".")
     } else {
         dir
     };
-    write_all(
-        dir,
-        &[Draft {
-            name,
-            bytes,
-            secret: is_secret,
-        }],
-    )
-    .map(drop)
+
+    let file = Draft {
+        name,
+        bytes,
+        secret: is_secret,
+    };
+    write_all(dir, &[file])?;
+    Ok(())
 }
 
+/// Creates `dir` if it is missing, and refuses it if anyone may replace its files.
 fn prepare(dir: &Path) -> Result<(), Error> {
     files::create_dir(dir).map_err(|source| unwritable(dir, source))?;
+
     #[cfg(unix)]
     {
         use std::os::unix::fs::MetadataExt;
 
-        let mode = fs::metadata(dir)
-            .map_err(|source| unwritable(dir, source))?
-            .mode();
+        let metadata = fs::metadata(dir).map_err(|source| unwritable(dir, source))?;
+        let mode = metadata.mode() & 0o7777;
+        let is_world_writable = mode & 0o002 != 0;
         // With the sticky bit, as in /tmp, nobody else can replace what we put there.
-        if mode & 0o002 != 0 && mode & 0o1000 == 0 {
-            let text = format!(
-                "anyone may replace the files in it (mode {:04o})",
-                mode & 0o7777
-            );
-            return Err(fault(
-                named("directory", dir),
-                text,
-                format!("run: chmod o-w {}", dir.display()),
-            ));
+        let is_sticky = mode & 0o1000 != 0;
+
+        if is_world_writable && !is_sticky {
+            let reason = format!("anyone may replace the files in it (mode {mode:04o})");
+            let remedy = format!("run: chmod o-w {}", dir.display());
+            return Err(fault(named("directory", dir), reason, remedy));
         }
     }
     Ok(())
@@ -264,13 +268,16 @@ fn unfinished(path: &Path, source: io::Error) -> Error {
     Error::file("write", path, source, remedy)
 }
 
-/// Writes a draft to disk under a hidden name.
+/// Writes a file to disk under a hidden name.
 fn stage(target: &Path, file: &Draft<'_>) -> io::Result<Replacement> {
-    let mut replacement = Replacement::anew(target, if file.secret { 0o600 } else { 0o644 })?;
+    let mode = if file.secret { 0o600 } else { 0o644 };
+    let mut replacement = Replacement::anew(target, mode)?;
     step();
+
     replacement.write_all(&file.bytes)?;
     replacement.sync()?;
     step();
+
     Ok(replacement)
 }
 
@@ -288,7 +295,7 @@ pub(super) mod killed {
 
     /// The exit code of such a process.
     pub(in super::super) const CODE: i32 = 87;
-    /// Steps left until the process exits; 0 means never.
+    /// The number of steps until the process exits; 0 means never.
     static LEFT: AtomicU32 = AtomicU32::new(0);
 
     /// Exits at that step without running destructors, as if killed.
@@ -297,7 +304,12 @@ pub(super) mod killed {
     }
 
     pub(in super::super) fn step() {
-        if LEFT.load(SeqCst) > 0 && LEFT.fetch_sub(1, SeqCst) == 1 {
+        if LEFT.load(SeqCst) == 0 {
+            return;
+        }
+
+        let was_last = LEFT.fetch_sub(1, SeqCst) == 1;
+        if was_last {
             std::process::exit(CODE);
         }
     }
@@ -308,6 +320,19 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     use super::*;
+
+    fn pending_file<'a>(name: &'a str, text: &str, is_secret: bool) -> Draft<'a> {
+        Draft {
+            name,
+            bytes: text.into(),
+            secret: is_secret,
+        }
+    }
+
+    fn set_mode(path: &Path, mode: u32) {
+        let permissions = fs::Permissions::from_mode(mode);
+        fs::set_permissions(path, permissions).expect("the test owns the file");
+    }
 
     #[test]
     fn only_the_owner_may_read_a_key_and_roots_group() {
@@ -322,29 +347,27 @@ mod tests {
             (0o100_660, 0, false),
             (0o100_601, 0, false),
         ] {
-            assert_eq!(
-                mode_fault(mode, uid).is_none(),
-                is_allowed,
-                "{mode:o} of {uid}"
-            );
+            let problem = mode_fault(mode, uid);
+            assert_eq!(problem.is_none(), is_allowed, "{mode:o} of {uid}");
         }
     }
 
     #[test]
     fn a_link_to_an_open_key_is_refused_by_its_target() {
         let dir = tempfile::tempdir().unwrap();
-        let (key, link) = (dir.path().join("key.pem"), dir.path().join("link.pem"));
+        let key = dir.path().join("key.pem");
+        let link = dir.path().join("link.pem");
         fs::write(&key, "x").unwrap();
         symlink(&key, &link).unwrap();
-        fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
+
+        set_mode(&key, 0o644);
         let error = read_secret(&link, "private key", 10)
             .unwrap_err()
             .to_string();
-        assert!(
-            error.contains("mode 0644") && error.contains("run: chmod 600"),
-            "{error}"
-        );
-        fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
+        assert!(error.contains("mode 0644"), "{error}");
+        assert!(error.contains("run: chmod 600"), "{error}");
+
+        set_mode(&key, 0o600);
         assert_eq!(**read_secret(&link, "private key", 10).unwrap(), *b"x");
     }
 
@@ -352,13 +375,9 @@ mod tests {
     fn an_irregular_file_is_refused_without_waiting() {
         let dir = tempfile::tempdir().unwrap();
         let fifo = dir.path().join("fifo");
-        assert!(
-            std::process::Command::new("mkfifo")
-                .arg(&fifo)
-                .status()
-                .unwrap()
-                .success()
-        );
+        let status = std::process::Command::new("mkfifo").arg(&fifo).status();
+        assert!(status.unwrap().success());
+
         for (path, expected) in [
             (fifo.as_path(), "it is not a regular file"),
             (dir.path(), "it is a directory"),
@@ -369,10 +388,10 @@ mod tests {
             assert!(error.contains(expected), "{error}");
             assert!(error.contains(&path.display().to_string()), "{error}");
         }
-        fs::write(dir.path().join("long"), "12345678901").unwrap();
-        let error = read(&dir.path().join("long"), "certificate", 10)
-            .unwrap_err()
-            .to_string();
+
+        let long = dir.path().join("long");
+        fs::write(&long, "12345678901").unwrap();
+        let error = read(&long, "certificate", 10).unwrap_err().to_string();
         assert!(error.contains("more than 10 bytes"), "{error}");
     }
 
@@ -380,25 +399,20 @@ mod tests {
     fn files_are_replaced_whole_and_leave_nothing_beside_them() {
         let dir = tempfile::tempdir().unwrap();
         let subdir = dir.path().join("a/b");
-        for bytes in ["old", "new"] {
-            let draft = |name, secret| Draft {
-                name,
-                bytes: bytes.into(),
-                secret,
-            };
-            let paths =
-                write_all(&subdir, &[draft("ca.pem", false), draft("key.pem", true)]).unwrap();
-            assert_eq!(fs::read_to_string(&paths[1]).unwrap(), bytes);
-            assert_eq!(
-                fs::metadata(&paths[1]).unwrap().permissions().mode() & 0o777,
-                0o600
-            );
+
+        for text in ["old", "new"] {
+            let ca = pending_file("ca.pem", text, false);
+            let key = pending_file("key.pem", text, true);
+
+            let paths = write_all(&subdir, &[ca, key]).unwrap();
+
+            let key_mode = fs::metadata(&paths[1]).unwrap().permissions().mode();
+            assert_eq!(fs::read_to_string(&paths[1]).unwrap(), text);
+            assert_eq!(key_mode & 0o777, 0o600);
             assert_eq!(fs::read_dir(&subdir).unwrap().count(), 2);
-            assert_eq!(
-                files::tests::SYNCED.take().last(),
-                Some(&subdir),
-                "after the last rename"
-            );
+
+            let synced = files::tests::SYNCED.take();
+            assert_eq!(synced.last(), Some(&subdir), "after the last rename");
         }
     }
 
@@ -407,19 +421,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("ca.pem"), "old").unwrap();
         fs::create_dir(dir.path().join("key.pem")).unwrap(); // a rename over a directory fails
-        let draft = |name| Draft {
-            name,
-            bytes: b"new".to_vec(),
-            secret: true,
-        };
-        let error = write_all(dir.path(), &[draft("key.pem"), draft("ca.pem")])
-            .unwrap_err()
-            .to_string();
+        let files = ["key.pem", "ca.pem"].map(|name| pending_file(name, "new", true));
+
+        let error = write_all(dir.path(), &files).unwrap_err().to_string();
+
         assert!(error.contains("cannot write"), "{error}");
-        assert_eq!(
-            fs::read_to_string(dir.path().join("ca.pem")).unwrap(),
-            "old"
-        );
+        let ca = fs::read_to_string(dir.path().join("ca.pem")).unwrap();
+        assert_eq!(ca, "old");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 
@@ -427,18 +435,12 @@ mod tests {
     fn a_write_that_fails_halfway_does_not_claim_that_nothing_changed() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("key.pem")).unwrap(); // a rename over a directory fails
-        let draft = |name| Draft {
-            name,
-            bytes: b"new".to_vec(),
-            secret: true,
-        };
-        let error = write_all(dir.path(), &[draft("ca.pem"), draft("key.pem")])
-            .unwrap_err()
-            .to_string();
-        assert_eq!(
-            fs::read_to_string(dir.path().join("ca.pem")).unwrap(),
-            "new"
-        );
+        let files = ["ca.pem", "key.pem"].map(|name| pending_file(name, "new", true));
+
+        let error = write_all(dir.path(), &files).unwrap_err().to_string();
+
+        let ca = fs::read_to_string(dir.path().join("ca.pem")).unwrap();
+        assert_eq!(ca, "new");
         assert!(
             error.contains("some files may have been replaced"),
             "{error}"
@@ -448,13 +450,13 @@ mod tests {
     #[test]
     fn a_directory_that_anyone_may_change_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).unwrap();
+
+        set_mode(dir.path(), 0o777);
         let error = write_all(dir.path(), &[]).unwrap_err().to_string();
-        assert!(
-            error.contains("mode 0777") && error.contains("chmod o-w"),
-            "{error}"
-        );
-        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o1777)).unwrap();
+        assert!(error.contains("mode 0777"), "{error}");
+        assert!(error.contains("chmod o-w"), "{error}");
+
+        set_mode(dir.path(), 0o1777);
         assert!(write_all(dir.path(), &[]).is_ok());
     }
 }

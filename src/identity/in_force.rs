@@ -23,15 +23,16 @@ impl Credentials {
         policy: Policy,
         new_authorities: &Arc<NewAuthorities>,
     ) -> Result<Arc<Self>, Error> {
+        let trust = Trust::reporting_to(identity, policy, Arc::clone(new_authorities))?;
+        // The key was matched with the certificate when the identity was created.
+        let certified =
+            CertifiedKey::new(identity.chain().to_vec(), Arc::clone(identity.signing()));
+
         Ok(Arc::new(Self {
             identity: identity.clone(),
-            trust: Trust::reporting_to(identity, policy, Arc::clone(new_authorities))?,
+            trust,
             signer: Signer::new(identity),
-            // The key was matched with the certificate when the identity was created.
-            certified: Arc::new(CertifiedKey::new(
-                identity.chain().to_vec(),
-                Arc::clone(identity.signing()),
-            )),
+            certified: Arc::new(certified),
         }))
     }
 }
@@ -53,7 +54,7 @@ impl InForce {
         })
     }
 
-    /// Intermediates that peers presented and the current identity lacks.
+    /// Intermediates that peers presented and that are missing from the current identity.
     pub(crate) fn shown(&self) -> &Arc<NewAuthorities> {
         &self.shown
     }

@@ -56,7 +56,7 @@ impl SignatureScheme {
 /// blocking pool, and fails after an error, a panic or four seconds. Claims and records are tried
 /// again each second.
 ///
-/// A record is visible locally at once and reaches peers when it is signed. If a key is written
+/// A record is visible locally immediately and reaches peers when it is signed. If a key is written
 /// several times meanwhile, only the latest write is signed.
 /// [`Cluster::stop`](crate::Cluster::stop) waits two seconds for pending signatures, and
 /// [`broadcast_many_flushed`](crate::Cluster::broadcast_many_flushed) waits as long as you allow.
@@ -87,35 +87,34 @@ impl Drop for Secret {
 }
 
 impl Key {
-    /// Loads a key from its bytes; `what` labels it in errors.
+    /// Loads a key from its bytes; `label` names it in errors.
     pub(super) fn of_bytes(key: PrivateKeyDer<'static>, label: &str) -> Result<Self, Error> {
         let secret = Secret(key);
-        // The provider takes its copy by value; it wipes its own.
-        let signing = provider()
-            .key_provider
-            .load_private_key(secret.0.clone_key());
-        let signing = signing.map_err(|source| Error::Identity {
+
+        // The provider takes its copy by value, and wipes that copy itself.
+        let copy = secret.0.clone_key();
+        let result = provider().key_provider.load_private_key(copy);
+        let signing_key = result.map_err(|source| Error::Identity {
             what: label.into(),
             fault: format!("it cannot be used ({source})"),
             remedy: "use a key for ECDSA (P-256, P-384), Ed25519 or RSA of at least 2048 bits"
                 .into(),
             source: Some(source.into()),
         })?;
+
         Ok(Self {
             secret: Some(Arc::new(secret)),
-            signing,
+            signing: signing_key,
             device: None,
         })
     }
 
     pub(super) fn of_device(key: Arc<dyn SigningKey>) -> Result<Self, Error> {
-        let scheme = catch_unwind(AssertUnwindSafe(|| key.scheme())).map_err(|_| {
-            fault(
-                "signing key",
-                "it panics when asked for its scheme",
-                "fix its implementation",
-            )
-        })?;
+        let Ok(scheme) = catch_unwind(AssertUnwindSafe(|| key.scheme())) else {
+            let reason = "it panics when asked for its scheme";
+            return Err(fault("signing key", reason, "fix its implementation"));
+        };
+
         let sign = move |message: &[u8]| key.sign(message).map_err(|error| error.to_string());
         let device = Device::new(scheme.of_tls(), Arc::new(sign));
         Ok(Self {

@@ -8,13 +8,14 @@ use std::{
 
 /// The remedy for a key file that other users may read.
 pub(super) fn remedy(path: &Path, owner: u32) -> String {
-    let file = path.display();
     if is_mounted_read_only(path) {
         return "it is mounted read-only, where chmod cannot work; set the mode where it comes from: in Kubernetes \
                 defaultMode: 0400 at the secret's volume (and fsGroup in the pod's securityContext, unless the process is \
                 root), in Docker mode: 0400 and uid at the secret, on a host chmod 600"
             .into();
     }
+
+    let file = path.display();
     match rustix::process::geteuid().as_raw() {
         // `chmod` alone would lock this process out as well.
         uid if uid != owner && uid != 0 => {
@@ -37,49 +38,54 @@ fn is_mounted_read_only(path: &Path) -> bool {
     let Ok(path) = fs::canonicalize(path) else {
         return false;
     };
+
     // Only Linux has this file, which covers containers.
     fs::read_to_string("/proc/self/mountinfo").is_ok_and(|mounts| is_read_only_in(&mounts, &path))
 }
 
-/// Whether the mount that holds `path` is read-only, by the lines of `/proc/self/mountinfo`
-/// (proc(5)).
+/// Whether the mount that contains `path` is read-only, according to the lines of
+/// `/proc/self/mountinfo` (proc(5)).
 fn is_read_only_in(mounts: &str, path: &Path) -> bool {
     let mut deepest = 0;
     let mut is_read_only = false;
+
     for line in mounts.lines() {
         let fields: Vec<_> = line.split(' ').collect();
-        let (Some(point), Some(options), Some(of_all)) =
-            (fields.get(4), fields.get(5), fields.last())
-        else {
+        let [_, _, _, _, point, mount_options, ..] = fields[..] else {
             continue;
         };
+        let superblock_options = fields[fields.len() - 1];
+
         let point = unescaped(point);
         let depth = point.components().count();
         // A later mount hides an earlier one at the same point.
         if path.starts_with(&point) && depth >= deepest {
             deepest = depth;
-            is_read_only = options
-                .split(',')
-                .chain(of_all.split(','))
-                .any(|option| option == "ro");
+            is_read_only =
+                has_read_only_option(mount_options) || has_read_only_option(superblock_options);
         }
     }
     is_read_only
 }
 
+fn has_read_only_option(options: &str) -> bool {
+    options.split(',').any(|option| option == "ro")
+}
+
 /// Decodes the octal escapes of mountinfo, such as `\040` for a space.
 fn unescaped(text: &str) -> PathBuf {
-    [
+    const ESCAPES: [(&str, &str); 4] = [
         (r"\040", " "),
         (r"\011", "\t"),
         (r"\012", "\n"),
         (r"\134", "\\"),
-    ]
-    .iter()
-    .fold(text.to_owned(), |text, (code, character)| {
-        text.replace(code, character)
-    })
-    .into()
+    ];
+
+    let mut text = text.to_owned();
+    for (code, character) in ESCAPES {
+        text = text.replace(code, character);
+    }
+    text.into()
 }
 
 #[cfg(test)]
@@ -96,6 +102,7 @@ mod tests {
             33 21 0:45 / /certs ro,relatime master:7 - tmpfs tmpfs rw\n\
             34 21 0:46 / /with\\040blank rw - squashfs /dev/loop0 ro\n\
             nonsense\n";
+
         for (path, is_read_only) in [
             ("/etc/key.pem", false),
             ("/run/other/key.pem", false),
@@ -104,12 +111,10 @@ mod tests {
             ("/certs/..2026_12_22/tls.key", true),
             ("/with blank/key.pem", true),
         ] {
-            assert_eq!(
-                is_read_only_in(mounts, Path::new(path)),
-                is_read_only,
-                "{path}"
-            );
+            let actual = is_read_only_in(mounts, Path::new(path));
+            assert_eq!(actual, is_read_only, "{path}");
         }
+
         assert!(!is_read_only_in("", Path::new("/key.pem")));
     }
 }

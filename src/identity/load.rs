@@ -1,5 +1,5 @@
-//! Makes an identity from PEM files, from PEM texts or with an external key, and checks that the
-//! key and the chain match.
+//! Creates an identity from PEM files, from PEM strings or with an external key, and checks that
+//! the key and the chain match.
 
 use std::{path::Path, sync::Arc, time::SystemTime};
 
@@ -35,21 +35,20 @@ impl Identity {
         cert: impl AsRef<Path>,
         key: impl AsRef<Path>,
     ) -> Result<Self, Error> {
-        let [ca, cert, key] = [ca.as_ref(), cert.as_ref(), key.as_ref()].map(Path::to_path_buf);
-        Files::read(&FilePaths {
-            ca,
-            cert,
-            key,
+        let paths = FilePaths {
+            ca: ca.as_ref().to_path_buf(),
+            cert: cert.as_ref().to_path_buf(),
+            key: key.as_ref().to_path_buf(),
             crl: None,
-        })?
-        .load(None)
+        };
+        Files::read(&paths)?.load(None)
     }
 
-    /// Reads an identity from three PEM texts, which have the contents of the files of
+    /// Reads an identity from three PEM strings, which have the contents of the files of
     /// [`Identity::from_pem_files`].
     ///
     /// # Errors
-    /// Returns [`Error::Identity`] if a text is invalid or the three do not match.
+    /// Returns [`Error::Identity`] if a string is invalid or the three do not match.
     ///
     /// # Examples
     /// ```
@@ -80,7 +79,7 @@ impl Identity {
         Self::assemble(ca, cert, key, Some(&rule), &Labels::of_texts())
     }
 
-    /// Creates an identity from two PEM texts and an external key, such as one in an HSM.
+    /// Creates an identity from two PEM strings and an external key, such as one in an HSM.
     ///
     /// The key signs once here, to prove that it matches the certificate.
     /// [`write_to`](Self::write_to) refuses such an identity. After a crash and restart, peers
@@ -146,9 +145,11 @@ impl Identity {
         };
         let roots = roots(ca, &labels.ca)?;
         let chain = pem::certificates(cert, &labels.cert)?;
-        let identity = Self::from_key(roots, chain, Key::of_device(key)?, None, &labels)?;
+
+        let key = Key::of_device(key)?;
+        let identity = Self::from_key(roots, chain, key, None, &labels)?;
         if let Some(device) = identity.device() {
-            device.stop_thread(); // the program may still fork
+            device.stop_thread(); // the application may still fork
         }
         Ok(identity)
     }
@@ -162,19 +163,15 @@ impl Identity {
     ) -> Result<Self, Error> {
         let roots = roots(ca, &labels.ca)?;
         let chain = pem::certificates(cert, &labels.cert)?;
-        let (key, other) = pem::private_keys(key, &labels.key)?;
-        let with = |key| {
-            Self::from_key(
-                roots.clone(),
-                chain.clone(),
-                Key::of_bytes(key, &labels.key)?,
-                rule,
-                labels,
-            )
+        let (first_key, second_key) = pem::private_keys(key, &labels.key)?;
+
+        let with_key = |der| {
+            let key = Key::of_bytes(der, &labels.key)?;
+            Self::from_key(roots.clone(), chain.clone(), key, rule, labels)
         };
-        match (with(key), other) {
+        match (with_key(first_key), second_key) {
             // An interrupted `write_to` leaves two keys, one of which matches.
-            (Err(error), Some(other)) => with(other).map_err(|_| error),
+            (Err(error), Some(second_key)) => with_key(second_key).map_err(|_| error),
             (result, _) => result,
         }
     }
@@ -186,13 +183,9 @@ impl Identity {
         rule: Option<&NameRule>,
         labels: &Labels,
     ) -> Result<Self, Error> {
-        let own = Own::new(
-            authorities::as_sent(chain, &roots),
-            key,
-            &roots,
-            rule,
-            labels,
-        )?;
+        let chain = authorities::as_sent(chain, &roots);
+        let own = Own::new(chain, key, &roots, rule, labels)?;
+
         Ok(Self {
             own: Arc::new(own),
             roots: roots.into(),
@@ -211,61 +204,70 @@ impl Own {
         labels: &Labels,
     ) -> Result<Self, Error> {
         let name = examine::name_in(&chain, rule, &labels.cert)?;
-        let mut facts = Vec::with_capacity(chain.len());
-        for certificate in &chain {
-            let text = |text| fault(&labels.cert, text, "name a PEM certificate file");
-            facts.push(x509::facts(certificate).map_err(text)?);
+        let certificates = parse_chain(&chain, &labels.cert)?;
+        let leaf = &certificates[0];
+
+        if let Some(weakness) = &leaf.weakness {
+            let reason = format!("its key is {weakness}");
+            return Err(fault(&labels.cert, reason, "issue a new one"));
         }
-        if let Some(weakness) = &facts[0].weakness {
-            return Err(fault(
-                &labels.cert,
-                format!("its key is {weakness}"),
-                "issue a new one",
-            ));
-        }
-        let count = chain.len();
-        let len = authorities::encoded_len(&chain);
-        if count > CHAIN_MAX || len > CHAIN_LEN_MAX {
-            let text = format!(
-                "its chain has {count} certificates and {len} bytes without the root; at most {CHAIN_MAX} and {CHAIN_LEN_MAX} \
-                 may be sent"
-            );
-            return Err(fault(
-                &labels.cert,
-                text,
-                "leave out what peers do not need",
-            ));
-        }
+        check_chain_size(&chain, &labels.cert)?;
         match key.secret() {
             Some(_) => check_pair(&chain, &key, labels)?,
             None => signer::check_signs_for(key.signing(), &chain[0], &labels.key)?,
         }
-        let not_before = facts
-            .iter()
-            .map(|facts| facts.not_before)
-            .max()
-            .unwrap_or(SystemTime::UNIX_EPOCH);
-        let known: Vec<_> = roots
+
+        let ca_file: Vec<_> = roots
             .iter()
             .filter_map(|root| x509::facts(root).ok())
             .collect();
-        let endings = validity::endings(&validity::path(&facts, &known, authorities::has_issued));
-        let not_after = endings
+        let path = validity::path(&certificates, &ca_file, authorities::has_issued);
+        let expiries = validity::endings(&path);
+
+        let not_before = certificates
             .iter()
-            .map(|ending| ending.term.end)
+            .map(|certificate| certificate.not_before)
+            .max()
+            .unwrap_or(SystemTime::UNIX_EPOCH);
+        let not_after = expiries
+            .iter()
+            .map(|expiry| expiry.term.end)
             .min()
             .unwrap_or(SystemTime::UNIX_EPOCH);
+
         Ok(Self {
-            serial: facts[0].serial.clone(),
+            serial: leaf.serial.clone(),
             chain,
             key,
             name,
             rule: rule.cloned(),
             not_before,
             not_after,
-            endings,
+            endings: expiries,
         })
     }
+}
+
+fn parse_chain(chain: &[CertificateDer<'_>], label: &str) -> Result<Vec<x509::Facts>, Error> {
+    chain
+        .iter()
+        .map(x509::facts)
+        .collect::<Result<_, _>>()
+        .map_err(|reason| fault(label, reason, "name a PEM certificate file"))
+}
+
+fn check_chain_size(chain: &[CertificateDer<'_>], label: &str) -> Result<(), Error> {
+    let count = chain.len();
+    let len = authorities::encoded_len(chain);
+    if count <= CHAIN_MAX && len <= CHAIN_LEN_MAX {
+        return Ok(());
+    }
+
+    let reason = format!(
+        "its chain has {count} certificates and {len} bytes without the root; at most {CHAIN_MAX} and {CHAIN_LEN_MAX} \
+         may be sent"
+    );
+    Err(fault(label, reason, "leave out what peers do not need"))
 }
 
 fn check_pair(chain: &[CertificateDer<'static>], key: &Key, labels: &Labels) -> Result<(), Error> {

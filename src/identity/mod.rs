@@ -2,7 +2,7 @@
 //! Opens no socket.
 //!
 //! - The node's own [`Identity`]: `load` reads it, `save` writes it, `revocation_lists` keeps its
-//!   revocation lists, and `checks` says whether a node may run with it.
+//!   revocation lists, and `checks` decides whether a node may run with it.
 //! - Peers: `trust` validates their chains, `rights` finds their grants, and `signer` signs and
 //!   verifies claims.
 //! - New certificates: `authority` issues them, and `enrolment` has tokens and issuers.
@@ -82,7 +82,8 @@ pub use self::{
 };
 use crate::NodeId;
 
-/// The most certificates in a chain without its root: webpki follows six intermediates.
+/// The maximum number of certificates in a chain without its root: webpki follows six
+/// intermediates.
 const CHAIN_MAX: usize = 7;
 /// The longest chain in bytes: it must fit into a claim.
 const CHAIN_LEN_MAX: usize = 16 * 1024;
@@ -124,7 +125,7 @@ struct Own {
     chain: Vec<CertificateDer<'static>>,
     key: Key,
     name: SpiffeName,
-    /// The rule that `name` comes from, by which peers are named too.
+    /// The rule from which `name` was derived. It also applies to the names of peers.
     rule: Option<NameRule>,
     serial: String,
     not_before: SystemTime,
@@ -201,9 +202,10 @@ impl Identity {
         self.own.rule.as_ref()
     }
 
-    /// Whether an issuer made the certificate, so that the node renews it.
+    /// Whether the certificate comes from an enrolment issuer, in which case the node renews it.
     pub(crate) fn is_enrolled(&self) -> bool {
-        x509::facts(&self.own.chain[0]).is_ok_and(|facts| facts.marks.enrolled().is_some())
+        let leaf = x509::facts(&self.own.chain[0]);
+        leaf.is_ok_and(|leaf| leaf.marks.enrolled().is_some())
     }
 
     /// The certificates whose expiry limits the identity.
@@ -213,8 +215,12 @@ impl Identity {
 
     /// The time by which the certificate or its authority should have been renewed.
     pub(crate) fn renew_by(&self) -> SystemTime {
-        let all = self.own.endings.iter().map(|ending| ending.term.renew_by());
-        all.min().unwrap_or(self.own.not_after)
+        self.own
+            .endings
+            .iter()
+            .map(|expiry| expiry.term.renew_by())
+            .min()
+            .unwrap_or(self.own.not_after)
     }
 
     /// The node's certificate first, then its issuers below the root.
@@ -230,7 +236,7 @@ impl Identity {
         self.own.key.device()
     }
 
-    /// The key's bytes, unless a device keeps them.
+    /// The key's bytes, unless the key is in an external device.
     pub(crate) fn secret(&self) -> Option<&PrivateKeyDer<'static>> {
         self.own.key.secret()
     }
@@ -266,13 +272,12 @@ impl Identity {
 
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let not_after = x509::written(self.own.not_after);
+
         f.debug_struct("Identity")
             .field("name", &format_args!("{}", self.own.name))
             .field("serial", &format_args!("{}", self.own.serial))
-            .field(
-                "not_after",
-                &format_args!("{}", x509::written(self.own.not_after)),
-            )
+            .field("not_after", &format_args!("{not_after}"))
             .field("roots", &self.roots.len())
             .field("crls", &self.crls.len())
             .finish_non_exhaustive()
@@ -287,6 +292,7 @@ impl fmt::Display for Identity {
             Some(node) => write!(f, "{node}")?,
             None => write!(f, "any node")?,
         }
+
         let plural = |count: usize| if count == 1 { "" } else { "s" };
         let roots = self.roots.len();
         let lists = self.crls.len();

@@ -17,13 +17,13 @@ use crate::{
 
 const REMEDY: &str = "use a DNS pattern such as \"*.lb.example.com\", or a SPIFFE prefix such as \
                       \"spiffe://example.com/ns/edge/sa\"";
-/// The most names of a refused certificate that a message lists.
+/// The maximum number of a refused certificate's names that a message lists.
 const LISTED_MAX: usize = 3;
 
 /// The names that count as members, in place of `spiffe://<cluster>/node/<id>`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NameRule {
-    /// `<before>*<after>.<domain>`. The first label is the id, and the domain is the cluster's
+    /// `<prefix>*<suffix>.<domain>`. The first label is the id, and the domain is the cluster's
     /// name.
     Dns {
         before: String,
@@ -35,13 +35,14 @@ pub(crate) enum NameRule {
 }
 
 impl NameRule {
-    /// `Err` has the fault and its remedy.
+    /// Parses a rule. `Err` has the reason and the remedy.
     pub(crate) fn parse(text: &str) -> Result<Self, (String, &'static str)> {
         let rule = match text.strip_prefix("spiffe://") {
             Some(rest) => Self::parse_spiffe(rest),
             None => Self::parse_dns(&text.to_ascii_lowercase()),
         };
         let rule = rule.map_err(|reason| (reason.to_owned(), REMEDY))?;
+
         match cluster_fault(rule.cluster()) {
             Some(reason) => Err((
                 format!("its domain cannot name a cluster: {reason}"),
@@ -56,16 +57,16 @@ impl NameRule {
             .strip_suffix("/*")
             .or(rest.strip_suffix('/'))
             .unwrap_or(rest);
-        let (domain, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        if path
-            .split('/')
-            .skip(1)
-            .any(|segment| NodeId::new(segment).is_err())
-        {
+        let path_start = rest.find('/').unwrap_or(rest.len());
+        let (domain, path) = rest.split_at(path_start);
+
+        let mut segments = path.split('/').skip(1);
+        if segments.any(|segment| NodeId::new(segment).is_err()) {
             return Err(
                 "a segment of its path is empty, or has other characters than A-Z a-z 0-9 . _ -",
             );
         }
+
         Ok(Self::Spiffe {
             domain: domain.into(),
             path: path.into(),
@@ -78,9 +79,11 @@ impl NameRule {
             .split_once('.')
             .ok_or("it has no domain")?;
         let (prefix, suffix) = label.split_once('*').ok_or("its first label has no *")?;
+
         if NodeId::new(format!("{prefix}x{suffix}")).is_err() {
             return Err("its first label may have one *, and otherwise only a-z 0-9 _ -");
         }
+
         Ok(Self::Dns {
             before: prefix.into(),
             after: suffix.into(),
@@ -94,7 +97,7 @@ impl NameRule {
     }
 
     /// The node that a certificate names: by the rule if there is one, else by phalanx's own URI.
-    /// `Err` is one line.
+    /// `Err` is a one-line reason.
     pub(crate) fn name_in(
         rule: Option<&Self>,
         der: &CertificateDer<'_>,
@@ -102,20 +105,16 @@ impl NameRule {
         let Some(rule) = rule else {
             return SpiffeName::from_certificate(der);
         };
+
         let names = match rule {
             Self::Dns { .. } => dns_names(der)?,
             Self::Spiffe { .. } => vec![x509::only_uri(der)?],
         };
+
         let mut nodes: Vec<_> = names.iter().filter_map(|name| rule.node_of(name)).collect();
         nodes.cold_sort();
         nodes.dedup();
-        let listed = || {
-            names
-                .iter()
-                .take(LISTED_MAX)
-                .map(|name| shown::quoted(name))
-                .collect::<Vec<_>>()
-        };
+
         match nodes.as_slice() {
             [Named(node)] => Ok(SpiffeName {
                 cluster: rule.cluster().into(),
@@ -127,7 +126,7 @@ impl NameRule {
             }
             [] => Err(format!(
                 "it names {}, which is outside of tls.names = {rule}",
-                listed().join(", ")
+                list_names(&names)
             )),
             _ => Err(format!(
                 "{} of its names fit tls.names = {rule}, so it names no single node",
@@ -144,11 +143,15 @@ impl NameRule {
                 after: suffix,
                 domain,
             } => {
-                let (label, _) = name.split_once('.').filter(|(_, rest)| rest == domain)?;
-                match label
+                let (label, rest) = name.split_once('.')?;
+                if rest != domain {
+                    return None;
+                }
+
+                let wildcard = label
                     .strip_prefix(prefix.as_str())?
-                    .strip_suffix(suffix.as_str())?
-                {
+                    .strip_suffix(suffix.as_str())?;
+                match wildcard {
                     "" => return None,
                     "*" => return Some(Named(None)),
                     _ => label,
@@ -164,6 +167,7 @@ impl NameRule {
                 }
             }
         };
+
         // An id has no slash, so that two names never yield the same one.
         NodeId::new(id).ok().map(|id| Named(Some(id)))
     }
@@ -186,15 +190,23 @@ impl fmt::Display for NameRule {
     }
 }
 
-/// The DNS names in lower case, as webpki reads them. It has checked the same ones against name
-/// constraints.
+/// Formats the first few names for a message.
+fn list_names(names: &[String]) -> String {
+    let quoted: Vec<_> = names
+        .iter()
+        .take(LISTED_MAX)
+        .map(|name| shown::quoted(name))
+        .collect();
+    quoted.join(", ")
+}
+
+/// The DNS names in lower case, as webpki reads them. These are the names that webpki has checked
+/// against name constraints.
 fn dns_names(der: &CertificateDer<'_>) -> Result<Vec<String>, String> {
     let certificate = EndEntityCert::try_from(der)
         .map_err(|error| format!("it is not a readable certificate ({error})"))?;
-    Ok(certificate
-        .valid_dns_names()
-        .map(str::to_ascii_lowercase)
-        .collect())
+    let names = certificate.valid_dns_names().map(str::to_ascii_lowercase);
+    Ok(names.collect())
 }
 
 #[cfg(test)]
@@ -203,7 +215,9 @@ mod tests {
 
     #[test]
     fn only_a_name_within_the_rule_yields_a_node() {
-        let (shared, outside) = ("(shared)", "(outside)");
+        let shared = "(shared)";
+        let outside = "(outside)";
+
         for (rule, name, expected) in [
             ("*.lb.example.com", "edge-1.lb.example.com", "edge-1"),
             ("*.LB.example.com.", "edge-1.lb.example.com", "edge-1"),
@@ -265,7 +279,8 @@ mod tests {
         ] {
             let actual = match NameRule::parse(rule).unwrap().node_of(name) {
                 None => outside.into(),
-                Some(Named(node)) => node.map_or(shared.into(), |node| node.to_string()),
+                Some(Named(None)) => shared.into(),
+                Some(Named(Some(node))) => node.to_string(),
             };
             assert_eq!(actual, expected, "{name} by {rule}");
         }

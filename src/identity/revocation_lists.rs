@@ -17,7 +17,7 @@ use crate::Error;
 pub(crate) enum ListOutcome {
     /// The list is newer; this identity includes it.
     News(Box<Identity>),
-    /// The list in force is at least as new.
+    /// The current list is at least as new.
     Known,
     /// The list is unreadable, has no trusted issuer, or is older than announced.
     Bad(Error),
@@ -76,13 +76,12 @@ impl Identity {
     pub(super) fn with_crl(self, pem: &[u8], label: &str) -> Result<Self, Error> {
         if pem.len() as u64 > CRL_LEN_MAX {
             let reason = format!("it has more than {CRL_LEN_MAX} bytes");
-            return Err(fault(
-                label,
-                reason,
-                "use certificates of a shorter life instead",
-            ));
+            let remedy = "use certificates of a shorter life instead";
+            return Err(fault(label, reason, remedy));
         }
-        self.with_lists(&pem::revocation_lists(pem, label)?, label)
+
+        let lists = pem::revocation_lists(pem, label)?;
+        self.with_lists(&lists, label)
     }
 
     pub(super) fn with_lists(
@@ -95,6 +94,7 @@ impl Identity {
             .iter()
             .map(|der| RevocationList::read(der, &signers, label))
             .collect::<Result<_, _>>()?;
+
         self.crls = crl::merge(&self.crls, added, &signers, label)?.into();
         Ok(self)
     }
@@ -108,32 +108,35 @@ impl Identity {
             .collect()
     }
 
-    /// Adds a list from a peer, which announced it with the age `promised`.
+    /// Adds a list from a peer, which announced it with the sort key `announced`.
     pub(crate) fn with_list_of_peer(&self, der: &[u8], announced: &[u8]) -> ListOutcome {
-        const WHAT: &str = "revocation list of a peer";
+        const LABEL: &str = "revocation list of a peer";
         const REMEDY: &str = "none; the peer is not asked again for a while";
 
         let signers = self.signer_facts();
-        let list = match RevocationList::read(&der.into(), &signers, WHAT) {
+        let list = match RevocationList::read(&der.into(), &signers, LABEL) {
             Ok(list) => list,
             Err(error) => return ListOutcome::Bad(error),
         };
+
         let Some(received) = ListInForce::of(&list, &signers) else {
             let reason = "none of the identity's certificate authorities signed it";
-            return ListOutcome::Bad(fault(WHAT, reason, REMEDY));
+            return ListOutcome::Bad(fault(LABEL, reason, REMEDY));
         };
         if received.age < announced {
             let reason = format!("its number {} is older than promised", received.number);
-            return ListOutcome::Bad(fault(WHAT, reason, REMEDY));
+            return ListOutcome::Bad(fault(LABEL, reason, REMEDY));
         }
-        if self
+
+        let is_superseded = self
             .lists()
             .iter()
-            .any(|known| known.part == received.part && known.age >= received.age)
-        {
+            .any(|current| current.part == received.part && current.age >= received.age);
+        if is_superseded {
             return ListOutcome::Known;
         }
-        match crl::merge(&self.crls, vec![list], &signers, WHAT) {
+
+        match crl::merge(&self.crls, vec![list], &signers, LABEL) {
             Ok(lists) => ListOutcome::News(Box::new(Self {
                 crls: lists.into(),
                 ..self.clone()
@@ -143,34 +146,42 @@ impl Identity {
     }
 
     /// Adds intermediates whose revocation lists apply from now on.
-    pub(crate) fn with_authorities(&self, shown: Vec<CertificateDer<'static>>) -> Self {
-        let all = self
+    pub(crate) fn with_authorities(&self, added: Vec<CertificateDer<'static>>) -> Self {
+        let intermediates = self
             .shown
             .iter()
             .cloned()
-            .chain(shown)
-            .take(authorities::SHOWN_MAX);
+            .chain(added)
+            .take(authorities::SHOWN_MAX)
+            .collect();
+
         Self {
-            shown: all.collect(),
+            shown: intermediates,
             ..self.clone()
         }
     }
 
-    /// Keeps those intermediates that are worth a place: one of each, if it is unknown and has not
-    /// expired. A member could otherwise fill all places with those of old signatures.
+    /// Filters `presented` down to the intermediates worth storing: one copy of each that is
+    /// unknown and has not expired. A member could otherwise use up the limit with the
+    /// intermediates of old signatures.
     pub(crate) fn new_authorities(
         &self,
         mut presented: Vec<CertificateDer<'static>>,
         now: SystemTime,
     ) -> Vec<CertificateDer<'static>> {
         let mut known_ids: BTreeSet<_> = self.signer_facts().iter().map(crl::issuer_id).collect();
-        presented.retain(|authority| {
-            x509::facts(authority).is_ok_and(|facts| {
-                facts.not_after >= now && known_ids.insert(crl::issuer_id(&facts))
-            })
+        presented.retain(|der| {
+            let Ok(authority) = x509::facts(der) else {
+                return false;
+            };
+            if authority.not_after < now {
+                return false;
+            }
+            known_ids.insert(crl::issuer_id(&authority))
         });
 
-        presented.truncate(authorities::SHOWN_MAX.saturating_sub(self.shown.len()));
+        let capacity = authorities::SHOWN_MAX.saturating_sub(self.shown.len());
+        presented.truncate(capacity);
         presented
     }
 
@@ -183,33 +194,34 @@ impl Identity {
     pub(crate) fn with_lists_of(mut self, current: &Self) -> Self {
         // Without its issuer a list would be neither passed on nor replaced. Peers may be under the
         // former intermediate.
-        if current.roots.iter().all(|root| self.roots.contains(root)) {
+        let keeps_all_roots = current.roots.iter().all(|root| self.roots.contains(root));
+        if keeps_all_roots {
             let mut former = [&current.own.chain[1..], &current.shown].concat();
-            let has_list =
-                |issuer: &x509::Facts| current.crls.iter().any(|list| list.is_by(issuer));
-            former.retain(|issuer| {
-                !self.signers().contains(&issuer)
-                    && x509::facts(issuer).is_ok_and(|facts| has_list(&facts))
-            });
+            former.retain(|issuer| !self.signers().contains(&issuer));
+            former.retain(|issuer| current.has_list_by(issuer));
             self = self.with_authorities(former);
         }
+
         let signers = self.signer_facts();
         for list in &*current.crls {
+            let added = vec![Arc::clone(list)];
             // The merge fails if this identity has a newer list, which then stays.
-            if let Ok(lists) = crl::merge(
-                &self.crls,
-                vec![Arc::clone(list)],
-                &signers,
-                "revocation list",
-            ) {
+            if let Ok(lists) = crl::merge(&self.crls, added, &signers, "revocation list") {
                 self.crls = lists.into();
             }
         }
         self
     }
 
-    /// The known issuers of revocation lists: those in the CA file, in the own chain, and presented
-    /// by peers.
+    fn has_list_by(&self, issuer: &CertificateDer<'_>) -> bool {
+        let Ok(issuer) = x509::facts(issuer) else {
+            return false;
+        };
+        self.crls.iter().any(|list| list.is_by(&issuer))
+    }
+
+    /// The known issuers of revocation lists: those in the CA file, in the node's own chain, and
+    /// presented by peers.
     fn signers(&self) -> Vec<&CertificateDer<'static>> {
         self.roots
             .iter()

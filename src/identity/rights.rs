@@ -3,7 +3,7 @@
 //! A path grants the intersection over its certificates. A chain with several paths grants their
 //! union, because its holder could send each path alone.
 
-use std::{cell::RefCell, sync::Arc};
+use std::{cell::RefCell, sync::Arc, time::SystemTime};
 
 use rustls::pki_types::CertificateDer;
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
@@ -13,7 +13,7 @@ use super::{
     authorities::{Authorities, PathRules},
     crl::RevocationList,
     crypto::provider,
-    x509::{self, unix_time},
+    x509::{self, Facts, unix_time},
 };
 use crate::Grants;
 use crate::util::cold::ColdSort as _;
@@ -37,10 +37,11 @@ impl Identity {
         if self.node_id().is_none() || self.named_grants().is_empty() {
             return Grants::default();
         }
-        let authorities = Authorities::new(self.roots());
-        authorities
-            .map(|trusted| ChainGrants::of(self.chain(), &trusted, &[]).all)
-            .unwrap_or_default()
+
+        let Ok(authorities) = Authorities::new(self.roots()) else {
+            return Grants::default();
+        };
+        ChainGrants::of(self.chain(), &authorities, &[]).all
     }
 
     /// A warning if the certificate names a grant that is not effective.
@@ -50,6 +51,7 @@ impl Identity {
         if named_grants == effective {
             return None;
         }
+
         let reason = match self.node_id() {
             Some(_) => {
                 "every intermediate authority above it needs the grant too; get it from one that has"
@@ -78,73 +80,95 @@ impl ChainGrants {
         let Some((leaf, sent)) = chain.split_first() else {
             return Self::default();
         };
-        let (Ok(end), Ok(leaf)) = (EndEntityCert::try_from(leaf), x509::facts(leaf)) else {
+        let (Ok(end_entity), Ok(leaf)) = (EndEntityCert::try_from(leaf), x509::facts(leaf)) else {
             return Self::default();
         };
+
         let mut issuers = authorities.with_intermediates(sent);
         // webpki gives up after 100 signatures. The order of the chain must not decide which paths
         // it has seen by then.
         issuers.cold_sort_by(|a, b| a[..].cmp(&b[..]));
-        let found = RefCell::new(Self::default());
-        let note = |path: &VerifiedPath<'_>| {
-            let check = |lists| {
-                authorities.check(
-                    path,
-                    &PathRules {
-                        now: None,
-                        lists,
-                        needs_list: false,
-                    },
-                )
-            };
-            let grants = check(&[])?.grants;
-            let mut found = found.borrow_mut();
-            found.all = found.all.union(&grants);
-            if check(lists).is_ok() {
-                found.unrevoked = Some(found.unrevoked.take().unwrap_or_default().union(&grants));
-            }
-            // An error makes webpki try further paths.
-            if found.unrevoked.as_ref() == Some(&leaf.grants) {
+
+        let grants = RefCell::new(Self::default());
+        let on_path = |path: &VerifiedPath<'_>| {
+            let mut grants = grants.borrow_mut();
+            grants.add_path(path, authorities, lists)?;
+
+            // No path grants more than the leaf names. Until then, an error makes webpki try
+            // further paths.
+            if grants.unrevoked.as_ref() == Some(&leaf.grants) {
                 Ok(())
             } else {
                 Err(webpki::Error::UnknownIssuer)
             }
         };
-        // If a path was ever valid, it was valid at the latest start among its certificates.
-        let starts = issuers
-            .iter()
-            .filter_map(|issuer| Some(x509::facts(issuer).ok()?.not_before));
-        let mut times: Vec<_> = starts
-            .filter(|start| *start > leaf.not_before)
-            .chain([leaf.not_before])
-            .collect();
-        times.cold_sort();
-        times.dedup();
+
         let algorithms = provider().signature_verification_algorithms.all;
         let anchors = authorities.anchors();
-        for time in times.into_iter().map(unix_time) {
+        for time in candidate_times(&leaf, &issuers).into_iter().map(unix_time) {
             for usage in [KeyUsage::server_auth(), KeyUsage::client_auth()] {
-                if end
-                    .verify_for_usage(
-                        algorithms,
-                        anchors,
-                        &issuers,
-                        time,
-                        usage,
-                        None,
-                        Some(&note),
-                    )
-                    .is_ok()
-                {
-                    return found.take();
+                let result = end_entity.verify_for_usage(
+                    algorithms,
+                    anchors,
+                    &issuers,
+                    time,
+                    usage,
+                    None,
+                    Some(&on_path),
+                );
+                if result.is_ok() {
+                    return grants.take();
                 }
             }
         }
-        found.take()
+        grants.take()
+    }
+
+    /// Adds the grants of a path that webpki has accepted, unless the remaining checks refuse it.
+    fn add_path(
+        &mut self,
+        path: &VerifiedPath<'_>,
+        authorities: &Authorities,
+        lists: &[Arc<RevocationList>],
+    ) -> Result<(), webpki::Error> {
+        let without_lists = PathRules {
+            now: None,
+            lists: &[],
+            needs_list: false,
+        };
+        let grants = authorities.check(path, &without_lists)?.grants;
+        self.all = self.all.union(&grants);
+
+        let with_lists = PathRules {
+            lists,
+            ..without_lists
+        };
+        if authorities.check(path, &with_lists).is_ok() {
+            let unrevoked = self.unrevoked.take().unwrap_or_default();
+            self.unrevoked = Some(unrevoked.union(&grants));
+        }
+        Ok(())
     }
 
     /// Whether the lists revoke every path, or every path that has one of the grants.
     pub(super) fn is_revoked(&self) -> bool {
         self.unrevoked.as_ref() != Some(&self.all)
     }
+}
+
+/// The times at which to validate a chain, in ascending order.
+///
+/// If a path was ever valid, it was valid at the latest start among its certificates.
+fn candidate_times(leaf: &Facts, issuers: &[CertificateDer<'_>]) -> Vec<SystemTime> {
+    let mut times: Vec<_> = issuers
+        .iter()
+        .filter_map(|der| x509::facts(der).ok())
+        .map(|issuer| issuer.not_before)
+        .filter(|start| *start > leaf.not_before)
+        .collect();
+    times.push(leaf.not_before);
+
+    times.cold_sort();
+    times.dedup();
+    times
 }

@@ -29,7 +29,7 @@ pub struct Paths {
 
 impl Identity {
     /// Writes `ca.pem`, `cert.pem`, `key.pem` and, if the identity has revocation lists, `crl.pem`
-    /// into `dir`, which is made if it is missing. Only the owner may read the key.
+    /// into `dir`, which is created if it is missing. Only the owner may read the key.
     ///
     /// Existing files are replaced atomically, and a crash leaves either the old identity or the
     /// new one: during the change `key.pem` has both keys and `ca.pem` both sets of roots. A
@@ -47,11 +47,13 @@ impl Identity {
             let remedy = "write the two PEM texts that it was made of";
             return Err(fault("private key", "it never leaves its device", remedy));
         };
+
         let dir = dir.as_ref();
         let [ca, cert, key, crl] =
             ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.join(name));
         let previous = self.predecessor_in(&ca, &cert, &key);
         file::write_all(dir, &self.drafts(secret, previous.as_ref()))?;
+
         Ok(Paths {
             ca,
             cert,
@@ -60,8 +62,8 @@ impl Identity {
         })
     }
 
-    /// The identity that these files have now, whether it is named by this one's `tls.names` or by
-    /// phalanx's own URI.
+    /// Loads the identity that these files contain now, whether it is named by this one's
+    /// `tls.names` or by phalanx's own URI.
     pub(super) fn predecessor_in(&self, ca: &Path, cert: &Path, key: &Path) -> Option<Self> {
         let paths = FilePaths {
             ca: ca.into(),
@@ -69,6 +71,7 @@ impl Identity {
             key: key.into(),
             crl: None,
         };
+
         let files = Files::read(&paths).ok()?;
         files
             .load(self.name_rule())
@@ -76,23 +79,22 @@ impl Identity {
             .ok()
     }
 
-    /// The files in the order of writing. The key and roots of `before` stay until its certificate
-    /// is replaced.
+    /// The files in the order of writing. The key and roots of `previous` stay until its
+    /// certificate is replaced.
     fn drafts(&self, secret: &PrivateKeyDer<'_>, previous: Option<&Self>) -> Vec<Draft<'static>> {
         let mut both_roots = self.roots.to_vec();
         let mut old_key = None;
         if let Some(previous) = previous {
-            both_roots.extend(
-                previous
-                    .roots
-                    .iter()
-                    .filter(|root| !self.roots.contains(root))
-                    .cloned(),
-            );
+            for root in previous.roots.iter() {
+                if !self.roots.contains(root) {
+                    both_roots.push(root.clone());
+                }
+            }
             old_key = previous
                 .secret()
                 .filter(|old| old.secret_der() != secret.secret_der());
         }
+
         let mut files = vec![roots_draft(&both_roots)];
         match old_key {
             Some(old) => files.push(keys_draft(&[old, secret])),
@@ -103,6 +105,7 @@ impl Identity {
             bytes: pem::certificates_pem(self.chain()),
             secret: false,
         });
+
         if !self.crls.is_empty() {
             let bytes = pem::lists_pem(self.crls.iter().map(|list| &list.der()[..]));
             files.push(Draft {
@@ -111,6 +114,8 @@ impl Identity {
                 secret: false,
             });
         }
+
+        // The new certificate is in place, so the old roots and the old key can go.
         if both_roots.len() > self.roots.len() {
             files.push(roots_draft(&self.roots));
         }
@@ -135,6 +140,7 @@ fn keys_draft(keys: &[&PrivateKeyDer<'_>]) -> Draft<'static> {
         .map(|key| Zeroizing::new(pem::encode_key(key)))
         .collect();
     let parts: Vec<_> = texts.iter().map(|text| text.as_bytes()).collect();
+
     Draft {
         name: "key.pem",
         bytes: parts.concat(),

@@ -35,7 +35,7 @@ const SCHEMES: [SignatureScheme; 7] = [
     SignatureScheme::RSA_PSS_SHA512,
 ];
 
-/// The first time tried for signatures; `judge` moves it into the chain's validity.
+/// The first time tried for signatures; `judge` moves the time into the chain's validity.
 const ANY_TIME: UnixTime = UnixTime::since_unix_epoch(std::time::Duration::ZERO);
 const UNFIT: &str = "its signature does not match the certificate";
 
@@ -60,6 +60,7 @@ impl Signer {
             .iter()
             .filter_map(|root| x509::facts(root).ok())
             .collect();
+
         Self {
             key: Arc::clone(identity.signing()),
             device,
@@ -75,15 +76,15 @@ impl Signer {
             .map(x509::facts)
             .collect::<Result<_, _>>()
             .ok()?;
+
         // The chain was validated, so comparing names is enough.
-        let path = validity::path(&chain, &self.known, |issuer, below| {
-            issuer.subject == below.issuer
-        });
-        let terms = || path.iter().map(|certificate| certificate.term());
-        Some((
-            terms().map(|term| term.end).min()?,
-            terms().map(|term| term.renew_by()).min()?,
-        ))
+        let has_issued = |issuer: &Facts, certificate: &Facts| issuer.subject == certificate.issuer;
+        let path = validity::path(&chain, &self.known, has_issued);
+
+        let periods = path.iter().map(|certificate| certificate.term());
+        let not_after = periods.clone().map(|period| period.end).min()?;
+        let renew_by = periods.map(|period| period.renew_by()).min()?;
+        Some((not_after, renew_by))
     }
 
     /// The chain's wire form: for each certificate its length (two bytes, big endian) and DER.
@@ -97,6 +98,7 @@ impl Signer {
         if let Some((device, leaf)) = &self.device {
             return checked(leaf, message, device.scheme(), device.sign(message));
         }
+
         let signer = self
             .key
             .choose_scheme(&SCHEMES)
@@ -105,7 +107,7 @@ impl Signer {
         Ok(encode_signature(signer.scheme(), &signature))
     }
 
-    /// Queues a message for the device. Unless that fails, `answer` gets the result of `sign` on
+    /// Queues a message for the device. Unless that fails, `on_signed` gets the result of `sign` on
     /// the device's thread.
     pub(crate) fn submit(
         &self,
@@ -115,6 +117,7 @@ impl Signer {
     ) -> Result<(), String> {
         let (device, leaf) = self.device.clone().ok_or("it is not in a device")?;
         let scheme = device.scheme();
+
         device.submit(usage, message.clone(), move |result| {
             on_signed(checked(&leaf, &message, scheme, result));
         })?;
@@ -133,6 +136,7 @@ fn checked(
     if !verify_signature(leaf, message, &signature) {
         return Err(UNFIT.into());
     }
+
     Ok(signature)
 }
 
@@ -144,9 +148,9 @@ fn encode_signature(scheme: SignatureScheme, signature: &[u8]) -> Bytes {
 }
 
 impl Trust {
-    /// Whether `chain` leads to the roots, names `node`, lets it be in `zone` and is not revoked,
-    /// and its key made `signature` over `message`. A shared certificate speaks for any node, where
-    /// shared certificates are on.
+    /// Whether `chain` leads to the roots, names `node`, allows `zone` and is not revoked, and its
+    /// key made `signature` over `message`. A shared certificate is valid for any node, if shared
+    /// certificates are enabled.
     ///
     /// Expiry is ignored, so that a claim's validity does not change with time.
     pub(crate) fn verify_claim(
@@ -162,25 +166,28 @@ impl Trust {
         let Ok(peer) = self.judge(&chain, Role::Signer, ANY_TIME) else {
             return false;
         };
-        let may_claim =
-            peer.node.as_ref().is_none_or(|named| named == node) && peer.may_be_in(zone);
-        may_claim && verify_signature(&chain[0], message, signature)
+
+        let names_node = peer.node.as_ref().is_none_or(|id| id == node);
+        names_node && peer.may_be_in(zone) && verify_signature(&chain[0], message, signature)
     }
 
     /// The reason why `verify_claim` refuses a claim whose signature matches its chain.
     pub(crate) fn explain_claim(&self, chain: &[u8]) -> String {
-        let result = decode_chain(chain).map(|chain| self.judge(&chain, Role::Signer, ANY_TIME));
-        match result {
-            None => "its certificates cannot be read".into(),
-            Some(Err(rejection)) => rejection.reason,
-            Some(Ok(_)) => "its certificate is for another node or zone".into(),
+        let Some(chain) = decode_chain(chain) else {
+            return "its certificates cannot be read".into();
+        };
+
+        match self.judge(&chain, Role::Signer, ANY_TIME) {
+            Err(rejection) => rejection.reason,
+            Ok(_) => "its certificate is for another node or zone".into(),
         }
     }
 
-    /// The kind of fault for which `verify_claim` refuses a readable chain.
+    /// The kind of rejection with which `verify_claim` refuses a readable chain.
     pub(crate) fn rejection_of_claim(&self, chain: &[u8]) -> Option<RejectionKind> {
-        let result = self.judge(&decode_chain(chain)?, Role::Signer, ANY_TIME);
-        result.err().map(|rejection| rejection.kind)
+        let chain = decode_chain(chain)?;
+        let rejection = self.judge(&chain, Role::Signer, ANY_TIME).err()?;
+        Some(rejection.kind)
     }
 
     /// Whether `chain` leads to the roots and names `node`, which a shared certificate never does.
@@ -199,17 +206,17 @@ impl Trust {
         if !self.has_issued(node, chain) {
             return None;
         }
+
         let chain = decode_chain(chain)?;
         let leaf = x509::facts(&chain[0]).ok()?;
         let grants = self.grants_of(&chain);
-        let end_ms = x509::unix_time(leaf.not_after)
-            .as_secs()
-            .saturating_mul(1_000);
+        let end_secs = x509::unix_time(leaf.not_after).as_secs();
+
         Some(SignerRights {
             is_revoked: grants.is_revoked(),
             grants: grants.all,
             serial: leaf.serial,
-            end_ms,
+            end_ms: end_secs.saturating_mul(1_000),
         })
     }
 
@@ -218,13 +225,18 @@ impl Trust {
         let Some(chain) = decode_chain(chain) else {
             return false;
         };
-        let is_named = self.name_in(&chain[0]).is_ok_and(|name| {
-            name.cluster == self.cluster() && name.node.is_none_or(|named| named == *node)
-        });
-        is_named
-            && self
-                .judge(&chain, Role::Writer, ANY_TIME)
-                .is_err_and(|rejection| rejection.finds_no_root())
+
+        let Ok(name) = self.name_in(&chain[0]) else {
+            return false;
+        };
+
+        let names_node = name.node.is_none_or(|id| id == *node);
+        if name.cluster != self.cluster() || !names_node {
+            return false;
+        }
+
+        self.judge(&chain, Role::Writer, ANY_TIME)
+            .is_err_and(|rejection| rejection.finds_no_root())
     }
 }
 
@@ -241,20 +253,21 @@ pub(super) fn check_signs_for(
 ) -> Result<(), Error> {
     const MESSAGE: &[u8] = b"phalanx: is this the certificate's key?";
 
-    let signer = key.choose_scheme(&SCHEMES);
-    let signer = signer
-        .ok_or_else(|| fault(label, "its scheme is not one of TLS 1.3", "use another key"))?;
+    let Some(signer) = key.choose_scheme(&SCHEMES) else {
+        let reason = "its scheme is not one of TLS 1.3";
+        return Err(fault(label, reason, "use another key"));
+    };
+
     let signature = signer.sign(MESSAGE).map_err(|error| {
-        fault(
-            label,
-            format!("it does not sign ({error})"),
-            "check the device and the session with it",
-        )
+        let reason = format!("it does not sign ({error})");
+        fault(label, reason, "check the device and the session with it")
     })?;
-    let remedy =
-        "use the key that the certificate was issued for, and the scheme that it signs with";
-    checked(leaf, MESSAGE, signer.scheme(), Ok(signature))
-        .map_err(|text| fault(label, text, remedy))?;
+
+    if let Err(reason) = checked(leaf, MESSAGE, signer.scheme(), Ok(signature)) {
+        let remedy =
+            "use the key that the certificate was issued for, and the scheme that it signs with";
+        return Err(fault(label, reason, remedy));
+    }
     Ok(())
 }
 
@@ -265,21 +278,25 @@ fn verify_signature(leaf: &CertificateDer<'_>, message: &[u8], signature: &[u8])
     let Ok(leaf) = EndEntityCert::try_from(leaf) else {
         return false;
     };
+
     let scheme = SignatureScheme::from(u16::from_be_bytes(*scheme));
     if !SCHEMES.contains(&scheme) || signature.len() + 2 > SIGNATURE_LEN_MAX {
         return false;
     }
+
     // The first of a scheme's algorithms is the one that TLS 1.3 means: P-256 with SHA-256, not
     // with others.
     let mapping = super::provider().signature_verification_algorithms.mapping;
     let algorithm = mapping
         .iter()
         .find(|(mapped, _)| *mapped == scheme)
-        .and_then(|(_, all)| all.first());
-    algorithm.is_some_and(|algorithm| {
-        leaf.verify_signature(*algorithm, message, signature)
-            .is_ok()
-    })
+        .and_then(|(_, algorithms)| algorithms.first());
+    let Some(algorithm) = algorithm else {
+        return false;
+    };
+
+    leaf.verify_signature(*algorithm, message, signature)
+        .is_ok()
 }
 
 pub(super) fn encode_chain(chain: &[CertificateDer<'_>]) -> Bytes {
@@ -297,15 +314,17 @@ fn decode_chain(mut bytes: &[u8]) -> Option<Vec<CertificateDer<'_>>> {
     if bytes.is_empty() || bytes.len() > CHAIN_LEN_MAX {
         return None;
     }
+
     let mut chain = Vec::new();
     while !bytes.is_empty() {
         let (length, rest) = bytes.split_first_chunk::<2>()?;
-        let (certificate, rest) =
-            rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
+        let length = usize::from(u16::from_be_bytes(*length));
+        let (certificate, rest) = rest.split_at_checked(length)?;
         if chain.len() > CHAIN_MAX {
             // One more than `CHAIN_MAX` is allowed, because some peers send the root as well.
             return None;
         }
+
         chain.push(CertificateDer::from(certificate));
         bytes = rest;
     }

@@ -12,7 +12,7 @@ use crate::{Error, NodeId, util::shown, wire::limits::ZONE_LEN_MAX};
 
 /// The longest cluster name, in bytes.
 const CLUSTER_LEN_MAX: usize = 255;
-/// The most characters of an invalid name that an error shows.
+/// The maximum number of characters of an invalid name that an error shows.
 const SHOWN_MAX: usize = 80;
 
 /// The identity that a certificate asserts.
@@ -32,35 +32,33 @@ impl SpiffeName {
     }
 
     pub(crate) fn parse(uri: &str) -> Result<Self, String> {
-        let fault = |fault: &str| format!("{} {fault}", shown::quoted(uri));
-        let name = uri
-            .strip_prefix("spiffe://")
-            .ok_or_else(|| fault("does not begin with spiffe://"))?;
-        let (cluster, path) = name.split_once('/').ok_or_else(|| fault("names no node"))?;
-        if let Some(wrong) = cluster_fault(cluster) {
-            return Err(fault(&format!(
-                "has a cluster name that is invalid: {wrong}"
-            )));
-        }
-        let (zone, path) = match path
-            .strip_prefix("zone/")
-            .and_then(|rest| rest.split_once('/'))
-        {
-            Some((zone, path)) => (Some(zone), path),
-            None => (None, path),
+        let error = |reason: &str| format!("{} {reason}", shown::quoted(uri));
+
+        let Some(name) = uri.strip_prefix("spiffe://") else {
+            return Err(error("does not begin with spiffe://"));
         };
-        if let Some(wrong) = zone.and_then(zone_fault) {
-            return Err(fault(&format!("has a zone that is invalid: {wrong}")));
+        let Some((cluster, path)) = name.split_once('/') else {
+            return Err(error("names no node"));
+        };
+        if let Some(problem) = cluster_fault(cluster) {
+            let reason = format!("has a cluster name that is invalid: {problem}");
+            return Err(error(&reason));
         }
+
+        let (zone, path) = split_zone(path);
+        if let Some(problem) = zone.and_then(zone_fault) {
+            return Err(error(&format!("has a zone that is invalid: {problem}")));
+        }
+
         let node = match path.strip_prefix("node/") {
-            Some(id) => Some(NodeId::new(id).map_err(|_| fault("has a node id that is invalid"))?),
+            Some(id) => Some(NodeId::new(id).map_err(|_| error("has a node id that is invalid"))?),
             None if path == "shared" && zone.is_none() => None,
             None => {
-                return Err(fault(
-                    "is neither /node/<id>, nor /zone/<zone>/node/<id>, nor /shared",
-                ));
+                let reason = "is neither /node/<id>, nor /zone/<zone>/node/<id>, nor /shared";
+                return Err(error(reason));
             }
         };
+
         Ok(Self {
             cluster: cluster.into(),
             zone: zone.map(Into::into),
@@ -70,7 +68,16 @@ impl SpiffeName {
 
     /// Whether both names are equal, ignoring the zone.
     pub(crate) fn is_same_node(&self, other: &Self) -> bool {
-        (&self.cluster, &self.node) == (&other.cluster, &other.node)
+        self.cluster == other.cluster && self.node == other.node
+    }
+}
+
+/// Splits a leading `zone/<zone>/` off a path.
+fn split_zone(path: &str) -> (Option<&str>, &str) {
+    let after_prefix = path.strip_prefix("zone/");
+    match after_prefix.and_then(|rest| rest.split_once('/')) {
+        Some((zone, rest)) => (Some(zone), rest),
+        None => (None, path),
     }
 }
 
@@ -105,22 +112,32 @@ pub(super) fn cluster_fault(name: &str) -> Option<String> {
     if name.is_empty() {
         return Some("it is empty".into());
     }
-    let allowed =
-        |c: &char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-');
-    if let Some(wrong) = name.chars().find(|c| !allowed(c)) {
-        return Some(format!("{wrong:?} is not allowed"));
+
+    let is_allowed = |c: char| matches!(c, 'a'..='z' | '0'..='9' | '.' | '_' | '-');
+    if let Some(character) = name.chars().find(|c| !is_allowed(*c)) {
+        return Some(format!("{character:?} is not allowed"));
     }
-    (name.len() > CLUSTER_LEN_MAX).then(|| format!("it has {} characters", name.len()))
+
+    if name.len() > CLUSTER_LEN_MAX {
+        return Some(format!("it has {} characters", name.len()));
+    }
+    None
 }
 
 /// Checks a zone's name against the characters that SPIFFE allows in a path.
 pub(crate) fn zone_fault(name: &str) -> Option<String> {
-    let allowed = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    match name.chars().find(|c| !allowed(c)) {
-        Some(wrong) => Some(format!("{wrong:?} is not allowed")),
-        None if matches!(name, "" | "." | "..") => Some(format!("{name:?} is not a valid name")),
-        None => (name.len() > ZONE_LEN_MAX).then(|| format!("it has {} characters", name.len())),
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+    if let Some(character) = name.chars().find(|c| !is_allowed(*c)) {
+        return Some(format!("{character:?} is not allowed"));
     }
+
+    if matches!(name, "" | "." | "..") {
+        return Some(format!("{name:?} is not a valid name"));
+    }
+    if name.len() > ZONE_LEN_MAX {
+        return Some(format!("it has {} characters", name.len()));
+    }
+    None
 }
 
 #[cfg(test)]
@@ -138,6 +155,7 @@ mod tests {
         ] {
             assert_eq!(SpiffeName::parse(uri).unwrap().to_string(), uri);
         }
+
         let longest = format!("spiffe://{}/node/{}", "c".repeat(255), "n".repeat(128));
         assert_eq!(SpiffeName::parse(&longest).unwrap().to_string(), longest);
     }
@@ -147,6 +165,7 @@ mod tests {
         let long_id = format!("spiffe://c/node/{}", "n".repeat(129));
         let long_zone = format!("spiffe://c/zone/{}/node/n", "z".repeat(65));
         let long_cluster = format!("spiffe://{}/node/n", "c".repeat(256));
+
         for (uri, expected) in [
             ("", "does not begin"),
             ("https://c/node/n", "does not begin"),
@@ -185,10 +204,8 @@ mod tests {
         ] {
             let error = SpiffeName::parse(uri).unwrap_err();
             assert!(error.contains(expected), "{uri:?}: {error}");
-            assert!(
-                !error.contains(char::is_control) && error.len() < 500,
-                "{error:?}"
-            );
+            assert!(!error.contains(char::is_control), "{error:?}");
+            assert!(error.len() < 500, "{error:?}");
         }
     }
 }

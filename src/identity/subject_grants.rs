@@ -13,8 +13,11 @@ pub(super) const PREFIX: &str = "phalanx:";
 /// The grants that a subject names, whether its units have one relative name each or share one, as
 /// Go writes them.
 pub(super) fn grants_in(subject: &X509Name<'_>) -> Grants {
-    let units = subject.iter_organizational_unit().filter_map(text_of);
-    Grants::of_words(units.filter_map(|unit| unit.strip_prefix(PREFIX).map(Into::into)))
+    let words = subject
+        .iter_organizational_unit()
+        .filter_map(text_of)
+        .filter_map(|unit| unit.strip_prefix(PREFIX).map(Into::into));
+    Grants::of_words(words)
 }
 
 /// Decodes a `DirectoryString` (RFC 5280 §4.1.2.4).
@@ -25,6 +28,7 @@ fn text_of(unit: &AttributeTypeAndValue<'_>) -> Option<String> {
         Tag::UniversalString => 4,
         _ => return unit.as_str().ok().map(Into::into),
     };
+
     let mut text = String::new();
     for bytes in unit.as_slice().chunks(width) {
         if bytes.len() != width {

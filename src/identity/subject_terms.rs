@@ -1,4 +1,4 @@
-//! The terms of tokens, issuers and enrolled nodes, as their certificates carry them:
+//! The attributes of tokens, issuers and enrolled nodes, as their certificates carry them:
 //! `phalanx name=value …` in the subject's `description`. Every version ignores the subject, and
 //! `openssl x509 -subject` shows it.
 
@@ -6,7 +6,7 @@ use x509_parser::{asn1_rs::oid, x509::X509Name};
 
 const PREFIX: &str = "phalanx ";
 
-/// A certificate's marks. Unknown ones are skipped, so that later versions can add some.
+/// A certificate's attributes. Unknown ones are skipped, so that later versions can add some.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SubjectMarks(String);
 
@@ -16,36 +16,32 @@ pub(super) struct Enrolled<'a> {
     pub(super) node: &'a str,
     /// The token's serial number.
     pub(super) token: &'a str,
-    /// When the token was made, in seconds since 1970. The root's clock dates revocations too, and
-    /// no issuer that lacks a revocation can give a node a later date.
+    /// The token's creation time, in seconds since 1970. The root's clock dates revocations too,
+    /// and an issuer that is missing a revocation cannot give a node a later date.
     pub(super) since: i64,
 }
 
 impl SubjectMarks {
     pub(super) fn of(subject: &X509Name<'_>) -> Self {
         let description = oid!(2.5.4.13);
-        let mut texts = subject
+        let attributes = subject
             .iter_by_oid(&description)
-            .filter_map(|value| value.as_str().ok());
-        Self(
-            texts
-                .find_map(|text| text.strip_prefix(PREFIX))
-                .unwrap_or_default()
-                .into(),
-        )
+            .filter_map(|value| value.as_str().ok())
+            .find_map(|text| text.strip_prefix(PREFIX))
+            .unwrap_or_default();
+        Self(attributes.into())
     }
 
-    /// Adds marks to a subject. Their values have no spaces.
+    /// Adds attributes to a subject. Their values have no spaces.
     #[cfg(feature = "authority")]
     pub(super) fn put(subject: &mut rcgen::DistinguishedName, attributes: &[(&str, String)]) {
         let words: Vec<_> = attributes
             .iter()
             .map(|(name, value)| format!("{name}={value}"))
             .collect();
-        subject.push(
-            rcgen::DnType::CustomDnType(vec![2, 5, 4, 13]),
-            format!("{PREFIX}{}", words.join(" ")),
-        );
+
+        let description = rcgen::DnType::CustomDnType(vec![2, 5, 4, 13]);
+        subject.push(description, format!("{PREFIX}{}", words.join(" ")));
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {

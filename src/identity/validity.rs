@@ -10,11 +10,11 @@ use super::{
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The time left at each of the three warnings: a fraction of the lifetime, and its cap.
+/// The time remaining at each of the three warnings: a divisor of the lifetime, and a cap.
 ///
-/// Automatic renewal comes before the first: cert-manager and `step ca renew` act with a third
-/// left, the kubelet with at least a tenth, Vault Agent with 8 to 13 %. The first is at six days of
-/// 90, or 96 minutes of 24 hours.
+/// Automatic renewal comes before the first warning: cert-manager and `step ca renew` act with a
+/// third of the lifetime remaining, the kubelet with at least a tenth, Vault Agent with 8 to 13 %.
+/// The first warning comes six days before the end of 90, or 96 minutes before the end of 24 hours.
 const NOTICES: [(u32, Duration); 3] = [
     (15, DAY.saturating_mul(30)),
     (60, DAY.saturating_mul(7)),
@@ -28,11 +28,11 @@ pub(crate) struct Term {
     pub(crate) end: SystemTime,
 }
 
-/// The closeness of an expiry.
+/// How close a certificate is to its expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     Good,
-    /// The number of warnings due.
+    /// The certificate expires soon. Holds the number of warnings that are due.
     Ending(usize),
     Ended,
 }
@@ -63,22 +63,22 @@ impl Term {
         let Ok(remaining) = self.end.duration_since(now) else {
             return (Phase::Ended, None);
         };
-        let notices = self.notices();
-        let due = notices
+
+        let thresholds = self.notices();
+        let warnings_due = thresholds
             .iter()
-            .filter(|notice| remaining <= **notice)
+            .filter(|threshold| remaining <= **threshold)
             .count();
-        let next = notices
-            .get(due)
-            .map_or(remaining, |notice| remaining.saturating_sub(*notice));
-        (
-            if due == 0 {
-                Phase::Good
-            } else {
-                Phase::Ending(due)
-            },
-            Some(next),
-        )
+        let until_next_phase = match thresholds.get(warnings_due) {
+            Some(threshold) => remaining.saturating_sub(*threshold),
+            None => remaining,
+        };
+
+        let phase = match warnings_due {
+            0 => Phase::Good,
+            count => Phase::Ending(count),
+        };
+        (phase, Some(until_next_phase))
     }
 }
 
@@ -99,24 +99,19 @@ impl Ending {
     /// The text of the expiry warning for a node.
     pub(crate) fn explain(&self, identity: &Identity, now: SystemTime) -> String {
         let end = x509::written(self.term.end);
-        let when = match self
-            .term
-            .end
-            .duration_since(now)
-            .map(|remaining| remaining.as_secs() / 60)
-        {
+        let remaining = self.term.end.duration_since(now);
+        let when = match remaining.map(|remaining| remaining.as_secs() / 60) {
             Ok(minutes @ 120..) => format!("ends at {end}, in {} hours", minutes / 60),
             Ok(minutes) => format!("ends at {end}, in {minutes} minutes"),
             Err(_) => format!("expired at {end}"),
         };
+
         match &self.authority {
             None => format!(
                 "the certificate {when}, and peers refuse it from then on: {}",
                 identity.cure()
             ),
-            Some(name)
-                if identity.ending_issuer().is_some() && self.term.end == identity.not_after() =>
-            {
+            Some(name) if self.is_of_limiting_issuer(identity) => {
                 format!(
                     "the certificate authority {name} {when}, and with it this certificate: {}",
                     identity.cure()
@@ -128,9 +123,14 @@ impl Ending {
             ),
         }
     }
+
+    /// Whether this is the expiry of the enrolment issuer with which the node's certificate ends.
+    fn is_of_limiting_issuer(&self, identity: &Identity) -> bool {
+        identity.ending_issuer().is_some() && self.term.end == identity.not_after()
+    }
 }
 
-/// The yearly step for an issuer, which also renews the certificate of its agent.
+/// The instructions for an issuer's yearly renewal, which also renews the certificate of its agent.
 pub(crate) fn issuer_cure(name: &str) -> String {
     format!(
         "run phalanx issuer renew {name} --out DIR at the CA, copy the files to the issuer, and restart it"
@@ -138,7 +138,7 @@ pub(crate) fn issuer_cure(name: &str) -> String {
 }
 
 impl Identity {
-    /// Says how the node gets its next certificate.
+    /// The instructions for getting the node its next certificate.
     pub(crate) fn cure(&self) -> String {
         if let Some(issuer) = self.ending_issuer() {
             return issuer_cure(&issuer);
@@ -146,17 +146,17 @@ impl Identity {
         if self.is_enrolled() {
             return "an issuer must renew it, and the log says why none has".into();
         }
+
         let Some(node) = self.node_id() else {
             return "renew it".into();
         };
         if let Some(issuer) = node.as_str().strip_prefix("issuer-") {
             return issuer_cure(issuer);
         }
-        let lifetime = self
-            .own
-            .not_after
-            .duration_since(self.own.not_before)
-            .unwrap_or_default();
+
+        let lifetime = self.own.not_after.duration_since(self.own.not_before);
+        let lifetime = lifetime.unwrap_or_default();
+
         // The authority shortens each lifetime at random. Round up, or every renewal would be
         // shorter than the last.
         let days = lifetime.as_secs() / DAY.as_secs();
@@ -169,14 +169,16 @@ impl Identity {
         )
     }
 
-    /// The name of the node's issuer, if the certificate ends with it.
+    /// The name of the node's issuer, if the certificate expires with that issuer.
     fn ending_issuer(&self) -> Option<String> {
         if !self.is_enrolled() {
             return None;
         }
+
         let issuer = self.chain().get(1)?;
         let uri = x509::only_uri(issuer).ok()?;
         let (_, name) = uri.split_once("/issuer/")?;
+
         if x509::facts(issuer).ok()?.not_after > self.own.not_after {
             return None;
         }
@@ -196,10 +198,12 @@ pub(super) fn path<'a>(
         if has_issued(last, last) || path.len() > CHAIN_MAX {
             break;
         }
+
         let issuers = chain[1..]
             .iter()
             .chain(ca_file)
             .filter(|issuer| has_issued(issuer, last));
+
         // If an issuer was renewed with the same name and key, its latest expiry counts.
         let Some(issuer) = issuers.max_by_key(|issuer| issuer.not_after) else {
             break;
@@ -215,20 +219,27 @@ pub(super) fn endings(path: &[&Facts]) -> Vec<Ending> {
     let Some((leaf, issuers)) = path.split_first() else {
         return Vec::new();
     };
-    // Escaped: the name is untrusted.
-    let name = |issuer: &Facts| format!("{:?}", x509::name(&issuer.subject));
-    let ending = |issuer: &&Facts| Ending {
-        authority: Some(name(issuer)),
-        term: issuer.term(),
-    };
-    let mut endings: Vec<_> = issuers.iter().map(ending).collect();
-    if endings.iter().all(|above| above.term.end > leaf.not_after) {
-        endings.push(Ending {
+
+    let mut expiries = Vec::with_capacity(issuers.len());
+    for issuer in issuers {
+        // The name is untrusted, so it is escaped.
+        let name = format!("{:?}", x509::name(&issuer.subject));
+        expiries.push(Ending {
+            authority: Some(name),
+            term: issuer.term(),
+        });
+    }
+
+    let leaf_expires_first = issuers
+        .iter()
+        .all(|issuer| issuer.not_after > leaf.not_after);
+    if leaf_expires_first {
+        expiries.push(Ending {
             authority: None,
             term: leaf.term(),
         });
     }
-    endings
+    expiries
 }
 
 #[cfg(test)]
@@ -252,21 +263,24 @@ mod tests {
             (90 * DAY, [6 * DAY, 36 * HOUR, 6 * HOUR]),
             (DAY, [96 * HOUR / 60, 24 * HOUR / 60, 4 * HOUR / 60]),
         ] {
-            let (term, milli) = (term(lifetime), Duration::from_millis(1));
-            assert_eq!(term.renew_by(), term.end - thresholds[0]);
-            let at = |remaining: Duration| term.phase(term.end - remaining);
-            assert_eq!(
-                at(lifetime),
-                (Phase::Good, lifetime.checked_sub(thresholds[0]))
-            );
-            let mut before = Phase::Good;
-            for (count, notice) in thresholds.into_iter().enumerate() {
-                assert_eq!(at(notice + milli), (before, Some(milli)));
-                before = Phase::Ending(count + 1);
-                assert_eq!(at(notice).0, before);
+            let validity = term(lifetime);
+            let milli = Duration::from_millis(1);
+            let phase_with = |remaining: Duration| validity.phase(validity.end - remaining);
+
+            assert_eq!(validity.renew_by(), validity.end - thresholds[0]);
+            let until_first_warning = lifetime.checked_sub(thresholds[0]);
+            assert_eq!(phase_with(lifetime), (Phase::Good, until_first_warning));
+
+            let mut phase = Phase::Good;
+            for (index, threshold) in thresholds.into_iter().enumerate() {
+                assert_eq!(phase_with(threshold + milli), (phase, Some(milli)));
+                phase = Phase::Ending(index + 1);
+                assert_eq!(phase_with(threshold).0, phase);
             }
-            assert_eq!(at(Duration::ZERO), (Phase::Ending(3), Some(Duration::ZERO)));
-            assert_eq!(term.phase(term.end + milli), (Phase::Ended, None));
+
+            let last_phase = (Phase::Ending(3), Some(Duration::ZERO));
+            assert_eq!(phase_with(Duration::ZERO), last_phase);
+            assert_eq!(validity.phase(validity.end + milli), (Phase::Ended, None));
         }
     }
 
@@ -274,16 +288,15 @@ mod tests {
     fn no_warning_comes_before_a_program_that_renews_has_acted() {
         for hours in [1, 24, 7 * 24, 90 * 24, 365 * 24, 3_650 * 24] {
             let lifetime = hours * HOUR;
+            let validity = term(lifetime);
+
             for (tool, remaining) in [
                 ("cert-manager, step", lifetime / 3),
                 ("kubelet", lifetime / 10),
                 ("Vault", lifetime * 8 / 100),
             ] {
-                assert_eq!(
-                    term(lifetime).phase(term(lifetime).end - remaining).0,
-                    Phase::Good,
-                    "{tool}, {hours} h"
-                );
+                let (phase, _) = validity.phase(validity.end - remaining);
+                assert_eq!(phase, Phase::Good, "{tool}, {hours} h");
             }
         }
     }
@@ -295,9 +308,8 @@ mod tests {
             begin: now + DAY,
             end: now,
         };
-        assert_eq!(
-            (backwards.renew_by(), backwards.phase(now).0),
-            (now, Phase::Ending(3))
-        );
+
+        assert_eq!(backwards.renew_by(), now);
+        assert_eq!(backwards.phase(now).0, Phase::Ending(3));
     }
 }

@@ -14,7 +14,7 @@ use x509_parser::{
     extensions::{GeneralName, ParsedExtension},
     prelude::FromDer,
     public_key::PublicKey,
-    revocation_list::CertificateRevocationList,
+    revocation_list::{CertificateRevocationList, RevokedCertificate},
     time::ASN1Time,
     x509::{SubjectPublicKeyInfo, X509Name, X509Version},
 };
@@ -33,7 +33,7 @@ pub(super) struct Facts {
     pub(super) not_after: SystemTime,
     /// In hexadecimal, without leading zeros.
     pub(super) serial: String,
-    /// The serial number's `significant` bytes.
+    /// The serial number's bytes, without leading zeros.
     pub(super) serial_number: Vec<u8>,
     pub(super) is_ca: bool,
     /// The `pathLenConstraint`.
@@ -50,15 +50,15 @@ pub(super) struct Facts {
     pub(super) key: Vec<u8>,
     /// The subject key identifier.
     pub(super) key_id: Option<Vec<u8>>,
-    /// Its subject's name in DER.
+    /// The subject's name in DER.
     pub(super) subject: Vec<u8>,
-    /// Its issuer's name in DER.
+    /// The issuer's name in DER.
     pub(super) issuer: Vec<u8>,
     /// The signed part and the signature.
     pub(super) signed: Vec<u8>,
     pub(super) signature: Vec<u8>,
     pub(super) marks: SubjectMarks,
-    /// The grants that its subject names, whether or not its issuers have them.
+    /// The grants that the subject names, whether or not the issuers have them.
     pub(super) grants: Grants,
 }
 
@@ -68,34 +68,30 @@ pub(super) fn facts(der: &CertificateDer<'_>) -> Result<Facts, String> {
     let constraints = certificate.basic_constraints().map_err(unreadable)?;
     let usage = certificate.key_usage().map_err(unreadable)?;
     let purposes = certificate.extended_key_usage().map_err(unreadable)?;
+
     // Version 1 has no `basicConstraints`.
     let is_old_root =
         certificate.version == X509Version::V1 && certificate.subject() == certificate.issuer();
-    let key_id =
-        certificate
-            .iter_extensions()
-            .find_map(|extension| match extension.parsed_extension() {
-                ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
-                _ => None,
-            });
+    let is_marked_ca = constraints
+        .as_ref()
+        .is_some_and(|constraints| constraints.value.ca);
+    let may_sign = usage
+        .as_ref()
+        .is_none_or(|usage| usage.value.digital_signature());
+
     Ok(Facts {
         not_before: system_time(certificate.validity().not_before),
         not_after: system_time(certificate.validity().not_after),
         serial: certificate.serial.to_str_radix(16),
         serial_number: significant(certificate.raw_serial()).to_vec(),
-        is_ca: is_old_root
-            || constraints
-                .as_ref()
-                .is_some_and(|constraints| constraints.value.ca),
+        is_ca: is_old_root || is_marked_ca,
         path_len: constraints.and_then(|constraints| constraints.value.path_len_constraint),
-        may_sign: usage
-            .as_ref()
-            .is_none_or(|usage| usage.value.digital_signature()),
+        may_sign,
         may_issue: usage.is_none_or(|usage| usage.value.key_cert_sign()),
         has_purposes: purposes.is_some(),
         weakness: key_weakness(certificate.public_key()),
         key: certificate.public_key().subject_public_key.data.to_vec(),
-        key_id,
+        key_id: subject_key_id(&certificate),
         subject: certificate.subject().as_raw().to_vec(),
         issuer: certificate.issuer().as_raw().to_vec(),
         signed: certificate.tbs_certificate.as_ref().to_vec(),
@@ -105,9 +101,19 @@ pub(super) fn facts(der: &CertificateDer<'_>) -> Result<Facts, String> {
     })
 }
 
+fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
+    for extension in certificate.iter_extensions() {
+        if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
+            return Some(id.0.to_vec());
+        }
+    }
+    None
+}
+
 /// Strips leading zeros from a serial number, since issuers differ in writing them.
 pub(super) fn significant(serial: &[u8]) -> &[u8] {
-    &serial[serial.iter().take_while(|byte| **byte == 0).count()..]
+    let zeros = serial.iter().take_while(|byte| **byte == 0).count();
+    &serial[zeros..]
 }
 
 /// A certificate's public key with its algorithm, in DER (`SubjectPublicKeyInfo`).
@@ -126,30 +132,29 @@ pub(super) fn uris(der: &CertificateDer<'_>) -> Result<(Vec<String>, bool), Stri
         .subject_alternative_name()
         .map_err(|error| format!("its alternative names cannot be read ({error})"))?;
     let names = names.map_or(&[][..], |names| &names.value.general_names);
-    let invalid = names
-        .iter()
-        .any(|name| matches!(name, GeneralName::Invalid(..)));
-    let uris = names
-        .iter()
-        .filter_map(|name| {
-            if let GeneralName::URI(uri) = name {
-                Some((*uri).to_owned())
-            } else {
-                None
-            }
-        })
-        .collect();
-    Ok((uris, invalid))
+
+    let mut uris = Vec::new();
+    let mut has_unreadable_name = false;
+    for name in names {
+        match name {
+            GeneralName::URI(uri) => uris.push((*uri).to_owned()),
+            GeneralName::Invalid(..) => has_unreadable_name = true,
+            _ => {}
+        }
+    }
+    Ok((uris, has_unreadable_name))
 }
 
 /// The only URI among a certificate's names. `Err` is a one-line reason.
 pub(super) fn only_uri(der: &CertificateDer<'_>) -> Result<String, String> {
     let certificate = webpki::EndEntityCert::try_from(der)
         .map_err(|error| format!("it is not a readable certificate ({error})"))?;
+
     let (uris, has_unreadable_name) = uris(der)?;
     if has_unreadable_name {
         return Err("one of its alternative names cannot be read".into());
     }
+
     let uri = match uris.as_slice() {
         [uri] => uri,
         [] => return Err("it has no URI among its alternative names".into()),
@@ -160,10 +165,12 @@ pub(super) fn only_uri(der: &CertificateDer<'_>) -> Result<String, String> {
             ));
         }
     };
+
     // Two parsers read these untrusted bytes, and must agree.
     if certificate.valid_uri_names().collect::<Vec<_>>() != [uri.as_str()] {
         return Err("its alternative names read differently by two parsers".into());
     }
+
     Ok(uri.clone())
 }
 
@@ -179,18 +186,19 @@ pub(super) fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'
 pub(super) fn key_weakness(info: &SubjectPublicKeyInfo<'_>) -> Option<String> {
     const P224: &str = "1.3.132.0.33";
     const P192: &str = "1.2.840.10045.3.1.1";
-    let curve = info
-        .algorithm
-        .parameters
-        .as_ref()
-        .and_then(|curve| curve.as_oid().ok());
-    match (
-        info.parsed(),
-        curve.map(|oid| oid.to_id_string()).as_deref(),
-    ) {
+
+    let parameters = info.algorithm.parameters.as_ref();
+    let curve = parameters
+        .and_then(|curve| curve.as_oid().ok())
+        .map(|oid| oid.to_id_string());
+
+    match (info.parsed(), curve.as_deref()) {
         (Ok(PublicKey::RSA(key)), _) => {
-            let modulus = key.modulus.iter().skip_while(|byte| **byte == 0).count() * 8;
-            (modulus < 2048).then(|| format!("RSA of {modulus} bits; at least 2048 are needed"))
+            let bits = significant(key.modulus).len() * 8;
+            if bits >= 2048 {
+                return None;
+            }
+            Some(format!("RSA of {bits} bits; at least 2048 are needed"))
         }
         (Ok(PublicKey::EC(_)), Some(P224)) => Some("the curve P-224; use P-256".into()),
         (Ok(PublicKey::EC(_)), Some(P192)) => Some("the curve P-192; use P-256".into()),
@@ -201,7 +209,7 @@ pub(super) fn key_weakness(info: &SubjectPublicKeyInfo<'_>) -> Option<String> {
 
 /// The parsed fields of a revocation list.
 pub(super) struct ListFacts {
-    /// Its issuer's name in DER.
+    /// The issuer's name in DER.
     pub(super) issuer: Vec<u8>,
     /// Orders lists by CRL number (length, then bytes), then by time of issue.
     pub(super) age: (usize, Vec<u8>, i64),
@@ -213,29 +221,33 @@ pub(super) struct ListFacts {
     pub(super) signed: Vec<u8>,
     pub(super) signature: Vec<u8>,
     pub(super) algorithm: Vec<u8>,
-    /// Serial numbers, as their DER has them, with the time of revocation.
+    /// The serial numbers as they are encoded, each with the time of its revocation.
     pub(super) revoked: Vec<(Vec<u8>, i64)>,
 }
 
 impl ListFacts {
     /// The CRL number, for messages.
     pub(super) fn number(&self) -> String {
-        if self.age.1.is_empty() {
+        let (_, number, _) = &self.age;
+        if number.is_empty() {
             "none".into()
         } else {
-            format!("0x{}", hex(&self.age.1))
+            format!("0x{}", hex(number))
         }
     }
 
     /// The CRL number, if it fits into 64 bits.
     #[cfg(feature = "authority")]
     pub(super) fn count(&self) -> Option<u64> {
-        (self.age.0 <= 8).then(|| {
-            self.age
-                .1
-                .iter()
-                .fold(0, |number, byte| number << 8 | u64::from(*byte))
-        })
+        let (len, bytes, _) = &self.age;
+        if *len > 8 {
+            return None;
+        }
+
+        let number = bytes
+            .iter()
+            .fold(0, |number, byte| number << 8 | u64::from(*byte));
+        Some(number)
     }
 }
 
@@ -255,6 +267,7 @@ pub(super) fn list_facts(der: &[u8]) -> Result<ListFacts, String> {
         Ok(_) => return Err("more bytes follow the list".into()),
         Err(error) => return Err(format!("it cannot be read ({error})")),
     };
+
     // Unsigned fields are checked too, or a relaying peer could alter a list so that others refuse
     // it.
     let algorithm = match signature_algorithms(der) {
@@ -263,6 +276,7 @@ pub(super) fn list_facts(der: &[u8]) -> Result<ListFacts, String> {
         }
         _ => return Err("its signature is not described as in the signed part".into()),
     };
+
     let mut scope = Scope {
         point: Vec::new(),
         nodes: true,
@@ -271,20 +285,20 @@ pub(super) fn list_facts(der: &[u8]) -> Result<ListFacts, String> {
     let mut key_id = None;
     let mut number = Vec::new();
     for extension in list.extensions() {
-        match (
-            extension.oid.to_id_string().as_str(),
-            extension.parsed_extension(),
-        ) {
-            ("2.5.29.28", _) => scope = Scope::read(extension.value)?,
-            ("2.5.29.27", _) => {
+        let oid = extension.oid.to_id_string();
+        match (oid.as_str(), extension.parsed_extension()) {
+            (OID_ISSUING_DISTRIBUTION_POINT, _) => scope = Scope::read(extension.value)?,
+            (OID_DELTA_CRL_INDICATOR, _) => {
                 return Err(
                     "it only has what has changed since another list (a delta list)".into(),
                 );
             }
-            ("2.5.29.20", ParsedExtension::CRLNumber(value)) if value.bits() <= NUMBER_BITS_MAX => {
+            (OID_CRL_NUMBER, ParsedExtension::CRLNumber(value))
+                if value.bits() <= NUMBER_BITS_MAX =>
+            {
                 number = value.to_bytes_be();
             }
-            ("2.5.29.20", _) => {
+            (OID_CRL_NUMBER, _) => {
                 return Err("its number cannot be read, or has more than 20 bytes".into());
             }
             (_, ParsedExtension::AuthorityKeyIdentifier(value)) => {
@@ -298,27 +312,14 @@ pub(super) fn list_facts(der: &[u8]) -> Result<ListFacts, String> {
             _ => {}
         }
     }
+
     let mut revoked = Vec::with_capacity(list.tbs_cert_list.revoked_certificates.len());
     for entry in list.iter_revoked_certificates() {
-        for extension in entry
-            .extensions()
-            .iter()
-            .filter(|extension| extension.critical)
-        {
-            match extension.oid.to_id_string().as_str() {
-                "2.5.29.21" | "2.5.29.24" => {} // reason and invalidity date: irrelevant here
-                "2.5.29.29" => return Err(INDIRECT.into()),
-                name => {
-                    let fault = "an entry of it has the critical extension";
-                    return Err(format!("{fault} {name}, which is not known here"));
-                }
-            }
-        }
-        revoked.push((
-            entry.raw_serial().to_vec(),
-            entry.revocation_date.timestamp(),
-        ));
+        check_entry_extensions(entry)?;
+        let revoked_at = entry.revocation_date.timestamp();
+        revoked.push((entry.raw_serial().to_vec(), revoked_at));
     }
+
     Ok(ListFacts {
         issuer: list.issuer().as_raw().to_vec(),
         age: (number.len(), number, list.last_update().timestamp()),
@@ -332,22 +333,54 @@ pub(super) fn list_facts(der: &[u8]) -> Result<ListFacts, String> {
     })
 }
 
+/// Refuses a list entry with a critical extension that is not supported.
+fn check_entry_extensions(entry: &RevokedCertificate<'_>) -> Result<(), String> {
+    for extension in entry.extensions() {
+        if !extension.critical {
+            continue;
+        }
+
+        match extension.oid.to_id_string().as_str() {
+            OID_REASON_CODE | OID_INVALIDITY_DATE => {} // irrelevant here
+            OID_CERTIFICATE_ISSUER => return Err(INDIRECT.into()),
+            name => {
+                let reason = "an entry of it has the critical extension";
+                return Err(format!("{reason} {name}, which is not known here"));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// The list's signature algorithm, as stated outside and inside the signed part.
 fn signature_algorithms(list: &[u8]) -> Option<[&[u8]; 2]> {
-    let next = |bytes| Any::from_der(bytes).ok();
-    let (rest, signed) = next(next(list)?.1.data)?;
-    let (_, outside) = next(rest)?;
-    let (rest, first) = next(signed.data)?;
+    let next_element = |bytes| Any::from_der(bytes).ok();
+
+    let (_, list) = next_element(list)?;
+    let (rest, signed_part) = next_element(list.data)?;
+    let (_, outside) = next_element(rest)?;
+
+    // The version comes first, if there is one.
+    let (rest, first) = next_element(signed_part.data)?;
     let inside = if first.tag() == Tag::Integer {
-        next(rest)?.1
+        next_element(rest)?.1
     } else {
         first
-    }; // the version comes first, if there is one
+    };
+
     Some([outside.data, inside.data])
 }
 
-/// RFC 5280 §5.2.3.
+const OID_CRL_NUMBER: &str = "2.5.29.20";
+const OID_REASON_CODE: &str = "2.5.29.21";
+const OID_INVALIDITY_DATE: &str = "2.5.29.24";
+const OID_DELTA_CRL_INDICATOR: &str = "2.5.29.27";
+const OID_ISSUING_DISTRIBUTION_POINT: &str = "2.5.29.28";
+const OID_CERTIFICATE_ISSUER: &str = "2.5.29.29";
+
+/// The maximum size of a CRL number (RFC 5280 §5.2.3).
 const NUMBER_BITS_MAX: u64 = 20 * 8;
+/// The reason for refusing an indirect list.
 const INDIRECT: &str = "it revokes certificates of several authorities (an indirect list)";
 
 impl Scope {
@@ -358,35 +391,35 @@ impl Scope {
         let Ok(([], point)) = Any::from_der(extension) else {
             return Err(unreadable());
         };
-        point
-            .tag()
-            .assert_eq(Tag::Sequence)
-            .map_err(|_| unreadable())?;
+        if point.tag() != Tag::Sequence {
+            return Err(unreadable());
+        }
+
+        // Every field is optional. Those present must come in the order of their tags.
         let mut rest = point.data;
         let mut is_set = [false; 6];
-        let mut last = None;
+        let mut last_tag = None;
         while !rest.is_empty() {
             let (after, field) = Any::from_der(rest).map_err(|_| unreadable())?;
             let tag = field.tag().0;
-            if last.is_some_and(|last| last >= tag) {
+            if last_tag.is_some_and(|last_tag| last_tag >= tag) {
                 return Err(unreadable());
             }
-            let value = match (
-                field.class(),
-                tag,
-                field.header.is_constructed(),
-                field.data,
-            ) {
+
+            let is_constructed = field.header.is_constructed();
+            let value = match (field.class(), tag, is_constructed, field.data) {
                 (Class::ContextSpecific, 1 | 2 | 4 | 5, false, [flag @ (0 | 0xff)]) => *flag != 0,
                 // A bit string has the count of unused bits, then at least one byte of reasons.
                 (Class::ContextSpecific, 0, true, _)
                 | (Class::ContextSpecific, 3, false, [0..=7, _, ..]) => true,
                 _ => return Err(unreadable()),
             };
+
             is_set[tag as usize] = value;
             rest = after;
-            last = Some(tag);
+            last_tag = Some(tag);
         }
+
         let [
             _,
             only_nodes,
@@ -398,9 +431,10 @@ impl Scope {
         if is_indirect {
             return Err(INDIRECT.into());
         }
-        if only_attributes || only_nodes && only_authorities {
+        if only_attributes || (only_nodes && only_authorities) {
             return Err("it is about no certificate of a node or an authority".into());
         }
+
         Ok(Self {
             point: extension.to_vec(),
             nodes: !only_authorities,
@@ -426,7 +460,10 @@ pub(super) fn wrapped(tag: u8, content: &[u8]) -> Vec<u8> {
 
 /// Formats a DER name.
 pub(super) fn name(der: &[u8]) -> String {
-    X509Name::from_der(der).map_or_else(|_| hex(der), |(_, name)| name.to_string())
+    match X509Name::from_der(der) {
+        Ok((_, name)) => name.to_string(),
+        Err(_) => hex(der),
+    }
 }
 
 /// Compares DER names regardless of string type and case (RFC 5280 §7.1).
@@ -450,17 +487,19 @@ pub(crate) fn written(time: SystemTime) -> String {
             i64::try_from(before.duration().as_secs()).map_or(i64::MIN, |seconds| -seconds)
         }
     };
-    ASN1Time::from_timestamp(seconds).map_or_else(
-        |_| format!("{seconds} s after 1970"),
-        |time| time.to_string(),
-    )
+
+    match ASN1Time::from_timestamp(seconds) {
+        Ok(time) => time.to_string(),
+        Err(_) => format!("{seconds} s after 1970"),
+    }
 }
 
 pub(super) fn written_unix(time: UnixTime) -> String {
     let since = Duration::from_secs(time.as_secs());
-    UNIX_EPOCH
-        .checked_add(since)
-        .map_or_else(|| format!("{since:?} after 1970"), written)
+    match UNIX_EPOCH.checked_add(since) {
+        Some(time) => written(time),
+        None => format!("{since:?} after 1970"),
+    }
 }
 
 fn system_time(time: ASN1Time) -> SystemTime {

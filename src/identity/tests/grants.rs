@@ -1,6 +1,6 @@
 //! Tests of grants: how chains carry them, and how an authority gives and ends them.
 
-use rcgen::{DnValue, Issuer as Signing, date_time_ymd};
+use rcgen::{DnValue, date_time_ymd};
 
 use super::*;
 use crate::{Grants, types::grants::SignerRights};
@@ -17,9 +17,8 @@ fn rights(trust: &Trust, node: &str, chain: &[CertificateDer<'_>]) -> Option<Sig
 
 fn with_unit(unit: impl Into<DnValue>) -> impl FnOnce(&mut CertificateParams) {
     |params| {
-        params
-            .distinguished_name
-            .push(DnType::OrganizationalUnitName, unit);
+        let subject = &mut params.distinguished_name;
+        subject.push(DnType::OrganizationalUnitName, unit);
     }
 }
 
@@ -29,19 +28,13 @@ fn expired() -> Validity {
 
 /// The parameters of an intermediate, whose serial number is its name.
 fn intermediate(name: &str, unit: &str) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, name);
+    let mut params = ca_params(name);
     with_unit(unit)(&mut params);
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.serial_number = Some(name.as_bytes().to_vec().into());
     params
 }
 
-fn below(parent: &Anything, params: CertificateParams) -> Anything {
-    Anything(CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &parent.0).unwrap())
-}
-
-fn list_of(issuer: &Signing<'_, KeyPair>, serial: &str) -> String {
+fn list_of(ca: &Anything, serial: &str) -> String {
     let list = rcgen::CertificateRevocationListParams {
         this_update: date_time_ymd(2024, 1, 1),
         next_update: date_time_ymd(2025, 1, 1),
@@ -55,12 +48,13 @@ fn list_of(issuer: &Signing<'_, KeyPair>, serial: &str) -> String {
         }],
         key_identifier_method: rcgen::KeyIdMethod::Sha256,
     };
-    list.signed_by(issuer).unwrap().pem().unwrap()
+    list.signed_by(&ca.issuer).unwrap().pem().unwrap()
 }
 
 #[test]
 fn only_an_exact_unit_grants_whatever_its_type_of_string() {
     let root = Anything::new("root");
+
     for unit in [
         DnValue::Utf8String(OPERATOR.into()),
         DnValue::PrintableString(OPERATOR.try_into().unwrap()),
@@ -68,13 +62,10 @@ fn only_an_exact_unit_grants_whatever_its_type_of_string() {
         DnValue::BmpString(OPERATOR.try_into().unwrap()),
         DnValue::UniversalString(OPERATOR.try_into().unwrap()),
     ] {
-        assert!(
-            root.identity(with_unit(unit.clone()))
-                .grants()
-                .is_operator(),
-            "{unit:?}"
-        );
+        let node = root.identity(with_unit(unit.clone()));
+        assert!(node.grants().is_operator(), "{unit:?}");
     }
+
     for unit in [
         "operator",
         "Phalanx:operator",
@@ -84,16 +75,16 @@ fn only_an_exact_unit_grants_whatever_its_type_of_string() {
     ] {
         assert!(root.identity(with_unit(unit)).grants().is_empty(), "{unit}");
     }
-    assert!(
-        root.identity(|it| it.distinguished_name.push(DnType::CommonName, OPERATOR))
-            .grants()
-            .is_empty()
-    );
+
+    let node = root.identity(|leaf| leaf.distinguished_name.push(DnType::CommonName, OPERATOR));
+    assert!(node.grants().is_empty());
 }
 
 #[test]
 fn every_intermediate_limits_the_grants_and_the_node_warns_of_a_lost_one() {
-    let (root, writes) = (Anything::new("root"), "phalanx:writes:a");
+    let root = Anything::new("root");
+    let writes = "phalanx:writes:a";
+
     for (upper, lower, leaf, effective, warnings) in [
         (OPERATOR, OPERATOR, OPERATOR, "operator", 0),
         (OPERATOR, OPERATOR, "sales", "none", 0),
@@ -102,22 +93,19 @@ fn every_intermediate_limits_the_grants_and_the_node_warns_of_a_lost_one() {
         (writes, OPERATOR, OPERATOR, "writes:a", 1),
         (OPERATOR, writes, writes, "writes:a", 0),
     ] {
-        let upper = below(&root, intermediate("upper", upper));
-        let lower = below(&upper, intermediate("lower", lower));
+        let upper = root.certify(intermediate("upper", upper), new_key());
+        let lower = upper.certify(intermediate("lower", lower), new_key());
         let (leaf, key) = lower.leaf_and_key(with_unit(leaf));
-        let chain = [leaf, lower.0.der().clone(), upper.0.der().clone()];
+        let chain = [leaf, lower.der(), upper.der()];
+
         // An intermediate that acts as a root limits them too.
-        for ca in [root.0.pem(), upper.0.pem()] {
-            let (cert, key) = (pem::certificates_pem(&chain), key.serialize_pem());
-            let node = Identity::from_pem(ca.as_bytes(), &cert, key.as_bytes()).unwrap();
-            assert_eq!(
-                (node.grants(), node.warnings().len()),
-                (grants(effective), warnings)
-            );
-            assert_eq!(
-                rights(&trust(&node), "a", &chain).unwrap().grants,
-                grants(effective)
-            );
+        for ca in [root.pem(), upper.pem()] {
+            let node = load_identity(&ca, &chain, &key);
+            assert_eq!(node.grants(), grants(effective));
+            assert_eq!(node.warnings().len(), warnings);
+
+            let signer = rights(&trust(&node), "a", &chain).unwrap();
+            assert_eq!(signer.grants, grants(effective));
         }
     }
 }
@@ -127,42 +115,33 @@ fn several_paths_grant_alike_in_any_order_and_an_ungranted_one_hides_no_revocati
     let root = Anything::new("root");
     let mut later = intermediate("granted", OPERATOR);
     later.not_before = date_time_ymd(2020, 1, 1);
-    let (granted, plain) = (
-        below(&root, later),
-        below(&root, intermediate("plain", "sales")),
-    );
-    let lower = below(&granted, intermediate("lower", OPERATOR));
-    let crossed = intermediate("lower", OPERATOR)
-        .signed_by(lower.0.key(), &plain.0)
-        .unwrap();
+    let granted = root.certify(later, new_key());
+    let plain = root.certify(intermediate("plain", "sales"), new_key());
+
+    // Both of them certify the same lower intermediate.
+    let lower = granted.certify(intermediate("lower", OPERATOR), new_key());
+    let lower_key = copy_key(lower.issuer.key());
+    let cross_signed = plain.certify(intermediate("lower", OPERATOR), lower_key);
     let leaf = lower.leaf(with_unit(OPERATOR));
     let mut chain = [
-        &leaf,
-        crossed.der(),
-        plain.0.der(),
-        granted.0.der(),
-        lower.0.der(),
-    ]
-    .map(Clone::clone);
-    assert!(
-        rights(&root.trust(), "a", &chain[..4])
-            .unwrap()
-            .grants
-            .is_empty()
-    );
+        leaf,
+        cross_signed.der(),
+        plain.der(),
+        granted.der(),
+        lower.der(),
+    ];
+
+    let through_plain = rights(&root.trust(), "a", &chain[..4]).unwrap();
+    assert!(through_plain.grants.is_empty());
+
     for (revoked, is_revoked) in [("other", false), ("plain", false), ("granted", true)] {
-        let local = root
-            .identity(|_| {})
-            .with_crl_pem(list_of(&root.0, revoked).as_bytes())
-            .unwrap();
+        let local = root.identity_with_lists(&list_of(&root, revoked));
+
         for _ in 1..chain.len() {
             chain[1..].rotate_left(1);
             let signer = rights(&trust(&local), "a", &chain).unwrap();
-            assert_eq!(
-                (signer.grants, signer.is_revoked),
-                (Grants::operator(), is_revoked),
-                "{revoked}"
-            );
+            assert_eq!(signer.grants, Grants::operator(), "{revoked}");
+            assert_eq!(signer.is_revoked, is_revoked, "{revoked}");
         }
     }
 }
@@ -170,175 +149,153 @@ fn several_paths_grant_alike_in_any_order_and_an_ungranted_one_hides_no_revocati
 #[test]
 fn a_stranger_another_node_and_a_shared_certificate_have_no_rights() {
     let root = Anything::new("root");
-    let (operator, local) = (
-        root.identity(with_unit(OPERATOR)),
-        Trust::new(&root.identity(|_| {}), SHARED).unwrap(),
-    );
+    let operator = root.identity(with_unit(OPERATOR));
+    let local = Trust::new(&root.identity(|_| {}), SHARED).unwrap();
+
     assert!(rights(&local, "b", operator.chain()).is_none());
     assert!(rights(&Anything::new("root").trust(), "a", operator.chain()).is_none());
+
     let name = SpiffeName {
         cluster: "edge".into(),
         zone: None,
         node: None,
-    }
-    .to_string();
+    };
     let shared = root.identity(|params| {
-        params.subject_alt_names = vec![uri(&name)];
+        params.subject_alt_names = vec![uri(&name.to_string())];
         with_unit(OPERATOR)(params);
     });
-    assert!(rights(&local, "a", shared.chain()).is_none() && shared.grants().is_empty());
+    assert!(rights(&local, "a", shared.chain()).is_none());
+    assert!(shared.grants().is_empty());
     assert!(shared.warnings()[0].contains("a shared certificate grants nothing"));
 }
 
 #[test]
 fn an_expired_certificate_keeps_its_grants_until_its_id_is_revoked() {
-    let (authority, ops) = (authority(), id("ops"));
+    let authority = authority();
+    let ops = id("ops");
     authority.issue_for(&ops, expired()).unwrap();
     authority.grant_next(&ops, &Grants::operator());
-    let (old, local) = (
-        authority.issue_for(&ops, expired()).unwrap(),
-        authority.issue(&id("b")).unwrap(),
-    );
-    let without_list = Trust::new(
-        &local,
-        Policy {
-            crl_required: true,
-            ..Policy::default()
-        },
-    )
-    .unwrap();
+    let old = authority.issue_for(&ops, expired()).unwrap();
+    let local = authority.issue(&id("b")).unwrap();
+    let without_list = Trust::new(&local, CRL_REQUIRED_POLICY).unwrap();
+
     let signer = rights(&without_list, "ops", old.chain()).unwrap();
-    assert!(signer.grants.is_operator() && !signer.is_revoked);
-    assert_eq!(
-        (
-            &*signer.serial,
-            UNIX_EPOCH + Duration::from_millis(signer.end_ms)
-        ),
-        (old.serial(), old.not_after())
-    );
+    assert!(signer.grants.is_operator());
+    assert!(!signer.is_revoked);
+    let end = UNIX_EPOCH + Duration::from_millis(signer.end_ms);
+    assert_eq!(signer.serial, old.serial());
+    assert_eq!(end, old.not_after());
 
     assert_eq!(authority.revoke_node(&ops).unwrap().len(), 1);
-    let local = local
-        .with_crl_pem(&authority.refresh_crl().unwrap())
-        .unwrap();
+    let list = authority.refresh_crl().unwrap();
+    let local = local.with_crl_pem(&list).unwrap();
     let signer = rights(&trust(&local), "ops", old.chain()).unwrap();
-    assert!(signer.grants.is_operator() && signer.is_revoked);
+    assert!(signer.grants.is_operator());
+    assert!(signer.is_revoked);
 }
 
 #[test]
 fn renewals_and_a_rotation_keep_grants_and_a_revocation_ends_them() {
-    let (dir, first, ops) = (tempfile::tempdir().unwrap(), authority(), id("ops"));
-    let (granted, request) = (
-        grants("writes:a, writes:b, writes:ü"),
-        SigningRequest::generate(&ops).unwrap().csr_pem(),
-    );
+    let dir = tempfile::tempdir().unwrap();
+    let first = authority();
+    let ops = id("ops");
+    let granted = grants("writes:a, writes:b, writes:ü");
+    let request = SigningRequest::generate(&ops).unwrap().csr_pem();
     first.issue_granted(&ops, &granted).unwrap();
     first.write_to(dir.path()).unwrap();
+
     let mut authority = Authority::load(dir.path()).unwrap();
     authority
         .renew_certificate(&ops, Validity::days(9))
         .unwrap();
     authority.sign_csr(&request, &ops).unwrap();
     authority.begin_rotation().unwrap();
+
     assert_eq!(authority.renew(&ops).unwrap().grants(), granted);
-    assert!(
-        authority
-            .revoke_node(&ops)
-            .unwrap()
-            .iter()
-            .all(|leaf| leaf.grants == granted)
-    );
+
+    let revoked = authority.revoke_node(&ops).unwrap();
+    assert!(revoked.iter().all(|leaf| leaf.grants == granted));
+
     authority.sign_csr(&request, &ops).unwrap();
     assert!(authority.renew(&ops).unwrap().grants().is_empty());
 }
 
 #[test]
 fn a_signing_request_cannot_ask_for_a_grant() {
-    let (authority, mut params) = (authority(), CertificateParams::default());
+    let authority = authority();
+    let mut params = CertificateParams::default();
     with_unit(OPERATOR)(&mut params);
-    let request = params
-        .serialize_request(&KeyPair::generate().unwrap())
-        .unwrap()
-        .pem()
-        .unwrap();
+    let request = params.serialize_request(&new_key()).unwrap();
+    let request = request.pem().unwrap();
+
     authority.sign_csr(request.as_bytes(), &id("a")).unwrap();
     assert!(authority.issued()[0].grants.is_empty());
 }
 
+fn create_token(
+    authority: &Authority,
+    params: TokenTerms,
+    grants: &Grants,
+) -> Result<Token, Error> {
+    authority.create_token(&params.with_grants(grants.clone()))
+}
+
+/// Tries each way of giving `node` fewer grants than it has.
+fn demote(authority: &Authority, node: &NodeId, fewer: &Grants) -> [Result<(), Error>; 3] {
+    let plain = authority.issue(node);
+    let granted = authority.issue_granted(node, fewer);
+    let token = create_token(authority, TokenTerms::for_node(node.clone()), fewer);
+    [plain.map(drop), granted.map(drop), token.map(drop)]
+}
+
 #[test]
 fn a_demotion_is_refused_until_the_earlier_certificates_and_tokens_are_revoked() {
-    let (authority, all, fewer) = (authority(), Grants::operator(), grants("writes:a"));
+    let authority = authority();
+    let all = Grants::operator();
+    let fewer = grants("writes:a");
     authority
         .create_issuer_granted("fra", "fra.example:7947", Validity::days(9), &all)
         .unwrap();
-    let token = |terms: TokenTerms, grants: &Grants| {
-        authority.create_token(&terms.with_grants(grants.clone()))
-    };
+
     authority.grant_next(&id("issued"), &all);
     authority.issue_for(&id("issued"), expired()).unwrap();
-    // Its node outlives a revoked token.
-    authority
-        .revoke_token(
-            &token(TokenTerms::for_node(id("enrolled")), &all)
-                .unwrap()
-                .info()
-                .serial,
-        )
-        .unwrap();
-    let group_token = token(TokenTerms::for_group(id("ops"), 2), &all).unwrap();
+
+    // The node outlives its revoked token.
+    let node_token = create_token(&authority, TokenTerms::for_node(id("enrolled")), &all).unwrap();
+    authority.revoke_token(&node_token.info().serial).unwrap();
+
+    let group = || TokenTerms::for_group(id("ops"), 2);
+    let group_token = create_token(&authority, group(), &all).unwrap();
+
     for node in ["issued", "enrolled", "ops-0123456789abcdef0123"].map(id) {
-        let demote = || {
-            let (plain, granted) = (
-                authority.issue(&node),
-                authority.issue_granted(&node, &fewer),
-            );
-            [
-                plain.map(drop),
-                granted.map(drop),
-                token(TokenTerms::for_node(node.clone()), &fewer).map(drop),
-            ]
-        };
-        for error in demote().map(|result| result.unwrap_err().to_string()) {
-            assert!(
-                error.ends_with(&format!("phalanx node revoke {node}")),
-                "{error}"
-            );
+        let remedy = format!("phalanx node revoke {node}");
+        for error in demote(&authority, &node, &fewer).map(error_text) {
+            assert!(error.ends_with(&remedy), "{error}");
         }
+
         authority.revoke_node(&node).unwrap();
-        assert!(demote().iter().all(Result::is_ok));
+        assert!(demote(&authority, &node, &fewer).iter().all(Result::is_ok));
     }
-    let demote = || token(TokenTerms::for_group(id("ops"), 2), &fewer);
-    assert!(
-        demote()
-            .unwrap_err()
-            .to_string()
-            .ends_with("phalanx token revoke ops --with-nodes")
-    );
-    authority
-        .revoke_token_with_nodes(&group_token.info().serial)
-        .unwrap();
-    demote().unwrap();
+
+    let error = error_text(create_token(&authority, group(), &fewer));
+    assert!(error.ends_with("phalanx token revoke ops --with-nodes"));
+
+    let serial = &group_token.info().serial;
+    authority.revoke_token_with_nodes(serial).unwrap();
+    create_token(&authority, group(), &fewer).unwrap();
+}
+
+fn many_grants(count: usize) -> Grants {
+    (0..count)
+        .map(|index| grants(&format!("writes:{index:064}")))
+        .collect()
 }
 
 #[test]
 fn a_certificate_has_at_most_32_grants() {
-    let many = |count| {
-        (0..count)
-            .map(|at| grants(&format!("writes:{at:064}")))
-            .collect::<Grants>()
-    };
-    assert_eq!(
-        authority()
-            .issue_granted(&id("a"), &many(32))
-            .unwrap()
-            .grants(),
-        many(32)
-    );
-    assert!(
-        authority()
-            .issue_granted(&id("a"), &many(33))
-            .unwrap_err()
-            .to_string()
-            .contains("at most 32")
-    );
+    let node = authority().issue_granted(&id("a"), &many_grants(32));
+    assert_eq!(node.unwrap().grants(), many_grants(32));
+
+    let error = error_text(authority().issue_granted(&id("a"), &many_grants(33)));
+    assert!(error.contains("at most 32"));
 }

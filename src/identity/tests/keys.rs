@@ -8,6 +8,8 @@ use std::sync::{
 
 use super::*;
 
+const P256: &[rustls::SignatureScheme] = &[rustls::SignatureScheme::ECDSA_NISTP256_SHA256];
+
 /// A mock signing device.
 struct Token {
     key: Arc<dyn rustls::sign::SigningKey>,
@@ -33,17 +35,20 @@ impl SigningKey for Token {
     }
 
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>> {
+        let is_first_call = self.asked.fetch_add(1, SeqCst) == 0;
+
         let mut key = &self.key;
         match &self.then {
-            _ if self.asked.fetch_add(1, SeqCst) == 0 => {}
+            _ if is_first_call => {}
             Then::Signs => {}
             Then::Fails => return Err("the token was pulled out".into()),
             Then::Panics => panic!("on purpose"),
-            Then::Waits(go) => drop(go.lock().unwrap().recv()),
+            Then::Waits(released) => drop(released.lock().unwrap().recv()),
             Then::Errs(other) => key = other,
         }
-        let signer = key.choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
-        Ok(signer.ok_or("no P-256 key")?.sign(message)?)
+
+        let signer = key.choose_scheme(P256).ok_or("no P-256 key")?;
+        Ok(signer.sign(message)?)
     }
 }
 
@@ -75,43 +80,48 @@ fn held(behaviour: Then) -> (Authority, Identity, Arc<Token>) {
 #[test]
 fn a_node_whose_device_signs_is_accepted_as_any_other() {
     let (authority, identity, device) = held(Then::Signs);
-    assert_eq!(
-        (identity.node_id(), identity.cluster_name()),
-        (Some(id("a")), "edge")
-    );
-    identity
-        .check_usable(Policy::default(), clock::wall_now())
-        .unwrap();
+    assert_eq!(identity.node_id(), Some(id("a")));
+    assert_eq!(identity.cluster_name(), "edge");
+    assert_usable(&identity);
+
     let signer = Signer::new(&identity);
     let signature = signer.sign(b"I am here").unwrap();
     let local = trust(&authority.issue(&id("b")).unwrap());
-    assert!(local.verify_claim((&id("a"), None), &signer.chain(), b"I am here", &signature));
+    assert!(accepts_claim(
+        &local,
+        "a",
+        &signer.chain(),
+        b"I am here",
+        &signature
+    ));
     assert_eq!(
         device.asked.load(SeqCst),
         2,
         "once at loading, once for the claim"
     );
-    let error = identity.write_to("/nonexistent").unwrap_err().to_string();
+
+    let error = error_text(identity.write_to("/nonexistent"));
     assert!(error.contains("never leaves its device"), "{error}");
+}
+
+/// The error from loading `pems` with a device that has the key of `key_owner`.
+fn load_error(pems: &[Vec<u8>; 2], key_owner: &Identity, scheme: SignatureScheme) -> String {
+    let [ca, cert] = pems;
+    let device = token(key_owner, scheme, Then::Signs);
+    error_text(Identity::from_signing_key(ca, cert, device))
 }
 
 #[test]
 fn a_device_with_another_key_or_scheme_is_refused_at_loading() {
     let authority = authority();
-    let (node, other) = (
-        authority.issue(&id("a")).unwrap(),
-        authority.issue(&id("b")).unwrap(),
-    );
-    let [ca, cert] = pems(&authority, &node);
-    let load = |identity: &Identity, scheme| {
-        let device = token(identity, scheme, Then::Signs);
-        Identity::from_signing_key(&ca, &cert, device)
-            .unwrap_err()
-            .to_string()
-    };
-    let error = load(&other, SignatureScheme::EcdsaP256Sha256);
+    let node = authority.issue(&id("a")).unwrap();
+    let other = authority.issue(&id("b")).unwrap();
+    let node_pems = pems(&authority, &node);
+
+    let error = load_error(&node_pems, &other, SignatureScheme::EcdsaP256Sha256);
     assert!(error.contains("does not match the certificate"), "{error}");
-    let error = load(&node, SignatureScheme::Ed25519);
+
+    let error = load_error(&node_pems, &node, SignatureScheme::Ed25519);
     assert!(error.contains("does not match the certificate"), "{error}");
 }
 
@@ -122,44 +132,40 @@ fn a_device_that_fails_or_panics_makes_no_signature_and_is_asked_again() {
         (Then::Panics, "it panicked"),
     ] {
         let (_, identity, device) = held(behaviour);
-        let signer = identity
-            .signing()
-            .choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
-        let signer = signer.unwrap();
+        let signer = identity.signing().choose_scheme(P256).unwrap();
+
         for calls in [2, 3] {
-            let error = signer.sign(b"m").unwrap_err().to_string();
+            let error = error_text(signer.sign(b"m"));
             assert!(error.contains(expected), "{error}");
             assert_eq!(device.asked.load(SeqCst), calls);
         }
-        assert!(
-            Signer::new(&identity)
-                .sign(b"m")
-                .unwrap_err()
-                .contains(expected)
-        );
+
+        let error = Signer::new(&identity).sign(b"m").unwrap_err();
+        assert!(error.contains(expected));
     }
 }
 
 fn submitted(signer: &Signer, message: &[u8]) -> mpsc::Receiver<Result<bytes::Bytes, String>> {
-    let (answer, answered) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
+    let on_signed = move |result| sender.send(result).unwrap();
     signer
-        .submit(KeyUse::Claim, message.into(), move |signed| {
-            answer.send(signed).unwrap();
-        })
+        .submit(KeyUse::Claim, message.into(), on_signed)
         .unwrap();
-    answered
+    receiver
 }
 
 #[test]
 fn a_wrong_signature_of_a_device_is_never_sent() {
     let other = Arc::clone(authority().issue(&id("a")).unwrap().signing());
-    let signer = Signer::new(&held(Then::Errs(other)).1);
-    for signed in [signer.sign(b"m"), submitted(&signer, b"m").recv().unwrap()] {
-        assert!(
-            signed
-                .unwrap_err()
-                .contains("does not match the certificate")
-        );
+    let (_, identity, _) = held(Then::Errs(other));
+    let signer = Signer::new(&identity);
+
+    let direct = signer.sign(b"m");
+    let queued = submitted(&signer, b"m").recv().unwrap();
+
+    for result in [direct, queued] {
+        let error = result.unwrap_err();
+        assert!(error.contains("does not match the certificate"));
     }
 }
 
@@ -172,16 +178,22 @@ mod slow {
         let (authority, identity, device) = held(Then::Waits(Mutex::new(released)));
         let signer = Signer::new(&identity);
         let claim = submitted(&signer, b"I am here");
-        let tls = identity
-            .signing()
-            .choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256])
-            .unwrap();
-        let error = tls.sign(b"m").unwrap_err().to_string();
+
+        let tls = identity.signing().choose_scheme(P256).unwrap();
+        let error = error_text(tls.sign(b"m"));
         assert!(error.contains("no answer within 4s"), "{error}");
+
         drop(release);
         let signature = claim.recv().unwrap().unwrap();
         let local = trust(&authority.issue(&id("b")).unwrap());
-        assert!(local.verify_claim((&id("a"), None), &signer.chain(), b"I am here", &signature));
+        assert!(accepts_claim(
+            &local,
+            "a",
+            &signer.chain(),
+            b"I am here",
+            &signature
+        ));
+
         tls.sign(b"m").unwrap();
         assert_eq!(
             device.asked.load(SeqCst),

@@ -15,7 +15,8 @@ const STEP: &str = "TEST_KILLED_AT";
 /// Arms the exit in the child process, and returns the directory to write to.
 fn doomed() -> Option<PathBuf> {
     let dir = std::env::var_os(DIR)?;
-    die_at(std::env::var(STEP).unwrap().parse().unwrap());
+    let step = std::env::var(STEP).unwrap().parse().unwrap();
+    die_at(step);
     Some(dir.into())
 }
 
@@ -29,18 +30,23 @@ fn killed(test: &str, dir: &Path, step: u32) -> bool {
         .stdout(Stdio::null())
         .status()
         .unwrap();
+
     assert!(status.success() || status.code() == Some(CODE), "{status}");
     !status.success()
 }
 
 fn read(dir: &Path) -> Identity {
-    let identity = Identity::from_pem_files(
-        dir.join("ca.pem"),
-        dir.join("cert.pem"),
-        dir.join("key.pem"),
-    );
-    let identity = identity.unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
+    let [ca, cert, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| dir.join(name));
+    let identity = Identity::from_pem_files(ca, cert, key)
+        .unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
     identity.with_crl_file(dir.join("crl.pem")).unwrap()
+}
+
+/// Issues an identity that has a revocation list.
+fn issue_with_list(authority: &Authority) -> Identity {
+    let revoked = authority.issue(&id("gone")).unwrap();
+    authority.revoke(&revoked).unwrap();
+    authority.issue(&id("a")).unwrap()
 }
 
 mod slow {
@@ -54,45 +60,44 @@ mod slow {
             read(&dir.join("next")).write_to(dir.join("here")).unwrap();
             return;
         }
+
         let old_authority = authority();
-        let issue = |authority: &Authority| {
-            authority
-                .revoke(&authority.issue(&id("gone")).unwrap())
-                .unwrap(); // so that there is a list
-            authority.issue(&id("a")).unwrap()
-        };
-        // Renewed by its authority, and replaced by one whose roots are others.
-        for next in [issue(&old_authority), issue(&authority())] {
-            let (old, mut kept) = (issue(&old_authority), Vec::new());
+        let renewed = issue_with_list(&old_authority);
+        let under_other_roots = issue_with_list(&authority());
+
+        for next in [renewed, under_other_roots] {
+            let old = issue_with_list(&old_authority);
+            let mut is_old_by_step = Vec::new();
             for step in 1.. {
                 let dir = tempfile::tempdir().unwrap();
-                old.write_to(dir.path().join("here")).unwrap();
+                let target = dir.path().join("here");
+                old.write_to(&target).unwrap();
                 next.write_to(dir.path().join("next")).unwrap();
+
                 let was_killed = killed(SELF, dir.path(), step);
-                let left = read(&dir.path().join("here"));
-                left.check_usable(Policy::default(), clock::wall_now())
-                    .unwrap();
-                kept.push(left.serial() == old.serial());
-                assert!(*kept.last().unwrap() || left.serial() == next.serial());
+
+                let loaded = read(&target);
+                assert_usable(&loaded);
+                let is_old = loaded.serial() == old.serial();
+                assert!(is_old || loaded.serial() == next.serial());
+                assert_eq!(loaded.own.name, next.own.name);
+                is_old_by_step.push(is_old);
+
                 // The next writer completes the change.
-                next.write_to(dir.path().join("here")).unwrap();
-                assert_eq!(
-                    (
-                        read(&dir.path().join("here")).roots(),
-                        left.own.name.clone()
-                    ),
-                    (next.roots(), next.own.name.clone())
-                );
+                next.write_to(&target).unwrap();
+                assert_eq!(read(&target).roots(), next.roots());
+
                 if !was_killed {
                     break;
                 }
             }
-            // First the old one, from some step on the new one.
-            assert!(
-                kept.len() > 10 && kept[0] && !kept[kept.len() - 1],
-                "{kept:?}"
-            );
-            assert!(kept.is_sorted_by_key(|old| !old), "{kept:?}");
+
+            // The old identity remains up to some step, and the new one from then on.
+            let switches_once = is_old_by_step.is_sorted_by_key(|is_old| !is_old);
+            assert!(is_old_by_step.len() > 10, "{is_old_by_step:?}");
+            assert_eq!(is_old_by_step.first(), Some(&true), "{is_old_by_step:?}");
+            assert_eq!(is_old_by_step.last(), Some(&false), "{is_old_by_step:?}");
+            assert!(switches_once, "{is_old_by_step:?}");
         }
     }
 
@@ -107,35 +112,34 @@ mod slow {
             authority.write_to(&dir).unwrap();
             return;
         }
+
         let old = authority();
         old.issue(&id("gone")).unwrap();
+
         for step in 1.. {
             let dir = tempfile::tempdir().unwrap();
             old.write_to(dir.path()).unwrap();
             let was_killed = killed(SELF, dir.path(), step);
+
             let loaded = Authority::load(dir.path())
                 .unwrap_or_else(|error| panic!("at step {step}: {error}"));
             let roots = pem::certificates(&loaded.ca_pem(), "x").unwrap();
             assert!(roots.len() == 1 || roots.len() == 2);
-            loaded
-                .issue(&id("n"))
-                .unwrap()
-                .check_usable(Policy::default(), clock::wall_now())
-                .unwrap();
+            assert_usable(&loaded.issue(&id("n")).unwrap());
+
             // The error explains how to remove the stale lock.
             if let Err(error) = loaded.write_to(dir.path()) {
                 let lock = dir.path().join(".lock");
-                assert!(
-                    error
-                        .to_string()
-                        .contains(&format!("rm {}", lock.display())),
-                    "{error}"
-                );
+                let remedy = format!("rm {}", lock.display());
+                assert!(error.to_string().contains(&remedy), "{error}");
+
                 fs::remove_file(lock).unwrap();
                 loaded.write_to(dir.path()).unwrap();
             }
+
             if !was_killed {
-                assert!(step > 10 && roots.len() == 2, "after {step} steps");
+                assert!(step > 10, "after {step} steps");
+                assert!(roots.len() == 2, "after {step} steps");
                 break;
             }
         }

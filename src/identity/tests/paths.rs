@@ -5,40 +5,25 @@ use rcgen::{PKCS_ECDSA_P256_SHA256, SigningKey as _, date_time_ymd};
 use super::*;
 
 /// A customised root with the given key.
-fn edition(of: &KeyPair, name: &str, change: impl FnOnce(&mut CertificateParams)) -> Anything {
-    let key = KeyPair::try_from(of.serialize_der()).unwrap();
-    Anything(CertifiedIssuer::self_signed(authority_named(name, change), key).unwrap())
+fn edition(key: &KeyPair, name: &str, change: impl FnOnce(&mut CertificateParams)) -> Anything {
+    Anything::root(authority_named(name, change), copy_key(key))
 }
 
 fn below(root: &Anything, name: &str, change: impl FnOnce(&mut CertificateParams)) -> Anything {
-    let params = authority_named(name, change);
-    Anything(CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &root.0).unwrap())
+    root.certify(authority_named(name, change), new_key())
 }
 
 fn authority_named(name: &str, change: impl FnOnce(&mut CertificateParams)) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, name);
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let mut params = ca_params(name);
     change(&mut params);
     params
 }
 
 /// The trust of a node with these authorities in its CA file.
 fn trusting(authorities: &[&Anything]) -> Trust {
-    let (own, key) = authorities[0].leaf_and_key(|_| {});
-    let ca: String = authorities
-        .iter()
-        .map(|authority| authority.0.pem())
-        .collect();
-    let cert = pem::encode("CERTIFICATE", &own);
-    trust(
-        &Identity::from_pem(
-            ca.as_bytes(),
-            cert.as_bytes(),
-            key.serialize_pem().as_bytes(),
-        )
-        .unwrap(),
-    )
+    let (leaf, key) = authorities[0].leaf_and_key(|_| {});
+    let ca: String = authorities.iter().map(|ca| ca.pem()).collect();
+    trust(&load_identity(&ca, &[leaf], &key))
 }
 
 fn until(year: i32) -> impl FnOnce(&mut CertificateParams) {
@@ -56,7 +41,7 @@ fn end_of(year: i32) -> SystemTime {
 fn a_signature_teaches_no_intermediate_that_is_invented_or_revoked() {
     let root = Anything::new("root");
     let list = revocation::list(&root, &[2]);
-    let identity = root.identity(|_| {}).with_crl_pem(list.as_bytes()).unwrap();
+    let identity = root.identity_with_lists(&list);
 
     let invented = below(&Anything::new("root"), "invented", |_| {});
     let revoked = below(&root, "revoked", |authority| {
@@ -65,29 +50,26 @@ fn a_signature_teaches_no_intermediate_that_is_invented_or_revoked() {
     let current = below(&root, "current", |_| {});
 
     let new_authorities = std::sync::Arc::new(authorities::NewAuthorities::default());
-    let policy = Policy {
-        crl_required: true,
-        ..Policy::default()
-    };
+    let policy = CRL_REQUIRED_POLICY;
     let local = Trust::reporting_to(&identity, policy, new_authorities.clone()).unwrap();
     for issuer in [&invented, &revoked, &current] {
-        let chain = signer::encode_chain(&[issuer.leaf(|_| {}), issuer.0.der().clone()]);
+        let chain = signer::encode_chain(&issuer.chain(|_| {}));
         local.verify_claim((&id("a"), None), &chain, b"claim", b"");
     }
 
     let learned = futures_util::FutureExt::now_or_never(new_authorities.next());
-    assert_eq!(learned, Some(vec![current.0.der().clone()]));
+    assert_eq!(learned, Some(vec![current.der()]));
 }
 
 #[test]
 fn expired_and_repeated_intermediates_take_no_place_from_a_current_one() {
     let root = Anything::new("root");
     let identity = root.identity(|_| {});
-    let current = below(&root, "current", |_| {}).0.der().clone();
+    let current = below(&root, "current", |_| {}).der();
 
     let mut presented: Vec<_> = (0..authorities::SHOWN_MAX)
         .map(|number| below(&root, &format!("old-{number}"), until(2020)))
-        .map(|expired| expired.0.der().clone())
+        .map(|expired| expired.der())
         .collect();
     presented.extend([current.clone(), current.clone()]);
 
@@ -100,31 +82,23 @@ fn expired_and_repeated_intermediates_take_no_place_from_a_current_one() {
 
 #[test]
 fn a_certificate_ends_with_the_first_authority_above_it() {
-    let root = Anything(
-        CertifiedIssuer::self_signed(
-            authority_named("r", until(3000)),
-            KeyPair::generate().unwrap(),
-        )
-        .unwrap(),
-    );
-    let (long, short) = (
-        below(&root, "long", until(3100)),
-        below(&root, "short", until(2500)),
-    );
+    let root = Anything::root(authority_named("r", until(3000)), new_key());
+    let long = below(&root, "long", until(3100));
+    let short = below(&root, "short", until(2500));
     let local = trusting(&[&root]);
+
     for (issuer, end) in [(&long, 3000), (&short, 2500)] {
-        let chain = [issuer.leaf(|_| {}), issuer.0.der().clone()];
+        let chain = issuer.chain(|_| {});
         assert_eq!(judged(&local, &chain).unwrap().not_after, end_of(end));
     }
-    assert_eq!(
-        judged(&local, &[root.leaf(until(2100))]).unwrap().not_after,
-        end_of(2100)
-    );
+
+    let peer = judged(&local, &[root.leaf(until(2100))]).unwrap();
+    assert_eq!(peer.not_after, end_of(2100));
 }
 
 #[test]
 fn nobody_is_let_in_below_a_root_outside_its_time_unless_that_was_renewed() {
-    let key = KeyPair::generate().unwrap();
+    let key = new_key();
     let old = edition(&key, "root", until(2026));
     let early = edition(&key, "root", |root| {
         root.not_before = date_time_ymd(3000, 1, 1);
@@ -132,194 +106,163 @@ fn nobody_is_let_in_below_a_root_outside_its_time_unless_that_was_renewed() {
     let renewed = edition(&key, "root", until(3000));
     let other = Anything::new("other");
     let peer = [old.leaf(|_| {})];
+
     refused(
         judged(&trusting(&[&other, &old]), &peer),
         RejectionKind::Expired,
-        45,
+        CERTIFICATE_EXPIRED,
         &["or an issuer of it, expired"],
     );
     refused(
         judged(&trusting(&[&early]), &peer),
         RejectionKind::NotYetValid,
-        45,
+        CERTIFICATE_EXPIRED,
         &["or an issuer of it, is valid from"],
     );
+
     for roots in [[&old, &renewed], [&renewed, &old]] {
-        assert_eq!(
-            judged(&trusting(&roots), &peer).unwrap().not_after,
-            end_of(3000)
-        );
+        let authenticated = judged(&trusting(&roots), &peer).unwrap();
+        assert_eq!(authenticated.not_after, end_of(3000));
     }
 }
 
 #[test]
 fn an_authority_in_the_ca_file_ends_with_its_root_there_and_alone_counts_by_itself() {
-    let root = Anything(
-        CertifiedIssuer::self_signed(
-            authority_named("r", until(2026)),
-            KeyPair::generate().unwrap(),
-        )
-        .unwrap(),
-    );
-    let below = below(&root, "below", |_| {});
-    let peer = [below.leaf(|_| {})];
-    for both in [[&root, &below], [&below, &root]] {
+    let root = Anything::root(authority_named("r", until(2026)), new_key());
+    let intermediate = below(&root, "below", |_| {});
+    let peer = [intermediate.leaf(|_| {})];
+
+    for both in [[&root, &intermediate], [&intermediate, &root]] {
         refused(
             judged(&trusting(&both), &peer),
             RejectionKind::Expired,
-            45,
+            CERTIFICATE_EXPIRED,
             &[],
         );
     }
-    assert!(judged(&trusting(&[&below]), &peer).is_ok());
+    assert!(judged(&trusting(&[&intermediate]), &peer).is_ok());
 }
 
 #[test]
 fn two_authorities_that_certified_each_other_both_count() {
-    let keys = [KeyPair::generate().unwrap(), KeyPair::generate().unwrap()];
-    let (one, two) = (
-        edition(&keys[0], "one", |_| {}),
-        edition(&keys[1], "two", |_| {}),
-    );
-    let by = |issuer: &Anything, key: &KeyPair, name: &str| {
-        let key = KeyPair::try_from(key.serialize_der()).unwrap();
-        Anything(CertifiedIssuer::signed_by(authority_named(name, |_| {}), key, &issuer.0).unwrap())
-    };
-    let local = trusting(&[&by(&two, &keys[0], "one"), &by(&one, &keys[1], "two")]);
-    assert!(
-        judged(&local, &[one.leaf(|_| {})]).is_ok() && judged(&local, &[two.leaf(|_| {})]).is_ok()
-    );
+    let first_key = new_key();
+    let second_key = new_key();
+    let first = edition(&first_key, "one", |_| {});
+    let second = edition(&second_key, "two", |_| {});
+    let first_by_second = second.certify(ca_params("one"), first_key);
+    let second_by_first = first.certify(ca_params("two"), second_key);
+
+    let local = trusting(&[&first_by_second, &second_by_first]);
+
+    assert!(judged(&local, &[first.leaf(|_| {})]).is_ok());
+    assert!(judged(&local, &[second.leaf(|_| {})]).is_ok());
 }
 
 #[test]
 fn an_authority_issues_no_more_than_those_above_it_allow() {
-    let strict = |authority: &mut CertificateParams| {
-        authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    };
-    let root = Anything(
-        CertifiedIssuer::self_signed(authority_named("r", strict), KeyPair::generate().unwrap())
-            .unwrap(),
-    );
+    let mut params = ca_params("r");
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    let root = Anything::root(params, new_key());
     let local = trusting(&[&root]);
     assert!(judged(&local, &[root.leaf(|_| {})]).is_ok());
-    let beyond = below(&root, "beyond", |_| {});
-    let chain = [beyond.leaf(|_| {}), beyond.0.der().clone()];
+
+    let chain = below(&root, "beyond", |_| {}).chain(|_| {});
     refused(
         judged(&local, &chain),
         RejectionKind::Malformed,
-        46,
+        CERTIFICATE_UNKNOWN,
         &["pathlen"],
     );
+
     let root = Anything::new("root");
     let signer = below(&root, "signer", |signer| {
         signer.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     });
-    let chain = [signer.leaf(|_| {}), signer.0.der().clone()];
+    let chain = signer.chain(|_| {});
     refused(
         judged(&trusting(&[&root]), &chain),
         RejectionKind::Malformed,
-        46,
+        CERTIFICATE_UNKNOWN,
         &["keyCertSign"],
     );
 }
 
 #[test]
 fn a_claim_outlives_its_root_but_none_was_signed_below_one_that_had_ended() {
-    let key = KeyPair::generate().unwrap();
-    let (valid, expired) = (
-        edition(&key, "root", |_| {}),
-        edition(&key, "root", until(2020)),
-    );
+    let key = new_key();
+    let valid = edition(&key, "root", |_| {});
+    let expired = edition(&key, "root", until(2020));
     let local = trusting(&[&expired]);
+
     for (year, is_valid) in [(2019, true), (2021, false)] {
         let writer = valid.identity(|leaf| leaf.not_before = date_time_ymd(year, 1, 1));
         let signer = Signer::new(&writer);
-        let (chain, signature) = (signer.chain(), signer.sign(b"m").unwrap());
-        assert_eq!(
-            local.verify_claim((&id("a"), None), &chain, b"m", &signature),
-            is_valid,
-            "{year}"
-        );
+        let chain = signer.chain();
+        let signature = signer.sign(b"m").unwrap();
+
+        let is_accepted = accepts_claim(&local, "a", &chain, b"m", &signature);
+        assert_eq!(is_accepted, is_valid, "{year}");
         assert_eq!(local.has_issued(&id("a"), &chain), is_valid, "{year}");
-        assert_eq!(
-            local.is_of_unknown_root(&id("a"), &chain),
-            !is_valid,
-            "not forged: {year}"
-        );
+
+        let has_unknown_root = local.is_of_unknown_root(&id("a"), &chain);
+        assert_eq!(has_unknown_root, !is_valid, "not forged: {year}");
     }
 }
 
-/// An element in DER.
-fn element(tag: u8, content: &[u8]) -> Vec<u8> {
-    let length = content
-        .len()
-        .to_be_bytes()
-        .into_iter()
-        .skip_while(|byte| *byte == 0)
-        .collect::<Vec<_>>();
-    let head = if content.len() < 0x80 {
-        length
-    } else {
-        [&[0x80 | u8::try_from(length.len()).unwrap()], &length[..]].concat()
-    };
-    [&[tag], &head[..], content].concat()
+/// The lengths of a DER element's header and of its contents.
+fn element_lengths(der: &[u8]) -> (usize, usize) {
+    if der[1] < 0x80 {
+        return (2, usize::from(der[1]));
+    }
+
+    let header_len = 2 + usize::from(der[1] & 0x7f);
+    let content_len = der[2..header_len]
+        .iter()
+        .fold(0, |length, byte| length << 8 | usize::from(*byte));
+    (header_len, content_len)
 }
 
-/// The elements within one in DER.
+/// The elements that a DER element contains.
 fn within(der: &[u8]) -> Vec<Vec<u8>> {
-    let header = |der: &[u8]| match der[1] {
-        short @ ..0x80 => (2, usize::from(short)),
-        long => {
-            let size = usize::from(long & 0x7f);
-            (
-                2 + size,
-                der[2..2 + size]
-                    .iter()
-                    .fold(0, |length, byte| length << 8 | usize::from(*byte)),
-            )
-        }
-    };
-    let (mut rest, mut parts) = (&der[header(der).0..], Vec::new());
+    let (header_len, _) = element_lengths(der);
+    let mut rest = &der[header_len..];
+
+    let mut children = Vec::new();
     while !rest.is_empty() {
-        let (start, length) = header(rest);
-        parts.push(rest[..start + length].to_vec());
-        rest = &rest[start + length..];
+        let (header_len, content_len) = element_lengths(rest);
+        let (child, after) = rest.split_at(header_len + content_len);
+        children.push(child.to_vec());
+        rest = after;
     }
-    parts
+    children
 }
 
 /// Signs a structure again, with only the elements that `keep` selects.
 fn signed_again(der: &[u8], keep: &[usize], key: &KeyPair) -> Vec<u8> {
     assert_eq!(key.algorithm(), &PKCS_ECDSA_P256_SHA256);
-    let [signed, algorithm, _] = <[Vec<u8>; 3]>::try_from(within(der)).unwrap();
-    let parts = within(&signed);
-    let signed = element(
-        0x30,
-        &keep
-            .iter()
-            .flat_map(|at| parts[*at].clone())
-            .collect::<Vec<_>>(),
-    );
-    let signature = [&[0][..], &key.sign(&signed).unwrap()].concat();
-    element(
-        0x30,
-        &[signed, algorithm, element(0x03, &signature)].concat(),
-    )
+    let [signed_part, algorithm, _] = <[Vec<u8>; 3]>::try_from(within(der)).unwrap();
+
+    let fields = within(&signed_part);
+    let subset: Vec<_> = keep
+        .iter()
+        .flat_map(|index| fields[*index].clone())
+        .collect();
+    let signed_part = x509::wrapped(0x30, &subset);
+
+    let signature = [&[0][..], &key.sign(&signed_part).unwrap()].concat();
+    let signature = x509::wrapped(0x03, &signature);
+    x509::wrapped(0x30, &[signed_part, algorithm, signature].concat())
 }
 
 #[test]
 fn a_root_of_version_1_is_an_authority() {
     let ca = Anything::new("one");
-    // Version and extensions go, the first and the last of eight.
-    let old = signed_again(ca.0.der(), &[1, 2, 3, 4, 5, 6], ca.0.key());
-    let (own, key) = ca.leaf_and_key(|_| {});
-    let [root, own] = [&old[..], &own].map(|der| pem::encode("CERTIFICATE", der));
-    let local = Identity::from_pem(
-        root.as_bytes(),
-        own.as_bytes(),
-        key.serialize_pem().as_bytes(),
-    )
-    .unwrap();
+    // Drop the version and the extensions: the first and the last of eight fields.
+    let old_root = signed_again(&ca.der(), &[1, 2, 3, 4, 5, 6], ca.issuer.key());
+    let (leaf, key) = ca.leaf_and_key(|_| {});
+
+    let local = load_identity(&pem::encode("CERTIFICATE", &old_root), &[leaf], &key);
+
     assert!(judged(&trust(&local), &[ca.leaf(|_| {})]).is_ok());
 }
 
@@ -340,43 +283,37 @@ fn a_list_counts_without_a_number_and_a_next_one_announced() {
         }],
         key_identifier_method: rcgen::KeyIdMethod::Sha256,
     };
-    let signed = params.signed_by(&ca.0).unwrap();
-    // Version, algorithm, issuer, this update, the next, what is revoked, extensions.
+    let signed = params.signed_by(&ca.issuer).unwrap();
+
+    // The fields are: version, algorithm, issuer, this update, next update, entries, extensions.
     for (keep, number) in [(&[0, 1, 2, 3, 5, 6][..], "0x07"), (&[1, 2, 3, 5], "none")] {
-        let text = pem::encode("X509 CRL", &signed_again(signed.der(), keep, ca.0.key()));
-        let local = ca.identity(|_| {}).with_crl_pem(text.as_bytes()).unwrap();
-        assert_eq!(
-            (local.lists()[0].next_update, &local.lists()[0].number[..]),
-            (None, number)
-        );
-        refused(
-            judged(&trust(&local), std::slice::from_ref(&revoked)),
-            RejectionKind::Revoked,
-            44,
-            &[],
-        );
+        let der = signed_again(signed.der(), keep, ca.issuer.key());
+        let local = ca.identity_with_lists(&pem::encode("X509 CRL", &der));
+
+        let list = &local.lists()[0];
+        assert_eq!(list.next_update, None);
+        assert_eq!(list.number, number);
+        assert_revoked(&trust(&local), std::slice::from_ref(&revoked));
     }
 }
 
 #[test]
 fn the_current_certificate_of_a_renewed_intermediate_is_sent() {
-    let (root, key) = (Anything::new("root"), KeyPair::generate().unwrap());
-    let [old, new] = [2026, 3000].map(|year| {
-        let key = KeyPair::try_from(key.serialize_der()).unwrap();
-        Anything(
-            CertifiedIssuer::signed_by(authority_named("below", until(year)), key, &root.0)
-                .unwrap(),
-        )
-    });
+    let root = Anything::new("root");
+    let key = new_key();
+    let [old, new] = [2026, 3000]
+        .map(|year| root.certify(authority_named("below", until(year)), copy_key(&key)));
+
     for file in [[&root, &old, &new], [&root, &new, &old]] {
-        let sent = authorities::as_sent(vec![new.leaf(|_| {})], &file.map(|ca| ca.0.der().clone()));
+        let ca_file = file.map(Anything::der);
+        let sent = authorities::as_sent(vec![new.leaf(|_| {})], &ca_file);
         judged(&trusting(&[&root]), &sent).unwrap();
     }
 }
 
 #[test]
 fn a_chain_below_a_former_root_of_the_same_name_is_unknown_and_verifies_nothing() {
-    let former = edition(&KeyPair::generate().unwrap(), "root", |_| {});
+    let former = edition(&new_key(), "root", |_| {});
     let signer = Signer::new(&former.identity(|_| {}));
     let chain = signer.chain();
     let signature = signer.sign(b"m").unwrap();

@@ -1,5 +1,7 @@
 //! Tests of signing requests: proof of possession, and malformed input.
 
+use std::ops::Range;
+
 use x509_parser::{certification_request::X509CertificationRequest, prelude::FromDer};
 
 use super::*;
@@ -17,49 +19,45 @@ fn pem_of(der: &[u8]) -> Vec<u8> {
 #[test]
 fn every_kind_of_key_that_peers_know_is_certified_as_itself() {
     let authority = authority();
+
     for algorithm in [
         &rcgen::PKCS_ECDSA_P256_SHA256,
         &rcgen::PKCS_ECDSA_P384_SHA384,
         &rcgen::PKCS_ED25519,
     ] {
         let key = KeyPair::generate_for(algorithm).unwrap();
-        let certificate = authority
-            .sign_csr(&pem_of(&request(|_| {}, &key)), &id("a"))
-            .unwrap();
-        let identity = Identity::from_pem(
-            &authority.ca_pem(),
-            &certificate.pem(),
-            key.serialize_pem().as_bytes(),
-        );
-        let identity = identity.unwrap();
-        identity
-            .check_usable(Policy::default(), clock::wall_now())
-            .unwrap();
+        let request = pem_of(&request(|_| {}, &key));
+
+        let certificate = authority.sign_csr(&request, &id("a")).unwrap();
+
+        let ca = authority.ca_pem();
+        let key = key.serialize_pem();
+        let identity = Identity::from_pem(&ca, &certificate.pem(), key.as_bytes()).unwrap();
+        assert_usable(&identity);
         assert_eq!(identity.serial(), certificate.serial());
     }
 }
 
 #[test]
 fn a_request_whose_extensions_nobody_knows_is_signed_all_the_same() {
-    let key = KeyPair::generate().unwrap();
-    let der = request(
-        |params| {
-            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-            params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-            params.subject_alt_names = vec![uri("spiffe://other/node/b")];
-            let mut odd =
-                CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 99999, 1], vec![5, 0]);
-            odd.set_criticality(true);
-            params.custom_extensions = vec![odd];
-        },
-        &key,
-    );
-    let certificate = authority().sign_csr(&pem_of(&der), &id("a")).unwrap();
-    let der = pem::certificates(&certificate.pem(), "x")
-        .unwrap()
-        .remove(0);
-    let facts = x509::facts(&der).unwrap();
-    assert!(!facts.is_ca && facts.may_sign && facts.has_purposes);
+    let unknown_oid = [1, 3, 6, 1, 4, 1, 99999, 1];
+    let mut unknown = CustomExtension::from_oid_content(&unknown_oid, vec![5, 0]);
+    unknown.set_criticality(true);
+
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params.subject_alt_names = vec![uri("spiffe://other/node/b")];
+    params.custom_extensions = vec![unknown];
+    let request = params.serialize_request(&new_key()).unwrap();
+
+    let certificate = authority().sign_csr(&pem_of(request.der()), &id("a"));
+
+    let der = first_certificate(&certificate.unwrap().pem());
+    let leaf = x509::facts(&der).unwrap();
+    assert!(!leaf.is_ca);
+    assert!(leaf.may_sign);
+    assert!(leaf.has_purposes);
     assert_eq!(
         SpiffeName::from_certificate(&der).unwrap().to_string(),
         "spiffe://edge/node/a"
@@ -74,49 +72,48 @@ fn a_request_whose_extensions_nobody_knows_is_signed_all_the_same() {
 #[test]
 fn a_changed_or_cut_request_is_refused_and_never_panics() {
     let authority = authority();
-    let key = KeyPair::generate().unwrap();
-    let good = request(|params| params.subject_alt_names = vec![uri("x:y")], &key);
-    assert!(authority.sign_csr(&pem_of(&good), &id("a")).is_ok());
-    let parsed = X509CertificationRequest::from_der(&good).unwrap().1;
-    let signed = parsed.certification_request_info.raw;
-    let begin = good
-        .windows(signed.len())
-        .position(|part| part == signed)
-        .unwrap();
-    for at in 0..good.len() {
-        assert!(
-            authority.sign_csr(&pem_of(&good[..at]), &id("a")).is_err(),
-            "cut at {at}"
-        );
+    let key = new_key();
+    let sign = |der: &[u8]| authority.sign_csr(&pem_of(der), &id("a"));
+    let valid = request(|params| params.subject_alt_names = vec![uri("x:y")], &key);
+    assert!(sign(&valid).is_ok());
+
+    let signed_range = signed_range(&valid);
+    for offset in 0..valid.len() {
+        assert!(sign(&valid[..offset]).is_err(), "cut at {offset}");
+
         for bit in [0x01, 0x04, 0x80] {
-            let mut changed = good.clone();
-            changed[at] ^= bit;
+            let mut changed = valid.clone();
+            changed[offset] ^= bit;
             // A change in the unsigned framing may still parse.
-            if let Ok(certificate) = authority.sign_csr(&pem_of(&changed), &id("a")) {
-                assert!(
-                    !(begin..begin + signed.len()).contains(&at),
-                    "changed at {at}"
-                );
-                let der = pem::certificates(&certificate.pem(), "x")
-                    .unwrap()
-                    .remove(0);
-                assert_eq!(
-                    x509::facts(&der).unwrap().key,
-                    key.public_key_raw(),
-                    "changed at {at}"
-                );
-            }
+            let Ok(certificate) = sign(&changed) else {
+                continue;
+            };
+
+            assert!(!signed_range.contains(&offset), "changed at {offset}");
+            let leaf = x509::facts(&first_certificate(&certificate.pem())).unwrap();
+            assert_eq!(leaf.key, key.public_key_raw(), "changed at {offset}");
         }
     }
+
     proptest!(|(bytes in proptest::collection::vec(any::<u8>(), 0..300))| {
         prop_assert!(authority.sign_csr(&bytes, &id("a")).is_err());
-        prop_assert!(authority.sign_csr(&pem_of(&bytes), &id("a")).is_err());
+        prop_assert!(sign(&bytes).is_err());
     });
-    let error = authority
-        .sign_csr(&vec![b' '; (1 << 20) + 1], &id("a"))
-        .unwrap_err()
-        .to_string();
+
+    let oversized = vec![b' '; (1 << 20) + 1];
+    let error = error_text(authority.sign_csr(&oversized, &id("a")));
     assert!(error.contains("more than 1048576 bytes"), "{error}");
+}
+
+/// The offsets of a request that its signature covers.
+fn signed_range(der: &[u8]) -> Range<usize> {
+    let (_, request) = X509CertificationRequest::from_der(der).unwrap();
+    let signed_part = request.certification_request_info.raw;
+    let start = der
+        .windows(signed_part.len())
+        .position(|part| part == signed_part)
+        .unwrap();
+    start..start + signed_part.len()
 }
 
 #[test]
@@ -127,6 +124,7 @@ fn a_weak_key_is_refused_though_it_proves_itself() {
     if !skip::require_openssl() {
         return;
     }
+
     let dir = tempfile::tempdir().unwrap();
     for (arguments, expected) in [
         ("-newkey rsa:1024", "its key is RSA of 1024 bits"),
@@ -143,19 +141,13 @@ fn a_weak_key_is_refused_though_it_proves_itself() {
             .arg(&csr)
             .output()
             .unwrap();
-        assert!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        let error = authority()
-            .sign_csr_file(&csr, &id("a"), Validity::days(1))
-            .unwrap_err()
-            .to_string();
-        assert!(
-            error.contains(expected) && error.contains("weak.csr"),
-            "{error}"
-        );
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{stderr}");
+
+        let error = error_text(authority().sign_csr_file(&csr, &id("a"), Validity::days(1)));
+
+        assert!(error.contains(expected), "{error}");
+        assert!(error.contains("weak.csr"), "{error}");
     }
 }
 
@@ -169,6 +161,7 @@ fn a_serial_number_has_many_spellings_and_one_meaning() {
         .chunks(2)
         .map(|pair| String::from_utf8_lossy(pair).into_owned())
         .collect();
+
     for spelling in [
         serial.clone(),
         serial.to_uppercase(),
@@ -176,12 +169,10 @@ fn a_serial_number_has_many_spellings_and_one_meaning() {
         bytes.join(":"),
         format!(" {serial}\n"),
     ] {
-        assert_eq!(
-            authority.revoke_serial(&spelling).unwrap().serial,
-            serial,
-            "{spelling}"
-        );
+        let revoked = authority.revoke_serial(&spelling).unwrap();
+        assert_eq!(revoked.serial, serial, "{spelling}");
     }
+
     for input in [
         "",
         "0",
@@ -191,11 +182,9 @@ fn a_serial_number_has_many_spellings_and_one_meaning() {
         &"f".repeat(41),
         &"f".repeat(100_000),
     ] {
-        let error = authority.revoke_serial(input).unwrap_err().to_string();
-        assert!(
-            error.contains("it is not a serial number") && error.len() < 300,
-            "{error}"
-        );
+        let error = error_text(authority.revoke_serial(input));
+        assert!(error.contains("it is not a serial number"), "{error}");
+        assert!(error.len() < 300, "{error}");
     }
 }
 
@@ -203,11 +192,15 @@ fn a_serial_number_has_many_spellings_and_one_meaning() {
 fn a_fleets_certificates_end_within_the_last_tenth() {
     let authority = authority();
     let ends: Vec<_> = (0..20)
-        .map(|at| authority.issue(&id(&format!("n{at}"))).unwrap().not_after())
+        .map(|index| id(&format!("n{index}")))
+        .map(|node| authority.issue(&node).unwrap().not_after())
         .collect();
+
     let now = clock::wall_now();
-    let (first, last) = (ends.iter().min().unwrap(), ends.iter().max().unwrap());
-    assert!(*first >= now + 81 * DAY - HOUR && *last <= now + 90 * DAY);
+    let first = ends.iter().min().unwrap();
+    let last = ends.iter().max().unwrap();
+    assert!(*first >= now + 81 * DAY - HOUR);
+    assert!(*last <= now + 90 * DAY);
     assert!(
         last.duration_since(*first).unwrap() > HOUR,
         "twenty draws from nine days"
@@ -217,16 +210,19 @@ fn a_fleets_certificates_end_within_the_last_tenth() {
 #[test]
 fn the_newest_of_many_issued_within_a_second_is_known() {
     let authority = authority();
+
     for _ in 0..8 {
         authority.issue(&id("b")).unwrap();
         let identity = authority.issue(&id("a")).unwrap();
         let renewed = authority
             .renew_certificate(&id("a"), Validity::days(90))
             .unwrap();
-        let key = |der: &CertificateDer<'_>| x509::facts(der).unwrap().key;
-        let der = pem::certificates(&renewed.pem(), "x").unwrap().remove(0);
-        assert_eq!(key(&der), key(&identity.chain()[0]));
+
+        let key_of = |der: &CertificateDer<'_>| x509::facts(der).unwrap().key;
+        let der = first_certificate(&renewed.pem());
+        assert_eq!(key_of(&der), key_of(&identity.chain()[0]));
     }
+
     let now = clock::wall_now();
     for leaf in authority.issued() {
         assert!(leaf.not_before < now, "valid at once");
@@ -242,17 +238,18 @@ fn the_record_survives_its_directory_and_a_damaged_file_is_named() {
     }
     authority.issue_shared().unwrap();
     authority.write_to(dir.path()).unwrap();
+
     let loaded = Authority::load(dir.path()).unwrap();
     assert_eq!(loaded.issued(), authority.issued());
     assert_eq!(loaded.revoke_node(&id("a")).unwrap().len(), 1);
     assert_eq!(loaded.revoke_node(&id("a")).unwrap(), []);
+
     fs::write(dir.path().join("issued/x.tmp"), "left by a killed process").unwrap();
     assert!(Authority::load(dir.path()).is_ok());
+
     fs::write(dir.path().join("issued/x.pem"), authority.ca_pem()).unwrap();
-    let error = Authority::load(dir.path()).unwrap_err().to_string();
+    let error = error_text(Authority::load(dir.path()));
     let name = Path::new("issued").join("x.pem").display().to_string();
-    assert!(
-        error.contains(&name) && error.contains("counts as never issued"),
-        "{error}"
-    );
+    assert!(error.contains(&name), "{error}");
+    assert!(error.contains("counts as never issued"), "{error}");
 }

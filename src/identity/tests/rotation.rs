@@ -4,9 +4,10 @@ use std::path::Path;
 
 use super::*;
 
-/// The files of an authority, without what it issued.
+/// The files of an authority, without the records of issued certificates.
 const FILES: [&str; 4] = ["ca.pem", "ca.key", "next.key", "crl.pem"];
 
+/// Copies the named files, and removes those from `to` that are missing in `from`.
 fn copied(from: &Path, to: &Path, names: &[&str]) {
     for name in names {
         if from.join(name).exists() {
@@ -27,47 +28,42 @@ fn new_dir(root: &Path, name: &str) -> std::path::PathBuf {
 fn old_and_new_admit_one_another_while_both_roots_are_trusted() {
     let mut authority = authority();
     let old = authority.issue(&id("before")).unwrap();
+
     authority.begin_rotation().unwrap();
-    let (a, b) = (
-        authority.issue(&id("a")).unwrap(),
-        authority.issue(&id("b")).unwrap(),
-    );
-    // The old certificate, beside the CA file with both.
-    let cert = pem::encode("CERTIFICATE", &old.chain()[0]);
-    let key = pem::encode_key(old.key());
-    let both = Identity::from_pem(&authority.ca_pem(), cert.as_bytes(), key.as_bytes()).unwrap();
+    let a = authority.issue(&id("a")).unwrap();
+    let b = authority.issue(&id("b")).unwrap();
+
+    // The old certificate, with the CA file that has both roots.
+    let both = with_ca_file(&old, &authority.ca_pem());
+
     for (local, peer) in [(&both, &a), (&a, &both), (&a, &b)] {
         assert!(judged(&trust(local), peer.chain()).is_ok());
     }
-    refused(
-        judged(&trust(&old), a.chain()),
-        RejectionKind::UnknownIssuer,
-        48,
-        &[],
-    );
+    assert_unknown_issuer(&trust(&old), a.chain());
 
-    // What the old root revoked stays revoked, and the new one revokes too.
+    // Both the old root and the new one revoke their certificates.
     authority.revoke(&old).unwrap();
     authority.revoke(&b).unwrap();
     let local = trust(&authority.issue(&id("c")).unwrap());
     for revoked in [&old, &b] {
-        refused(
-            judged(&local, revoked.chain()),
-            RejectionKind::Revoked,
-            44,
-            &[],
-        );
+        assert_revoked(&local, revoked.chain());
     }
     assert!(judged(&local, a.chain()).is_ok());
+
     authority.finish_rotation(&Shown::default()).unwrap();
     let local = trust(&authority.issue(&id("d")).unwrap());
-    refused(
-        judged(&local, old.chain()),
-        RejectionKind::UnknownIssuer,
-        48,
-        &[],
-    );
+    assert_unknown_issuer(&local, old.chain());
     assert!(judged(&local, a.chain()).is_ok());
+}
+
+/// The nodes whose old certificates block the end of the rotation.
+fn waiting_nodes(authority: &Authority, presented: &Shown) -> Vec<Option<NodeId>> {
+    let rotation = authority.rotation(presented).unwrap();
+    rotation
+        .waiting
+        .into_iter()
+        .map(|leaf| leaf.node_id)
+        .collect()
 }
 
 #[test]
@@ -75,63 +71,50 @@ fn an_old_certificate_that_may_be_in_use_blocks_the_end_of_a_rotation() {
     let mut authority = authority();
     let now = clock::wall_now();
     authority.issue(&id("a")).unwrap();
-    authority
-        .issue_for(&id("expired"), Validity::between(now - DAY, now - HOUR))
-        .unwrap();
+    issue_between(&authority, "expired", now - DAY, now - HOUR);
     let revoked = authority.issue(&id("gone")).unwrap();
     let shared = authority.issue_shared().unwrap();
+
     authority.begin_rotation().unwrap();
     authority.revoke(&revoked).unwrap();
-    let waiting = |authority: &Authority, shown: &Shown| -> Vec<_> {
-        authority
-            .rotation(shown)
-            .unwrap()
-            .waiting
-            .into_iter()
-            .map(|leaf| leaf.node_id)
-            .collect()
-    };
-    assert_eq!(
-        waiting(&authority, &Shown::default()),
-        [None, Some(id("a"))]
-    );
-    let error = authority
-        .finish_rotation(&Shown::default())
-        .unwrap_err()
-        .to_string();
+
+    let waiting = waiting_nodes(&authority, &Shown::default());
+    assert_eq!(waiting, [None, Some(id("a"))]);
+    let error = error_text(authority.finish_rotation(&Shown::default()));
     assert!(
-        error.contains("nodes may still show the shared ") && error.contains("a's "),
+        error.contains("nodes may still show the shared "),
         "{error}"
     );
+    assert!(error.contains("a's "), "{error}");
 
     let renewed = authority.renew(&id("a")).unwrap();
     let mut presented = Shown::default();
     presented.add_der(&renewed.chain()[0]).unwrap();
-    presented.add_pem(&authority.ca_pem()).unwrap(); // an authority's own is no node's
+    presented.add_pem(&authority.ca_pem()).unwrap(); // an authority's certificate does not count
     assert_eq!(presented.len(), 1);
     assert_eq!(
-        waiting(&authority, &presented),
+        waiting_nodes(&authority, &presented),
         [None],
         "one holder says nothing of the others"
     );
+
     authority.revoke(&shared).unwrap();
     assert_eq!(
-        waiting(&authority, &Shown::default()),
+        waiting_nodes(&authority, &Shown::default()),
         [Some(id("a"))],
         "issued is not in use"
     );
-    // A stranger's certificate with the right name in it.
+
+    // Another authority's certificate with the right name in it.
+    let foreign = super::authority().issue(&id("a")).unwrap();
     let mut forged = Shown::default();
-    forged
-        .add_der(&super::authority().issue(&id("a")).unwrap().chain()[0])
-        .unwrap();
-    assert_eq!(waiting(&authority, &forged), [Some(id("a"))]);
+    forged.add_der(&foreign.chain()[0]).unwrap();
+    assert_eq!(waiting_nodes(&authority, &forged), [Some(id("a"))]);
+
     authority.finish_rotation(&presented).unwrap();
     assert!(authority.rotation(&presented).is_none());
-    let error = authority
-        .finish_rotation(&presented)
-        .unwrap_err()
-        .to_string();
+
+    let error = error_text(authority.finish_rotation(&presented));
     assert!(error.contains("none is under way"), "{error}");
 }
 
@@ -142,83 +125,87 @@ fn what_is_seen_under_the_old_root_counts_even_if_it_is_not_on_record() {
     let unrecorded = first.issue(&id("u")).unwrap();
     first.write_to(dir.path()).unwrap();
     fs::remove_dir_all(dir.path().join("issued")).unwrap();
+
     let mut authority = Authority::load(dir.path()).unwrap();
     assert_eq!(authority.issued(), []);
     authority.begin_rotation().unwrap();
     let mut presented = Shown::default();
     presented.add_der(&unrecorded.chain()[0]).unwrap();
+
     let waiting = authority.rotation(&presented).unwrap().waiting;
-    assert_eq!(
-        (waiting.len(), waiting[0].seen, &waiting[0].node_id),
-        (1, true, &Some(id("u")))
-    );
+    assert_eq!(waiting.len(), 1);
+    assert!(waiting[0].seen);
+    assert_eq!(waiting[0].node_id, Some(id("u")));
+
     assert!(authority.finish_rotation(&presented).is_err());
     authority.revoke(&unrecorded).unwrap();
     authority.finish_rotation(&presented).unwrap();
 }
 
+/// The certificates of nodes that are found below `dir`.
+fn certificates_in(dir: &Path) -> Shown {
+    let mut presented = Shown::default();
+    presented.add_path(dir).unwrap();
+    presented
+}
+
 #[test]
 fn an_authoritys_own_records_show_nothing_of_what_nodes_use() {
     let root = tempfile::tempdir().unwrap();
-    let (ca_dir, node_dir) = (root.path().join("ca"), root.path().join("issued/lb-1"));
+    let ca_dir = root.path().join("ca");
+    let node_dir = root.path().join("issued/lb-1");
     let mut authority = authority();
-    authority
-        .issue(&id("lb-1"))
-        .unwrap()
-        .write_to(&node_dir)
-        .unwrap();
+    let old = authority.issue(&id("lb-1")).unwrap();
+    old.write_to(&node_dir).unwrap();
+
     authority.begin_rotation().unwrap();
     let renewed = authority.renew(&id("lb-1")).unwrap();
     authority.write_to(&ca_dir).unwrap();
-    // Its copy, too: a backup beside it.
-    fs::create_dir_all(root.path().join("backup/issued")).unwrap();
+
+    // A backup of the records does not count either.
+    let backup = root.path().join("backup/issued");
+    fs::create_dir_all(&backup).unwrap();
     for record in fs::read_dir(ca_dir.join("issued")).unwrap() {
-        let path = record.unwrap().path();
-        fs::copy(
-            &path,
-            root.path()
-                .join("backup/issued")
-                .join(path.file_name().unwrap()),
-        )
-        .unwrap();
+        let record = record.unwrap();
+        fs::copy(record.path(), backup.join(record.file_name())).unwrap();
     }
-    let shown = || {
-        let mut shown = Shown::default();
-        shown.add_path(root.path()).unwrap();
-        shown
-    };
-    assert_eq!(shown().len(), 1, "what lies in the node's directory");
+
+    let presented = certificates_in(root.path());
+    assert_eq!(presented.len(), 1, "what lies in the node's directory");
     assert!(
-        authority.finish_rotation(&shown()).is_err(),
+        authority.finish_rotation(&presented).is_err(),
         "the record of the new one is no evidence either"
     );
+
     renewed.write_to(&node_dir).unwrap();
-    authority.finish_rotation(&shown()).unwrap();
+    let presented = certificates_in(root.path());
+    authority.finish_rotation(&presented).unwrap();
 }
 
 #[test]
 fn an_authority_that_was_killed_at_any_step_loads() {
     let root = tempfile::tempdir().unwrap();
-    let (old, both, new) = (
-        new_dir(root.path(), "old"),
-        new_dir(root.path(), "both"),
-        new_dir(root.path(), "new"),
-    );
+    let old = new_dir(root.path(), "old");
+    let both = new_dir(root.path(), "both");
+    let new = new_dir(root.path(), "new");
+
     let mut authority = authority();
     let revoked = authority.issue(&id("gone")).unwrap();
     authority.revoke(&revoked).unwrap();
     authority.write_to(&old).unwrap();
+
     copied(&old, &both, &FILES);
     authority.begin_rotation().unwrap();
     authority.write_to(&both).unwrap();
     assert!(both.join("next.key").exists());
+
     copied(&both, &new, &FILES);
     authority.finish_rotation(&Shown::default()).unwrap();
     authority.write_to(&new).unwrap();
     assert!(!new.join("next.key").exists());
 
-    // The order in which `write_to` puts the files in place: `ca.pem` decides, so one root more
-    // comes last and one root less comes first.
+    // The order in which `write_to` replaces the files. `ca.pem` decides which roots count, so it
+    // comes last when a root is added, and first when one is removed.
     let begin_order = ["next.key", "ca.key", "crl.pem", "ca.pem"];
     let finish_order = ["ca.pem", "ca.key", "crl.pem", "next.key"];
     for (name, from, to, order) in [
@@ -229,9 +216,12 @@ fn an_authority_that_was_killed_at_any_step_loads() {
             let dir = new_dir(root.path(), &format!("{name}-{files_done}"));
             copied(from, &dir, &FILES);
             copied(to, &dir, &order[..files_done]);
+
             let mut loaded = Authority::load(&dir)
                 .unwrap_or_else(|error| panic!("{name} {files_done}: {error}"));
-            // It is one of the two, whole: it issues, and what it issues trusts itself.
+
+            // The authority is complete, in the old state or the new one: it issues usable
+            // identities.
             let roots = pem::certificates(&loaded.ca_pem(), "x").unwrap().len();
             let expected = match (name, files_done) {
                 ("begun", 0..=3) => 1,
@@ -239,12 +229,9 @@ fn an_authority_that_was_killed_at_any_step_loads() {
                 _ => 1,
             };
             assert_eq!(roots, expected, "{name} {files_done}");
-            loaded
-                .issue(&id("n"))
-                .unwrap()
-                .check_usable(Policy::default(), clock::wall_now())
-                .unwrap();
-            // And it goes on, from there or from the start.
+            assert_usable(&loaded.issue(&id("n")).unwrap());
+
+            // The rotation can be completed, from this state or from its start.
             loaded.write_to(&dir).unwrap();
             if loaded.rotation(&Shown::default()).is_none() {
                 loaded.begin_rotation().unwrap();
@@ -253,6 +240,7 @@ fn an_authority_that_was_killed_at_any_step_loads() {
             loaded.revoke_node(&id("n")).unwrap();
             loaded.finish_rotation(&Shown::default()).unwrap();
             loaded.write_to(&dir).unwrap();
+
             let mut file_names = fs::read_dir(&dir)
                 .unwrap()
                 .map(|entry| entry.unwrap().file_name().into_string().unwrap())
@@ -267,39 +255,48 @@ fn an_authority_that_was_killed_at_any_step_loads() {
     }
 }
 
+fn assert_write_fails(authority: &Authority, dir: &Path, expected: &str) {
+    let error = error_text(authority.write_to(dir));
+    assert!(error.contains(expected), "{expected}: {error}");
+}
+
 #[test]
 fn an_older_copy_never_undoes_a_rotation_or_a_revocation() {
     let dir = tempfile::tempdir().unwrap();
     let first = authority();
     first.issue(&id("a")).unwrap();
     first.write_to(dir.path()).unwrap();
-    let (stale, mut fresh) = (
-        Authority::load(dir.path()).unwrap(),
-        Authority::load(dir.path()).unwrap(),
-    );
+    let stale = Authority::load(dir.path()).unwrap();
+    let mut fresh = Authority::load(dir.path()).unwrap();
+
     fresh.revoke_node(&id("a")).unwrap();
     fresh.write_to(dir.path()).unwrap();
-    let fails = |authority: &Authority, says: &str| {
-        let error = authority.write_to(dir.path()).unwrap_err().to_string();
-        assert!(error.contains(says), "{says}: {error}");
-    };
+
     let other = stale.issue(&id("b")).unwrap();
-    stale.revoke(&other).unwrap(); // as great a number, perhaps, and another content
-    fails(&stale, "holds a newer revocation list");
+    stale.revoke(&other).unwrap(); // perhaps the same list number, with other entries
+    assert_write_fails(&stale, dir.path(), "holds a newer revocation list");
+
     fresh.begin_rotation().unwrap();
     fresh.write_to(dir.path()).unwrap();
-    fails(&stale, "a rotation of this authority was begun in it");
+    assert_write_fails(
+        &stale,
+        dir.path(),
+        "a rotation of this authority was begun in it",
+    );
+
     let stale = Authority::load(dir.path()).unwrap();
     fresh.finish_rotation(&Shown::default()).unwrap();
     fresh.write_to(dir.path()).unwrap();
     stale.revoke_node(&id("a")).unwrap();
     stale.refresh_crl().unwrap();
-    fails(&stale, "the rotation of this authority was finished in it");
-    assert_eq!(
-        Authority::load(dir.path()).unwrap().ca_pem(),
-        fresh.ca_pem()
+    assert_write_fails(
+        &stale,
+        dir.path(),
+        "the rotation of this authority was finished in it",
     );
+    let loaded = Authority::load(dir.path()).unwrap();
+    assert_eq!(loaded.ca_pem(), fresh.ca_pem());
 
     fs::remove_file(dir.path().join("ca.pem")).unwrap();
-    fails(&fresh, "but not its certificate");
+    assert_write_fails(&fresh, dir.path(), "but not its certificate");
 }
