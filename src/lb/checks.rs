@@ -63,28 +63,28 @@ pub trait CheckPlan: Send + Sync {
 pub async fn run_checks(fleet: Fleet, plan: Arc<dyn CheckPlan>) {
     let mut entries = fleet.entry_changes();
     let mut turns = fleet.health().turns();
-    let mut all = Checkers {
+    let mut checkers = Checkers {
         fleet,
         plan,
         running: BTreeMap::new(),
         places: BTreeMap::new(),
         tasks: JoinSet::new(),
     };
-    all.revise_all();
+    checkers.revise_all();
     loop {
         tokio::select! {
             biased;
             Some(change) = entries.recv() => match change {
-                Change::Changed { key, new, .. } => all.revise([(key, Arc::unwrap_or_clone(new.unwrap_or_default()))]),
-                Change::Lagged { .. } => all.revise_all(),
+                Change::Changed { key, new, .. } => checkers.revise([(key, Arc::unwrap_or_clone(new.unwrap_or_default()))]),
+                Change::Lagged { .. } => checkers.revise_all(),
             },
             Some(turns) = turns.recv() => {
-                for (checker, _) in turns.0.iter().filter_map(|name| all.running.get(name)) {
+                for (checker, _) in turns.0.iter().filter_map(|name| checkers.running.get(name)) {
                     checker.due.notify_one();
                 }
             }
-            Some(Err(ended)) = all.tasks.join_next() => if ended.is_panic() {
-                all.restart_ended();
+            Some(Err(error)) = checkers.tasks.join_next() => if error.is_panic() {
+                checkers.restart_ended();
             },
         }
     }
@@ -114,7 +114,7 @@ impl Checkers {
 
     /// Starts and stops the checkers of these backends. One that is not listed has an empty entry.
     fn revise(&mut self, entries: impl IntoIterator<Item = (String, Backend)>) {
-        let mut new = Vec::new();
+        let mut new_checks = Vec::new();
         for (name, entry) in entries {
             let check = self.plan.check_of(&name, &entry);
             if self.running.get(&*name).map(|(old, _)| &old.check) == check.as_ref() {
@@ -132,10 +132,10 @@ impl Checkers {
             if entry.address.is_none() {
                 Names::new(&self.fleet).forget(&name);
             }
-            new.extend(check.map(|check| (Arc::from(name), check)));
+            new_checks.extend(check.map(|check| (Arc::from(name), check)));
         }
-        self.add_groups(new.iter().map(|(_, check)| &check.group).collect());
-        for (name, check) in new {
+        self.add_groups(new_checks.iter().map(|(_, check)| &check.group).collect());
+        for (name, check) in new_checks {
             let places = Arc::clone(&self.places[&check.group]);
             let plan = Arc::clone(&self.plan);
             let checker = BackendChecker {
@@ -151,16 +151,16 @@ impl Checkers {
     }
 
     fn add_groups(&mut self, groups: BTreeSet<&(usize, Option<String>)>) {
-        let new = groups
+        let new_groups = groups
             .iter()
             .filter(|group| !self.places.contains_key(group))
             .count();
-        if new == 0 {
+        if new_groups == 0 {
             return;
         }
         self.places
             .retain(|_, places| Arc::strong_count(places) > 1);
-        let count = self.plan.places(self.places.len() + new);
+        let count = self.plan.places(self.places.len() + new_groups);
         for group in groups {
             self.places
                 .entry(group.clone())
@@ -180,8 +180,8 @@ impl Checkers {
         }
     }
 
-    fn start(&mut self, checker: Arc<BackendChecker>, at: Option<Instant>) {
-        let task = self.tasks.spawn(boxed(Arc::clone(&checker).run(at)));
+    fn start(&mut self, checker: Arc<BackendChecker>, start_at: Option<Instant>) {
+        let task = self.tasks.spawn(boxed(Arc::clone(&checker).run(start_at)));
         self.running
             .insert(Arc::clone(&checker.name), (checker, task));
     }
@@ -199,9 +199,9 @@ struct BackendChecker {
 
 impl BackendChecker {
     /// Checks the backend at every interval in which this node is one of its checkers.
-    async fn run(self: Arc<Self>, from: Option<Instant>) {
-        if let Some(from) = from {
-            sleep_until(from).await;
+    async fn run(self: Arc<Self>, start_at: Option<Instant>) {
+        if let Some(start_at) = start_at {
+            sleep_until(start_at).await;
         }
         let BackendCheck {
             every,
@@ -213,7 +213,7 @@ impl BackendChecker {
         } = self.check;
         let mut ticks = interval_at(clock::monotonic() + first_pause, every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut own = own_pool.as_ref().map(|pool| OwnResult {
+        let mut own_result = own_pool.as_ref().map(|pool| OwnResult {
             checker: &self,
             pool,
             status: None,
@@ -221,9 +221,11 @@ impl BackendChecker {
         });
         loop {
             let is_in_turn = self.fleet.health().should_check(&self.name);
-            if is_in_turn || own.is_some() {
+            if is_in_turn || own_result.is_some() {
                 let found = self.check().await;
-                let passes_elsewhere = own.as_mut().is_some_and(|own| own.note(&found));
+                let passes_elsewhere = own_result
+                    .as_mut()
+                    .is_some_and(|own_result| own_result.note(&found));
                 // The shared report is about the backend as a whole, which works while any of its
                 // pools finds so.
                 if is_in_turn
@@ -249,23 +251,23 @@ impl BackendChecker {
     /// take its place.
     async fn check(&self) -> Health {
         let names = Names::new(&self.fleet);
-        let text = &self.check.address;
+        let host_port = &self.check.address;
         let addresses = if self.check.is_listed {
-            names.of_listed(&self.name, text).await
+            names.of_listed(&self.name, host_port).await
         } else {
-            names.resolve(text).await
+            names.resolve(host_port).await
         };
-        let _place = self.places.acquire().await;
-        let mut first = None;
+        let _permit = self.places.acquire().await;
+        let mut first_failure = None;
         for address in addresses.into_iter().take(ADDRESSES_MAX) {
             let health = self.plan.probe(&self.name, &self.check, address).await;
             if health.status == HealthStatus::Healthy {
                 return health;
             }
-            first.get_or_insert(health);
+            first_failure.get_or_insert(health);
         }
-        let (host, _) = text.rsplit_once(':').unwrap_or_default();
-        first.unwrap_or_else(|| {
+        let (host, _) = host_port.rsplit_once(':').unwrap_or_default();
+        first_failure.unwrap_or_else(|| {
             no_result(&format!("{host} resolves to no address that may be used"))
         })
     }
@@ -291,20 +293,20 @@ struct OwnResult<'a> {
 
 impl OwnResult<'_> {
     /// Counts a check. Returns whether the backend passes the check of another pool.
-    fn note(&mut self, found: &Health) -> bool {
+    fn note(&mut self, health: &Health) -> bool {
         let BackendChecker {
             fleet, name, check, ..
         } = self.checker;
-        let needed = if found.status == HealthStatus::Healthy {
+        let threshold = if health.status == HealthStatus::Healthy {
             check.rise
         } else {
             check.fall
         };
         self.against += 1;
-        if self.status.is_none_or(|status| status == found.status) || self.against >= needed {
-            self.status = Some(found.status);
+        if self.status.is_none_or(|status| status == health.status) || self.against >= threshold {
+            self.status = Some(health.status);
             self.against = 0;
-            fleet.note_pool_check(self.pool, name, Some(found));
+            fleet.note_pool_check(self.pool, name, Some(health));
         }
         fleet.passes_other_pool(self.pool, name)
     }

@@ -152,19 +152,19 @@ impl CircuitRule {
     pub(super) fn check(self) -> Result<(), Error> {
         match self {
             Self::MostSevere => Ok(()),
-            Self::AtLeast(least) => validate::count("the rule AtLeast", least),
+            Self::AtLeast(min) => validate::count("the rule AtLeast", min),
             Self::Fraction(share) => validate::share("the rule Fraction", share),
         }
     }
 
     /// The most severe state that enough breakers have reached.
-    fn state(self, breakers: &[BreakerOpinion], nodes: usize) -> CircuitState {
+    fn state(self, breakers: &[BreakerOpinion], node_count: usize) -> CircuitState {
         for state in [CircuitState::Open, CircuitState::HalfOpen] {
             let count = breakers
                 .iter()
                 .filter(|opinion| opinion.breaker.state >= state)
                 .count();
-            if self.is_met_by(count, nodes) {
+            if self.is_met_by(count, node_count) {
                 return state;
             }
         }
@@ -172,13 +172,13 @@ impl CircuitRule {
     }
 
     /// Whether `count` breakers are enough in a zone with this many nodes.
-    fn is_met_by(self, count: usize, nodes: usize) -> bool {
+    fn is_met_by(self, count: usize, node_count: usize) -> bool {
         match self {
             Self::MostSevere => count >= 1,
-            Self::AtLeast(least) => count >= least,
+            Self::AtLeast(min) => count >= min,
             // A quotient is rounded as the share was. A product is not: 0.28 * 25.0 is over 7.
             #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 nodes")]
-            Self::Fraction(share) => count >= 1 && count as f64 / nodes as f64 >= share,
+            Self::Fraction(share) => count >= 1 && count as f64 / node_count as f64 >= share,
         }
     }
 }
@@ -432,7 +432,7 @@ impl CircuitBreakers {
     pub fn recovered(&self, target: impl AsRef<str>) -> bool {
         self.0.act(|logic, now, changes| {
             let target = target.as_ref();
-            let Some(lasts) = logic.views().look(target, |view| view?.recovery_ttl()) else {
+            let Some(ttl) = logic.views().look(target, |view| view?.recovery_ttl()) else {
                 return false;
             };
 
@@ -440,7 +440,7 @@ impl CircuitBreakers {
                 recovered: true,
                 ..Breaker::without_period(CircuitState::Closed)
             };
-            logic.report(target, recovery, Some(now + lasts), changes);
+            logic.report(target, recovery, Some(now + ttl), changes);
             true
         })
     }
@@ -465,9 +465,9 @@ impl CircuitBreakers {
     /// chosen for the trial.
     #[must_use]
     pub fn may_pass(&self, target: impl AsRef<str>) -> bool {
-        let me = self.0.node();
+        let local_node = self.0.node();
         self.0.views().look(target.as_ref(), |view| {
-            view.is_none_or(|view| view.lets_pass(me))
+            view.is_none_or(|view| view.lets_pass(local_node))
         })
     }
 
@@ -511,10 +511,10 @@ impl CircuitBreakers {
 }
 
 /// Refuses a local write that the table could not read.
-pub(super) fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected = r#"{"state":"open","period_ms":30000}, "half-open" or "closed", as phalanx::lb::Breaker has it"#;
     record_check::reads::<Breaker>(value)
-        .map_err(|cause| record_check::refusal(of, key, &cause, expected))
+        .map_err(|cause| record_check::refusal(state_type, key, &cause, expected))
 }
 
 #[cfg(test)]

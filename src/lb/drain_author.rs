@@ -24,16 +24,17 @@ impl<'a> DrainAuthor<'a> {
         Self::parse(&order.drain.who)
     }
 
-    fn parse(who: &'a str) -> Self {
-        if let Some(roll) = who.strip_prefix(ROLL) {
+    fn parse(author: &'a str) -> Self {
+        if let Some(roll) = author.strip_prefix(ROLL) {
             let (id, rest) = roll.split_once(' ').unwrap_or((roll, ""));
             return Self::Roll {
                 id,
                 user: rest.strip_prefix("of ").unwrap_or(rest),
             };
         }
-        who.strip_prefix(SOURCE)
-            .map_or(Self::Other(who), Self::Source)
+        author
+            .strip_prefix(SOURCE)
+            .map_or(Self::Other(author), Self::Source)
     }
 }
 
@@ -43,7 +44,7 @@ impl fmt::Display for DrainAuthor<'_> {
             Self::Roll { id, user: "" } => write!(f, "{ROLL}{id}"),
             Self::Roll { id, user } => write!(f, "{ROLL}{id} of {user}"),
             Self::Source(name) => write!(f, "{SOURCE}{name}"),
-            Self::Other(who) => f.write_str(who),
+            Self::Other(author) => f.write_str(author),
         }
     }
 }

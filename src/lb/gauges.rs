@@ -29,10 +29,10 @@ pub struct FleetGauge {
 }
 
 impl FleetGauge {
-    pub(super) fn single(name: &'static str, meaning: &'static str, value: usize) -> Self {
+    pub(super) fn single(name: &'static str, description: &'static str, value: usize) -> Self {
         Self {
             name,
-            meaning,
+            meaning: description,
             label: None,
             samples: vec![(String::new(), value as u64)],
             common: Vec::new(),
@@ -42,7 +42,7 @@ impl FleetGauge {
     fn by(
         label: &'static str,
         name: &'static str,
-        meaning: &'static str,
+        description: &'static str,
         samples: impl IntoIterator<Item = (impl ToString, usize)>,
     ) -> Self {
         let samples = samples
@@ -51,7 +51,7 @@ impl FleetGauge {
             .collect();
         Self {
             name,
-            meaning,
+            meaning: description,
             label: Some(label),
             samples,
             common: Vec::new(),
@@ -145,7 +145,7 @@ pub fn of_pools(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
 
 /// The gauge of the backends that a program's pools have set aside.
 pub(super) fn of_set_aside(node: &NodeId, backends: &BTreeSet<String>) -> FleetGauge {
-    let meaning = "1 for each backend that gets only trial requests at this balancer";
+    let description = "1 for each backend that gets only trial requests at this balancer";
     let samples = backends.iter().map(|name| (name, 1));
     let common = vec![
         Label::new("agent", node.to_string()),
@@ -153,7 +153,7 @@ pub(super) fn of_set_aside(node: &NodeId, backends: &BTreeSet<String>) -> FleetG
     ];
     FleetGauge {
         common,
-        ..FleetGauge::by("backend", "phalanx_backend_unused", meaning, samples)
+        ..FleetGauge::by("backend", "phalanx_backend_unused", description, samples)
     }
 }
 
@@ -229,7 +229,7 @@ impl RecordedSeries {
             "Series left out because a gauge has too many",
             omitted,
         ));
-        let before = std::mem::take(&mut self.0);
+        let previous = std::mem::take(&mut self.0);
         for FleetGauge {
             name,
             meaning,
@@ -251,7 +251,7 @@ impl RecordedSeries {
                 self.0.insert((name, labels));
             }
         }
-        for (name, labels) in before.difference(&self.0) {
+        for (name, labels) in previous.difference(&self.0) {
             gauge!(*name, labels.clone()).set(f64::NAN);
         }
     }

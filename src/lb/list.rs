@@ -24,7 +24,7 @@ pub(crate) trait ListEntry: Clone + PartialEq + Send + Sync + 'static {
     fn read(
         record: &SyncableState,
         is_own: bool,
-        past: &mut Self::Past,
+        prior: &mut Self::Past,
     ) -> Result<ReadEntry<Self>, Error>;
 
     fn update_index(
@@ -105,9 +105,9 @@ pub(crate) struct SharedList<V: ListEntry> {
 }
 
 impl<V: ListEntry> SharedList<V> {
-    pub(super) fn new(me: NodeId) -> Self {
+    pub(super) fn new(local_node: NodeId) -> Self {
         Self {
-            me,
+            me: local_node,
             stored: BTreeMap::new(),
             repairs: BTreeMap::new(),
             views: Arc::default(),
@@ -144,17 +144,17 @@ impl<V: ListEntry> SharedList<V> {
             return;
         }
         let key = shared_key(&self.stored, key);
-        let mut past = self
+        let mut prior = self
             .stored
             .remove(&key)
             .map(|stored| stored.past)
             .unwrap_or_default();
         let ReadEntry { entry, repair } =
-            match V::read(record, record.source_node == self.me, &mut past) {
+            match V::read(record, record.source_node == self.me, &mut prior) {
                 Ok(read) => read,
                 Err(error) => {
                     self.unreadable.note(record, error, &mut changes.lines);
-                    *past = V::Past::default();
+                    *prior = V::Past::default();
                     ReadEntry {
                         entry: None,
                         repair: None,
@@ -179,7 +179,7 @@ impl<V: ListEntry> SharedList<V> {
             version,
             is_removed: false,
             reading: self.reading,
-            past,
+            past: prior,
         };
         self.stored.insert(Arc::clone(&key), stored);
         self.set_view(&key, entry, changes);

@@ -93,10 +93,10 @@ pub(crate) struct Live {
 }
 
 impl Live {
-    pub(crate) fn alone(me: NodeId) -> Self {
+    pub(crate) fn alone(local_node: NodeId) -> Self {
         Self {
-            nodes: SmallMap::from([(me.clone(), LiveNode::alive(None))]),
-            me,
+            nodes: SmallMap::from([(local_node.clone(), LiveNode::alive(None))]),
+            me: local_node,
             sight: Sight::Whole,
         }
     }
@@ -104,7 +104,7 @@ impl Live {
     /// Builds the view, and returns when it next changes by itself. Each member comes with the end
     /// of its grace period.
     pub(crate) fn of(
-        me: NodeId,
+        local_node: NodeId,
         members: impl IntoIterator<Item = (NodeId, Presence, Moment)>,
         now: Moment,
     ) -> (Self, Option<Moment>) {
@@ -125,7 +125,7 @@ impl Live {
         {
             let is_recent = now < ends;
             let liveness = match status {
-                _ if id == me => Liveness::Alive,
+                _ if id == local_node => Liveness::Alive,
                 NodeStatus::Suspect if is_doubtful => Liveness::Unreachable,
                 NodeStatus::Dead if is_doubtful && is_recent => Liveness::Unreachable,
                 NodeStatus::Alive => Liveness::Alive,
@@ -149,7 +149,7 @@ impl Live {
         }
         (
             Self {
-                me,
+                me: local_node,
                 nodes,
                 sight: Sight::Whole,
             },
@@ -159,9 +159,9 @@ impl Live {
 
     /// Adds the nodes that were known before a restart: they may be there, and this node has not
     /// heard of all members yet.
-    pub(crate) fn joining(mut self, before: &Self) -> Self {
+    pub(crate) fn joining(mut self, previous: &Self) -> Self {
         self.sight = Sight::Joining;
-        for (node, peer) in before.stopped().nodes {
+        for (node, peer) in previous.stopped().nodes {
             self.nodes.entry(node).or_insert(peer);
         }
         self
@@ -198,20 +198,22 @@ impl Live {
     /// Like `alive_in`, for all zones that fit.
     pub(super) fn alive_where(
         &self,
-        fits: impl Fn(Option<&str>) -> bool,
+        accepts_zone: impl Fn(Option<&str>) -> bool,
     ) -> impl Iterator<Item = &NodeId> {
         self.nodes
             .iter()
-            .filter(move |(_, peer)| peer.liveness == Liveness::Alive && fits(peer.zone.as_deref()))
+            .filter(move |(_, peer)| {
+                peer.liveness == Liveness::Alive && accepts_zone(peer.zone.as_deref())
+            })
             .map(|(node, _)| node)
     }
 
     /// How many nodes that take part have a higher rank for `key` than `node`.
     pub(super) fn turn_of(&self, node: &NodeId, key: &[u8]) -> usize {
-        let own = rank(node, key);
+        let node_rank = rank(node, key);
         self.nodes
             .iter()
-            .filter(|(other, peer)| peer.is_here() && rank(other, key) > own)
+            .filter(|(other, peer)| peer.is_here() && rank(other, key) > node_rank)
             .count()
     }
 }

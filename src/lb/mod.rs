@@ -211,21 +211,23 @@ mod unix_ms {
     use serde::{Deserialize, Deserializer, Serializer};
 
     pub(super) fn serialize<S: Serializer>(
-        at: &SystemTime,
+        time: &SystemTime,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        let since = at
+        let since_epoch = time
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
-        serializer.serialize_u64(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+        serializer.serialize_u64(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<SystemTime, D::Error> {
         let ms = u64::deserialize(deserializer)?;
-        let at = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms));
-        at.ok_or_else(|| serde::de::Error::custom("a time beyond what this machine can represent"))
+        let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms));
+        time.ok_or_else(|| {
+            serde::de::Error::custom("a time beyond what this machine can represent")
+        })
     }
 }
 
@@ -236,10 +238,10 @@ mod ms {
     use serde::{Deserialize, Deserializer, Serializer};
 
     pub(super) fn serialize<S: Serializer>(
-        span: &Duration,
+        duration: &Duration,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        serializer.serialize_u64(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+        serializer.serialize_u64(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
@@ -257,10 +259,11 @@ mod ms_option {
 
     #[expect(clippy::ref_option, reason = "serde hands it over so")]
     pub(super) fn serialize<S: Serializer>(
-        span: &Option<Duration>,
+        duration: &Option<Duration>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        span.map(|span| u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+        duration
+            .map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
             .serialize(serializer)
     }
 

@@ -71,9 +71,9 @@ impl FromStr for IpNetwork {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let fault = "use an address with a prefix length, such as 10.0.0.0/8 or fd00::/8";
+        let reason = "use an address with a prefix length, such as 10.0.0.0/8 or fd00::/8";
         Self::parse(text)
-            .ok_or_else(|| validate::refused("the network", shown::quoted(text), fault))
+            .ok_or_else(|| validate::refused("the network", shown::quoted(text), reason))
     }
 }
 
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_network_has_the_addresses_of_its_prefix_and_family() {
-        for (network, address, has) in [
+        for (network, address, is_contained) in [
             ("10.0.0.0/8", "10.255.0.1", true),
             ("10.0.0.0/8", "11.0.0.0", false),
             ("10.0.0.0/8", "::ffff:10.0.0.1", true),
@@ -121,9 +121,9 @@ mod tests {
                 .parse::<IpNetwork>()
                 .unwrap()
                 .contains(address.parse().unwrap());
-            assert_eq!(found, has, "{address} in {network}");
+            assert_eq!(found, is_contained, "{address} in {network}");
         }
-        for bad in [
+        for invalid in [
             "",
             "10.0.0.0/33",
             "10.0.0/8",
@@ -132,11 +132,12 @@ mod tests {
             "example.com",
         ] {
             assert!(
-                bad.parse::<IpNetwork>()
+                invalid
+                    .parse::<IpNetwork>()
                     .unwrap_err()
                     .to_string()
                     .contains("10.0.0.0/8"),
-                "{bad}"
+                "{invalid}"
             );
         }
     }

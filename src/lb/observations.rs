@@ -31,7 +31,7 @@ pub(crate) trait ViewRule: Send + Sync + 'static {
         key: &str,
         reports: &NodeReports<Self::Value>,
         live: &Live,
-        lines: &mut DeferredLogs<'_>,
+        logs: &mut DeferredLogs<'_>,
     ) -> Option<Self::View>;
 
     /// Whether another node's report made this node's obsolete, so that it can be withdrawn.
@@ -71,11 +71,11 @@ pub(crate) struct Observations<R: ViewRule> {
 type KeyViews<V> = Vec<(Arc<str>, Option<V>)>;
 
 impl<R: ViewRule> Observations<R> {
-    pub(crate) fn new(rules: R, me: NodeId) -> Self {
+    pub(crate) fn new(rules: R, local_node: NodeId) -> Self {
         Self {
             rules: Arc::new(rules),
-            live: Arc::new(Live::alone(me.clone())),
-            registers: Registers::new(R::TYPE, me),
+            live: Arc::new(Live::alone(local_node.clone())),
+            registers: Registers::new(R::TYPE, local_node),
             views: Arc::default(),
             ends: BTreeSet::new(),
             outdated: BTreeSet::new(),
@@ -103,10 +103,10 @@ impl<R: ViewRule> Observations<R> {
         &mut self,
         key: &str,
         value: R::Value,
-        ends: Option<Moment>,
+        expires_at: Option<Moment>,
         changes: &mut Changes<R::View>,
     ) {
-        if let Some(key) = self.registers.report(key, &value, ends) {
+        if let Some(key) = self.registers.report(key, &value, expires_at) {
             self.update_view(&key, changes);
         }
     }
@@ -157,15 +157,15 @@ impl<R: ViewRule> Observations<R> {
     ) -> impl FnOnce(&mut DeferredLogs<'_>) -> KeyViews<R::View> + use<R> {
         self.is_computing = true;
         let keys = self.deferred.replace(BTreeSet::new()).into_iter().flatten();
-        let cases: Vec<_> = keys
+        let inputs: Vec<_> = keys
             .map(|key| (self.registers.get(&key).cloned(), key))
             .collect();
         let rules = Arc::clone(&self.rules);
         let live = Arc::clone(&self.live);
-        move |lines| {
+        move |logs| {
             let mut views = Vec::new();
-            for (reports, key) in cases {
-                let view = reports.and_then(|reports| rules.view(&key, &reports, &live, lines));
+            for (reports, key) in inputs {
+                let view = reports.and_then(|reports| rules.view(&key, &reports, &live, logs));
                 views.push((key, view));
             }
             views
@@ -191,15 +191,15 @@ impl<R: ViewRule> Observations<R> {
 
     /// The latest possible expiry times of other nodes' reports.
     fn lasting(&self, now: Moment) -> BTreeSet<(Moment, Arc<str>, NodeId)> {
-        let mut ends = BTreeSet::new();
+        let mut expiries = BTreeSet::new();
         for (key, node, value) in self.registers.all() {
             if *node != self.live.me
-                && let Some(lasts) = R::lasts(value)
+                && let Some(ttl) = R::lasts(value)
             {
-                ends.insert((now + lasts, Arc::clone(key), node.clone()));
+                expiries.insert((now + ttl, Arc::clone(key), node.clone()));
             }
         }
-        ends
+        expiries
     }
 
     fn process_page(&mut self, changes: &mut Changes<R::View>) {
@@ -230,16 +230,16 @@ impl<R: ViewRule> Observations<R> {
         now: Moment,
         changes: &mut Changes<R::View>,
     ) {
-        let mut returned = Vec::new();
+        let mut returned_nodes = Vec::new();
         for (node, peer) in &live.nodes {
             let Some(before) = self.live.get(node) else {
                 continue;
             };
             if *node != live.me && before.epoch == peer.epoch && before.returns != peer.returns {
-                returned.push(node.clone());
+                returned_nodes.push(node.clone());
             }
         }
-        self.registers.outdate(&returned);
+        self.registers.outdate(&returned_nodes);
         self.live = live;
         self.ends = if self.live.sight == Sight::None {
             self.lasting(now)

@@ -11,9 +11,14 @@ pub(super) fn reads<V: DeserializeOwned>(value: &Value) -> Result<(), Error> {
 }
 
 /// The error for a record that its table would leave out. `expected` shows a valid value.
-pub(super) fn refusal(of: &StateType, key: &str, cause: &Error, expected: &'static str) -> Error {
+pub(super) fn refusal(
+    state_type: &StateType,
+    key: &str,
+    cause: &Error,
+    expected: &'static str,
+) -> Error {
     Error::Unreadable {
-        state_type: of.to_string(),
+        state_type: state_type.to_string(),
         key: key.into(),
         fault: describe(cause),
         expected,

@@ -124,7 +124,7 @@ impl Unreadable {
         &mut self,
         record: &SyncableState,
         error: Error,
-        lines: &mut DeferredLogs<'_>,
+        logs: &mut DeferredLogs<'_>,
     ) {
         self.count += 1;
         if self.sources.len() < REPORTED_MAX && self.sources.insert(record.source_node.clone()) {
@@ -134,7 +134,7 @@ impl Unreadable {
                 source_node,
                 ..
             } = record.clone();
-            lines.push(move || {
+            logs.push(move || {
                 tracing::warn!(
                     %state_type,
                     key,
@@ -149,10 +149,10 @@ impl Unreadable {
 }
 
 impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
-    pub(super) fn new(state_type: StateType, me: NodeId) -> Self {
+    pub(super) fn new(state_type: StateType, local_node: NodeId) -> Self {
         Self {
             state_type,
-            me,
+            me: local_node,
             keys: BTreeMap::new(),
             own: BTreeMap::new(),
             ends: BTreeSet::new(),
@@ -194,7 +194,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         &mut self,
         change: &StateChange,
         epoch: u64,
-        lines: &mut DeferredLogs<'_>,
+        logs: &mut DeferredLogs<'_>,
     ) -> Option<Arc<str>> {
         let record = change.record()?;
         let key = record.key.as_str();
@@ -222,7 +222,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
                 epoch,
             )),
             Err(error) => {
-                self.unreadable.note(record, error, lines);
+                self.unreadable.note(record, error, logs);
                 // The unreadable value still replaces the node's earlier report.
                 self.remove(key, &record.source_node)
             }
@@ -296,11 +296,11 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         let reading = self.reading;
         let mut changed = Vec::new();
         self.keys.retain(|key, registers| {
-            let before = registers.len();
+            let len_before = registers.len();
             registers.retain(|node, register| {
                 register.reading == reading || (node == me && own.contains_key(key))
             });
-            if registers.len() != before {
+            if registers.len() != len_before {
                 changed.push(Arc::clone(key));
             }
             !registers.is_empty()
@@ -314,7 +314,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         &mut self,
         key: &str,
         report: &V,
-        ends: Option<Moment>,
+        expires_at: Option<Moment>,
     ) -> Option<Arc<str>> {
         let written = Value::encode(report).and_then(|value| Ok((decode(&value)?, value)));
         let (read, value) = match written {
@@ -330,10 +330,16 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         let key = self.insert(key, self.me.clone(), read, u64::MAX, u64::MAX);
         self.forget_own(&key);
         self.withdrawn.remove(&key);
-        if let Some(ends) = ends {
-            self.ends.insert((ends, Arc::clone(&key)));
+        if let Some(expires_at) = expires_at {
+            self.ends.insert((expires_at, Arc::clone(&key)));
         }
-        self.own.insert(Arc::clone(&key), OwnReport { value, ends });
+        self.own.insert(
+            Arc::clone(&key),
+            OwnReport {
+                value,
+                ends: expires_at,
+            },
+        );
         self.dirty.insert(Arc::clone(&key));
         Some(key)
     }
@@ -388,21 +394,21 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     pub(super) fn next_end(&self) -> Option<Moment> {
-        self.ends.first().map(|(at, _)| *at)
+        self.ends.first().map(|(expires_at, _)| *expires_at)
     }
 
     /// Expires this node's reports and returns their keys. Written records expire everywhere by
     /// themselves; a pending write becomes a removal of the older record.
     pub(super) fn end_own(&mut self, now: Moment) -> Vec<Arc<str>> {
-        let mut ended = Vec::new();
+        let mut expired = Vec::new();
         while let Some((_, key)) = self.ends.first().filter(|(at, _)| *at <= now).cloned() {
             self.forget_own(&key);
             if self.linked {
                 self.withdrawn.insert(Arc::clone(&key));
             }
-            ended.extend(self.remove(&key, &self.me.clone()));
+            expired.extend(self.remove(&key, &self.me.clone()));
         }
-        ended
+        expired
     }
 
     pub(super) fn retry(&mut self, write: &TableWrite) {

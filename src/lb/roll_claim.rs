@@ -116,9 +116,9 @@ impl RollClaim {
             return Contest::Lost(rival.clone());
         }
         if let Some(rival) = self.rivals(claims).next() {
-            let why =
+            let reason =
                 format!("{rival} has a claim, which ends within {LASTS:?} unless that roll runs");
-            return Contest::Undecided(why);
+            return Contest::Undecided(reason);
         }
         let missing: Vec<_> = holders
             .lacking
@@ -164,7 +164,7 @@ impl RollClaim {
     pub fn progress(&self) -> String {
         let Self { begun, total, .. } = self;
         let backends = listed(self.backends.iter().map(|name| bare(name)));
-        let place = if backends.is_empty() {
+        let position = if backends.is_empty() {
             "under way".into()
         } else {
             format!("at {backends}")
@@ -180,12 +180,12 @@ impl RollClaim {
         } else {
             format!(" in pool {pools}")
         };
-        let why = if self.why.is_empty() {
+        let reason = if self.why.is_empty() {
             String::new()
         } else {
             format!(": {}", bare(&self.why))
         };
-        format!("{self} is {place}{pools} ({begun} of {total}){why}")
+        format!("{self} is {position}{pools} ({begun} of {total}){reason}")
     }
 }
 

@@ -36,9 +36,9 @@ impl<V> Views<V> {
     }
 
     /// Calls `look` with a key's view, under the lock of its shard: it must be quick.
-    pub(crate) fn look<R>(&self, key: &str, look: impl FnOnce(Option<&V>) -> R) -> R {
+    pub(crate) fn look<R>(&self, key: &str, inspect: impl FnOnce(Option<&V>) -> R) -> R {
         let (hash, shard) = self.shards.place(key);
-        look(
+        inspect(
             read(shard)
                 .find(hash, has_key(key))
                 .map(|(_, view)| view.borrow()),

@@ -228,17 +228,17 @@ fn from_base64url(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len() * 3 / 4);
     for chunk in text.as_bytes().chunks(4) {
         let mut word = 0_u32;
-        for place in 0..4 {
-            let digit = chunk.get(place).copied().unwrap_or(DIGITS[0]);
+        for index in 0..4 {
+            let digit = chunk.get(index).copied().unwrap_or(DIGITS[0]);
             word = word << 6 | u32::from(digit_value(digit)?);
         }
-        let whole = word.to_be_bytes();
+        let word_bytes = word.to_be_bytes();
         let count = chunk.len().checked_sub(1).filter(|count| *count > 0)?;
         // Padding bits must be zero, or one flow would have several keys.
-        if whole[1 + count..].iter().any(|byte| *byte != 0) {
+        if word_bytes[1 + count..].iter().any(|byte| *byte != 0) {
             return None;
         }
-        bytes.extend(&whole[1..=count]);
+        bytes.extend(&word_bytes[1..=count]);
     }
     Some(bytes)
 }
@@ -309,9 +309,9 @@ impl Flow {
         self.last_seen = clock::wall_now();
     }
 
-    pub(super) fn keep_extra(&mut self, of: &Self) {
+    pub(super) fn keep_extra(&mut self, other: &Self) {
         if self.extra.is_empty() {
-            self.extra.clone_from(&of.extra);
+            self.extra.clone_from(&other.extra);
         }
     }
 }
@@ -410,8 +410,8 @@ impl Claim {
     }
 }
 
-fn seconds(at: SystemTime) -> u64 {
-    at.duration_since(SystemTime::UNIX_EPOCH)
+fn seconds(time: SystemTime) -> u64 {
+    time.duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs()
 }
@@ -427,13 +427,13 @@ fn put_number(bytes: &mut Vec<u8>, mut number: u64) {
 
 fn take_number(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0_u64;
-    for place in 0..10 {
+    for index in 0..10 {
         let byte = bytes.split_off_first()?;
         let part = u64::from(byte & 0x7f);
-        if place == 9 && part > 1 {
+        if index == 9 && part > 1 {
             return None;
         }
-        number |= part << (7 * place);
+        number |= part << (7 * index);
         if byte & 0x80 == 0 {
             return Some(number);
         }
@@ -482,8 +482,8 @@ mod tests {
             let claim = Claim { generation, closed, flow };
             prop_assert_eq!(Claim::from_value(&claim.to_value().unwrap()).unwrap(), claim);
             let junk = Value::encode(&serde_bytes::ByteBuf::from(junk)).unwrap();
-            if let Ok(read) = Claim::from_value(&junk) {
-                prop_assert_eq!(Claim::from_value(&read.to_value().unwrap()).unwrap(), read);
+            if let Ok(decoded) = Claim::from_value(&junk) {
+                prop_assert_eq!(Claim::from_value(&decoded.to_value().unwrap()).unwrap(), decoded);
             }
         }
     }

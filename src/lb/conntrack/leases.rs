@@ -41,10 +41,10 @@ pub(super) struct FlowLease {
 }
 
 impl FlowLease {
-    pub(super) fn new(backend: Option<SocketAddr>, until: Moment, packets_max: u64) -> Self {
+    pub(super) fn new(backend: Option<SocketAddr>, expires_at: Moment, packets_max: u64) -> Self {
         Self {
             backend,
-            until: until.into(),
+            until: expires_at.into(),
             packets_max,
             packets: 0,
             bytes: 0,
@@ -58,11 +58,11 @@ impl FlowLease {
 
     /// Adds the counts to the flow. Returns the time of the last packet, if there was any.
     pub(super) fn add_to(&self, flow: &mut Flow) -> Option<Moment> {
-        let (seen, last_seen) = self.last_packet?;
+        let (seen_at, last_seen) = self.last_packet?;
         flow.packets = flow.packets.saturating_add(self.packets);
         flow.bytes = flow.bytes.saturating_add(self.bytes);
         flow.last_seen = last_seen;
-        Some(seen.get())
+        Some(seen_at.get())
     }
 }
 

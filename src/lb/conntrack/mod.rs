@@ -463,13 +463,13 @@ impl Conntrack {
 }
 
 /// Refuses a local write that the table could not read.
-fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected = "what phalanx::lb::Conntrack writes";
-    let read = match FlowKey::from_key(key) {
+    let result = match FlowKey::from_key(key) {
         Some(_) => Claim::from_value(value).map(drop),
         None => Err(Error::Decode {
             source: "its key is not a flow key".into(),
         }),
     };
-    read.map_err(|cause| record_check::refusal(of, key, &cause, expected))
+    result.map_err(|cause| record_check::refusal(state_type, key, &cause, expected))
 }

@@ -9,8 +9,8 @@ use crate::lb::live_nodes::Moment;
 pub(super) struct ShortMoment(NonZeroU64);
 
 impl From<Moment> for ShortMoment {
-    fn from(moment: Moment) -> Self {
-        let nanos = u64::try_from(moment.as_nanos()).unwrap_or(u64::MAX);
+    fn from(time: Moment) -> Self {
+        let nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         Self(NonZeroU64::MIN.saturating_add(nanos))
     }
 }

@@ -27,9 +27,9 @@ pub(super) enum FlowTask {
 pub(super) struct WorkQueue([BTreeMap<Moment, VecDeque<PackedKey>>; 3]);
 
 impl WorkQueue {
-    pub(super) fn push(&mut self, task: FlowTask, at: Moment, key: FlowKey) {
+    pub(super) fn push(&mut self, task: FlowTask, due_at: Moment, key: FlowKey) {
         self.0[task as usize]
-            .entry(on_grid(at))
+            .entry(on_grid(due_at))
             .or_default()
             .push_back(key.packed());
     }
@@ -39,16 +39,18 @@ impl WorkQueue {
         let mut first = self.0[task as usize]
             .first_entry()
             .filter(|first| *first.key() <= now)?;
-        let at = *first.key();
+        let due_at = *first.key();
         let key = first.get_mut().pop_front()?;
         if first.get().is_empty() {
             first.remove();
         }
-        Some((at, key.unpacked()))
+        Some((due_at, key.unpacked()))
     }
 
     pub(super) fn next(&self, task: FlowTask) -> Option<Moment> {
-        self.0[task as usize].first_key_value().map(|(at, _)| *at)
+        self.0[task as usize]
+            .first_key_value()
+            .map(|(due_at, _)| *due_at)
     }
 
     /// Turns the batches that are due into writes.
@@ -68,7 +70,7 @@ impl WorkQueue {
     }
 }
 
-pub(super) fn on_grid(at: Moment) -> Moment {
+pub(super) fn on_grid(time: Moment) -> Moment {
     let grid = GRID.as_micros();
-    Duration::from_micros(u64::try_from(at.as_micros().div_ceil(grid) * grid).unwrap_or(u64::MAX))
+    Duration::from_micros(u64::try_from(time.as_micros().div_ceil(grid) * grid).unwrap_or(u64::MAX))
 }

@@ -6,17 +6,17 @@ use crate::lb::conntrack::{Claim, Flow, FlowKey};
 use crate::lb::{CheckKind, Conntrack, Counters, Fleet, Health, LimitRules, limits::rules};
 use crate::{Cluster, Config, Error, StateType, Value};
 
-fn check(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+fn check(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let cluster = Cluster::new(Config::default()).unwrap();
     let _fleet = Fleet::attach(&cluster).unwrap();
     let _counters = Counters::attach(&cluster).unwrap();
     let _flows = Conntrack::attach(&cluster).unwrap();
     let _rules = LimitRules::attach(&cluster).unwrap();
-    cluster.driver().check_for_table(of, key, value)
+    cluster.driver().check_for_table(state_type, key, value)
 }
 
-fn refusal(of: &StateType, key: &str, value: &impl serde::Serialize) -> Option<String> {
-    check(of, key, &Value::encode(value).unwrap())
+fn refusal(state_type: &StateType, key: &str, value: &impl serde::Serialize) -> Option<String> {
+    check(state_type, key, &Value::encode(value).unwrap())
         .err()
         .map(|error| error.to_string())
 }
@@ -26,7 +26,7 @@ fn readable_values_are_accepted_even_with_unknown_fields() {
     let mut health = Health::unhealthy("down");
     health.check = CheckKind::Passive;
     assert_eq!(refusal(&StateType::HEALTH, "b", &health), None);
-    for (of, value) in [
+    for (state_type, value) in [
         (
             StateType::HEALTH,
             json!({ "status": "unknown", "weight": 7 }),
@@ -45,7 +45,7 @@ fn readable_values_are_accepted_even_with_unknown_fields() {
         ("backend".into(), json!({ "weight": 50, "colour": "blue" })),
         ("routes".into(), json!("anything")),
     ] {
-        assert_eq!(refusal(&of, "b", &value), None, "{of}");
+        assert_eq!(refusal(&state_type, "b", &value), None, "{state_type}");
     }
     let (key, claim) = (
         FlowKey::tcp(([192, 0, 2, 1], 1).into(), ([192, 0, 2, 2], 2).into()),
@@ -67,7 +67,7 @@ fn readable_values_are_accepted_even_with_unknown_fields() {
 
 #[test]
 fn unreadable_values_are_refused_with_the_expected_format() {
-    for (of, value, says) in [
+    for (state_type, value, expected) in [
         (StateType::DRAIN, json!("draining"), "proxy_name"),
         (
             StateType::DRAIN,
@@ -115,11 +115,12 @@ fn unreadable_values_are_refused_with_the_expected_format() {
         (StateType::DRAIN_PROGRESS, json!([7]), "lb::Drains"),
         (StateType::CONNTRACK, json!({}), "its key is not a flow key"),
     ] {
-        let told =
-            refusal(&of, "web-1", &value).unwrap_or_else(|| panic!("{of}: {value} is taken"));
+        let message = refusal(&state_type, "web-1", &value)
+            .unwrap_or_else(|| panic!("{state_type}: {value} is taken"));
         assert!(
-            told.starts_with(&format!("record {of}/\"web-1\"")) && told.contains(says),
-            "{told}"
+            message.starts_with(&format!("record {state_type}/\"web-1\""))
+                && message.contains(expected),
+            "{message}"
         );
     }
 }

@@ -120,20 +120,24 @@ impl FlowEntry {
     pub(super) fn claim_of(&self, node: &NodeId) -> Option<&Claim> {
         self.claims
             .iter()
-            .find(|known| known.node == *node)
-            .map(|known| &known.claim)
+            .find(|stored| stored.node == *node)
+            .map(|stored| &stored.claim)
     }
 
     pub(super) fn claim_of_mut(&mut self, node: &NodeId) -> Option<&mut Claim> {
         self.claims
             .iter_mut()
-            .find(|known| known.node == *node)
-            .map(|known| &mut known.claim)
+            .find(|stored| stored.node == *node)
+            .map(|stored| &mut stored.claim)
     }
 
     /// Adds a claim, or replaces that of its node.
     pub(super) fn put(&mut self, new: NodeClaim) {
-        if let Some(stored) = self.claims.iter_mut().find(|known| known.node == new.node) {
+        if let Some(stored) = self
+            .claims
+            .iter_mut()
+            .find(|stored| stored.node == new.node)
+        {
             *stored = new;
             return;
         }
@@ -146,7 +150,7 @@ impl FlowEntry {
 
     pub(super) fn forget(&mut self, node: &NodeId) {
         let mut claims = Vec::from(std::mem::take(&mut self.claims));
-        claims.retain(|known| known.node != *node);
+        claims.retain(|stored| stored.node != *node);
         self.claims = claims.into();
     }
 
@@ -158,7 +162,7 @@ impl FlowEntry {
         let key = key.packed();
         self.claims
             .iter()
-            .max_by_key(|known| (known.claim.generation, rank(&known.node, key.as_bytes())))
+            .max_by_key(|stored| (stored.claim.generation, rank(&stored.node, key.as_bytes())))
     }
 
     /// The backend of the flow, unless it has ended.
@@ -168,11 +172,11 @@ impl FlowEntry {
     }
 
     /// Whether this node, whose id is `me`, has the highest claim, and the flow has not ended.
-    pub(super) fn is_carried_by(&self, me: &NodeId, key: &FlowKey) -> bool {
+    pub(super) fn is_carried_by(&self, local_node: &NodeId, key: &FlowKey) -> bool {
         self.own.is_some()
             && self
                 .highest(key)
-                .is_some_and(|known| known.node == *me && !known.claim.closed)
+                .is_some_and(|stored| stored.node == *local_node && !stored.claim.closed)
     }
 
     pub(super) fn has_lease(&self) -> bool {
@@ -183,7 +187,7 @@ impl FlowEntry {
     pub(super) fn revoke_lease(
         &mut self,
         key: &FlowKey,
-        me: &NodeId,
+        local_node: &NodeId,
         leases: &FlowLeases,
     ) -> RevokedLease {
         if !self.has_lease() {
@@ -191,22 +195,22 @@ impl FlowEntry {
         }
 
         let lease = leases.revoke(key);
-        let claim = self.claim_of_mut(me);
-        let seen = lease
+        let claim = self.claim_of_mut(local_node);
+        let last_packet_at = lease
             .zip(claim)
             .and_then(|(lease, claim)| lease.add_to(&mut claim.flow));
 
         if let Some(own) = &mut self.own {
             own.has_lease = false;
-            own.seen = own.seen.max(seen.unwrap_or_default().into());
+            own.seen = own.seen.max(last_packet_at.unwrap_or_default().into());
         }
-        seen.map_or(RevokedLease::Unused, |_| RevokedLease::Used)
+        last_packet_at.map_or(RevokedLease::Unused, |_| RevokedLease::Used)
     }
 
     /// The flow without the packets that a lease has counted.
     pub(super) fn view(&self, key: &FlowKey, live: &Live) -> Option<FlowView> {
         let NodeClaim { node, claim, .. } =
-            self.highest(key).filter(|known| !known.claim.closed)?;
+            self.highest(key).filter(|stored| !stored.claim.closed)?;
         Some(FlowView {
             flow: claim.flow.clone(),
             owner: node.clone(),

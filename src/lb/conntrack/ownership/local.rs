@@ -113,14 +113,14 @@ impl Flows {
             return false;
         };
         own.seen = now.into();
-        if let Sharing::Resumed(at) = own.sharing {
-            own.sharing = Sharing::Written(at);
+        if let Sharing::Resumed(shared_at) = own.sharing {
+            own.sharing = Sharing::Written(shared_at);
         }
-        let is_due = match own.shared() {
-            Some(shared) => has_moved || now >= shared + self.rules.ttl / REFRESHES,
+        let needs_write = match own.shared() {
+            Some(shared_at) => has_moved || now >= shared_at + self.rules.ttl / REFRESHES,
             None => is_busy,
         };
-        if is_due {
+        if needs_write {
             self.queue_write(*key, now);
         }
         true
@@ -147,16 +147,16 @@ impl Flows {
         now: Moment,
         changes: &mut Changes<FlowView>,
     ) -> bool {
-        let me = self.live.me.clone();
+        let local_node = self.live.me.clone();
         let Some(entry) = self.entries.get(key) else {
             return false;
         };
-        if !entry.is_carried_by(&me, key) {
+        if !entry.is_carried_by(&local_node, key) {
             return false;
         }
         if entry.claims.len() == 1
             && entry
-                .claim_of(&me)
+                .claim_of(&local_node)
                 .is_some_and(|claim| claim.generation == 0)
         {
             self.withdraw(key, now, changes);
@@ -164,7 +164,7 @@ impl Flows {
         }
         // Earlier owners' claims may still exist, and must not win again.
         self.change(key, changes, |entry| {
-            if let Some(claim) = entry.claim_of_mut(&me) {
+            if let Some(claim) = entry.claim_of_mut(&local_node) {
                 claim.closed = true;
             }
             if let Some(own) = &mut entry.own {
@@ -209,7 +209,7 @@ impl Flows {
         now: Moment,
         changes: &mut Changes<FlowView>,
     ) {
-        let known = NodeClaim {
+        let node_claim = NodeClaim {
             node: self.live.me.clone(),
             claim,
             reading: self.reading,
@@ -219,7 +219,7 @@ impl Flows {
 
         let mut is_new = false;
         self.change(key, changes, |entry| {
-            entry.put(known);
+            entry.put(node_claim);
             is_new = entry.own.is_none();
             entry.own = Some(LocalClaim::new(now, sharing).into());
         });
@@ -236,12 +236,12 @@ impl Flows {
     /// Forgets this node's claim. Returns whether the store has a record of it, which expires
     /// unless it is removed.
     pub(super) fn lapse(&mut self, key: &FlowKey, changes: &mut Changes<FlowView>) -> bool {
-        let me = self.live.me.clone();
+        let local_node = self.live.me.clone();
         let Some(own) = self.own_of(key) else {
             return false;
         };
         self.change(key, changes, |entry| {
-            entry.forget(&me);
+            entry.forget(&local_node);
             entry.own = None;
         });
         self.counts.own -= 1;
@@ -262,13 +262,15 @@ impl Flows {
         }
     }
 
-    pub(super) fn schedule(&mut self, key: FlowKey, at: Moment) {
-        let at = on_grid(at);
+    pub(super) fn schedule(&mut self, key: FlowKey, review_at: Moment) {
+        let review_at = on_grid(review_at);
         if let Some(entry) = self.entries.get_mut(&key)
-            && entry.due.is_none_or(|due| at < due.get())
+            && entry
+                .due
+                .is_none_or(|scheduled_at| review_at < scheduled_at.get())
         {
-            entry.due = Some(at.into());
-            self.work.push(FlowTask::Review, at, key);
+            entry.due = Some(review_at.into());
+            self.work.push(FlowTask::Review, review_at, key);
         }
     }
 }

@@ -55,10 +55,10 @@ pub(crate) struct Flows {
 }
 
 impl Flows {
-    pub(crate) fn new(rules: ConntrackRules, me: NodeId, sink: HandoverSink) -> Self {
+    pub(crate) fn new(rules: ConntrackRules, local_node: NodeId, sink: HandoverSink) -> Self {
         Self {
             rules,
-            live: Arc::new(Live::alone(me)),
+            live: Arc::new(Live::alone(local_node)),
             entries: Shards::new(0),
             leases: FlowLeases::new(0).into(),
             backends: FlowsByBackend::default(),

@@ -66,40 +66,40 @@ impl Flows {
         let claim = highest.claim.succeeding();
         let owner = highest.node.clone();
         let is_expired = highest.is_expired;
-        let free_at = highest.changed_at.get() + self.rules.ttl / KEEPS_FOR_PART;
+        let takeover_at = highest.changed_at.get() + self.rules.ttl / KEEPS_FOR_PART;
 
         if !self.is_alive(&owner) {
             self.promote(*key, claim, now, changes);
-        } else if is_expired || now >= free_at {
+        } else if is_expired || now >= takeover_at {
             self.take_over(*key, claim, now, changes);
         } else if let Some(entry) = self.entries.get_mut(key) {
             entry.wants_flow = true;
-            self.schedule(*key, free_at);
+            self.schedule(*key, takeover_at);
         }
     }
 
     /// Lets packets be counted without this state machine, if this node carries the flow.
     pub(super) fn grant_lease(&mut self, key: &FlowKey, now: Moment) {
-        let me = &self.live.me;
+        let local_node = &self.live.me;
         let Some(entry) = self.entries.get_mut(key) else {
             return;
         };
-        if !entry.is_carried_by(me, key) {
+        if !entry.is_carried_by(local_node, key) {
             return;
         }
-        let Some(flow) = entry.claim_of(me).map(|claim| &claim.flow) else {
+        let Some(flow) = entry.claim_of(local_node).map(|claim| &claim.flow) else {
             return;
         };
         let backend = flow.nat;
-        let until_busy = self.rules.min_packets.saturating_sub(flow.packets);
+        let packets_until_busy = self.rules.min_packets.saturating_sub(flow.packets);
         let Some(own) = &mut entry.own else { return };
 
         // A review collects the packets at every refresh. So the record of a flow that has any
         // within the lease is written again before it expires.
-        let refresh = self.rules.ttl / REFRESHES;
-        let until = own.shared().unwrap_or(now) + refresh + refresh / 2;
+        let refresh_interval = self.rules.ttl / REFRESHES;
+        let until = own.shared().unwrap_or(now) + refresh_interval + refresh_interval / 2;
         let packets_max = match own.sharing {
-            Sharing::Local { .. } => until_busy.saturating_sub(1),
+            Sharing::Local { .. } => packets_until_busy.saturating_sub(1),
             _ => u64::MAX,
         };
 

@@ -34,10 +34,10 @@ impl Flows {
     }
 
     pub(super) fn process_page(&mut self, now: Moment, changes: &mut Changes<FlowView>) {
-        let mut looked = 0;
-        while self.scan.left > 0 && looked < PAGE {
+        let mut visited = 0;
+        while self.scan.left > 0 && visited < PAGE {
             let shard = self.entries.shard(self.scan.place);
-            looked += shard.len();
+            visited += shard.len();
             let concerned = shard.filter(|(_, entry)| self.is_concerned(entry, now));
             let mut keys: Vec<_> = concerned.map(|(key, _)| key.unpacked()).collect();
             keys.sort_unstable(); // the same order in every run
@@ -72,8 +72,8 @@ impl Flows {
                     .is_some_and(|own| self.should_share(own, now)))
     }
 
-    fn is_stale(&self, known: &NodeClaim) -> bool {
-        known.node != self.live.me && known.reading != self.reading
+    fn is_stale(&self, stored: &NodeClaim) -> bool {
+        stored.node != self.live.me && stored.reading != self.reading
     }
 
     fn should_share(&self, own: &LocalClaim, now: Moment) -> bool {
@@ -101,11 +101,11 @@ impl Flows {
 
     pub(super) fn review_due(&mut self, now: Moment, changes: &mut Changes<FlowView>) {
         for _ in 0..PAGE {
-            let Some((at, key)) = self.work.pop(FlowTask::Review, now) else {
+            let Some((review_at, key)) = self.work.pop(FlowTask::Review, now) else {
                 return;
             };
             if let Some(entry) = self.entries.get_mut(&key)
-                && entry.due == Some(at.into())
+                && entry.due == Some(review_at.into())
             {
                 entry.due = None;
                 self.run_timers(&key, now, changes);

@@ -158,14 +158,14 @@ impl Flows {
             }
             self.claimed.insert(node.clone(), count + 1);
         }
-        let known = NodeClaim {
+        let node_claim = NodeClaim {
             node: node.clone(),
             claim,
             reading: self.reading,
             changed_at: now.into(),
             is_expired: false,
         };
-        self.change(&key, changes, |entry| entry.put(known));
+        self.change(&key, changes, |entry| entry.put(node_claim));
         true
     }
 
@@ -291,8 +291,8 @@ impl Flows {
         let differs = other.closed || other.flow.nat != own.flow.nat;
         let lead = own.flow.last_seen.duration_since(other.flow.last_seen);
         let is_outdated = lead.is_ok_and(|lead| lead >= LATER_BY);
-        let was_away = !self.is_alive(&highest.node) || self.live.get(&highest.node)?.is_recent;
-        if !(differs && is_outdated && was_away) {
+        let was_absent = !self.is_alive(&highest.node) || self.live.get(&highest.node)?.is_recent;
+        if !(differs && is_outdated && was_absent) {
             return None;
         }
 
@@ -304,7 +304,7 @@ impl Flows {
 
     /// The time at which it is this node's turn to take over a flow that has been an orphan `since`
     /// then.
-    fn takeover_time(&self, key: &FlowKey, since: Moment) -> Moment {
+    fn takeover_time(&self, key: &FlowKey, orphaned_since: Moment) -> Moment {
         let me = &self.live.me;
         let key = key.packed();
         let bytes = key.as_bytes();
@@ -314,7 +314,7 @@ impl Flows {
             .iter()
             .filter(|(successor, _)| rank(successor, bytes) > rank(me, bytes));
         let last = before.map(|(_, heard)| *heard).max().unwrap_or_default();
-        last.max(since + FIRST) + GRACE.saturating_mul(turn)
+        last.max(orphaned_since + FIRST) + GRACE.saturating_mul(turn)
     }
 
     /// Takes a flow over from a node that cannot be heard.
@@ -351,9 +351,9 @@ impl Flows {
         let Some(entry) = self.entries.get_mut(key) else {
             return;
         };
-        if let Some(known) = entry.claims.iter_mut().find(|known| known.node == *node) {
-            known.changed_at = now.into();
-            known.is_expired = true;
+        if let Some(stored) = entry.claims.iter_mut().find(|stored| stored.node == *node) {
+            stored.changed_at = now.into();
+            stored.is_expired = true;
             self.schedule(*key, now + self.rules.ttl * EXPIRED_KEPT);
         }
     }
@@ -375,9 +375,9 @@ impl Flows {
         }
     }
 
-    fn is_over(&self, known: &NodeClaim, now: Moment) -> bool {
-        let kept_until = known.changed_at.get() + self.rules.ttl * EXPIRED_KEPT;
-        known.is_expired && (self.is_alive(&known.node) || now >= kept_until)
+    fn is_over(&self, stored: &NodeClaim, now: Moment) -> bool {
+        let kept_until = stored.changed_at.get() + self.rules.ttl * EXPIRED_KEPT;
+        stored.is_expired && (self.is_alive(&stored.node) || now >= kept_until)
     }
 
     fn note_handover(&mut self, key: FlowKey, handover: Handover) {
@@ -407,25 +407,25 @@ impl Flows {
 
         let ConntrackRules { ttl, min_age, .. } = self.rules;
         let Some(own) = self.own_of(key) else { return };
-        let end = own.seen.get() + ttl;
-        if now >= end {
+        let expires_at = own.seen.get() + ttl;
+        if now >= expires_at {
             self.expire(key, changes);
             return;
         }
 
-        let refresh = ttl / REFRESHES;
-        let share_at = own
-            .shared()
-            .map_or(own.since.get() + min_age, |shared| shared + refresh);
+        let refresh_interval = ttl / REFRESHES;
+        let share_at = own.shared().map_or(own.since.get() + min_age, |shared| {
+            shared + refresh_interval
+        });
         if now >= share_at && own.shared().is_none_or(|shared| own.seen.get() > shared) {
             self.queue_write(*key, now);
         }
-        let next = if share_at > now {
+        let review_at = if share_at > now {
             share_at
         } else {
-            now + refresh
+            now + refresh_interval
         };
-        self.schedule(*key, next.min(end));
+        self.schedule(*key, review_at.min(expires_at));
 
         if lease == RevokedLease::Used && !changes.wanted() {
             self.grant_lease(key, now);
