@@ -1,4 +1,4 @@
-//! The loop of active health checks. A pool and the agent each give it a plan, which has their
+//! The loop of active health checks. A pool and the agent each supply a plan, which provides their
 //! probes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,10 +12,10 @@ use super::{Backend, Change, Fleet, Health, HealthStatus, fleet::Names};
 use crate::types::error::OneLine;
 use crate::util::{clock, task::boxed};
 
-/// The most addresses of one host name that a check tries.
+/// The maximum number of addresses of one host name that a check tries.
 const ADDRESSES_MAX: usize = 4;
 
-/// The terms on which one backend is checked. Its checker starts again when they change.
+/// The parameters of one backend's check. Its checker restarts when they change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "the agent fills it in")]
 pub struct BackendCheck {
@@ -23,16 +23,16 @@ pub struct BackendCheck {
     pub address: String,
     /// The address comes from the shared list, so the allowed networks apply.
     pub is_listed: bool,
-    /// The interval.
+    /// The interval between checks.
     pub every: Duration,
-    /// The time between the first check, which runs at once, and the second.
+    /// The delay between the first check, which runs immediately, and the second.
     pub first_pause: Duration,
-    /// The checks in a row that mark the backend up.
+    /// The number of consecutive passed checks that mark the backend up.
     pub rise: u32,
-    /// The checks in a row that mark it down.
+    /// The number of consecutive failed checks that mark it down.
     pub fall: u32,
-    /// A number of the plan's, and a pool. Each group has its own places for concurrent checks, so
-    /// that a hanging pool delays no other.
+    /// A number that the plan chooses, and a pool. Each group has its own limit of concurrent
+    /// checks, so that a hanging pool delays no other.
     pub group: (usize, Option<String>),
     /// The pool in which this node's own result counts in place of the shared verdict.
     pub own_pool: Option<Arc<str>>,
@@ -41,13 +41,13 @@ pub struct BackendCheck {
 /// A check of one address.
 pub type Probing<'a> = Pin<Box<dyn Future<Output = Health> + Send + 'a>>;
 
-/// Says which backends to check, and how.
+/// Decides which backends to check, and how.
 pub trait CheckPlan: Send + Sync {
-    /// The backends that are checked even if the shared list lacks them.
+    /// The backends that are checked even if they are missing from the shared list.
     fn named(&self) -> Vec<String>;
-    /// Called whenever a backend's entry changes.
+    /// Returns a backend's check, if it has one. Called whenever the backend's entry changes.
     fn check_of(&self, name: &str, entry: &Backend) -> Option<BackendCheck>;
-    /// The most concurrent checks of a new group, among so many.
+    /// The maximum number of concurrent checks in a new group, given the total number of groups.
     fn places(&self, groups: usize) -> usize;
     /// Checks one address, within a time limit.
     fn probe<'a>(
@@ -58,8 +58,8 @@ pub trait CheckPlan: Send + Sync {
     ) -> Probing<'a>;
 }
 
-/// Keeps one task for each backend, so that a backend that hangs delays no other. They end when
-/// this is dropped.
+/// Keeps one task for each backend, so that a backend that hangs delays no other. The tasks end
+/// when this future is dropped.
 pub async fn run_checks(fleet: Fleet, plan: Arc<dyn CheckPlan>) {
     let mut entries = fleet.entry_changes();
     let mut turns = fleet.health().turns();
@@ -71,21 +71,21 @@ pub async fn run_checks(fleet: Fleet, plan: Arc<dyn CheckPlan>) {
         tasks: JoinSet::new(),
     };
     checkers.revise_all();
+
     loop {
         tokio::select! {
             biased;
-            Some(change) = entries.recv() => match change {
-                Change::Changed { key, new, .. } => checkers.revise([(key, Arc::unwrap_or_clone(new.unwrap_or_default()))]),
-                Change::Lagged { .. } => checkers.revise_all(),
-            },
+            Some(change) = entries.recv() => checkers.on_entry_change(change),
             Some(turns) = turns.recv() => {
-                for (checker, _) in turns.0.iter().filter_map(|name| checkers.running.get(name)) {
-                    checker.due.notify_one();
+                for name in turns.0.iter() {
+                    checkers.wake(name);
                 }
             }
-            Some(Err(error)) = checkers.tasks.join_next() => if error.is_panic() {
-                checkers.restart_ended();
-            },
+            Some(Err(error)) = checkers.tasks.join_next() => {
+                if error.is_panic() {
+                    checkers.restart_ended();
+                }
+            }
         }
     }
 }
@@ -94,59 +94,86 @@ struct Checkers {
     fleet: Fleet,
     plan: Arc<dyn CheckPlan>,
     running: BTreeMap<Arc<str>, (Arc<BackendChecker>, AbortHandle)>,
+    /// Limits the concurrent checks of each group.
     places: BTreeMap<(usize, Option<String>), Arc<Semaphore>>,
     tasks: JoinSet<()>,
 }
 
 impl Checkers {
+    fn on_entry_change(&mut self, change: Change<Backend>) {
+        match change {
+            Change::Changed { key, new, .. } => {
+                let entry = Arc::unwrap_or_clone(new.unwrap_or_default());
+                self.revise([(key, entry)]);
+            }
+            Change::Lagged { .. } => self.revise_all(),
+        }
+    }
+
+    /// Makes a backend's checker, if it has one, run before its next interval.
+    fn wake(&self, name: &str) {
+        if let Some((checker, _)) = self.running.get(name) {
+            checker.due.notify_one();
+        }
+    }
+
     fn revise_all(&mut self) {
         let mut entries = self.fleet.entries();
-        for name in self
-            .running
-            .keys()
-            .map(ToString::to_string)
-            .chain(self.plan.named())
-        {
+        let running = self.running.keys().map(ToString::to_string);
+        for name in running.chain(self.plan.named()) {
             entries.entry(name).or_default();
         }
+
         self.revise(entries);
     }
 
-    /// Starts and stops the checkers of these backends. One that is not listed has an empty entry.
+    /// Starts and stops the checkers of these backends. An unlisted backend has an empty entry.
     fn revise(&mut self, entries: impl IntoIterator<Item = (String, Backend)>) {
         let mut new_checks = Vec::new();
         for (name, entry) in entries {
             let check = self.plan.check_of(&name, &entry);
-            if self.running.get(&*name).map(|(old, _)| &old.check) == check.as_ref() {
+            let current_check = self.running.get(&*name).map(|(checker, _)| &checker.check);
+            if current_check == check.as_ref() {
                 continue;
             }
-            if let Some((old, task)) = self.running.remove(&*name) {
-                task.abort();
-                if check
-                    .as_ref()
-                    .is_none_or(|check| check.address != old.check.address)
-                {
-                    self.fleet.health().withdraw(&name);
-                }
-            }
+
+            self.stop(&name, check.as_ref());
             if entry.address.is_none() {
                 Names::new(&self.fleet).forget(&name);
             }
-            new_checks.extend(check.map(|check| (Arc::from(name), check)));
+            if let Some(check) = check {
+                new_checks.push((Arc::from(name), check));
+            }
         }
-        self.add_groups(new_checks.iter().map(|(_, check)| &check.group).collect());
+
+        let groups = new_checks.iter().map(|(_, check)| &check.group).collect();
+        self.add_groups(groups);
+
         for (name, check) in new_checks {
-            let places = Arc::clone(&self.places[&check.group]);
-            let plan = Arc::clone(&self.plan);
+            let permits = Arc::clone(&self.places[&check.group]);
             let checker = BackendChecker {
                 fleet: self.fleet.clone(),
-                plan,
-                places,
+                plan: Arc::clone(&self.plan),
+                places: permits,
                 due: Notify::new(),
                 name,
                 check,
             };
             self.start(Arc::new(checker), None);
+        }
+    }
+
+    /// Stops a backend's checker, and withdraws its report unless `next_check` has the same
+    /// address.
+    fn stop(&mut self, name: &str, next_check: Option<&BackendCheck>) {
+        let Some((checker, task)) = self.running.remove(name) else {
+            return;
+        };
+
+        task.abort();
+        let keeps_address = next_check.is_some_and(|next| next.address == checker.check.address);
+        if !keeps_address {
+            self.fleet.health().withdraw(name);
         }
     }
 
@@ -158,8 +185,11 @@ impl Checkers {
         if new_groups == 0 {
             return;
         }
+
+        // Drop the groups that no checker uses.
         self.places
-            .retain(|_, places| Arc::strong_count(places) > 1);
+            .retain(|_, permits| Arc::strong_count(permits) > 1);
+
         let count = self.plan.places(self.places.len() + new_groups);
         for group in groups {
             self.places
@@ -168,20 +198,24 @@ impl Checkers {
         }
     }
 
-    /// Starts the checkers again whose probes have panicked.
+    /// Restarts the checkers whose probes have panicked.
     fn restart_ended(&mut self) {
-        let ended = self.running.values().filter(|(_, task)| task.is_finished());
-        for checker in ended
+        let panicked: Vec<_> = self
+            .running
+            .values()
+            .filter(|(_, task)| task.is_finished())
             .map(|(checker, _)| Arc::clone(checker))
-            .collect::<Vec<_>>()
-        {
-            let at = clock::monotonic() + checker.check.every;
-            self.start(checker, Some(at));
+            .collect();
+
+        for checker in panicked {
+            let start_at = clock::monotonic() + checker.check.every;
+            self.start(checker, Some(start_at));
         }
     }
 
     fn start(&mut self, checker: Arc<BackendChecker>, start_at: Option<Instant>) {
-        let task = self.tasks.spawn(boxed(Arc::clone(&checker).run(start_at)));
+        let future = boxed(Arc::clone(&checker).run(start_at));
+        let task = self.tasks.spawn(future);
         self.running
             .insert(Arc::clone(&checker.name), (checker, task));
     }
@@ -203,42 +237,35 @@ impl BackendChecker {
         if let Some(start_at) = start_at {
             sleep_until(start_at).await;
         }
-        let BackendCheck {
-            every,
-            first_pause,
-            rise,
-            fall,
-            ref own_pool,
-            ..
-        } = self.check;
-        let mut ticks = interval_at(clock::monotonic() + first_pause, every);
+
+        let second_check_at = clock::monotonic() + self.check.first_pause;
+        let mut ticks = interval_at(second_check_at, self.check.every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut own_result = own_pool.as_ref().map(|pool| OwnResult {
+
+        let mut own_result = self.check.own_pool.as_ref().map(|pool| OwnResult {
             checker: &self,
             pool,
             status: None,
             against: 0,
         });
+
         loop {
-            let is_in_turn = self.fleet.health().should_check(&self.name);
-            if is_in_turn || own_result.is_some() {
-                let found = self.check().await;
-                let passes_elsewhere = own_result
-                    .as_mut()
-                    .is_some_and(|own_result| own_result.note(&found));
-                // The shared report is about the backend as a whole, which works while any of its
-                // pools finds so.
-                if is_in_turn
-                    && (found.status == HealthStatus::Healthy || !passes_elsewhere)
-                    && let Err(error) = self
-                        .fleet
-                        .health()
-                        .report_after(&self.name, found, rise, fall)
-                {
-                    let backend = &*self.name;
-                    tracing::debug!(target: "phalanx::agent::checks::checker", error = %OneLine(&error), backend, "cannot publish a check result");
+            let is_assigned = self.fleet.health().should_check(&self.name);
+            if is_assigned || own_result.is_some() {
+                let health = self.check().await;
+                let passes_other_pool = match &mut own_result {
+                    Some(own_result) => own_result.note(&health),
+                    None => false,
+                };
+
+                // The shared report is about the backend as a whole, which is healthy while it
+                // passes the check of any of its pools.
+                let is_healthy = health.status == HealthStatus::Healthy;
+                if is_assigned && (is_healthy || !passes_other_pool) {
+                    self.publish(health);
                 }
             }
+
             tokio::select! {
                 biased;
                 _ = ticks.tick() => {}
@@ -247,8 +274,22 @@ impl BackendChecker {
         }
     }
 
+    fn publish(&self, health: Health) {
+        let BackendCheck { rise, fall, .. } = self.check;
+        let table = self.fleet.health();
+
+        if let Err(error) = table.report_after(&self.name, health, rise, fall) {
+            tracing::debug!(
+                target: "phalanx::agent::checks::checker",
+                error = %OneLine(&error),
+                backend = &*self.name,
+                "cannot publish a check result"
+            );
+        }
+    }
+
     /// Checks the address in use. If that fails, another address of the backend's name may pass and
-    /// take its place.
+    /// replace it.
     async fn check(&self) -> Health {
         let names = Names::new(&self.fleet);
         let host_port = &self.check.address;
@@ -257,6 +298,7 @@ impl BackendChecker {
         } else {
             names.resolve(host_port).await
         };
+
         let _permit = self.places.acquire().await;
         let mut first_failure = None;
         for address in addresses.into_iter().take(ADDRESSES_MAX) {
@@ -266,14 +308,16 @@ impl BackendChecker {
             }
             first_failure.get_or_insert(health);
         }
+
         let (host, _) = host_port.rsplit_once(':').unwrap_or_default();
         first_failure.unwrap_or_else(|| {
-            no_result(&format!("{host} resolves to no address that may be used"))
+            let reason = format!("{host} resolves to no address that may be used");
+            no_result(&reason)
         })
     }
 }
 
-/// A report that counts for nothing, and lets another node check in this one's place.
+/// Returns a report that does not count, and lets another node take over this node's check.
 #[must_use]
 pub fn no_result(reason: &str) -> Health {
     Health::new(
@@ -287,7 +331,7 @@ struct OwnResult<'a> {
     checker: &'a BackendChecker,
     pool: &'a str,
     status: Option<HealthStatus>,
-    /// The latest checks in a row that have contradicted `status`.
+    /// The number of consecutive checks that have contradicted `status`.
     against: u32,
 }
 
@@ -302,20 +346,22 @@ impl OwnResult<'_> {
         } else {
             check.fall
         };
+
         self.against += 1;
-        if self.status.is_none_or(|status| status == health.status) || self.against >= threshold {
+        let agrees = self.status.is_none_or(|status| status == health.status);
+        if agrees || self.against >= threshold {
             self.status = Some(health.status);
             self.against = 0;
             fleet.note_pool_check(self.pool, name, Some(health));
         }
+
         fleet.passes_other_pool(self.pool, name)
     }
 }
 
 impl Drop for OwnResult<'_> {
     fn drop(&mut self) {
-        self.checker
-            .fleet
-            .note_pool_check(self.pool, &self.checker.name, None);
+        let BackendChecker { fleet, name, .. } = self.checker;
+        fleet.note_pool_check(self.pool, name, None);
     }
 }

@@ -66,12 +66,11 @@ impl Breaker {
     }
 }
 
-/// A rate outside 0 to 1 makes a peer's value unreadable.
+/// Deserializes an error rate. A rate outside 0 to 1 makes a peer's value unreadable.
 fn a_rate<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<f64, D::Error> {
     let rate = f64::deserialize(deserializer)?;
-    validate::rate("the error rate", rate)
-        .map(|()| rate)
-        .map_err(serde::de::Error::custom)
+    validate::rate("the error rate", rate).map_err(serde::de::Error::custom)?;
+    Ok(rate)
 }
 
 /// One node's breaker for a target.
@@ -105,9 +104,12 @@ impl CircuitView {
     /// The time to live of a recovery report; `None` unless the circuit is half-open. The report
     /// must outlast the open breakers, since a node that is gone cannot withdraw its own.
     fn recovery_ttl(&self) -> Option<Duration> {
+        if self.state != CircuitState::HalfOpen {
+            return None;
+        }
+
         let periods = self.opinions.iter().map(|opinion| opinion.breaker.period);
-        let ttl = periods.fold(RECOVERED, Duration::max);
-        (self.state == CircuitState::HalfOpen).then_some(ttl)
+        Some(periods.fold(RECOVERED, Duration::max))
     }
 
     pub(super) fn lets_pass(&self, node: &NodeId) -> bool {
@@ -141,8 +143,8 @@ pub enum CircuitRule {
     /// [trial](CircuitBreakers::half_open) passes an open breaker. The default.
     #[default]
     MostSevere,
-    /// Open if at least this many breakers are open; half-open if this many are open or half-open.
-    /// With `AtLeast(2)`, one faulty balancer cannot open a circuit for all.
+    /// Open if at least the given number of breakers are open; half-open if that number are open or
+    /// half-open. With `AtLeast(2)`, one faulty balancer cannot open a circuit for all.
     AtLeast(usize),
     /// Like `AtLeast`, with a share of the zone's live nodes.
     Fraction(f64),
@@ -168,42 +170,68 @@ impl CircuitRule {
                 return state;
             }
         }
+
         CircuitState::Closed
     }
 
-    /// Whether `count` breakers are enough in a zone with this many nodes.
+    /// Whether `count` breakers are enough in a zone of `node_count` nodes.
     fn is_met_by(self, count: usize, node_count: usize) -> bool {
         match self {
             Self::MostSevere => count >= 1,
             Self::AtLeast(min) => count >= min,
-            // A quotient is rounded as the share was. A product is not: 0.28 * 25.0 is over 7.
+            // Divide, because a quotient is rounded like the share. A product is not: 0.28 * 25.0
+            // is over 7.
             #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 nodes")]
             Self::Fraction(share) => count >= 1 && count as f64 / node_count as f64 >= share,
         }
     }
 }
 
-/// How long a breaker stays half-open. Longer than most requests take; a target that still fails
-/// costs some of them each time.
+/// The time for which a breaker stays half-open. It is longer than most requests take. A target
+/// that still fails costs some requests in each trial.
 const HALF_OPEN: Duration = Duration::from_secs(30);
 
-/// The least time to live of a recovery report. A half-open breaker that outlasts it counts again,
-/// and causes another trial.
+/// The minimum time to live of a recovery report. A half-open breaker that outlasts the report
+/// counts again, and causes another trial.
 const RECOVERED: Duration = Duration::from_secs(60);
 
 pub(crate) struct Circuits(pub(crate) CircuitRule);
 
-/// Breakers of this zone count until they expire, even if their node is gone. Another zone's
-/// failures may be due to its network path.
+/// Only the breakers of this zone count, since another zone's failures may be due to its network
+/// path. They count until they expire, even if their node is gone.
 fn counts(node: &NodeId, live: &Live) -> bool {
     live.get(node)
         .is_some_and(|peer| peer.zone.as_deref() == live.my_zone())
+}
+
+fn open_breakers(opinions: &[BreakerOpinion]) -> impl Iterator<Item = &BreakerOpinion> {
+    opinions
+        .iter()
+        .filter(|opinion| opinion.breaker.state == CircuitState::Open)
+}
+
+/// Chooses the node that sends the trial requests, preferring one that has half-opened the circuit.
+fn choose_prober<'a>(key: &str, opinions: &[BreakerOpinion], live: &'a Live) -> Option<&'a NodeId> {
+    let candidates = live.alive_in(live.my_zone());
+    candidates.max_by_key(|node| (has_half_opened(opinions, node), rank(node, key.as_bytes())))
 }
 
 fn has_half_opened(opinions: &[BreakerOpinion], node: &NodeId) -> bool {
     opinions
         .iter()
         .any(|opinion| opinion.node == *node && opinion.breaker.state == CircuitState::HalfOpen)
+}
+
+/// Whether some node has half-opened the circuit since the last of the open breakers opened.
+fn are_all_on_trial(
+    opinions: &[BreakerOpinion],
+    reports: &NodeReports<Breaker>,
+    live: &Live,
+) -> bool {
+    open_breakers(opinions).all(|opinion| {
+        let register = reports.get(&opinion.node);
+        register.is_some_and(|register| is_on_trial(register, reports, live))
+    })
 }
 
 /// Whether some node has half-opened the circuit since this breaker opened.
@@ -244,32 +272,21 @@ impl ViewRule for Circuits {
         if opinions.is_empty() {
             return None;
         }
+
         let mut state = self.0.state(&opinions, live.alive_in(zone).count());
-        let mut open_breakers = opinions
-            .iter()
-            .filter(|opinion| opinion.breaker.state == CircuitState::Open);
-        if state == CircuitState::Open
-            && open_breakers.all(|opinion| {
-                reports
-                    .get(&opinion.node)
-                    .is_some_and(|open| is_on_trial(open, reports, live))
-            })
-        {
+        if state == CircuitState::Open && are_all_on_trial(&opinions, reports, live) {
             state = CircuitState::HalfOpen;
         }
-        let open = opinions
-            .iter()
-            .filter(|opinion| opinion.breaker.state == CircuitState::Open);
-        let error_rate = open
+
+        let error_rate = open_breakers(&opinions)
             .map(|opinion| opinion.breaker.error_rate)
             .fold(0.0, f64::max);
+
         let mut probers = Vec::new();
         if state == CircuitState::HalfOpen {
-            let alive = live.alive_in(zone);
-            let prober = alive
-                .max_by_key(|node| (has_half_opened(&opinions, node), rank(node, key.as_bytes())));
-            probers.extend(prober.cloned());
+            probers.extend(choose_prober(key, &opinions, live).cloned());
         }
+
         Some(CircuitView {
             state,
             error_rate,
@@ -286,12 +303,17 @@ impl ViewRule for Circuits {
         })
     }
 
-    /// Whether a breaker was open or half-open before some node found that the target has recovered.
+    /// Whether a breaker was open or half-open before some node found that the target had
+    /// recovered.
     fn is_void(register: &Register<Breaker>, reports: &NodeReports<Breaker>, live: &Live) -> bool {
-        let recovery = |(node, other): (&NodeId, &Register<Breaker>)| {
-            other.value.recovered && other.version >= register.version && counts(node, live)
-        };
-        register.value.state != CircuitState::Closed && reports.iter().any(recovery)
+        if register.value.state == CircuitState::Closed {
+            return false;
+        }
+
+        reports.iter().any(|(node, other)| {
+            let is_later_recovery = other.value.recovered && other.version >= register.version;
+            is_later_recovery && counts(node, live)
+        })
     }
 }
 
@@ -332,8 +354,9 @@ pub struct CircuitBreakers(pub(super) Arc<AttachedTable<Observations<Circuits>>>
 
 impl fmt::Debug for CircuitBreakers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let breakers = self.0.look(|logic| logic.registers.len());
         f.debug_struct("CircuitBreakers")
-            .field("breakers", &self.0.look(|logic| logic.registers.len()))
+            .field("breakers", &breakers)
             .finish()
     }
 }
@@ -353,12 +376,10 @@ impl CircuitBreakers {
     /// [`Error::InvalidReport`] if the rule is out of range; any error of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rule: CircuitRule) -> Result<Self, Error> {
         rule.check()?;
+
         let logic = Observations::new(Circuits(rule), cluster.node_id());
-        Ok(Self(Arc::new(AttachedTable::attach(
-            cluster,
-            logic,
-            check_record,
-        )?)))
+        let table = AttachedTable::attach(cluster, logic, check_record)?;
+        Ok(Self(Arc::new(table)))
     }
 
     /// Opens this node's breaker for a target, for `period`; after it the breaker is closed unless
@@ -376,15 +397,14 @@ impl CircuitBreakers {
     ) -> Result<(), Error> {
         validate::rate("the error rate", error_rate)?;
         validate::period("the period", period)?;
-        self.report(
-            target.as_ref(),
-            Breaker {
-                state: CircuitState::Open,
-                error_rate,
-                period,
-                recovered: false,
-            },
-        )
+
+        let breaker = Breaker {
+            state: CircuitState::Open,
+            error_rate,
+            period,
+            recovered: false,
+        };
+        self.report(target.as_ref(), breaker)
     }
 
     /// Half-opens this node's breaker for a target, to allow trial requests. It stays half-open
@@ -394,34 +414,32 @@ impl CircuitBreakers {
     /// # Errors
     /// [`Error::InvalidKey`] unless the target's name has 1 to 512 bytes.
     pub fn half_open(&self, target: impl AsRef<str>) -> Result<(), Error> {
-        self.report(
-            target.as_ref(),
-            Breaker::without_period(CircuitState::HalfOpen),
-        )
+        let breaker = Breaker::without_period(CircuitState::HalfOpen);
+        self.report(target.as_ref(), breaker)
     }
 
     fn report(&self, target: &str, breaker: Breaker) -> Result<(), Error> {
         validate::key(target)?;
+
+        let ttl = if breaker.state == CircuitState::Open {
+            breaker.period
+        } else {
+            HALF_OPEN
+        };
         self.0.act(|logic, now, changes| {
-            let ends = now
-                + if breaker.state == CircuitState::Open {
-                    breaker.period
-                } else {
-                    HALF_OPEN
-                };
-            logic.report(target, breaker, Some(ends), changes);
+            logic.report(target, breaker, Some(now + ttl), changes);
         });
         Ok(())
     }
 
     /// Closes only this node's breaker for a target. Returns whether it was open or half-open.
     pub fn close(&self, target: impl AsRef<str>) -> bool {
-        // A closed breaker needs no record.
         self.0.act(|logic, _, changes| {
             let target = target.as_ref();
-            let was_closed = logic
-                .own(target)
-                .is_none_or(|own| own.state == CircuitState::Closed);
+            let own = logic.own(target);
+            let was_closed = own.is_none_or(|breaker| breaker.state == CircuitState::Closed);
+
+            // A closed breaker needs no record.
             logic.withdraw(target, changes);
             !was_closed
         })
@@ -456,9 +474,8 @@ impl CircuitBreakers {
     /// Returns a target's combined state and the individual breakers.
     #[must_use]
     pub fn view(&self, target: impl AsRef<str>) -> CircuitView {
-        self.0
-            .views()
-            .look(target.as_ref(), |view| view.cloned().unwrap_or_default())
+        let views = self.0.views();
+        views.look(target.as_ref(), |view| view.cloned().unwrap_or_default())
     }
 
     /// Whether this node may send requests: the circuit is closed, or half-open with this node
@@ -475,19 +492,18 @@ impl CircuitBreakers {
     #[must_use]
     pub fn own(&self, target: impl AsRef<str>) -> Option<Breaker> {
         let own = self.0.look(|logic| logic.own(target.as_ref()).cloned());
-        own.filter(|own| own.state != CircuitState::Closed)
+        own.filter(|breaker| breaker.state != CircuitState::Closed)
     }
 
     /// Every target for which a breaker is not closed.
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, CircuitView> {
-        let mut all = self.0.views().all_cloned();
-        all.retain(|_, view| {
-            view.opinions
-                .iter()
-                .any(|it| it.breaker.state != CircuitState::Closed)
+        let mut views = self.0.views().all_cloned();
+        views.retain(|_, view| {
+            let mut states = view.opinions.iter().map(|opinion| opinion.breaker.state);
+            states.any(|state| state != CircuitState::Closed)
         });
-        all
+        views
     }
 
     /// Calls `callback` with every change of a target's view, in order, on a dedicated thread.
@@ -532,9 +548,11 @@ mod tests {
     fn closing_a_breaker_that_has_recovered_returns_false() {
         let cluster = Cluster::new(Config::default()).unwrap();
         let breakers = CircuitBreakers::attach(&cluster).unwrap();
+
         breakers.half_open("b").unwrap();
         assert!(breakers.recovered("b"));
         assert!(!breakers.close("b"));
+
         breakers.half_open("b").unwrap();
         assert!(breakers.close("b"));
     }

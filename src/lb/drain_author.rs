@@ -1,10 +1,10 @@
-//! The author of a drain. An order has it as the text `who`, whose forms all releases read.
+//! The author of a drain. An order stores it in the string `who`, in forms that all releases read.
 
 use std::fmt;
 
 use super::Order;
 
-// No user's name has a space, so none begins like these.
+// User names have no spaces, so none begins with these prefixes.
 const ROLL: &str = "roll ";
 const SOURCE: &str = "source ";
 
@@ -15,7 +15,7 @@ pub(crate) enum DrainAuthor<'a> {
     Roll { id: &'a str, user: &'a str },
     /// The source of backends with this name.
     Source(&'a str),
-    /// A person or a program.
+    /// A person or an application.
     Other(&'a str),
 }
 
@@ -32,9 +32,11 @@ impl<'a> DrainAuthor<'a> {
                 user: rest.strip_prefix("of ").unwrap_or(rest),
             };
         }
-        author
-            .strip_prefix(SOURCE)
-            .map_or(Self::Other(author), Self::Source)
+
+        match author.strip_prefix(SOURCE) {
+            Some(name) => Self::Source(name),
+            None => Self::Other(author),
+        }
     }
 }
 
@@ -55,27 +57,18 @@ mod tests {
 
     #[test]
     fn an_author_has_the_text_that_all_releases_read() {
-        for (who, author) in [
-            (
-                "roll 0a1b",
-                DrainAuthor::Roll {
-                    id: "0a1b",
-                    user: "",
-                },
-            ),
-            (
-                "roll 0a1b of alice",
-                DrainAuthor::Roll {
-                    id: "0a1b",
-                    user: "alice",
-                },
-            ),
+        let roll = |user| DrainAuthor::Roll { id: "0a1b", user };
+        let cases = [
+            ("roll 0a1b", roll("")),
+            ("roll 0a1b of alice", roll("alice")),
             ("source web", DrainAuthor::Source("web")),
             ("roll", DrainAuthor::Other("roll")),
             ("", DrainAuthor::Other("")),
-        ] {
-            assert_eq!(author.to_string(), who);
-            assert_eq!(DrainAuthor::parse(who), author);
+        ];
+
+        for (text, author) in cases {
+            assert_eq!(author.to_string(), text);
+            assert_eq!(DrainAuthor::parse(text), author);
         }
     }
 }

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 /// Rates are in thousandths.
 const ALL: u32 = 1_000;
-/// The latest request has one fifth of the weight. Four failures in a row then reach the limit, and
-/// so does a run in which every second request fails.
+/// The latest request has one fifth of the weight. Four failures in a row then reach the threshold,
+/// and so does a run in which every second request fails.
 const LAST: u32 = 5;
 /// The failure rate at which the circuit opens.
 const TOO_MUCH: u32 = ALL / 2;
@@ -17,21 +17,29 @@ pub(super) struct Failures(AtomicU32);
 impl Failures {
     pub(super) fn note_success(&self) {
         // The rate is usually zero, and then nothing is written.
-        let _ = self.0.fetch_update(Relaxed, Relaxed, |share| {
-            (share > 0).then(|| share - share.div_ceil(LAST))
+        let _ = self.0.fetch_update(Relaxed, Relaxed, |rate| match rate {
+            0 => None,
+            _ => Some(rate - rate.div_ceil(LAST)),
         });
     }
 
-    /// Returns the rate if it reaches the limit. It then stays just below, so that one more failure
-    /// reopens the circuit.
+    /// Returns the rate if it reaches the threshold. The stored rate then stays just below, so that
+    /// one more failure reopens the circuit.
     pub(super) fn note_failure(&self) -> Option<f64> {
-        let add = |share: u32| share + (ALL - share).div_ceil(LAST);
-        let before = self
-            .0
-            .fetch_update(Relaxed, Relaxed, |share| Some(add(share).min(TOO_MUCH - 1)));
-        let share = add(before.unwrap_or_else(|share| share));
-        (share >= TOO_MUCH).then(|| f64::from(share) / f64::from(ALL))
+        let (Ok(previous) | Err(previous)) = self.0.fetch_update(Relaxed, Relaxed, |rate| {
+            Some(after_failure(rate).min(TOO_MUCH - 1))
+        });
+
+        let rate = after_failure(previous);
+        if rate < TOO_MUCH {
+            return None;
+        }
+        Some(f64::from(rate) / f64::from(ALL))
     }
+}
+
+const fn after_failure(rate: u32) -> u32 {
+    rate + (ALL - rate).div_ceil(LAST)
 }
 
 #[cfg(test)]
@@ -43,24 +51,33 @@ mod tests {
         let failures = Failures::default();
         for _ in 0..1_000 {
             assert_eq!(failures.note_failure(), None);
-            (0..3).for_each(|_| failures.note_success());
+            for _ in 0..3 {
+                failures.note_success();
+            }
         }
+
         let failures = Failures::default();
-        assert!((0..3).all(|_| failures.note_failure().is_none()));
-        assert!(
-            failures
-                .note_failure()
-                .is_some_and(|share| (0.5..0.6).contains(&share))
-        );
+        for _ in 0..3 {
+            assert_eq!(failures.note_failure(), None);
+        }
+        let rate = failures.note_failure().unwrap();
+        assert!((0.5..0.6).contains(&rate));
     }
 
     #[test]
     fn after_too_many_failures_the_next_one_is_enough_until_requests_succeed() {
         let failures = Failures::default();
-        (0..4).for_each(|_| _ = failures.note_failure());
+        for _ in 0..4 {
+            _ = failures.note_failure();
+        }
         assert!(failures.note_failure().is_some());
-        (0..30).for_each(|_| failures.note_success());
+
+        for _ in 0..30 {
+            failures.note_success();
+        }
         assert_eq!(failures.0.load(Relaxed), 0);
-        assert!((0..3).all(|_| failures.note_failure().is_none()));
+        for _ in 0..3 {
+            assert_eq!(failures.note_failure(), None);
+        }
     }
 }

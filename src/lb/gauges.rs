@@ -1,5 +1,5 @@
-//! The gauges of a fleet's backends, pools and drains. A program passes them to its recorder, and
-//! the agent writes them itself.
+//! The gauges of a fleet's backends, pools and drains. An application passes them to its recorder,
+//! and the agent writes them itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -10,21 +10,21 @@ use super::{BackendState, BackendView, DrainState, DrainView, Fleet, HoldCause};
 use crate::NodeId;
 use crate::util::cold::ColdSort as _;
 
-/// The most series of one gauge. Any peer can add pools and balancers, and Prometheus stores each
-/// series once per node.
+/// The maximum number of series of one gauge. Any peer can add pools and balancers, and Prometheus
+/// stores each series once per node.
 pub const SERIES_MAX: usize = 500;
 
 /// A gauge whose series differ in at most one label.
 pub struct FleetGauge {
     /// The metric's name.
     pub name: &'static str,
-    /// Its description.
+    /// The metric's description.
     pub meaning: &'static str,
     /// The label's name.
     pub label: Option<&'static str>,
     /// Each series' label and value, the most important first.
     pub samples: Vec<(String, u64)>,
-    /// Labels of all its series, beside `node_id`. Only a program's gauges have any.
+    /// The labels of all its series, beside `node_id`. Only an application's gauges have any.
     common: Vec<Label>,
 }
 
@@ -49,6 +49,7 @@ impl FleetGauge {
             .into_iter()
             .map(|(text, value)| (text.to_string(), value as u64))
             .collect();
+
         Self {
             name,
             meaning: description,
@@ -79,6 +80,7 @@ pub fn of_fleet(fleet: &Fleet) -> Vec<FleetGauge> {
             fleet.empty_pools().len(),
         ),
     ];
+
     gauges.extend(of_backends(&fleet.look_at_all()));
     gauges.extend(of_pools(fleet.pool_sizes()));
     gauges.extend(of_drains(&fleet.drains().all()));
@@ -89,24 +91,20 @@ fn of_backends(backends: &BTreeMap<String, BackendView>) -> [FleetGauge; 2] {
     use BackendState::{Broken, Disabled, Down, Drained, Draining, Ready};
     use HoldCause::{Address, Frozen, Health, Order, Removal};
 
-    let in_state = |state| {
-        (
-            state,
-            backends.values().filter(|view| view.state == state).count(),
-        )
-    };
-    let states = [Ready, Draining, Drained, Disabled, Down, Broken].map(in_state);
+    let states = [Ready, Draining, Drained, Disabled, Down, Broken].map(|state| {
+        let count = backends.values().filter(|view| view.state == state).count();
+        (state, count)
+    });
+
     let holds: Vec<_> = backends
         .values()
         .filter_map(|view| view.held.as_ref())
         .collect();
-    let held_for = |cause| {
-        (
-            cause,
-            holds.iter().filter(|hold| hold.cause == cause).count(),
-        )
-    };
-    let held = [Order, Removal, Health, Address, Frozen].map(held_for);
+    let causes = [Order, Removal, Health, Address, Frozen].map(|cause| {
+        let count = holds.iter().filter(|hold| hold.cause == cause).count();
+        (cause, count)
+    });
+
     [
         FleetGauge::by(
             "state",
@@ -118,7 +116,7 @@ fn of_backends(backends: &BTreeMap<String, BackendView>) -> [FleetGauge; 2] {
             "cause",
             "phalanx_backends_held",
             "Backends on which this node does not follow the fleet, by cause",
-            held,
+            causes,
         ),
     ]
 }
@@ -130,8 +128,10 @@ pub fn of_pools(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
     // no alert.
     let mut pools: Vec<_> = sizes.into_iter().collect();
     pools.cold_sort_by_key(|(_, (size, ready))| ready.saturating_mul(1_000).checked_div(*size));
+
     let sizes = pools.iter().map(|(pool, (size, _))| (pool, *size));
     let ready = pools.iter().map(|(pool, (_, ready))| (pool, *ready));
+
     [
         FleetGauge::by("pool", "phalanx_pool_backends", "Backends in a pool", sizes),
         FleetGauge::by(
@@ -143,7 +143,7 @@ pub fn of_pools(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
     ]
 }
 
-/// The gauge of the backends that a program's pools have set aside.
+/// The gauge of the backends that an application's pools have ejected.
 pub(super) fn of_set_aside(node: &NodeId, backends: &BTreeSet<String>) -> FleetGauge {
     let description = "1 for each backend that gets only trial requests at this balancer";
     let samples = backends.iter().map(|name| (name, 1));
@@ -151,6 +151,7 @@ pub(super) fn of_set_aside(node: &NodeId, backends: &BTreeSet<String>) -> FleetG
         Label::new("agent", node.to_string()),
         Label::new("cause", "failing"),
     ];
+
     FleetGauge {
         common,
         ..FleetGauge::by("backend", "phalanx_backend_unused", description, samples)
@@ -158,27 +159,14 @@ pub(super) fn of_set_aside(node: &NodeId, backends: &BTreeSet<String>) -> FleetG
 }
 
 fn of_drains(drains: &BTreeMap<String, DrainView>) -> [FleetGauge; 2] {
-    let in_force = || drains.iter().filter(|(_, drain)| !drain.orders.is_empty());
-    let with_answer = |answer| {
-        (
-            answer,
-            in_force()
-                .filter(|(_, drain)| answer_of(drain) == answer)
-                .count(),
-        )
-    };
-    let answers = ["drained", "open", "unknown", "unconfirmed"].map(with_answer);
-    let orders =
-        in_force().flat_map(|(name, drain)| drain.orders.iter().map(move |it| (it.given_at, name)));
-    let oldest = orders.min().map(|(given_at, name)| {
-        (
-            name.clone(),
-            given_at
-                .duration_since(SystemTime::UNIX_EPOCH)
-                .unwrap_or_default()
-                .as_secs(),
-        )
+    let answers = ["drained", "open", "unknown", "unconfirmed"].map(|answer| {
+        let count = active_drains(drains)
+            .filter(|(_, drain)| answer_of(drain) == answer)
+            .count();
+        (answer, count)
     });
+    let oldest = oldest_drain(drains);
+
     [
         FleetGauge::by(
             "answer",
@@ -196,13 +184,33 @@ fn of_drains(drains: &BTreeMap<String, DrainView>) -> [FleetGauge; 2] {
     ]
 }
 
+fn active_drains(
+    drains: &BTreeMap<String, DrainView>,
+) -> impl Iterator<Item = (&String, &DrainView)> {
+    drains.iter().filter(|(_, drain)| !drain.orders.is_empty())
+}
+
+/// The backend with the oldest order, and the time of that order in seconds since 1970.
+fn oldest_drain(drains: &BTreeMap<String, DrainView>) -> Option<(String, u64)> {
+    let orders = active_drains(drains)
+        .flat_map(|(name, drain)| drain.orders.iter().map(move |order| (order.given_at, name)));
+    let (given_at, name) = orders.min()?;
+
+    let since_epoch = given_at
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
+    Some((name.clone(), since_epoch.as_secs()))
+}
+
 /// The label `answer` of a drain.
 fn answer_of(drain: &DrainView) -> &'static str {
-    let mut awaited = drain
+    let has_unknown_progress = drain
         .waiting_for
         .iter()
-        .filter_map(|node| drain.nodes.get(node));
-    if awaited.any(|node| node.is_missing || node.unknown.is_some()) {
+        .filter_map(|node| drain.nodes.get(node))
+        .any(|progress| progress.is_missing || progress.unknown.is_some());
+
+    if has_unknown_progress {
         "unknown"
     } else if drain.state != DrainState::Drained {
         "open"
@@ -213,12 +221,13 @@ fn answer_of(drain: &DrainView) -> &'static str {
     }
 }
 
-/// The series that a program's recorder got in the last report.
+/// The series that an application's recorder received in the last report.
 #[derive(Default)]
 pub(super) struct RecordedSeries(BTreeSet<(&'static str, Vec<Label>)>);
 
 impl RecordedSeries {
-    /// A recorder cannot remove a series. One that has ended gets NaN, for which no alert fires.
+    /// Records the gauges. A recorder cannot remove a series, so a series that has ended gets NaN,
+    /// for which no alert fires.
     pub(super) fn replace(&mut self, node: &NodeId, mut gauges: Vec<FleetGauge>) {
         let omitted = gauges
             .iter()
@@ -229,30 +238,34 @@ impl RecordedSeries {
             "Series left out because a gauge has too many",
             omitted,
         ));
+
         let previous = std::mem::take(&mut self.0);
-        for FleetGauge {
-            name,
-            meaning,
-            label,
-            samples,
-            common,
-        } in gauges
-        {
-            describe_gauge!(name, meaning);
-            for (text, value) in samples.into_iter().take(SERIES_MAX) {
-                let mut labels = vec![Label::new("node_id", node.to_string())];
-                labels.extend_from_slice(&common);
-                labels.extend(label.map(|label| Label::new(label, text)));
-                #[expect(
-                    clippy::cast_precision_loss,
-                    reason = "counts and seconds are far below 2^52"
-                )]
-                gauge!(name, labels.clone()).set(value as f64);
-                self.0.insert((name, labels));
-            }
+        for gauge in gauges {
+            self.record(node, gauge);
         }
+
         for (name, labels) in previous.difference(&self.0) {
             gauge!(*name, labels.clone()).set(f64::NAN);
+        }
+    }
+
+    fn record(&mut self, node: &NodeId, gauge: FleetGauge) {
+        let name = gauge.name;
+        describe_gauge!(name, gauge.meaning);
+
+        for (label_value, value) in gauge.samples.into_iter().take(SERIES_MAX) {
+            let mut labels = vec![Label::new("node_id", node.to_string())];
+            labels.extend_from_slice(&gauge.common);
+            if let Some(label) = gauge.label {
+                labels.push(Label::new(label, label_value));
+            }
+
+            #[expect(
+                clippy::cast_precision_loss,
+                reason = "counts and seconds are far below 2^52"
+            )]
+            gauge!(name, labels.clone()).set(value as f64);
+            self.0.insert((name, labels));
         }
     }
 }
@@ -271,19 +284,27 @@ mod tests {
             ..DrainView::default()
         };
         assert_eq!(answer_of(&drain), "drained");
+
         drain.unconfirmed.insert(node.clone());
         assert_eq!(answer_of(&drain), "unconfirmed");
+
         drain.state = DrainState::Draining;
         drain.waiting_for.insert(node.clone());
-        for (is_missing, unknown, answer) in [
+
+        let cases = [
             (false, None, "open"),
             (true, None, "unknown"),
             (false, Some("it refuses"), "unknown"),
-        ] {
-            let progress = json!({"done": false, "serves": true, "is_missing": is_missing, "unknown": unknown});
-            drain
-                .nodes
-                .insert(node.clone(), serde_json::from_value(progress).unwrap());
+        ];
+        for (is_missing, unknown, answer) in cases {
+            let progress = json!({
+                "done": false,
+                "serves": true,
+                "is_missing": is_missing,
+                "unknown": unknown,
+            });
+            let progress = serde_json::from_value(progress).unwrap();
+            drain.nodes.insert(node.clone(), progress);
             assert_eq!(answer_of(&drain), answer);
         }
     }

@@ -14,8 +14,8 @@ const CHECKS: &str = "phalanx_limit_checks_total";
 const KEYS: &str = "phalanx_limit_keys";
 const OVERFLOWS: &str = "phalanx_limit_overflows_total";
 const UNANSWERED: &str = "phalanx_limit_unanswered_total";
-/// Rules with series of their own. Any peer can add rules, so further ones are summed under
-/// `other`.
+/// The maximum number of rules with series of their own. Any peer can add rules, so further ones
+/// are summed under `other`.
 const RULES_MAX: usize = 64;
 
 /// The result of a check under one rule.
@@ -46,6 +46,7 @@ impl LimitMeter {
             CHECKS,
             "Rate limit checks: allowed, denied, would_deny in a dry run, or unmatched by any rule"
         );
+
         let unmatched = checks(node_id.as_str(), "", "unmatched");
         Self {
             node_id: node_id.to_string(),
@@ -62,13 +63,13 @@ impl LimitMeter {
         } else {
             "other"
         };
+
         if !rules.contains_key(rule) {
-            rules.insert(
-                rule.into(),
-                ["allowed", "denied", "would_deny"]
-                    .map(|outcome| checks(&self.node_id, rule, outcome)),
-            );
+            let outcomes = ["allowed", "denied", "would_deny"];
+            let counters = outcomes.map(|outcome| checks(&self.node_id, rule, outcome));
+            rules.insert(rule.into(), counters);
         }
+
         rules[rule][outcome as usize].increment(1);
     }
 
@@ -89,9 +90,11 @@ pub(super) fn report_keys(node_id: &NodeId, stats: &LimitStats) {
         UNANSWERED,
         "Strict checks that were denied because their keeper or its deputy did not answer"
     );
+
     for (kind, keys) in [("cold", stats.cold_keys), ("hot", stats.hot_keys)] {
         gauge!(KEYS, "node_id" => node_id.to_string(), "kind" => kind).set(keys as f64);
     }
+
     counter!(OVERFLOWS, "node_id" => node_id.to_string()).absolute(stats.overflows);
     counter!(UNANSWERED, "node_id" => node_id.to_string()).absolute(stats.unanswered);
 }
@@ -107,9 +110,11 @@ mod tests {
     #[test]
     fn the_number_of_series_is_bounded() {
         let meter = LimitMeter::new(&NodeId::new("lb-1").unwrap());
+
         for rule in 0..RULES_MAX * 2 {
             meter.count(&rule.to_string(), CheckOutcome::Allowed);
         }
+
         assert_eq!(meter.rules.lock().unwrap().len(), RULES_MAX + 1);
     }
 }

@@ -12,7 +12,7 @@ use crate::{lb::views::Views, map::link::FeedThread};
 
 /// A value that a list can hold.
 pub(crate) trait ListEntry: Clone + PartialEq + Send + Sync + 'static {
-    /// The part of a name's earlier records that bears on the next one.
+    /// The state from a name's earlier records that affects how the next one is read.
     type Past: Clone + Default + Send + Sync;
 
     /// A summary of all entries, which the list keeps up to date.
@@ -20,7 +20,7 @@ pub(crate) trait ListEntry: Clone + PartialEq + Send + Sync + 'static {
 
     const TYPE: StateType;
 
-    /// Reads the record that has won under a name. `is_own` if this node wrote it.
+    /// Reads the winning record of a name. `is_own` is set if this node wrote it.
     fn read(
         record: &SyncableState,
         is_own: bool,
@@ -38,26 +38,28 @@ pub(crate) trait ListEntry: Clone + PartialEq + Send + Sync + 'static {
 /// The meaning of a list's record.
 pub(crate) struct ReadEntry<V> {
     pub(super) entry: Option<V>,
-    /// The record to write in its place, because it lacks something that this node knows.
+    /// The record to write instead, because this one is missing something that this node knows.
     pub(super) repair: Option<(Value, Options)>,
 }
 
 impl<V: ListEntry> AttachedTable<SharedList<V>> {
-    /// Adds or replaces an entry, which readers see at once.
+    /// Adds or replaces an entry, which readers see immediately.
     pub(super) fn put(&self, name: &str, entry: &impl Serialize) -> Result<(), Error> {
         let value = Value::encode(entry)?;
         let driver = self.driver().ok_or(Error::NotRunning)?;
+
         let options = Options {
             ttl: None,
             urgent: true,
         };
         let written = driver.write_record(&V::TYPE, name, value, options);
-        let written = written.ok_or(Error::NotRunning)??;
-        self.act(|logic, _, changes| logic.put(&written, changes));
+        let record = written.ok_or(Error::NotRunning)??;
+
+        self.act(|logic, _, changes| logic.put(&record, changes));
         Ok(())
     }
 
-    /// Whether the cluster is switched off, so that the list is this process's alone.
+    /// Whether the cluster is switched off, so that the list is local to this process.
     pub(super) fn is_private(&self) -> bool {
         self.driver().is_some_and(|driver| !driver.is_enabled())
     }
@@ -73,10 +75,12 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
         if self.is_private() {
             return Ok(self.set_private(name, None));
         }
+
         let driver = self.driver().ok_or(Error::NotRunning)?;
         let removed = driver
             .remove_record(&V::TYPE, name)
             .ok_or(Error::NotRunning)??;
+
         if let Some(record) = &removed {
             self.act(|logic, _, changes| logic.remove(record, false, changes));
         }
@@ -88,10 +92,17 @@ struct Stored<V: ListEntry> {
     version: (u64, NodeId),
     /// Removed locally, and not yet confirmed by the store.
     is_removed: bool,
-    /// The full read of the store in which the record was last seen.
+    /// The number of the last full read of the store that included the record.
     reading: u64,
     /// Boxed, because the nodes of the map are half empty.
     past: Box<V::Past>,
+}
+
+impl<V: ListEntry> Stored<V> {
+    /// Whether this record is newer than `version`, or is the local removal of that version.
+    fn supersedes(&self, version: &(u64, NodeId)) -> bool {
+        self.version > *version || (self.is_removed && self.version == *version)
+    }
 }
 
 pub(crate) struct SharedList<V: ListEntry> {
@@ -100,6 +111,7 @@ pub(crate) struct SharedList<V: ListEntry> {
     repairs: BTreeMap<String, TableWrite>,
     views: Arc<Views<V>>,
     pub(super) index: V::Index,
+    /// The number of the latest full read of the store.
     reading: u64,
     unreadable: Unreadable,
 }
@@ -137,44 +149,42 @@ impl<V: ListEntry> SharedList<V> {
     pub(super) fn put(&mut self, record: &SyncableState, changes: &mut Changes<V>) {
         let key = record.key.as_str();
         let version = (record.version, record.source_node.clone());
+
         // A local write is applied before the store delivers older changes.
         if let Some(stored) = self.stored.get(key)
-            && (stored.version > version || (stored.is_removed && stored.version == version))
+            && stored.supersedes(&version)
         {
             return;
         }
+
         let key = shared_key(&self.stored, key);
-        let mut prior = self
-            .stored
-            .remove(&key)
-            .map(|stored| stored.past)
-            .unwrap_or_default();
-        let ReadEntry { entry, repair } =
-            match V::read(record, record.source_node == self.me, &mut prior) {
-                Ok(read) => read,
-                Err(error) => {
-                    self.unreadable.note(record, error, &mut changes.lines);
-                    *prior = V::Past::default();
-                    ReadEntry {
-                        entry: None,
-                        repair: None,
-                    }
-                }
-            };
+        let previous = self.stored.remove(&key);
+        let mut prior = previous.map(|stored| stored.past).unwrap_or_default();
+
+        let is_own = record.source_node == self.me;
+        let (entry, repair) = match V::read(record, is_own, &mut prior) {
+            Ok(decoded) => (decoded.entry, decoded.repair),
+            Err(error) => {
+                self.unreadable.note(record, error, &mut changes.lines);
+                *prior = V::Past::default();
+                (None, None)
+            }
+        };
+
         self.repairs.remove(&*key);
         if let Some((value, options)) = repair {
-            // The next version, so that any write that is on its way wins, and is read here.
-            let state_type = V::TYPE;
-            let version = Some(record.version.saturating_add(1));
+            // Use the next version, so that any write in flight wins, and is read here.
+            let version = record.version.saturating_add(1);
             let write = TableWrite {
-                state_type,
+                state_type: V::TYPE,
                 key: key.to_string(),
                 value: Some(value),
                 options,
-                version,
+                version: Some(version),
             };
             self.repairs.insert(key.to_string(), write);
         }
+
         let stored = Stored {
             version,
             is_removed: false,
@@ -199,21 +209,21 @@ impl<V: ListEntry> SharedList<V> {
         if stored.version > version {
             return; // it was listed again meanwhile
         }
+
         let key = Arc::clone(key);
         self.repairs.remove(&*key);
         if is_confirmed {
             self.stored.remove(&key);
         } else {
-            self.stored.insert(
-                Arc::clone(&key),
-                Stored {
-                    version,
-                    is_removed: true,
-                    reading: self.reading,
-                    past: Box::default(),
-                },
-            );
+            let removal = Stored {
+                version,
+                is_removed: true,
+                reading: self.reading,
+                past: Box::default(),
+            };
+            self.stored.insert(Arc::clone(&key), removal);
         }
+
         self.set_view(&key, None, changes);
     }
 
@@ -222,6 +232,7 @@ impl<V: ListEntry> SharedList<V> {
     fn set_private(&mut self, name: &str, entry: Option<V>, changes: &mut Changes<V>) -> bool {
         let key = shared_key(&self.stored, name);
         let was_listed = self.views.get(&key).is_some();
+
         self.stored.remove(&key);
         if entry.is_some() {
             let version = (0, self.me.clone());
@@ -233,29 +244,29 @@ impl<V: ListEntry> SharedList<V> {
             };
             self.stored.insert(Arc::clone(&key), stored);
         }
+
         self.set_view(&key, entry, changes);
         was_listed
     }
 
     fn set_view(&mut self, key: &Arc<str>, new: Option<V>, changes: &mut Changes<V>) {
-        V::update_index(
-            &mut self.index,
-            key,
-            self.views.get(key).as_deref(),
-            new.as_ref(),
-        );
+        let old = self.views.get(key);
+        V::update_index(&mut self.index, key, old.as_deref(), new.as_ref());
+        drop(old);
+
         changes.set_view(&self.views, key, new);
     }
 
     /// Drops the entries that the last full read did not include.
     fn drop_unseen(&mut self, changes: &mut Changes<V>) {
-        let reading = self.reading;
-        let gone = self
+        let unseen: Vec<_> = self
             .stored
             .iter()
-            .filter(|(_, stored)| stored.reading != reading);
-        let gone: Vec<_> = gone.map(|(key, _)| Arc::clone(key)).collect();
-        for key in gone {
+            .filter(|(_, stored)| stored.reading != self.reading)
+            .map(|(key, _)| Arc::clone(key))
+            .collect();
+
+        for key in unseen {
             self.repairs.remove(&*key);
             self.stored.remove(&key);
             self.set_view(&key, None, changes);
@@ -342,9 +353,12 @@ mod tests {
         let node = NodeId::new("lb-1").unwrap();
         let mut list = SharedList::<Lacking>::new(node.clone());
         let mut changes = Changes::new(false);
-        let record = SyncableState::new("backend", "web-1", Value::encode(&1_u8).unwrap(), 1, node);
+        let value = Value::encode(&1_u8).unwrap();
+        let record = SyncableState::new("backend", "web-1", value, 1, node);
+
         list.put(&record, &mut changes);
         assert!(list.has_writes());
+
         list.begin_reading(false, Moment::ZERO);
         list.end_reading(Moment::ZERO, &mut changes);
         assert!(!list.has_writes());

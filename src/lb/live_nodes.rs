@@ -46,13 +46,13 @@ pub(crate) struct LiveNode {
     /// period.
     pub(crate) is_recent: bool,
     pub(crate) epoch: u64,
-    /// Times the node was declared dead in this epoch and came back.
+    /// The number of times that the node was declared dead in this epoch and came back.
     pub(crate) returns: u32,
     pub(crate) zone: Option<String>,
 }
 
 impl LiveNode {
-    /// A node that has been alive for long.
+    /// A node that has been alive for longer than the grace period.
     pub(crate) const fn alive(zone: Option<String>) -> Self {
         Self {
             liveness: Liveness::Alive,
@@ -73,7 +73,7 @@ impl LiveNode {
     }
 }
 
-/// How much this node sees of its cluster.
+/// The state of this node's synchronisation with its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sight {
     /// The node is synced.
@@ -109,56 +109,43 @@ impl Live {
         now: Moment,
     ) -> (Self, Option<Moment>) {
         let mut nodes = SmallMap::new();
-        let mut next = None::<Moment>;
-        for (
-            id,
-            Presence {
-                status,
-                is_doubtful,
-                epoch,
-                returns,
-                zone,
-                ..
-            },
-            ends,
-        ) in members
-        {
-            let is_recent = now < ends;
-            let liveness = match status {
+        let mut next_change = None::<Moment>;
+
+        for (id, presence, grace_ends_at) in members {
+            let is_recent = now < grace_ends_at;
+            if is_recent && next_change.is_none_or(|next| grace_ends_at < next) {
+                next_change = Some(grace_ends_at);
+            }
+
+            let liveness = match presence.status {
                 _ if id == local_node => Liveness::Alive,
-                NodeStatus::Suspect if is_doubtful => Liveness::Unreachable,
-                NodeStatus::Dead if is_doubtful && is_recent => Liveness::Unreachable,
+                NodeStatus::Suspect if presence.is_doubtful => Liveness::Unreachable,
+                NodeStatus::Dead if presence.is_doubtful && is_recent => Liveness::Unreachable,
                 NodeStatus::Alive => Liveness::Alive,
                 NodeStatus::Suspect => Liveness::Suspected,
                 NodeStatus::Dead => Liveness::Dead,
                 NodeStatus::Left => Liveness::Left,
             };
-            if is_recent && next.is_none_or(|next| ends < next) {
-                next = Some(ends);
-            }
-            nodes.insert(
-                id,
-                LiveNode {
-                    liveness,
-                    is_recent,
-                    epoch,
-                    returns,
-                    zone,
-                },
-            );
+            let node = LiveNode {
+                liveness,
+                is_recent,
+                epoch: presence.epoch,
+                returns: presence.returns,
+                zone: presence.zone,
+            };
+            nodes.insert(id, node);
         }
-        (
-            Self {
-                me: local_node,
-                nodes,
-                sight: Sight::Whole,
-            },
-            next,
-        )
+
+        let live = Self {
+            me: local_node,
+            nodes,
+            sight: Sight::Whole,
+        };
+        (live, next_change)
     }
 
-    /// Adds the nodes that were known before a restart: they may be there, and this node has not
-    /// heard of all members yet.
+    /// Adds the nodes that were known before a restart: they may still be alive, and this node has
+    /// not heard of all members yet.
     pub(crate) fn joining(mut self, previous: &Self) -> Self {
         self.sight = Sight::Joining;
         for (node, peer) in previous.stopped().nodes {
@@ -173,12 +160,14 @@ impl Live {
             sight: Sight::None,
             ..self.clone()
         };
+
         for (node, peer) in live.nodes.iter_mut() {
             if *node != self.me && peer.may_live() {
                 peer.liveness = Liveness::Unreachable;
                 peer.is_recent = true;
             }
         }
+
         live
     }
 
@@ -190,12 +179,13 @@ impl Live {
         self.nodes.get(&self.me)?.zone.as_deref()
     }
 
-    /// Nodes of a zone that can be given work. A suspected one may not be there to do it.
+    /// The nodes of a zone that can be given work. A suspected node is excluded, since it may be
+    /// down.
     pub(super) fn alive_in(&self, zone: Option<&str>) -> impl Iterator<Item = &NodeId> {
         self.alive_where(move |other| other == zone)
     }
 
-    /// Like `alive_in`, for all zones that fit.
+    /// Like `alive_in`, for all zones that `accepts_zone` accepts.
     pub(super) fn alive_where(
         &self,
         accepts_zone: impl Fn(Option<&str>) -> bool,
@@ -208,7 +198,7 @@ impl Live {
             .map(|(node, _)| node)
     }
 
-    /// How many nodes that take part have a higher rank for `key` than `node`.
+    /// The number of participating nodes that have a higher rank for `key` than `node`.
     pub(super) fn turn_of(&self, node: &NodeId, key: &[u8]) -> usize {
         let node_rank = rank(node, key);
         self.nodes
@@ -226,6 +216,7 @@ pub(super) fn chosen<'a>(
 ) -> Vec<&'a NodeId> {
     let mut ranked: Vec<_> = nodes.map(|node| rank(node, key)).collect();
     ranked.sort_unstable_by(|a, b| b.cmp(a));
+
     ranked
         .into_iter()
         .take(count)
@@ -237,10 +228,12 @@ pub(super) fn chosen<'a>(
 /// the keys for which that node ranks first.
 pub(super) fn rank<'a>(node: &'a NodeId, key: &[u8]) -> (u64, &'a NodeId) {
     let mut hasher = SipHasher13::new_with_keys(0x7068_616c_616e_7801, 0x6c62);
+
     // `write_usize` differs between machines.
     hasher.write(&(node.as_str().len() as u64).to_le_bytes());
     hasher.write(node.as_str().as_bytes());
     hasher.write(key);
+
     (hasher.finish(), node)
 }
 
@@ -263,57 +256,55 @@ mod tests {
         }
     }
 
+    fn first_choice<'a>(live: &'a Live, key: &[u8]) -> &'a NodeId {
+        chosen(live.alive_in(None), key, 1)[0]
+    }
+
     #[test]
     fn each_node_is_chosen_about_as_often_as_any_other() {
         let live = live(10);
-        let mut first = SmallMap::<_, usize>::new();
+        let mut times_chosen = SmallMap::<_, usize>::new();
+
         for key in 0..10_000_u32 {
-            *first
-                .entry(chosen(live.alive_in(None), &key.to_be_bytes(), 1)[0])
-                .or_default() += 1;
+            let node = first_choice(&live, &key.to_be_bytes());
+            *times_chosen.entry(node).or_default() += 1;
         }
-        assert_eq!(first.len(), 10);
-        assert!(
-            first.values().all(|count| (850..1_150).contains(count)),
-            "{first:?}"
-        );
+
+        assert_eq!(times_chosen.len(), 10);
+        for count in times_chosen.values() {
+            assert!((850..1_150).contains(count), "{times_chosen:?}");
+        }
     }
 
     #[test]
     fn a_death_moves_only_the_keys_of_the_dead_node() {
         let before = live(10);
         let mut after = before.clone();
-        let gone = id(3);
-        after.nodes.get_mut(&gone).unwrap().liveness = Liveness::Dead;
+        let dead_node = id(3);
+        after.nodes.get_mut(&dead_node).unwrap().liveness = Liveness::Dead;
+
         for key in 0..1_000_u32 {
             let key = key.to_be_bytes();
-            let (old, new) = (
-                chosen(before.alive_in(None), &key, 1)[0],
-                chosen(after.alive_in(None), &key, 1)[0],
-            );
-            assert!(*old == gone || old == new);
+            let old = first_choice(&before, &key);
+            let new = first_choice(&after, &key);
+            assert!(*old == dead_node || old == new);
             assert_eq!(after.turn_of(new, &key), 0);
-            assert_eq!(
-                before.turn_of(chosen(before.alive_in(None), &key, 4)[3], &key),
-                3
-            );
+
+            let fourth = chosen(before.alive_in(None), &key, 4)[3];
+            assert_eq!(before.turn_of(fourth, &key), 3);
         }
     }
 
     #[test]
     fn no_work_is_assigned_to_unreachable_nodes_or_other_zones() {
         let mut live = live(5).stopped();
-        live.nodes
-            .insert(id(4), LiveNode::alive(Some("fra".into())));
+        let in_frankfurt = LiveNode::alive(Some("fra".into()));
+        live.nodes.insert(id(4), in_frankfurt);
+
         for key in 0..100_u32 {
-            assert_eq!(
-                chosen(live.alive_in(None), &key.to_be_bytes(), 2),
-                [&live.me]
-            );
-            assert_eq!(
-                chosen(live.alive_in(Some("fra")), &key.to_be_bytes(), 2),
-                [&id(4)]
-            );
+            let key = key.to_be_bytes();
+            assert_eq!(chosen(live.alive_in(None), &key, 2), [&live.me]);
+            assert_eq!(chosen(live.alive_in(Some("fra")), &key, 2), [&id(4)]);
         }
         assert!(live.nodes.values().all(LiveNode::may_live));
     }
@@ -322,7 +313,39 @@ mod tests {
     fn a_doubted_death_becomes_certain_after_the_grace_period() {
         use Liveness::{Alive, Dead, Unreachable};
 
-        let presence = |status, is_doubtful| Presence {
+        let (liveness, next_change) = liveness_at(10);
+        assert_eq!(liveness, [Alive, Unreachable, Dead, Unreachable]);
+        assert_eq!(next_change, Some(Duration::from_secs(50)));
+
+        let (liveness, next_change) = liveness_at(60);
+        assert_eq!(liveness, [Alive, Dead, Dead, Unreachable]);
+        assert_eq!(next_change, Some(Duration::from_secs(70)));
+
+        let (_, next_change) = liveness_at(70);
+        assert_eq!(next_change, None);
+    }
+
+    /// The liveness of four members at a time in seconds, and the time of its next change.
+    fn liveness_at(seconds: u64) -> (Vec<Liveness>, Option<Moment>) {
+        let members = [
+            member(0, NodeStatus::Left, false, 0), // this node, which is leaving
+            member(1, NodeStatus::Dead, true, 60),
+            member(2, NodeStatus::Dead, false, 70),
+            member(3, NodeStatus::Suspect, true, 50), // its zone cannot be reached
+        ];
+
+        let (live, next_change) = Live::of(id(0), members, Duration::from_secs(seconds));
+        let liveness = live.nodes.values().map(|peer| peer.liveness).collect();
+        (liveness, next_change)
+    }
+
+    fn member(
+        number: usize,
+        status: NodeStatus,
+        is_doubtful: bool,
+        grace_seconds: u64,
+    ) -> (NodeId, Presence, Moment) {
+        let presence = Presence {
             status,
             is_doubtful,
             since: crate::proto::Time::ZERO,
@@ -330,45 +353,6 @@ mod tests {
             returns: 0,
             zone: None,
         };
-        let members = || {
-            let member = |number, status, is_doubtful, ends| {
-                (
-                    id(number),
-                    presence(status, is_doubtful),
-                    Duration::from_secs(ends),
-                )
-            };
-            [
-                member(0, NodeStatus::Left, false, 0), // this node, on its way out
-                member(1, NodeStatus::Dead, true, 60),
-                member(2, NodeStatus::Dead, false, 70),
-                member(3, NodeStatus::Suspect, true, 50), // its zone cannot be reached
-            ]
-        };
-        let liveness = |now| {
-            let (live, next) = Live::of(id(0), members(), Duration::from_secs(now));
-            (
-                live.nodes
-                    .values()
-                    .map(|peer| peer.liveness)
-                    .collect::<Vec<_>>(),
-                next,
-            )
-        };
-        assert_eq!(
-            liveness(10),
-            (
-                vec![Alive, Unreachable, Dead, Unreachable],
-                Some(Duration::from_secs(50))
-            )
-        );
-        assert_eq!(
-            liveness(60),
-            (
-                vec![Alive, Dead, Dead, Unreachable],
-                Some(Duration::from_secs(70))
-            )
-        );
-        assert_eq!(liveness(70).1, None);
+        (id(number), presence, Duration::from_secs(grace_seconds))
     }
 }

@@ -13,11 +13,11 @@
 //! |---|---|
 //! | [`pool`] | chooses a backend for each request |
 //! | [`health`] | shares health checks and their results |
-//! | [`drain`] | takes a backend out, and tells you when its last request has ended |
+//! | [`drain`] | takes a backend out, and reports when its last request has ended |
 //! | [`circuit`] | shares circuit breakers within a zone |
 //! | [`conntrack`] | passes a balancer's connections to the others when it dies |
-//! | [`limits`] | holds the whole fleet to one rate, or to one number of open requests |
-//! | [`external`] | reports on a balancer outside the program, as the agent does for HAProxy |
+//! | [`limits`] | limits the whole fleet to one rate, or to one number of open requests |
+//! | [`external`] | reports on a balancer outside the application, as the agent does for HAProxy |
 //!
 //! # Which call to use
 //!
@@ -25,16 +25,16 @@
 //! |---|---|---|
 //! | **send a request** | [`Pool::pick`], or `Pool::client` with tower | chooses a backend, and counts the request so that drains wait for it |
 //! | | [`Fleet::try_open`] | counts a request to a backend of your own choice, or refuses it if that backend is out of use |
-//! | **take a backend out** for maintenance | [`Drains::start`] | tells you when its last request has ended everywhere |
-//! | take it out at once, with a reason | [`Backend::disabled`] | keeps its entry in the list, and does not wait for open requests |
+//! | **take a backend out** for maintenance | [`Drains::start`] | reports when its last request has ended everywhere |
+//! | take it out immediately, with a reason | [`Backend::disabled`] | keeps its entry in the list, and does not wait for open requests |
 //! | take it out by lowering its weight | a [`Backend::weight`] of 0 | works like `disabled`, but records no reason |
-//! | take it out for good | [`Backends::remove`] | removes its entry. Drain it first |
+//! | take it out permanently | [`Backends::remove`] | removes its entry. Drain it first |
 //! | take it out while its checks fail | [`Pool::check_every`], or [`HealthTable::report`] for a check of your own | adds a report to the verdict, which the [floor](FloorRules) may overrule |
 //! | take it out while connections fail | [`Picked::unreachable`], or [`Open::failed`] | opens its circuit after four failures in a row |
 //! | take it out by a breaker of your own | [`CircuitBreakers::open`] | opens its circuit for a time that you give |
 //! | **ask whether a backend is in use** | [`Fleet::takes_requests`] | combines all of the above, and counts no request |
 //! | ask why it is not | [`Fleet::view`] | gives the reasons, but is too slow to call for each request |
-//! | ask one table alone | [`Drains::is_active`], [`HealthTable::is_usable`], [`CircuitBreakers::may_pass`] | answers for a program without a `Fleet`, and applies no floor |
+//! | ask one table alone | [`Drains::is_active`], [`HealthTable::is_usable`], [`CircuitBreakers::may_pass`] | answers for an application without a `Fleet`, and applies no floor |
 //!
 //! # The tables
 //!
@@ -58,8 +58,8 @@
 //! |---|---|---|---|---|
 //! | **A health check** | counts in its zone | counts until others have checked, for a minute at most | as after a restart | counts once the node has checked again |
 //! | **An open circuit** | is open in its zone until its period ends | stays open until its period ends | stays open until its period ends, or the node is forgotten | nothing changes |
-//! | **Connections to a draining backend** | hold up the drain | hold it up [for a minute](DrainRules::absence), if the program had requests open or an external balancer still runs | hold it up for a minute, or until the node is forgotten | hold it up again |
-//! | **Tracked connections** | are its own, unless another balancer gets the packets and calls [`Conntrack::insert`] | pass to the others | pass at once to a balancer that gets their packets. The rest pass on when the node is declared dead | stay with their new owners |
+//! | **Connections to a draining backend** | hold up the drain | hold it up [for a minute](DrainRules::absence), if the application had requests open or an external balancer still runs | hold it up for a minute, or until the node is forgotten | hold it up again |
+//! | **Tracked connections** | are its own, unless another balancer gets the packets and calls [`Conntrack::insert`] | pass to the others | pass immediately to a balancer that gets their packets. The rest pass on when the node is declared dead | stay with their new owners |
 //! | **Its part of a counter** | counts | does not count | counts until the node is declared dead | counts again |
 //!
 //! Three situations change these rules:
@@ -76,7 +76,7 @@
 //!   date once [`wait_synced`](crate::Cluster::wait_synced) returns. After a stop of 5 s or more,
 //!   the balancer must repeat its checks.
 //!
-//! A program that restarts behind a partition without
+//! An application that restarts behind a partition without
 //! [`persist-state`](crate::Config::persist_state) knows no earlier drain until the partition ends.
 
 pub(crate) mod backends;
@@ -143,7 +143,7 @@ pub use self::{
     steering::{FloorRules, Hold, HoldCause, MinReady, PoolMargin},
     table::{Change, ChangeStream},
 };
-// The paths that the names of the modules have had since their release. They stay for good.
+// The paths under which these names were released. They must remain valid.
 #[doc(hidden)]
 pub use self::{
     circuit::{Breaker, BreakerOpinion, CircuitBreakers, CircuitRule, CircuitState, CircuitView},
@@ -176,9 +176,9 @@ pub use self::{
 };
 
 pub mod external {
-    //! Reports on a balancer outside the program, such as HAProxy, so that drains wait for its
-    //! requests. Begin with [`Fleet::balancer`](super::Fleet::balancer). A program that sends its
-    //! requests itself needs nothing of this.
+    //! Reports on a balancer outside the application, such as HAProxy, so that drains wait for its
+    //! requests. Begin with [`Fleet::balancer`](super::Fleet::balancer). An application that sends
+    //! its requests itself does not need this module.
 
     pub use super::{
         drain::evidence::{
@@ -217,7 +217,8 @@ mod unix_ms {
         let since_epoch = time
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
-        serializer.serialize_u64(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
+        let ms = u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX);
+        serializer.serialize_u64(ms)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
@@ -262,14 +263,14 @@ mod ms_option {
         duration: &Option<Duration>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        duration
-            .map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
-            .serialize(serializer)
+        let ms = duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
+        ms.serialize(serializer)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<Duration>, D::Error> {
-        Ok(Option::<u64>::deserialize(deserializer)?.map(Duration::from_millis))
+        let ms = Option::<u64>::deserialize(deserializer)?;
+        Ok(ms.map(Duration::from_millis))
     }
 }

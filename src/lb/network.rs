@@ -37,16 +37,20 @@ impl IpNetwork {
     pub fn contains(&self, address: IpAddr) -> bool {
         let (network, len) = bits(self.address);
         let (address, address_len) = bits(address.to_canonical());
-        len == address_len
-            && (network ^ address)
-                .checked_shr(len - self.prefix)
-                .unwrap_or(0)
-                == 0
+        if len != address_len {
+            return false;
+        }
+
+        // The shift overflows for `::/0`, which has no prefix to compare.
+        let host_len = len - self.prefix;
+        let differing_prefix = (network ^ address).checked_shr(host_len).unwrap_or(0);
+        differing_prefix == 0
     }
 
     fn parse(text: &str) -> Option<Self> {
         let mut parts = text.trim().splitn(2, '/');
         let address: IpAddr = parts.next()?.parse().ok()?;
+
         let (_, len) = bits(address);
         let prefix: u32 = match parts.next() {
             Some(prefix) => prefix.parse().ok()?,
@@ -55,6 +59,7 @@ impl IpNetwork {
         if prefix > len {
             return None;
         }
+
         // A network of IPv4-mapped addresses is that IPv4 network.
         let canonical = address.to_canonical();
         if address.is_ipv6() && canonical.is_ipv4() && prefix >= 96 {
@@ -63,6 +68,7 @@ impl IpNetwork {
                 prefix: prefix - 96,
             });
         }
+
         Some(Self { address, prefix })
     }
 }
@@ -117,12 +123,11 @@ mod tests {
             ("::/0", "::ffff:192.0.2.1", false),
             ("fd00::/8", "fe00::1", false),
         ] {
-            let found = network
-                .parse::<IpNetwork>()
-                .unwrap()
-                .contains(address.parse().unwrap());
-            assert_eq!(found, is_contained, "{address} in {network}");
+            let parsed: IpNetwork = network.parse().unwrap();
+            let contains = parsed.contains(address.parse().unwrap());
+            assert_eq!(contains, is_contained, "{address} in {network}");
         }
+
         for invalid in [
             "",
             "10.0.0.0/33",
@@ -131,14 +136,8 @@ mod tests {
             "10.0.0.0/8/8",
             "example.com",
         ] {
-            assert!(
-                invalid
-                    .parse::<IpNetwork>()
-                    .unwrap_err()
-                    .to_string()
-                    .contains("10.0.0.0/8"),
-                "{invalid}"
-            );
+            let error = invalid.parse::<IpNetwork>().unwrap_err();
+            assert!(error.to_string().contains("10.0.0.0/8"), "{invalid}");
         }
     }
 }

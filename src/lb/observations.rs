@@ -12,7 +12,8 @@ use super::table::{Changes, FeedInput, TableLogic};
 use crate::lb::views::Views;
 use crate::{NodeId, StateChange, StateType, util::sync::DeferredLogs};
 
-/// Views recomputed in one call, which bounds how long a report waits for the lock.
+/// The maximum number of views recomputed in one call, which bounds how long a report waits for the
+/// lock.
 const PAGE: usize = 128;
 
 /// Combines the nodes' reports under a key into one view.
@@ -43,7 +44,7 @@ pub(crate) trait ViewRule: Send + Sync + 'static {
         false
     }
 
-    /// The longest time to live of a report, if it ends by itself.
+    /// The maximum time to live of a report, if it expires by itself.
     fn lasts(_value: &Self::Value) -> Option<Duration> {
         None
     }
@@ -60,11 +61,12 @@ pub(crate) struct Observations<R: ViewRule> {
     /// Expiry times of other nodes' reports while this node is stopped and has no store to expire
     /// them.
     ends: BTreeSet<(Moment, Arc<str>, NodeId)>,
-    /// Keys whose views are older than the present view of the members, and since when.
+    /// The keys whose views are older than the current view of the members.
     outdated: BTreeSet<Arc<str>>,
     outdated_since: Moment,
-    /// If the caller computes the views: the keys that wait for that, and whether it is at work.
+    /// The keys that wait for their views, if the caller computes the views.
     deferred: Option<BTreeSet<Arc<str>>>,
+    /// The caller is computing the deferred views.
     is_computing: bool,
 }
 
@@ -94,7 +96,7 @@ impl<R: ViewRule> Observations<R> {
         Some(&self.registers.own(key)?.value)
     }
 
-    /// Sets this node's report under a key, until `ends`.
+    /// Sets this node's report under a key, until `expires_at`.
     #[expect(
         clippy::needless_pass_by_value,
         reason = "callers have no more use for it"
@@ -116,6 +118,7 @@ impl<R: ViewRule> Observations<R> {
         let Some(key) = self.registers.withdraw(key) else {
             return false;
         };
+
         self.update_view(&key, changes);
         true
     }
@@ -136,11 +139,14 @@ impl<R: ViewRule> Observations<R> {
             deferred.insert(Arc::clone(key));
             return;
         }
-        let new = reports.and_then(|reports| {
-            self.rules
-                .view(key, reports, &self.live, &mut changes.lines)
-        });
-        self.set_view(key, new, changes);
+
+        let view = match reports {
+            Some(reports) => self
+                .rules
+                .view(key, reports, &self.live, &mut changes.lines),
+            None => None,
+        };
+        self.set_view(key, view, changes);
     }
 
     pub(super) fn defer_views(&mut self) {
@@ -160,8 +166,10 @@ impl<R: ViewRule> Observations<R> {
         let inputs: Vec<_> = keys
             .map(|key| (self.registers.get(&key).cloned(), key))
             .collect();
+
         let rules = Arc::clone(&self.rules);
         let live = Arc::clone(&self.live);
+
         move |logs| {
             let mut views = Vec::new();
             for (reports, key) in inputs {
@@ -184,8 +192,10 @@ impl<R: ViewRule> Observations<R> {
     }
 
     fn set_view(&self, key: &Arc<str>, new: Option<R::View>, changes: &mut Changes<R::View>) {
-        self.rules
-            .count(self.views.get(key).as_deref(), new.as_ref());
+        let old = self.views.get(key);
+        self.rules.count(old.as_deref(), new.as_ref());
+        drop(old);
+
         changes.set_view(&self.views, key, new);
     }
 
@@ -215,12 +225,14 @@ impl<R: ViewRule> Observations<R> {
         let Some(key) = self.registers.on_change(change, epoch, &mut changes.lines) else {
             return;
         };
+
         if let Some(reports) = self.registers.get(&key)
             && let Some(own) = reports.get(&self.live.me)
             && R::is_void(own, reports, &self.live)
         {
             self.registers.withdraw(&key);
         }
+
         self.update_view(&key, changes);
     }
 
@@ -235,29 +247,39 @@ impl<R: ViewRule> Observations<R> {
             let Some(before) = self.live.get(node) else {
                 continue;
             };
-            if *node != live.me && before.epoch == peer.epoch && before.returns != peer.returns {
+            let has_returned = before.epoch == peer.epoch && before.returns != peer.returns;
+            if *node != live.me && has_returned {
                 returned_nodes.push(node.clone());
             }
         }
         self.registers.outdate(&returned_nodes);
+
         self.live = live;
         self.ends = if self.live.sight == Sight::None {
             self.lasting(now)
         } else {
             BTreeSet::new()
         };
+
         self.outdated = self.registers.keys().cloned().collect();
         self.outdated_since = now;
-        self.process_page(changes); // a small table is done at once
+        self.process_page(changes); // a small table is finished immediately
     }
 
     fn run_timers(&mut self, now: Moment, changes: &mut Changes<R::View>) {
         self.process_page(changes);
+
         for key in self.registers.end_own(now) {
             self.update_view(&key, changes);
         }
-        while let Some((_, key, node)) = self.ends.first().filter(|(at, ..)| *at <= now).cloned() {
+
+        while let Some((expires_at, key, node)) = self.ends.first()
+            && *expires_at <= now
+        {
+            let key = Arc::clone(key);
+            let node = node.clone();
             self.ends.pop_first();
+
             self.registers.remove(&key, &node);
             self.update_view(&key, changes);
         }
@@ -289,12 +311,13 @@ impl<R: ViewRule> TableLogic for Observations<R> {
     }
 
     fn next_timeout(&self) -> Option<Moment> {
-        let outdated = (!self.outdated.is_empty()).then_some(self.outdated_since);
-        let ends = self.ends.first().map(|(at, ..)| *at);
-        outdated
+        let recompute_at = (!self.outdated.is_empty()).then_some(self.outdated_since);
+        let peer_expiry = self.ends.first().map(|(expires_at, ..)| *expires_at);
+        let own_expiry = self.registers.next_end();
+
+        [recompute_at, peer_expiry, own_expiry]
             .into_iter()
-            .chain(ends)
-            .chain(self.registers.next_end())
+            .flatten()
             .min()
     }
 

@@ -1,4 +1,4 @@
-//! Helps tables to validate local writes to their types, so that a program gets an error for a
+//! Helps tables to validate local writes to their types, so that an application gets an error for a
 //! record that they would skip.
 
 use serde::de::DeserializeOwned;
@@ -25,11 +25,12 @@ pub(super) fn refusal(
     }
 }
 
-/// Says why a value cannot be read.
+/// Describes why a value cannot be read.
 fn describe(error: &Error) -> String {
     let Error::Decode { source } = error else {
         return error.to_string();
     };
+
     match source.downcast_ref() {
         // The decoder's own message names a byte of the encoding.
         Some(rmp_serde::decode::Error::TypeMismatch(_)) => {

@@ -36,9 +36,9 @@ pub(crate) struct Register<V> {
     pub(super) value: V,
     /// The epoch of its node when it was reported.
     epoch: u64,
-    /// Its node was declared dead and came back since, and has not reported again.
+    /// The node was declared dead and has come back since, but has not reported again.
     is_outdated: bool,
-    /// The full read of the store in which the report was last seen.
+    /// The number of the last full read of the store that included the report.
     reading: u64,
 }
 
@@ -48,11 +48,12 @@ impl<V> Register<V> {
         self.epoch >= peer.epoch
     }
 
-    /// Whether the report's node is alive and was not away since. An absence matters only for the
-    /// grace period, since the node marks its outdated reports itself.
+    /// Whether the report's node is alive and has not been absent since. An absence matters only
+    /// during the grace period, since the node marks its outdated reports itself.
     pub(super) const fn is_current(&self, peer: &LiveNode) -> bool {
         let is_alive = matches!(peer.liveness, Liveness::Alive);
-        is_alive && self.is_of(peer) && !(self.is_outdated && peer.is_recent)
+        let was_recently_absent = self.is_outdated && peer.is_recent;
+        is_alive && self.is_of(peer) && !was_recently_absent
     }
 }
 
@@ -65,21 +66,22 @@ struct OwnReport {
 
 /// The registers of one per-node type.
 ///
-/// This node's reports are stored by `report`, so readers see them at once, even while the cluster
-/// is stopped. Its reports from before the table was attached come from the store.
+/// This node's reports are stored by `report`, so readers see them immediately, even while the
+/// cluster is stopped. Its reports from before the table was attached come from the store.
 #[derive(Debug)]
 pub(super) struct Registers<V> {
     state_type: StateType,
     me: NodeId,
     keys: BTreeMap<Arc<str>, NodeReports<V>>,
     own: BTreeMap<Arc<str>, OwnReport>,
-    /// Ends of `own`, the earliest first.
+    /// The expiry times of `own`, the earliest first.
     ends: BTreeSet<(Moment, Arc<str>)>,
-    /// Own keys whose write is due.
+    /// The keys of this node's reports that need writing.
     dirty: BTreeSet<Arc<str>>,
     /// Keys withdrawn locally, until the store confirms it: store changes that arrive earlier are
     /// stale.
     withdrawn: BTreeSet<Arc<str>>,
+    /// The number of the latest full read of the store.
     reading: u64,
     /// Whether a store has been attached, which confirms this node's writes.
     linked: bool,
@@ -92,6 +94,7 @@ pub(super) struct Registers<V> {
 /// Decodes a map of named fields. A positional list is refused, since it could match any type.
 pub(super) fn decode<V: DeserializeOwned>(value: &Value) -> Result<V, Error> {
     match value.as_bytes().first() {
+        // The markers of a MessagePack map: fixmap, map 16 and map 32.
         Some(0x80..=0x8f | 0xde | 0xdf) => value.decode_compact(),
         _ => Err(Error::Decode {
             source: "not a map of named fields".into(),
@@ -99,10 +102,12 @@ pub(super) fn decode<V: DeserializeOwned>(value: &Value) -> Result<V, Error> {
     }
 }
 
-/// The map's own copy of a key, which spares an allocation, or else a new one.
+/// Returns the map's own copy of a key, which saves an allocation, or else a new copy.
 pub(super) fn shared_key<V>(map: &BTreeMap<Arc<str>, V>, key: &str) -> Arc<str> {
-    map.get_key_value(key)
-        .map_or_else(|| key.into(), |(key, _)| Arc::clone(key))
+    match map.get_key_value(key) {
+        Some((stored_key, _)) => Arc::clone(stored_key),
+        None => key.into(),
+    }
 }
 
 /// Values that were not of the table's type.
@@ -113,9 +118,9 @@ pub(super) struct Unreadable {
     sources: BTreeSet<NodeId>,
 }
 
-/// How many writes are taken at once.
+/// The maximum number of writes in one batch.
 const WRITES_LEN: usize = 512;
-/// The most sources whose unreadable values are logged; further ones are only counted.
+/// The maximum number of sources whose unreadable values are logged. Further ones are only counted.
 const REPORTED_MAX: usize = 256;
 
 impl Unreadable {
@@ -127,24 +132,31 @@ impl Unreadable {
         logs: &mut DeferredLogs<'_>,
     ) {
         self.count += 1;
-        if self.sources.len() < REPORTED_MAX && self.sources.insert(record.source_node.clone()) {
-            let SyncableState {
-                state_type,
-                key,
-                source_node,
-                ..
-            } = record.clone();
-            logs.push(move || {
-                tracing::warn!(
-                    %state_type,
-                    key,
-                    %source_node,
-                    error = %OneLine(&error),
-                    advice = "run the same version on all nodes",
-                    "a value that this version cannot read is left out; further ones of this node are counted only"
-                );
-            });
+        if self.sources.len() >= REPORTED_MAX {
+            return;
         }
+
+        let is_new_source = self.sources.insert(record.source_node.clone());
+        if !is_new_source {
+            return;
+        }
+
+        let SyncableState {
+            state_type,
+            key,
+            source_node,
+            ..
+        } = record.clone();
+        logs.push(move || {
+            tracing::warn!(
+                %state_type,
+                key,
+                %source_node,
+                error = %OneLine(&error),
+                advice = "run the same version on all nodes",
+                "a value that this version cannot read is left out; further ones of this node are counted only"
+            );
+        });
     }
 }
 
@@ -200,27 +212,29 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         let key = record.key.as_str();
         let is_own = record.source_node == self.me;
         let is_put = matches!(change, StateChange::Put { .. });
+
         if is_own && self.own.contains_key(key) {
             return self.note_version(record);
         }
+
         if !is_put {
             if is_own {
                 self.withdrawn.remove(key);
             }
             return self.remove(key, &record.source_node);
         }
+
         if is_own && let Some(key) = self.withdrawn.get(key) {
-            self.dirty.insert(Arc::clone(key)); // a peer may have brought it back
+            // A peer may have brought the report back, so its removal is written again.
+            self.dirty.insert(Arc::clone(key));
             return None;
         }
+
         match decode(&record.value) {
-            Ok(value) => Some(self.insert(
-                key,
-                record.source_node.clone(),
-                value,
-                record.version,
-                epoch,
-            )),
+            Ok(value) => {
+                let node = record.source_node.clone();
+                Some(self.insert(key, node, value, record.version, epoch))
+            }
             Err(error) => {
                 self.unreadable.note(record, error, logs);
                 // The unreadable value still replaces the node's earlier report.
@@ -229,12 +243,12 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         }
     }
 
-    /// Notes the version that the store assigned to this node's report.
+    /// Stores the version that the store assigned to this node's report.
     fn note_version(&mut self, record: &SyncableState) -> Option<Arc<str>> {
-        self.keys
-            .get_mut(record.key.as_str())?
-            .get_mut(&self.me)?
-            .version = record.version;
+        let reports = self.keys.get_mut(record.key.as_str())?;
+        let own = reports.get_mut(&self.me)?;
+        own.version = record.version;
+
         Some(shared_key(&self.keys, &record.key))
     }
 
@@ -246,6 +260,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             is_outdated: false,
             reading: self.reading,
         };
+
         let key = shared_key(&self.keys, key);
         self.keys
             .entry(Arc::clone(&key))
@@ -257,6 +272,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     pub(super) fn remove(&mut self, key: &str, node: &NodeId) -> Option<Arc<str>> {
         let registers = self.keys.get_mut(key)?;
         registers.remove(node)?;
+
         if registers.is_empty() {
             return self.keys.remove_entry(key).map(|(key, _)| key);
         }
@@ -268,6 +284,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         if nodes.is_empty() {
             return;
         }
+
         for registers in self.keys.values_mut() {
             for node in nodes {
                 if let Some(register) = registers.get_mut(node) {
@@ -291,48 +308,52 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     pub(super) fn end_reading(&mut self) -> Vec<Arc<str>> {
         self.is_complete = true;
         self.withdrawn.retain(|key| self.dirty.contains(key));
-        let me = &self.me;
-        let own = &self.own;
-        let reading = self.reading;
+
+        let local_node = &self.me;
         let mut changed = Vec::new();
         self.keys.retain(|key, registers| {
             let len_before = registers.len();
             registers.retain(|node, register| {
-                register.reading == reading || (node == me && own.contains_key(key))
+                let was_seen = register.reading == self.reading;
+                was_seen || (node == local_node && self.own.contains_key(key))
             });
             if registers.len() != len_before {
                 changed.push(Arc::clone(key));
             }
             !registers.is_empty()
         });
+
         changed
     }
 
-    /// Sets this node's report until `ends`. Returns `None` and changes nothing if it cannot be
-    /// encoded.
+    /// Sets this node's report until `expires_at`. Returns `None` and changes nothing if the report
+    /// cannot be encoded.
     pub(super) fn report(
         &mut self,
         key: &str,
         report: &V,
         expires_at: Option<Moment>,
     ) -> Option<Arc<str>> {
-        let written = Value::encode(report).and_then(|value| Ok((decode(&value)?, value)));
-        let (read, value) = match written {
-            Ok(written) => written,
+        let (decoded, value) = match encode_and_decode(report) {
+            Ok(pair) => pair,
             Err(error) => {
                 debug_assert!(false, "a report that was let in cannot be written: {error}");
                 tracing::error!(error = %OneLine(&error), key, "a report cannot be written");
                 return None;
             }
         };
+
         // Store the decoded value, so that times are rounded as on other nodes.
         // The report counts as the latest until the store has given it a version.
-        let key = self.insert(key, self.me.clone(), read, u64::MAX, u64::MAX);
+        let key = self.insert(key, self.me.clone(), decoded, u64::MAX, u64::MAX);
+
         self.forget_own(&key);
+
         self.withdrawn.remove(&key);
         if let Some(expires_at) = expires_at {
             self.ends.insert((expires_at, Arc::clone(&key)));
         }
+
         self.own.insert(
             Arc::clone(&key),
             OwnReport {
@@ -353,28 +374,34 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
 
     /// The keys where this node's report is from an earlier epoch.
     pub(super) fn earlier(&self, live: &Live) -> Vec<Arc<str>> {
-        let Some(me) = live.get(&self.me) else {
+        let Some(local_node) = live.get(&self.me) else {
             return Vec::new();
         };
-        let is_earlier =
-            |registers: &NodeReports<V>| registers.get(&self.me).is_some_and(|own| !own.is_of(me));
-        self.keys
-            .iter()
-            .filter(|(_, registers)| is_earlier(registers))
-            .map(|(key, _)| Arc::clone(key))
-            .collect()
+
+        let mut keys = Vec::new();
+        for (key, reports) in &self.keys {
+            if let Some(own) = reports.get(&self.me)
+                && !own.is_of(local_node)
+            {
+                keys.push(Arc::clone(key));
+            }
+        }
+        keys
     }
 
     /// Withdraws this node's report, and returns the key if there was one.
     pub(super) fn withdraw(&mut self, key: &str) -> Option<Arc<str>> {
         /// Bounds the table of a node that never starts.
         const EARLY_MAX: usize = 4_096;
+
         if !self.is_complete && self.withdrawn.len() < EARLY_MAX {
             // The report may yet come from the store or from peers.
             self.withdrawn.insert(key.into());
         }
+
         let key = self.remove(key, &self.me.clone())?;
         self.forget_own(&key);
+
         if self.linked {
             self.withdrawn.insert(Arc::clone(&key));
             self.dirty.insert(Arc::clone(&key));
@@ -385,11 +412,10 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     fn forget_own(&mut self, key: &Arc<str>) {
-        if let Some(OwnReport {
-            ends: Some(ends), ..
-        }) = self.own.remove(key)
+        if let Some(report) = self.own.remove(key)
+            && let Some(expires_at) = report.ends
         {
-            self.ends.remove(&(ends, Arc::clone(key)));
+            self.ends.remove(&(expires_at, Arc::clone(key)));
         }
     }
 
@@ -401,13 +427,18 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     /// themselves; a pending write becomes a removal of the older record.
     pub(super) fn end_own(&mut self, now: Moment) -> Vec<Arc<str>> {
         let mut expired = Vec::new();
-        while let Some((_, key)) = self.ends.first().filter(|(at, _)| *at <= now).cloned() {
+        while let Some((expires_at, key)) = self.ends.first()
+            && *expires_at <= now
+        {
+            let key = Arc::clone(key);
             self.forget_own(&key);
+
             if self.linked {
                 self.withdrawn.insert(Arc::clone(&key));
             }
             expired.extend(self.remove(&key, &self.me.clone()));
         }
+
         expired
     }
 
@@ -419,16 +450,16 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         !self.dirty.is_empty()
     }
 
-    /// Takes the next pending writes, each with its newest value.
+    /// Dequeues the next pending writes, each with its newest value.
     pub(super) fn take_writes(&mut self, urgent: bool, now: Moment) -> Vec<TableWrite> {
         let mut writes = Vec::with_capacity(self.dirty.len().min(WRITES_LEN));
         while writes.len() < WRITES_LEN
             && let Some(key) = self.dirty.pop_first()
         {
             let own = self.own.get(&key);
-            let ttl = own
-                .and_then(|own| own.ends)
-                .map(|ends| ends.saturating_sub(now));
+            let expires_at = own.and_then(|own| own.ends);
+            let ttl = expires_at.map(|expires_at| expires_at.saturating_sub(now));
+
             writes.push(TableWrite {
                 state_type: self.state_type.clone(),
                 key: key.to_string(),
@@ -439,4 +470,11 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         }
         writes
     }
+}
+
+/// Returns a report as other nodes will decode it, and its encoding.
+fn encode_and_decode<V: Serialize + DeserializeOwned>(report: &V) -> Result<(V, Value), Error> {
+    let value = Value::encode(report)?;
+    let decoded = decode(&value)?;
+    Ok((decoded, value))
 }

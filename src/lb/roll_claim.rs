@@ -2,9 +2,9 @@
 //! starts.
 //!
 //! A roll writes its claim, waits until every live node has it, and only then looks for rivals. Of
-//! two rolls, the one that looks later therefore sees the other. Whoever sees a rival withdraws. A
-//! rank cannot decide instead: the roll that looked first may have seen nobody, and is running
-//! already.
+//! two rolls, the one that looks later therefore sees the other. A roll that sees a rival
+//! withdraws. A rank cannot decide instead: the roll that looked first may have seen no rival, and
+//! is running already.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +21,7 @@ use crate::{
     util::shown::{bare, listed},
 };
 
-/// A claim expires, so that a roll whose agent is gone does not keep its pools for ever.
+/// A claim expires, so that a roll whose agent is gone does not keep its pools indefinitely.
 pub(crate) const LASTS: Duration = Duration::from_secs(30);
 pub(crate) const RENEW_AFTER: Duration = Duration::from_secs(10);
 pub(crate) const OPTIONS: Options = Options {
@@ -60,9 +60,9 @@ pub struct RollClaim {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Contest {
     Won,
-    /// The roll must withdraw its claim, and may try again after a random pause.
+    /// The roll must withdraw its claim, and may try again after a random delay.
     Undecided(String),
-    /// Another roll runs in one of the pools. This is its claim.
+    /// Another roll, which has this claim, runs in one of the pools.
     Lost(RollClaim),
 }
 
@@ -81,16 +81,17 @@ impl RollClaim {
             let Ok(claim) = record.value.decode_compact::<Self>() else {
                 continue;
             };
-            if !nodes
-                .get(&record.source_node)
-                .is_some_and(|node| claim.has_ended_at(node))
-            {
-                claims.push(Self {
-                    id: record.key,
-                    node_id: record.source_node.to_string(),
-                    ..claim
-                });
+
+            let node = nodes.get(&record.source_node);
+            if node.is_some_and(|node| claim.has_ended_at(node)) {
+                continue;
             }
+
+            claims.push(Self {
+                id: record.key,
+                node_id: record.source_node.to_string(),
+                ..claim
+            });
         }
         claims
     }
@@ -103,23 +104,17 @@ impl RollClaim {
     /// Decides an attempt. `claims` must have been read after the `holders` of this claim were
     /// known.
     pub(crate) fn contest(&self, holders: &Holders, claims: &[Self]) -> Contest {
-        let is_alive = |rival: &Self| {
-            holders
-                .confirmed
-                .iter()
-                .any(|node| node.as_str() == rival.node_id)
-        };
-        if let Some(rival) = self
-            .rivals(claims)
-            .find(|rival| rival.is_running && is_alive(rival))
-        {
+        let mut running_rivals = self.rivals(claims).filter(|rival| rival.is_running);
+        if let Some(rival) = running_rivals.find(|rival| rival.is_node_among(holders)) {
             return Contest::Lost(rival.clone());
         }
+
         if let Some(rival) = self.rivals(claims).next() {
             let reason =
                 format!("{rival} has a claim, which ends within {LASTS:?} unless that roll runs");
             return Contest::Undecided(reason);
         }
+
         let missing: Vec<_> = holders
             .lacking
             .union(&holders.silent)
@@ -130,6 +125,14 @@ impl RollClaim {
         } else {
             Contest::Undecided(format!("{} has not confirmed the claim", listed(missing)))
         }
+    }
+
+    /// Whether this claim's node has confirmed a record, which shows that the node is alive.
+    fn is_node_among(&self, holders: &Holders) -> bool {
+        holders
+            .confirmed
+            .iter()
+            .any(|node| node.as_str() == self.node_id)
     }
 
     /// The roll that stops this running one. It can have started only while their nodes were cut
@@ -145,13 +148,13 @@ impl RollClaim {
     }
 
     /// The author of the roll's drains. It has the roll's id, because an operator's drain writes
-    /// the standing orders again under new ids.
+    /// the active orders again under new ids.
     pub(crate) fn author(&self) -> String {
-        DrainAuthor::Roll {
+        let author = DrainAuthor::Roll {
             id: &self.id,
             user: &self.who,
-        }
-        .to_string()
+        };
+        author.to_string()
     }
 
     pub(crate) fn has_given(&self, order: &Order) -> bool {
@@ -169,22 +172,21 @@ impl RollClaim {
         } else {
             format!("at {backends}")
         };
-        let pools = listed(
-            self.pools
-                .iter()
-                .filter(|pool| !pool.is_empty())
-                .map(|pool| bare(pool)),
-        );
+
+        let named_pools = self.pools.iter().filter(|pool| !pool.is_empty());
+        let pools = listed(named_pools.map(|pool| bare(pool)));
         let pools = if pools.is_empty() {
             pools
         } else {
             format!(" in pool {pools}")
         };
+
         let reason = if self.why.is_empty() {
             String::new()
         } else {
             format!(": {}", bare(&self.why))
         };
+
         format!("{self} is {position}{pools} ({begun} of {total}){reason}")
     }
 }

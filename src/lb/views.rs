@@ -35,18 +35,16 @@ impl<V> Views<V> {
             .map(|(_, view)| Arc::clone(view))
     }
 
-    /// Calls `look` with a key's view, under the lock of its shard: it must be quick.
+    /// Calls `inspect` with a key's view. It runs under the lock of the shard, so it must be quick.
     pub(crate) fn look<R>(&self, key: &str, inspect: impl FnOnce(Option<&V>) -> R) -> R {
         let (hash, shard) = self.shards.place(key);
-        inspect(
-            read(shard)
-                .find(hash, has_key(key))
-                .map(|(_, view)| view.borrow()),
-        )
+        let rows = read(shard);
+        let row = rows.find(hash, has_key(key));
+        inspect(row.map(|(_, view)| view.borrow()))
     }
 
-    /// Returns a key's view, which `make` creates if there is none. No removal comes between
-    /// finding it and `touch`.
+    /// Returns a key's view, which `make` creates if there is none. The view cannot be removed
+    /// between the lookup and the call of `touch`.
     pub(crate) fn get_or(
         &self,
         key: &str,
@@ -58,6 +56,7 @@ impl<V> Views<V> {
             touch(stored);
             return Arc::clone(stored);
         }
+
         let key: Arc<str> = key.into();
         let mut shard = write(shard);
         let entry = shard.entry(hash, has_key(&key), |row| self.hash_of(row));
@@ -78,7 +77,7 @@ impl<V> Views<V> {
         }
     }
 
-    /// Removes the views that are not to be kept.
+    /// Removes the views for which `keep` returns `false`.
     pub(crate) fn retain(&self, keep: impl Fn(&Arc<V>) -> bool) {
         for shard in self.shards.all() {
             write(shard).retain(|(_, view)| keep(view));
@@ -90,6 +89,7 @@ impl<V> Views<V> {
         let Some(view) = view else {
             return self.remove_if(key, |_| true);
         };
+
         let (hash, shard) = self.shards.place(key);
         let row = (Arc::clone(key), Arc::clone(view));
         write(shard)
@@ -100,7 +100,8 @@ impl<V> Views<V> {
     pub(crate) fn all(&self) -> BTreeMap<String, Arc<V>> {
         let mut all = BTreeMap::new();
         for shard in self.shards.all() {
-            // Sorted after the lock: a writer that waits for it holds up the readers.
+            // The rows are sorted after unlocking: a writer that waits for the lock blocks the
+            // readers.
             let rows: Vec<_> = read(shard).iter().cloned().collect();
             all.extend(rows.into_iter().map(|(key, view)| (key.to_string(), view)));
         }

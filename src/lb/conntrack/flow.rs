@@ -3,7 +3,7 @@
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
@@ -69,10 +69,17 @@ impl Hash for FlowKey {
             (self.src, self.dst, self.protocol).hash(state);
             return;
         };
-        let [src, dst] =
-            [src, dst].map(|at| u128::from(at.ip().to_bits()) << 16 | u128::from(at.port()));
+
+        let src = pack_ipv4(src);
+        let dst = pack_ipv4(dst);
         state.write_u128(src << 56 | dst << 8 | u128::from(self.protocol.0));
     }
+}
+
+/// An IPv4 address and its port in 48 bits.
+#[inline]
+fn pack_ipv4(address: SocketAddrV4) -> u128 {
+    u128::from(address.ip().to_bits()) << 16 | u128::from(address.port())
 }
 
 impl FlowKey {
@@ -96,10 +103,9 @@ impl FlowKey {
 
     /// Strips IPv6 flow labels and scopes.
     pub(super) fn plain(self) -> Self {
-        let plain = |at: SocketAddr| SocketAddr::new(at.ip(), at.port());
         Self {
-            src: plain(self.src),
-            dst: plain(self.dst),
+            src: SocketAddr::new(self.src.ip(), self.src.port()),
+            dst: SocketAddr::new(self.dst.ip(), self.dst.port()),
             protocol: self.protocol,
         }
     }
@@ -124,7 +130,8 @@ impl FlowKey {
         }
 
         if usize::from(packed.len) == MIXED_LEN {
-            packed.push(&[self.src.is_ipv6().into()]); // tells which of the two addresses is IPv6
+            // The last byte says which of the two addresses is IPv6.
+            packed.push(&[self.src.is_ipv6().into()]);
         }
         packed
     }
@@ -146,6 +153,7 @@ impl FlowKey {
             },
             _ => return None,
         };
+
         let src = address(rest.get(..src_len)?)?;
         let dst = address(rest.get(src_len..src_len + dst_len)?)?;
         Some(Self {
@@ -211,17 +219,23 @@ fn address(bytes: &[u8]) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, u16::from_be_bytes(*port)))
 }
 
-/// RFC 4648 §5, without padding.
+/// The alphabet of base64url (RFC 4648 §5), which is used without padding.
 const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
 fn base64url(bytes: &[u8]) -> String {
-    let digits = bytes.chunks(3).flat_map(|chunk| {
-        let at = |place: usize| u32::from(chunk.get(place).copied().unwrap_or(0));
-        let word = at(0) << 16 | at(1) << 8 | at(2);
-        (0..=chunk.len())
-            .map(move |place| char::from(DIGITS[(word >> (18 - 6 * place) & 63) as usize]))
-    });
-    digits.collect()
+    bytes.chunks(3).flat_map(encode_chunk).collect()
+}
+
+/// Encodes one to three bytes as two to four digits.
+#[inline]
+fn encode_chunk(chunk: &[u8]) -> impl Iterator<Item = char> {
+    let byte = |index: usize| u32::from(chunk.get(index).copied().unwrap_or(0));
+    let word = byte(0) << 16 | byte(1) << 8 | byte(2);
+
+    (0..=chunk.len()).map(move |index| {
+        let value = word >> (18 - 6 * index) & 63;
+        char::from(DIGITS[value as usize])
+    })
 }
 
 fn from_base64url(text: &str) -> Option<Vec<u8>> {
@@ -232,12 +246,16 @@ fn from_base64url(text: &str) -> Option<Vec<u8>> {
             let digit = chunk.get(index).copied().unwrap_or(DIGITS[0]);
             word = word << 6 | u32::from(digit_value(digit)?);
         }
+
         let word_bytes = word.to_be_bytes();
         let count = chunk.len().checked_sub(1).filter(|count| *count > 0)?;
+
         // Padding bits must be zero, or one flow would have several keys.
-        if word_bytes[1 + count..].iter().any(|byte| *byte != 0) {
+        let padding = &word_bytes[1 + count..];
+        if padding.iter().any(|byte| *byte != 0) {
             return None;
         }
+
         bytes.extend(&word_bytes[1..=count]);
     }
     Some(bytes)
@@ -272,9 +290,9 @@ pub struct Flow {
     pub created: SystemTime,
     /// The time of the last packet. Shared in whole seconds.
     pub last_seen: SystemTime,
-    /// How many packets were seen.
+    /// The number of packets that were seen.
     pub packets: u64,
-    /// How many bytes they had.
+    /// The number of bytes in those packets.
     pub bytes: u64,
     /// Fields of a later version of this library, passed on unchanged.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -326,10 +344,10 @@ pub(crate) struct Claim {
     pub(crate) flow: Flow,
 }
 
-/// Limit on a later version's fields, which are stored and rewritten for each flow.
+/// The maximum length of a later version's fields, which are stored and rewritten for each flow.
 const EXTRA_LEN_MAX: usize = 64;
 
-/// The first byte of a claim.
+/// The flags in the first byte of a claim.
 const CLOSED: u8 = 1;
 const NAT_V4: u8 = 2;
 const NAT_V6: u8 = 4;
@@ -346,22 +364,28 @@ impl Claim {
 
     pub(crate) fn to_value(&self) -> Result<Value, Error> {
         let flow = &self.flow;
-        let nat = flow
-            .nat
-            .map(|nat| if nat.is_ipv4() { NAT_V4 } else { NAT_V6 });
+        let closed_flag = if self.closed { CLOSED } else { 0 };
+        let nat_flag = match flow.nat {
+            None => 0,
+            Some(SocketAddr::V4(_)) => NAT_V4,
+            Some(SocketAddr::V6(_)) => NAT_V6,
+        };
         let created = seconds(flow.created);
         let last_seen = seconds(flow.last_seen);
+
         let mut bytes = Vec::with_capacity(32);
-        bytes.push(if self.closed { CLOSED } else { 0 } | nat.unwrap_or(0));
+        bytes.push(closed_flag | nat_flag);
         put_number(&mut bytes, self.generation.into());
         put_number(&mut bytes, created);
         put_number(&mut bytes, last_seen.saturating_sub(created));
         put_number(&mut bytes, flow.packets);
         put_number(&mut bytes, flow.bytes);
+
         if let Some(nat) = flow.nat {
             put_address(&mut bytes, nat);
         }
         bytes.extend(&flow.extra);
+
         Value::encode(&serde_bytes::ByteBuf::from(bytes))
     }
 
@@ -377,27 +401,29 @@ impl Claim {
         if flags & !KNOWN != 0 {
             return None;
         }
+
         let generation = u32::try_from(take_number(&mut bytes)?).ok()?;
         let created = take_number(&mut bytes)?;
-        let last_seen = created.checked_add(take_number(&mut bytes)?)?;
+        let age = take_number(&mut bytes)?;
+        let last_seen = created.checked_add(age)?;
         let packets = take_number(&mut bytes)?;
         let byte_count = take_number(&mut bytes)?;
+
         let nat = match flags & (NAT_V4 | NAT_V6) {
             0 => None,
             NAT_V4 => Some(address(bytes.split_off(..6)?)?),
             NAT_V6 => Some(address(bytes.split_off(..18)?)?),
             _ => return None,
         };
+
         if bytes.len() > EXTRA_LEN_MAX {
             return None;
         }
-        let time = |seconds| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds));
-        let created = time(created)?;
-        let last_seen = time(last_seen)?;
+
         let flow = Flow {
             nat,
-            created,
-            last_seen,
+            created: from_unix_seconds(created)?,
+            last_seen: from_unix_seconds(last_seen)?,
             packets,
             bytes: byte_count,
             extra: bytes.to_vec(),
@@ -416,7 +442,12 @@ fn seconds(time: SystemTime) -> u64 {
         .as_secs()
 }
 
-/// Seven bits a byte, the lowest first, the highest bit set on all but the last (LEB128).
+fn from_unix_seconds(seconds: u64) -> Option<SystemTime> {
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds))
+}
+
+/// Appends a number in LEB128: seven bits per byte, the lowest first, with the highest bit set on
+/// all bytes but the last.
 fn put_number(bytes: &mut Vec<u8>, mut number: u64) {
     while number > 0x7f {
         bytes.push((number & 0x7f) as u8 | 0x80);
@@ -430,9 +461,11 @@ fn take_number(bytes: &mut &[u8]) -> Option<u64> {
     for index in 0..10 {
         let byte = bytes.split_off_first()?;
         let part = u64::from(byte & 0x7f);
+        // The tenth byte holds only bit 63.
         if index == 9 && part > 1 {
             return None;
         }
+
         number |= part << (7 * index);
         if byte & 0x80 == 0 {
             return Some(number);
@@ -455,35 +488,45 @@ mod tests {
         (ip, any::<u16>()).prop_map(SocketAddr::from)
     }
 
+    fn round_trip(claim: &Claim) -> Claim {
+        let value = claim.to_value().unwrap();
+        Claim::from_value(&value).unwrap()
+    }
+
     proptest! {
         #[test]
-        fn a_key_comes_back_and_no_other_text_gives_it(
-            src in any_address(), dst in any_address(), protocol: u8, other in "[A-Za-z0-9_=-]{0,52}",
+        fn a_key_round_trips_and_has_only_one_encoding(
+            src in any_address(),
+            dst in any_address(),
+            protocol: u8,
+            other in "[A-Za-z0-9_=-]{0,52}",
         ) {
             let key = FlowKey::new(src, dst, FlowProtocol(protocol));
             let text = key.to_key();
             prop_assert!(text.len() <= 50);
             prop_assert_eq!(FlowKey::from_key(&text), Some(key));
+
             if let Some(flow) = FlowKey::from_key(&other) {
                 prop_assert_eq!(flow.to_key(), other);
             }
         }
 
         #[test]
-        fn a_claim_comes_back_and_any_bytes_are_read_or_refused(
+        fn a_claim_round_trips_and_any_bytes_are_decoded_or_refused(
             generation: u32, closed: bool, nat in proptest::option::of(any_address()),
             created in 0_u64..1 << 33, age in 0_u64..1 << 33, packets: u64, bytes: u64,
             extra in proptest::collection::vec(any::<u8>(), 0..9),
             junk in proptest::collection::vec(any::<u8>(), 0..40),
         ) {
-            let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-            let (created, last_seen) = (at(created), at(created + age));
+            let last_seen = from_unix_seconds(created + age).unwrap();
+            let created = from_unix_seconds(created).unwrap();
             let flow = Flow { nat, created, last_seen, packets, bytes, extra };
             let claim = Claim { generation, closed, flow };
-            prop_assert_eq!(Claim::from_value(&claim.to_value().unwrap()).unwrap(), claim);
+            prop_assert_eq!(round_trip(&claim), claim);
+
             let junk = Value::encode(&serde_bytes::ByteBuf::from(junk)).unwrap();
             if let Ok(decoded) = Claim::from_value(&junk) {
-                prop_assert_eq!(Claim::from_value(&decoded.to_value().unwrap()).unwrap(), decoded);
+                prop_assert_eq!(round_trip(&decoded), decoded);
             }
         }
     }
@@ -493,6 +536,7 @@ mod tests {
         assert_eq!(base64url(b"foobar"), "Zm9vYmFy");
         assert_eq!(base64url(b"foob"), "Zm9vYg");
         assert_eq!(base64url(&[0xfb, 0xff]), "-_8");
+
         assert_eq!(
             from_base64url("Zm9vYh"),
             None,

@@ -1,8 +1,8 @@
 //! Counts the packets of this node's flows without the table's lock.
 //!
-//! The state machine grants a *lease* for a flow that it carries: for so long and so many packets,
-//! none of its rules is due. It revokes the lease, and takes the counts, before it changes the flow
-//! or decides by its packets. So no rule of ownership is repeated here.
+//! The state machine grants a *lease* for a flow that it carries: a time and a number of packets
+//! within which none of its rules applies. It revokes the lease, and collects the counts, before it
+//! changes the flow or bases a decision on its packets. So no rule of ownership is repeated here.
 
 use std::{net::SocketAddr, sync::Mutex, time::SystemTime};
 
@@ -16,7 +16,7 @@ use crate::{
     util::{clock, sync::lock},
 };
 
-/// Enough that threads seldom meet. At a million flows, growing one takes about 0.1 ms.
+/// Enough shards that threads seldom contend. At a million flows, growing one takes about 0.1 ms.
 const SHARDS: usize = 256;
 
 pub(crate) struct FlowLeases {
@@ -59,6 +59,7 @@ impl FlowLease {
     /// Adds the counts to the flow. Returns the time of the last packet, if there was any.
     pub(super) fn add_to(&self, flow: &mut Flow) -> Option<Moment> {
         let (seen_at, last_seen) = self.last_packet?;
+
         flow.packets = flow.packets.saturating_add(self.packets);
         flow.bytes = flow.bytes.saturating_add(self.bytes);
         flow.last_seen = last_seen;
@@ -68,10 +69,9 @@ impl FlowLease {
 
 impl FlowLeases {
     pub(super) fn new(salt: u64) -> Self {
+        let shards = std::iter::repeat_with(LeaseShard::default).take(SHARDS);
         Self {
-            shards: std::iter::repeat_with(LeaseShard::default)
-                .take(SHARDS)
-                .collect(),
+            shards: shards.collect(),
             hasher: KeyHasher::new(salt),
         }
     }

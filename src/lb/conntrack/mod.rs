@@ -52,16 +52,16 @@ use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::clock}
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConntrackRules {
-    /// A flow without packets for this long expires on every node. A value below the clients' idle
-    /// time loses flows; a higher one keeps dead flows for longer. Default: 60 s.
+    /// The idle time after which a flow expires on every node. A value below the clients' idle time
+    /// loses flows; a higher one keeps dead flows for longer. Default: 60 s.
     pub ttl: Duration,
     /// Younger flows are not shared: they cost other nodes nothing, but are lost with their node.
     /// Default: 1 s.
     pub min_age: Duration,
-    /// A flow with this many packets is shared whatever its age. Default: 8.
+    /// The number of packets at which a flow is shared whatever its age. Default: 8.
     pub min_packets: u64,
-    /// The most flows that the table tracks per other node; further ones are skipped, with a warning.
-    /// Their records are still stored and replicated. Default: 262,144.
+    /// The maximum number of flows that the table tracks per other node; further ones are skipped,
+    /// with a warning. Their records are still stored and replicated. Default: 262,144.
     pub max_per_source: usize,
 }
 
@@ -92,9 +92,9 @@ pub struct FlowView {
     pub flow: Flow,
     /// The node that carries the flow.
     pub owner: NodeId,
-    /// How often it has passed from one node to another.
+    /// The number of times that the flow has passed from one node to another.
     pub generation: u32,
-    /// This node carries it.
+    /// This node carries the flow.
     pub is_own: bool,
     /// The owner is dead, has left or is unreachable, and no node has taken over yet.
     pub is_orphaned: bool,
@@ -124,8 +124,8 @@ pub struct ConntrackStats {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Handover {
-    /// This node now carries the flow. Its packets have come here, or the previous owner is gone, or
-    /// was this node before its process restarted.
+    /// This node now carries the flow. Its packets have come here, or the previous owner is gone,
+    /// or was this node before its process restarted.
     Taken {
         /// The flow as the previous owner last shared it.
         flow: Flow,
@@ -143,6 +143,25 @@ pub enum Handover {
 enum Handovers {
     Flows(Arc<[(FlowKey, Handover)]>),
     Lagged(u64),
+}
+
+impl Handovers {
+    fn deliver(&self, callback: &impl Fn(&FlowKey, &Handover)) {
+        match self {
+            Self::Flows(flows) => {
+                for (key, handover) in flows.as_ref() {
+                    callback(key, handover);
+                }
+            }
+            Self::Lagged(missed) => {
+                tracing::warn!(
+                    missed,
+                    advice = "do less in it, and read the rest with `Conntrack::all`",
+                    "a callback for promoted flows is too slow; batches were dropped"
+                );
+            }
+        }
+    }
 }
 
 impl Publishable for Handovers {
@@ -234,9 +253,11 @@ impl Conntrack {
     /// [`Error::InvalidReport`] if a rule is out of range; any error of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: ConntrackRules) -> Result<Self, Error> {
         rules.check()?;
+
         let handovers = Arc::new(Subscribers::new(Arc::clone(cluster.driver().threads())));
         let publisher = Arc::clone(&handovers);
         let sink = Box::new(move |flows: Vec<_>| publisher.publish(Handovers::Flows(flows.into())));
+
         let logic = Flows::new(rules, cluster.node_id(), sink).salted(clock::entropy());
         let inner = Arc::new(Inner {
             leases: Arc::clone(&logic.leases),
@@ -244,14 +265,14 @@ impl Conntrack {
             handovers,
         });
 
-        let table = Arc::downgrade(&inner);
-        cluster
-            .driver()
-            .on_transition(TransitionListener::Conntrack, move |transition| {
-                if let Some(table) = table.upgrade() {
-                    table.on_transition(transition);
-                }
-            });
+        let weak_inner = Arc::downgrade(&inner);
+        let driver = cluster.driver();
+        driver.on_transition(TransitionListener::Conntrack, move |transition| {
+            if let Some(inner) = weak_inner.upgrade() {
+                inner.on_transition(transition);
+            }
+        });
+
         Ok(Self(inner))
     }
 
@@ -260,8 +281,8 @@ impl Conntrack {
     ///
     /// A flow that gets these calls does not expire, whichever node makes them. This node takes
     /// another node's flow over, but not within a tenth of the time to live after that node has
-    /// claimed it. So a flow whose packets alternate between two nodes changes hands only that often.
-    /// Packets that come while another node carries the flow are not counted.
+    /// claimed it. So a flow whose packets alternate between two nodes changes its owner only that
+    /// often. Packets that come while another node carries the flow are not counted.
     ///
     /// For a flow that this node carries, this takes no lock that all flows share.
     ///
@@ -291,8 +312,8 @@ impl Conntrack {
     /// Returns the number of flows to a backend, at all nodes. It does not include another node's
     /// flows that are too young to be shared.
     ///
-    /// Report this to a drain, and not only this node's flows: those of a node that leaves go on at
-    /// another. [`Fleet::count_flows`](super::Fleet::count_flows) does that.
+    /// Report this to a drain, and not only this node's flows: those of a node that leaves continue
+    /// at another. [`Fleet::count_flows`](super::Fleet::count_flows) does that.
     #[must_use]
     pub fn count(&self, backend: SocketAddr) -> usize {
         self.0.table.look(|logic| logic.count(backend))
@@ -322,10 +343,9 @@ impl Conntrack {
         reason = "a flow that has passed on needs no update"
     )]
     pub fn update(&self, key: &FlowKey, flow: Flow) -> bool {
-        let take = |stored: &mut Flow| stored.replace(flow);
-        self.0
-            .table
-            .act(|logic, now, changes| logic.update(&key.plain(), now, changes, take))
+        let table = &self.0.table;
+        let replace = |stored: &mut Flow| stored.replace(flow);
+        table.act(|logic, now, changes| logic.update(&key.plain(), now, changes, replace))
     }
 
     /// Counts packets of a flow, and takes it over if its owner is suspect or gone. Returns `false`
@@ -337,10 +357,8 @@ impl Conntrack {
     )]
     pub fn seen(&self, key: &FlowKey, packets: u64, bytes: u64) -> bool {
         let Inner { table, leases, .. } = &*self.0;
-        if leases
-            .count(key, packets, bytes, table.host.link.now())
-            .is_some()
-        {
+        let lease = leases.count(key, packets, bytes, table.host.link.now());
+        if lease.is_some() {
             return true;
         }
 
@@ -354,9 +372,8 @@ impl Conntrack {
         reason = "a flow that has passed on ends elsewhere"
     )]
     pub fn remove(&self, key: &FlowKey) -> bool {
-        self.0
-            .table
-            .act(|logic, now, changes| logic.remove(&key.plain(), now, changes))
+        let table = &self.0.table;
+        table.act(|logic, now, changes| logic.remove(&key.plain(), now, changes))
     }
 
     /// Looks up a flow of any node.
@@ -369,20 +386,20 @@ impl Conntrack {
     /// snapshot.
     #[must_use]
     pub fn all(&self) -> Vec<(FlowKey, FlowView)> {
-        let views = |place| self.0.table.look(|logic| logic.views(place));
-        let mut all: Vec<_> = (0..SHARDS).flat_map(views).collect();
-        all.sort_unstable_by_key(|(key, _)| *key);
-        all
+        let shard_views = |index| self.0.table.look(|logic| logic.views(index));
+        let mut flows: Vec<_> = (0..SHARDS).flat_map(shard_views).collect();
+        flows.sort_unstable_by_key(|(key, _)| *key);
+        flows
     }
 
-    /// Calls `callback` for every flow that this node takes over, yields or lets expire, in order, on a
-    /// dedicated thread. A callback that falls 1,024 batches behind misses some, which is logged;
-    /// [`all`](Self::all) still has them.
+    /// Calls `callback` for every flow that this node takes over, yields or lets expire, in order,
+    /// on a dedicated thread. A callback that falls 1,024 batches behind misses some, which is
+    /// logged; [`all`](Self::all) still has them.
     ///
-    /// A node yields a flow after a double takeover, after another node's [`insert`](Self::insert) or [`route`](Self::route),
-    /// or after it was declared dead. A local `insert` may bring the flow back before the callback
-    /// runs. Drop it only if [`lookup`](Self::lookup) does not say `is_own`, under a lock that the
-    /// program also holds around its inserts.
+    /// A node yields a flow after a double takeover, after another node's [`insert`](Self::insert)
+    /// or [`route`](Self::route), or after it was declared dead. A local `insert` may bring the
+    /// flow back before the callback runs. Drop it only if [`lookup`](Self::lookup) does not say
+    /// `is_own`, under a lock that the application also holds around its inserts.
     ///
     /// A callback that has a handle of the table keeps it attached until it is
     /// [unsubscribed](Subscription::unsubscribe).
@@ -409,22 +426,8 @@ impl Conntrack {
         &self,
         callback: impl Fn(&FlowKey, &Handover) + Send + Sync + 'static,
     ) -> Subscription {
-        self.0
-            .handovers
-            .subscribe(Box::new(move |batch| match batch {
-                Handovers::Flows(flows) => {
-                    for (key, handover) in flows.as_ref() {
-                        callback(key, handover);
-                    }
-                }
-                Handovers::Lagged(missed) => {
-                    tracing::warn!(
-                        missed,
-                        advice = "do less in it, and read the rest with `Conntrack::all`",
-                        "a callback for promoted flows is too slow; batches were dropped"
-                    );
-                }
-            }))
+        let subscriber = move |batch: &Handovers| batch.deliver(&callback);
+        self.0.handovers.subscribe(Box::new(subscriber))
     }
 
     /// Like [`on_handover`](Self::on_handover), for takeovers only. A data path should use

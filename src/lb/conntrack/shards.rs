@@ -6,8 +6,8 @@ use siphasher::sip::SipHasher13;
 
 use super::flow::{FlowKey, PackedKey};
 
-/// At a million flows each shard has about 250, which take some ten microseconds to go through;
-/// empty ones take 130 kB in all.
+/// The number of shards. At a million flows each has about 250, which take some ten microseconds to
+/// scan. Empty shards take 130 kB in total.
 pub(super) const SHARDS: usize = 4_096;
 
 /// A key with its hash, which finds both its shard and its row there.
@@ -17,7 +17,8 @@ pub(super) struct HashedKey {
 }
 
 impl HashedKey {
-    /// A shard's own table uses the highest and the lowest bits.
+    /// The key's shard among `count`. It comes from the middle bits of the hash, because a shard's
+    /// own table uses the highest and the lowest.
     pub(super) const fn shard_among(&self, count: usize) -> usize {
         (self.hash >> 32) as usize % count
     }
@@ -36,6 +37,11 @@ impl KeyHasher {
         let packed = key.packed();
         let hash = self.0.hash(packed.as_bytes());
         HashedKey { packed, hash }
+    }
+
+    #[inline]
+    fn hash_row<T>(&self, (key, _): &(PackedKey, T)) -> u64 {
+        self.0.hash(key.as_bytes())
     }
 }
 
@@ -65,25 +71,20 @@ impl<T> FlowRows<T> {
         hasher: &KeyHasher,
         new: impl FnOnce() -> T,
     ) -> &mut T {
-        let entry = self.0.entry(
-            key.hash,
-            |row| row.0 == key.packed,
-            |row| hasher.0.hash(row.0.as_bytes()),
-        );
-        &mut entry.or_insert_with(|| (key.packed, new())).into_mut().1
+        let has_key = |row: &(PackedKey, T)| row.0 == key.packed;
+        let entry = self.0.entry(key.hash, has_key, |row| hasher.hash_row(row));
+        let (_, value) = entry.or_insert_with(|| (key.packed, new())).into_mut();
+        value
     }
 
     pub(super) fn remove(&mut self, key: &HashedKey, hasher: &KeyHasher) -> Option<T> {
-        let entry = self
-            .0
-            .find_entry(key.hash, |row| row.0 == key.packed)
-            .ok()?;
-        let ((_, value), _) = entry.remove();
+        let entry = self.0.find_entry(key.hash, |row| row.0 == key.packed);
+        let ((_, value), _) = entry.ok()?.remove();
 
-        // The memory of a burst goes with its flows.
+        // Release the memory that a burst of flows has left.
         if self.0.len() < self.0.capacity() / 8 {
-            self.0
-                .shrink_to(self.0.len() * 2, |row| hasher.0.hash(row.0.as_bytes()));
+            let capacity = self.0.len() * 2;
+            self.0.shrink_to(capacity, |row| hasher.hash_row(row));
         }
         Some(value)
     }
@@ -96,10 +97,9 @@ pub(super) struct Shards<T> {
 
 impl<T> Shards<T> {
     pub(super) fn new(salt: u64) -> Self {
+        let shards = std::iter::repeat_with(FlowRows::default).take(SHARDS);
         Self {
-            shards: std::iter::repeat_with(FlowRows::default)
-                .take(SHARDS)
-                .collect(),
+            shards: shards.collect(),
             hasher: KeyHasher::new(salt),
         }
     }

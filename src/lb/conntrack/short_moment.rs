@@ -4,7 +4,7 @@ use std::{num::NonZeroU64, time::Duration};
 
 use crate::lb::live_nodes::Moment;
 
-/// Nanoseconds plus one, so that `None` takes no memory of its own. That lasts 584 years.
+/// Nanoseconds plus one, so that `None` takes no memory of its own. The range is 584 years.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ShortMoment(NonZeroU64);
 

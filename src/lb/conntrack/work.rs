@@ -7,12 +7,13 @@ use std::time::Duration;
 use super::flow::{FlowKey, PackedKey};
 use crate::lb::live_nodes::Moment;
 
-/// Due times are rounded up to this, so that flows are processed and sent in batches.
+/// Due times are rounded up to a multiple of this interval, so that flows are processed and sent in
+/// batches.
 const GRID: Duration = Duration::from_millis(10);
 /// Roughly the number of flows processed in one call; each costs up to a few microseconds.
 pub(super) const PAGE: usize = 256;
 
-/// The kinds of work. Each has its own order, so that a backlog of one does not starve the others.
+/// The kinds of work. Each has its own queue, so that a backlog of one does not starve the others.
 #[derive(Clone, Copy)]
 pub(super) enum FlowTask {
     /// Check the flow's timers: sharing, refresh, expiry and takeover.
@@ -28,39 +29,39 @@ pub(super) struct WorkQueue([BTreeMap<Moment, VecDeque<PackedKey>>; 3]);
 
 impl WorkQueue {
     pub(super) fn push(&mut self, task: FlowTask, due_at: Moment, key: FlowKey) {
-        self.0[task as usize]
-            .entry(on_grid(due_at))
-            .or_default()
-            .push_back(key.packed());
+        let queue = &mut self.0[task as usize];
+        let batch = queue.entry(on_grid(due_at)).or_default();
+        batch.push_back(key.packed());
     }
 
-    /// Takes the earliest flow that is due by `now`, with its due time.
+    /// Dequeues the earliest flow that is due by `now`, with its due time.
     pub(super) fn pop(&mut self, task: FlowTask, now: Moment) -> Option<(Moment, FlowKey)> {
-        let mut first = self.0[task as usize]
-            .first_entry()
-            .filter(|first| *first.key() <= now)?;
-        let due_at = *first.key();
-        let key = first.get_mut().pop_front()?;
-        if first.get().is_empty() {
-            first.remove();
+        let mut batch = self.0[task as usize].first_entry()?;
+        let due_at = *batch.key();
+        if due_at > now {
+            return None;
+        }
+
+        let key = batch.get_mut().pop_front()?;
+        if batch.get().is_empty() {
+            batch.remove();
         }
         Some((due_at, key.unpacked()))
     }
 
     pub(super) fn next(&self, task: FlowTask) -> Option<Moment> {
-        self.0[task as usize]
-            .first_key_value()
-            .map(|(due_at, _)| *due_at)
+        let (due_at, _) = self.0[task as usize].first_key_value()?;
+        Some(*due_at)
     }
 
     /// Turns the batches that are due into writes.
     pub(super) fn release(&mut self, now: Moment) {
         let [_, batches, writes] = &mut self.0;
-        while let Some(batch) = batches.first_entry().filter(|batch| *batch.key() <= now) {
-            writes
-                .entry(Moment::ZERO)
-                .or_default()
-                .extend(batch.remove());
+        while let Some(batch) = batches.first_entry()
+            && *batch.key() <= now
+        {
+            let ready = writes.entry(Moment::ZERO).or_default();
+            ready.extend(batch.remove());
         }
     }
 
@@ -71,6 +72,7 @@ impl WorkQueue {
 }
 
 pub(super) fn on_grid(time: Moment) -> Moment {
-    let grid = GRID.as_micros();
-    Duration::from_micros(u64::try_from(time.as_micros().div_ceil(grid) * grid).unwrap_or(u64::MAX))
+    let interval = GRID.as_micros();
+    let micros = time.as_micros().div_ceil(interval) * interval;
+    Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
 }

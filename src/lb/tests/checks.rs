@@ -3,234 +3,220 @@
 use std::sync::Arc;
 
 use super::{
-    model::id,
-    rules::{but, live, put, quiet, secs},
+    TableInputs as _,
+    support::{alive_nodes, changes, put, put_health, secs, with_liveness, zoned_nodes},
 };
 use crate::{
     StateType,
     lb::{
-        health::{Health, HealthLogic, HealthRule, HealthRules, HealthStatus},
-        live_nodes::{Live, LiveNode, Liveness, Moment, Sight},
+        health::{
+            Health, HealthLogic, HealthRule, HealthRules,
+            HealthStatus::{self, Healthy, Unhealthy},
+        },
+        live_nodes::{Live, Liveness, Moment},
         registers::TableWrite,
         table::TableLogic,
-        tests::TableInputs as _,
     },
 };
 
-fn checks(me: usize, rule: HealthRule, live: Arc<Live>) -> HealthLogic {
-    checks_with(
-        me,
-        HealthRules {
-            rule,
-            ..HealthRules::default()
-        },
-        live,
-    )
+/// A table at the local node of `live`.
+fn health_table(rule: HealthRule, live: Arc<Live>) -> HealthLogic {
+    let rules = HealthRules {
+        rule,
+        ..HealthRules::default()
+    };
+    health_table_with(rules, live)
 }
 
-fn checks_with(me: usize, rules: HealthRules, live: Arc<Live>) -> HealthLogic {
-    let mut table = HealthLogic::new(rules, id(me), Box::new(drop));
+fn health_table_with(rules: HealthRules, live: Arc<Live>) -> HealthLogic {
+    let mut table = HealthLogic::new(rules, live.me.clone(), Box::new(drop));
     table.begin_reading(true, Moment::ZERO);
-    table.set_live(live, Moment::ZERO, &mut quiet());
+    table.set_members(live);
     table
 }
 
-fn tell(table: &mut HealthLogic, write: &TableWrite, version: u64, source: usize) {
+/// Passes a write of node `source` to a table, as the store would.
+fn deliver(table: &mut HealthLogic, write: &TableWrite, version: u64, source: usize) {
     let value = write.value.clone().unwrap();
-    table.on_change(
-        &put(StateType::HEALTH, &write.key, value, version, source),
-        0,
-        Moment::ZERO,
-        &mut quiet(),
-    );
+    table.receive(&put(StateType::HEALTH, &write.key, value, version, source));
+}
+
+/// Reports a check of which `threshold` in a row change the report, and returns the verdict.
+fn report_status(table: &mut HealthLogic, status: HealthStatus, threshold: u32) -> HealthStatus {
+    table.report("b", Health::new(status, ""), threshold, &mut changes());
+    table.status("b").status
+}
+
+/// Reports a check, and returns the writes that it causes.
+fn report_and_write(table: &mut HealthLogic, health: Health) -> Vec<TableWrite> {
+    table.report("b", health, 1, &mut changes());
+    table.take_writes(Moment::ZERO)
 }
 
 #[test]
 fn a_report_changes_only_after_rise_or_fall_checks() {
-    use HealthStatus::{Healthy, Unhealthy};
-    let mut table = checks(0, HealthRule::Any, live(0, 1));
-    let mut found = |status, wanted| {
-        table.report("b", Health::new(status, ""), wanted, &mut quiet());
-        table.status("b").status
-    };
+    let mut table = health_table(HealthRule::Any, alive_nodes(0, 1));
+
+    let verdict = report_status(&mut table, Unhealthy, 3);
     assert_eq!(
-        found(Unhealthy, 3),
-        Unhealthy,
+        verdict, Unhealthy,
         "the first check of all is the best there is"
     );
-    assert_eq!([found(Healthy, 2), found(Healthy, 2)], [Unhealthy, Healthy]);
-    let flickers =
-        [Unhealthy, Unhealthy, Healthy, Unhealthy, Unhealthy].map(|status| found(status, 3));
-    assert_eq!(flickers, [Healthy; 5]);
-    assert_eq!(found(Unhealthy, 3), Unhealthy);
+
+    assert_eq!(report_status(&mut table, Healthy, 2), Unhealthy);
+    assert_eq!(report_status(&mut table, Healthy, 2), Healthy);
+
+    for status in [Unhealthy, Unhealthy, Healthy, Unhealthy, Unhealthy] {
+        assert_eq!(report_status(&mut table, status, 3), Healthy);
+    }
+
+    assert_eq!(report_status(&mut table, Unhealthy, 3), Unhealthy);
     assert_eq!(table.reported("b").unwrap().consecutive_failures, 3);
 }
 
 #[test]
 fn a_new_checker_needs_as_many_checks_to_contradict_the_others() {
-    let mut table = checks(0, HealthRule::Any, live(0, 2));
-    let healthy = crate::Value::encode(&Health::healthy()).unwrap();
-    table.on_change(
-        &put(StateType::HEALTH, "b", healthy, 1, 1),
-        0,
-        Moment::ZERO,
-        &mut quiet(),
-    );
-    for status in [HealthStatus::Healthy, HealthStatus::Unhealthy] {
-        table.report("b", Health::unhealthy("no answer"), 2, &mut quiet());
-        assert_eq!(table.status("b").status, status);
+    let mut table = health_table(HealthRule::Any, alive_nodes(0, 2));
+    table.receive(&put_health("b", &Health::healthy(), 1, 1));
+
+    for expected in [Healthy, Unhealthy] {
+        table.report("b", Health::unhealthy("no answer"), 2, &mut changes());
+        assert_eq!(table.status("b").status, expected);
     }
 }
 
 #[test]
 fn a_check_that_finds_nothing_new_is_not_written() {
-    let mut table = checks(0, HealthRule::Majority, live(0, 3));
-    let mut writes = |health: Health| {
-        table.report("b", health, 1, &mut quiet());
-        table.take_writes(Moment::ZERO).len()
-    };
-    assert_eq!(
-        [
-            writes(Health::healthy()),
-            writes(Health::healthy()),
-            writes(Health::healthy())
-        ],
-        [1, 0, 0]
-    );
+    let mut table = health_table(HealthRule::Majority, alive_nodes(0, 3));
     let refused = || Health::unhealthy("connection refused");
-    assert_eq!(
-        [
-            writes(refused()),
-            writes(refused()),
-            writes(Health::unhealthy("no answer"))
-        ],
-        [1, 0, 1]
-    );
-    // A rule of the program's own may go by how often it was found.
-    let rule = HealthRule::Custom(Arc::new(|_, _| HealthStatus::Healthy));
-    let mut table = checks(0, rule, live(0, 3));
+
+    assert_eq!(report_and_write(&mut table, Health::healthy()).len(), 1);
+    assert_eq!(report_and_write(&mut table, Health::healthy()).len(), 0);
+    assert_eq!(report_and_write(&mut table, Health::healthy()).len(), 0);
+
+    assert_eq!(report_and_write(&mut table, refused()).len(), 1);
+    assert_eq!(report_and_write(&mut table, refused()).len(), 0);
+    let other_reason = Health::unhealthy("no answer");
+    assert_eq!(report_and_write(&mut table, other_reason).len(), 1);
+
+    // A custom rule may depend on the number of failures, so each of them is written.
+    let rule = HealthRule::Custom(Arc::new(|_, _| Healthy));
+    let mut table = health_table(rule, alive_nodes(0, 3));
     for failures in 1..4 {
-        let mut found = refused();
-        found.consecutive_failures = failures;
-        table.report("b", found, 1, &mut quiet());
-        assert_eq!(table.take_writes(Moment::ZERO).len(), 1);
+        let mut health = refused();
+        health.consecutive_failures = failures;
+        assert_eq!(report_and_write(&mut table, health).len(), 1);
     }
+}
+
+/// Reports a passed check, and confirms its writes with `version`. Returns their number.
+fn pass_check(table: &mut HealthLogic, version: u64) -> usize {
+    let writes = report_and_write(table, Health::healthy());
+    for write in &writes {
+        deliver(table, write, version, 0);
+    }
+    writes.len()
 }
 
 #[test]
 fn a_check_that_finds_the_same_outdoes_what_one_has_said_since_that_is_gone() {
-    let all = live(0, 3);
-    let mut table = checks(0, HealthRule::Any, Arc::clone(&all));
-    let check = |table: &mut HealthLogic, version| {
-        table.report("b", Health::healthy(), 1, &mut quiet());
-        let written = table.take_writes(Moment::ZERO);
-        for write in &written {
-            tell(table, write, version, 0);
-        }
-        (written.len(), table.status("b").status)
-    };
-    assert_eq!(check(&mut table, 1), (1, HealthStatus::Healthy));
-    let unhealthy = crate::Value::encode(&Health::unhealthy("no answer")).unwrap();
-    table.on_change(
-        &put(StateType::HEALTH, "b", unhealthy, 2, 1),
-        0,
-        Moment::ZERO,
-        &mut quiet(),
-    );
-    table.set_live(but(&all, &[1], Liveness::Left, true), secs(1), &mut quiet());
+    let all_alive = alive_nodes(0, 3);
+    let mut table = health_table(HealthRule::Any, Arc::clone(&all_alive));
+    assert_eq!(pass_check(&mut table, 1), 1);
+    assert_eq!(table.status("b").status, Healthy);
+
+    table.receive(&put_health("b", &Health::unhealthy("no answer"), 2, 1));
+    let n1_left = with_liveness(&all_alive, &[1], Liveness::Left, true);
+    table.set_members_at(n1_left, secs(1));
     assert_eq!(
         table.status("b").status,
-        HealthStatus::Unhealthy,
+        Unhealthy,
         "its last word stands until others have checked"
     );
-    assert_eq!(check(&mut table, 3), (1, HealthStatus::Healthy));
-    assert_eq!(
-        check(&mut table, 4),
-        (0, HealthStatus::Healthy),
-        "once is enough"
-    );
+
+    assert_eq!(pass_check(&mut table, 3), 1);
+    assert_eq!(table.status("b").status, Healthy);
+
+    assert_eq!(pass_check(&mut table, 4), 0, "once is enough");
+    assert_eq!(table.status("b").status, Healthy);
 }
 
 #[test]
 fn of_two_checkers_that_disagree_one_writes_again_at_most() {
-    let mut tables = [0, 1].map(|me| checks(me, HealthRule::Any, live(me, 2)));
-    let (mut version, mut written) = (0, 0);
+    let mut tables = [0, 1].map(|node| health_table(HealthRule::Any, alive_nodes(node, 2)));
+
+    // Each write has the next version, so the count serves as the version too.
+    let mut write_count = 0;
     for _ in 0..20 {
-        for at in 0..2 {
-            let found = if at == 0 {
-                Health::healthy()
-            } else {
-                Health::unhealthy("no route")
-            };
-            tables[at].report("b", found, 1, &mut quiet());
-            for write in tables[at].take_writes(Moment::ZERO) {
-                version += 1;
-                written += 1;
+        let results = [Health::healthy(), Health::unhealthy("no route")];
+        for (node, health) in results.into_iter().enumerate() {
+            for write in report_and_write(&mut tables[node], health) {
+                write_count += 1;
                 for table in &mut tables {
-                    tell(table, &write, version, at);
+                    deliver(table, &write, write_count, node);
                 }
             }
         }
     }
-    assert!(written <= 3, "{written} writes for 40 checks");
+
+    assert!(write_count <= 3, "{write_count} writes for 40 checks");
 }
 
-/// The fewest and most checks of a backend in the second minute, with two zones and ten backends
-/// checked every 5 s. With `per_zone`, each zone is counted apart.
-fn checks_of_fleet(in_zone: usize, per_zone: bool) -> (usize, usize) {
-    let (nodes, rules) = (
-        2 * in_zone,
-        HealthRules {
-            per_zone,
-            ..HealthRules::default()
-        },
-    );
-    let peer = |number| {
-        (
-            id(number),
-            LiveNode::alive(Some(format!("z{}", number % 2))),
-        )
+/// The minimum and maximum number of checks of a backend in the second minute, with two zones and
+/// ten backends checked every 5 s. With `per_zone`, each zone is counted separately.
+fn check_count_range(nodes_per_zone: usize, per_zone: bool) -> (usize, usize) {
+    let node_count = 2 * nodes_per_zone;
+    let rules = HealthRules {
+        per_zone,
+        ..HealthRules::default()
     };
-    let live = |me| Live {
-        me: id(me),
-        nodes: (0..nodes).map(peer).collect(),
-        sight: Sight::Whole,
-    };
-    let mut tables: Vec<_> = (0..nodes)
-        .map(|me| checks_with(me, rules.clone(), Arc::new(live(me))))
+    let mut tables: Vec<_> = (0..node_count)
+        .map(|node| health_table_with(rules.clone(), zoned_nodes(node, node_count, 2)))
         .collect();
+
     let groups = if per_zone { 2 } else { 1 };
-    let (mut version, mut counts) = (0, vec![0; 10 * groups]);
-    for now in 0..120 {
-        for at in (0..nodes).filter(|at| (now + at) % 5 == 0) {
-            for backend in 0..10 {
-                let name = format!("web-{backend}");
-                if !tables[at].take_turn(&name, secs(now as u64), &mut quiet()) {
-                    continue;
-                }
-                counts[backend * groups + at % groups] += usize::from(now >= 60);
-                tables[at].report(&name, Health::healthy(), 1, &mut quiet());
+    let mut counts = vec![0; 10 * groups];
+    let mut version = 0;
+    for second in 0..120 {
+        let now = secs(second as u64);
+        for node in (0..node_count).filter(|node| (second + node) % 5 == 0) {
+            for backend in check_assigned_backends(&mut tables[node], now) {
+                counts[backend * groups + node % groups] += usize::from(second >= 60);
             }
-            for write in tables[at].take_writes(secs(now as u64)) {
+
+            for write in tables[node].take_writes(now) {
                 version += 1;
-                tables
-                    .iter_mut()
-                    .filter(|_| write.value.is_some())
-                    .for_each(|table| {
-                        tell(table, &write, version, at);
-                    });
+                if write.value.is_some() {
+                    for table in &mut tables {
+                        deliver(table, &write, version, node);
+                    }
+                }
             }
         }
     }
-    (
-        counts.iter().copied().min().unwrap(),
-        counts.iter().copied().max().unwrap(),
-    )
+
+    let min = counts.iter().min().unwrap();
+    let max = counts.iter().max().unwrap();
+    (*min, *max)
+}
+
+/// Checks each of ten backends that is assigned to the table's node, and returns their numbers.
+fn check_assigned_backends(table: &mut HealthLogic, now: Moment) -> Vec<usize> {
+    let mut checked = Vec::new();
+    for backend in 0..10 {
+        let name = format!("web-{backend}");
+        let is_assigned = table.take_turn(&name, now, &mut changes());
+        if is_assigned {
+            table.report(&name, Health::healthy(), 1, &mut changes());
+            checked.push(backend);
+        }
+    }
+    checked
 }
 
 #[test]
 fn without_per_zone_two_nodes_of_the_whole_cluster_check_a_backend() {
-    assert_eq!(checks_of_fleet(3, false), (24, 24));
+    assert_eq!(check_count_range(3, false), (24, 24));
 }
 
 mod slow {
@@ -238,8 +224,8 @@ mod slow {
 
     #[test]
     fn fifty_balancers_check_a_backend_as_often_as_four_from_each_of_their_zones() {
-        // Two of each zone, twelve times a minute.
-        assert_eq!(checks_of_fleet(2, true), (24, 24));
-        assert_eq!(checks_of_fleet(25, true), (24, 24));
+        // Two nodes of each zone check it, twelve times a minute.
+        assert_eq!(check_count_range(2, true), (24, 24));
+        assert_eq!(check_count_range(25, true), (24, 24));
     }
 }

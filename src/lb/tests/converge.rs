@@ -3,17 +3,21 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,
-    time::Duration,
+    net::SocketAddr,
+    time::{Duration, SystemTime},
 };
 
 use proptest::prelude::*;
 
-use super::model::{ModelCluster, ModelNode};
+use super::{
+    model::{ModelCluster, ModelNode, id},
+    support::{changes, encode, order_key},
+};
 use crate::{
-    Value,
+    NodeId, StateType,
     lb::{
         circuit::{Breaker, CircuitRule, CircuitState, Circuits},
-        conntrack::{ConntrackRules, Flow, FlowKey, Flows},
+        conntrack::{ConntrackRules, Flow, FlowKey, FlowView, Flows},
         counters::CounterLogic,
         drain::{Drain, DrainLogic, DrainRules},
         health::{Health, HealthLogic, HealthRule, HealthRules, HealthStatus},
@@ -24,186 +28,285 @@ use crate::{
 };
 
 const NODES: usize = 5;
+/// The number of targets, counters or flows on which the steps act.
+const KEYS: u8 = 3;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// The program does something with the table of a node: which thing, and to what.
+    /// The application calls the table of a node. `action` selects the call and its arguments.
     Act {
         node: usize,
-        what: u8,
+        action: u8,
         key: u8,
     },
-    /// Something that a node has written reaches another.
+    /// A record that one node has written reaches another.
     Deliver {
         from: usize,
         to: usize,
-        which: usize,
+        index: usize,
     },
     Cut(usize),
     Heal(usize),
     Restart(usize),
-    Pass {
+    Advance {
         ms: u64,
     },
 }
 
+impl Step {
+    const fn act(node: usize, action: u8, key: u8) -> Self {
+        Self::Act { node, action, key }
+    }
+
+    const fn deliver(from: usize, to: usize, index: usize) -> Self {
+        Self::Deliver { from, to, index }
+    }
+}
+
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let node = 0..NODES;
+    let act = (0..NODES, any::<u8>(), 0..KEYS)
+        .prop_map(|(node, action, key)| Step::act(node, action, key));
+    let deliver = (0..NODES, 0..NODES, any::<usize>())
+        .prop_map(|(from, to, index)| Step::deliver(from, to, index));
+
     let step = prop_oneof![
-        6 => (node.clone(), any::<u8>(), 0_u8..3).prop_map(|(node, what, key)| Step::Act { node, what, key }),
-        8 => (node.clone(), node.clone(), any::<usize>())
-            .prop_map(|(from, to, which)| Step::Deliver { from, to, which }),
-        1 => node.clone().prop_map(Step::Cut),
-        1 => node.clone().prop_map(Step::Heal),
-        1 => node.prop_map(Step::Restart),
-        1 => (1_u64..5_000).prop_map(|ms| Step::Pass { ms }),
+        6 => act,
+        8 => deliver,
+        1 => (0..NODES).prop_map(Step::Cut),
+        1 => (0..NODES).prop_map(Step::Heal),
+        1 => (0..NODES).prop_map(Step::Restart),
+        1 => (1_u64..5_000).prop_map(|ms| Step::Advance { ms }),
     ];
     proptest::collection::vec(step, 0..60)
 }
 
-fn play<H: TableLogic>(
+/// Runs the steps, then heals the cluster and lets it converge.
+fn run_steps<H: TableLogic>(
     cluster: &mut ModelCluster<H>,
     steps: &[Step],
-    act: impl Fn(&mut ModelNode<H>, u8, u8, Moment),
+    mut act: impl FnMut(&mut ModelNode<H>, u8, u8, Moment),
 ) {
     for step in steps {
         match *step {
-            Step::Act { node, what, key } => {
+            Step::Act { node, action, key } => {
                 let now = cluster.now;
-                act(&mut cluster.nodes[node], what, key, now);
-                cluster.nodes[node].settle(now);
+                act(&mut cluster.nodes[node], action, key, now);
+                cluster.nodes[node].run_timers(now);
             }
-            Step::Deliver { from, to, which } => cluster.deliver(from, to, which),
+            Step::Deliver { from, to, index } => cluster.deliver(from, to, index),
             Step::Cut(node) => cluster.cut(node),
             Step::Heal(node) => cluster.heal(node),
             Step::Restart(node) => cluster.restart(node),
-            Step::Pass { ms } => cluster.pass(Duration::from_millis(ms)),
+            Step::Advance { ms } => cluster.advance(Duration::from_millis(ms)),
         }
     }
+
     for node in 0..NODES {
         cluster.heal(node);
     }
     cluster.repair();
 }
 
-/// The view on which all nodes agree.
-fn agreed<H: TableLogic, V: PartialEq + Debug>(
+/// Returns the view on which all nodes agree, and fails if they do not.
+fn agreed_view<H: TableLogic, V: PartialEq + Debug>(
     cluster: &ModelCluster<H>,
     view: impl Fn(&H) -> V,
 ) -> Result<V, TestCaseError> {
-    let first = view(&cluster.nodes[0].logic);
+    let first = &cluster.nodes[0];
+    let expected = view(&first.logic);
+
     for node in &cluster.nodes[1..] {
-        prop_assert_eq!(
-            &view(&node.logic),
-            &first,
-            "{} and {} differ",
-            &node.id,
-            &cluster.nodes[0].id
-        );
+        let actual = view(&node.logic);
+        prop_assert_eq!(&actual, &expected, "{} and {} differ", &node.id, &first.id);
     }
-    Ok(first)
+    Ok(expected)
 }
 
-fn quiet<V>() -> Changes<V> {
-    Changes::new(true)
+fn target_name(key: u8) -> String {
+    format!("t{key}")
 }
 
-fn health(what: u8) -> Option<Health> {
-    let at = std::time::SystemTime::UNIX_EPOCH;
-    let status = match what % 4 {
-        0 => HealthStatus::Healthy,
-        1 => HealthStatus::Unhealthy,
-        2 => HealthStatus::Unknown,
-        _ => return None,
-    };
-    let mut health = Health::new(status, format!("reason {}", what / 4));
-    health.last_check = at;
-    Some(health)
+fn target_names() -> impl Iterator<Item = String> {
+    (0..KEYS).map(target_name)
 }
 
-fn health_ends_the_same(rule: &HealthRule, steps: &[Step]) -> Result<(), TestCaseError> {
+fn check_health_converges(rule: &HealthRule, steps: &[Step]) -> Result<(), TestCaseError> {
     let rules = HealthRules {
         rule: rule.clone(),
         unhealthy_max: 0.5,
         ..HealthRules::default()
     };
-    let mut cluster = ModelCluster::new(NODES, move |me| {
-        HealthLogic::new(rules.clone(), me, Box::new(drop))
+    let mut cluster = ModelCluster::new(NODES, move |node| {
+        HealthLogic::new(rules.clone(), node, Box::new(drop))
     });
-    play(&mut cluster, steps, |node, what, key, _| {
-        let target = format!("t{key}");
-        match health(what) {
-            Some(health) => node.logic.report(&target, health, 1, &mut quiet()),
-            None => _ = node.logic.withdraw(&target, &mut quiet()),
+
+    run_steps(&mut cluster, steps, |node, action, key, _| {
+        let target = target_name(key);
+        match health_for(action) {
+            Some(health) => node.logic.report(&target, health, 1, &mut changes()),
+            None => _ = node.logic.withdraw(&target, &mut changes()),
         }
     });
-    agreed(&cluster, |logic| {
-        (0..3)
-            .map(|key| logic.status(&format!("t{key}")))
-            .collect::<Vec<_>>()
+
+    agreed_view(&cluster, |logic| {
+        let views = target_names().map(|target| logic.status(&target));
+        views.collect::<Vec<_>>()
     })?;
     Ok(())
 }
 
-fn every_flow_ends_with_one_owner(steps: &[Step]) -> Result<(), TestCaseError> {
-    let rules = sharing_at_once();
-    let mut cluster = ModelCluster::new(NODES, move |me| Flows::new(rules, me, Box::new(drop)));
-    play(&mut cluster, steps, |node, what, key, now| {
-        let key = flow_key(key);
-        match what % 4 {
-            0 => _ = node.logic.insert(key, flow(), now, &mut quiet()),
-            1 => {
-                // Without a subscriber, so that the flow gets a lease.
-                let changes = &mut Changes::new(false);
-                node.logic
-                    .route(&key, now, changes, |flow| flow.packets += 1);
-                if node.logic.view(&key).is_none() {
-                    node.logic.insert(key, drawn_flow(what), now, changes);
-                }
-            }
-            2 => {
-                _ = node
-                    .logic
-                    .update(&key, now, &mut quiet(), |flow| flow.packets += 1);
-            }
-            _ => _ = node.logic.remove(&key, now, &mut quiet()),
+/// The report that an action selects. `None` withdraws the report.
+fn health_for(action: u8) -> Option<Health> {
+    let status = match action % 4 {
+        0 => HealthStatus::Healthy,
+        1 => HealthStatus::Unhealthy,
+        2 => HealthStatus::Unknown,
+        _ => return None,
+    };
+
+    let mut health = Health::new(status, format!("reason {}", action / 4));
+    health.last_check = SystemTime::UNIX_EPOCH;
+    Some(health)
+}
+
+fn check_circuits_converge(rule: CircuitRule, steps: &[Step]) -> Result<(), TestCaseError> {
+    let mut cluster = ModelCluster::new(NODES, move |node| Observations::new(Circuits(rule), node));
+    run_steps(&mut cluster, steps, act_on_circuit);
+
+    agreed_view(&cluster, |logic| logic.views().all())?;
+    Ok(())
+}
+
+fn act_on_circuit(node: &mut ModelNode<Observations<Circuits>>, action: u8, key: u8, now: Moment) {
+    let target = target_name(key);
+    let period = Duration::from_secs(100_000);
+    let (state, expires_at) = match action % 4 {
+        0 => (CircuitState::Open, Some(now + period)),
+        1 => (CircuitState::HalfOpen, None),
+        2 => (CircuitState::Closed, Some(now + period)),
+        _ => {
+            node.logic.withdraw(&target, &mut changes());
+            return;
+        }
+    };
+
+    let breaker = Breaker {
+        state,
+        error_rate: f64::from(action) / 256.0,
+        period,
+        recovered: state == CircuitState::Closed,
+    };
+    let table = &mut node.logic;
+    table.report(&target, breaker, expires_at, &mut changes());
+}
+
+fn check_counters_converge(steps: &[Step]) -> Result<(), TestCaseError> {
+    let counter_name = |key: u8| format!("c{key}");
+    let mut cluster = ModelCluster::new(NODES, CounterLogic::new);
+
+    run_steps(&mut cluster, steps, |node, action, key, _| {
+        let name = counter_name(key);
+        if action % 5 == 0 {
+            node.logic.withdraw(&name, &mut changes());
+        } else {
+            node.logic.set(&name, action.into(), &mut changes());
         }
     });
-    for key in (0..3).map(flow_key) {
-        let owners: BTreeMap<_, _> = cluster
-            .nodes
-            .iter()
-            .map(|node| {
-                let view = node.logic.view(&key);
-                (
-                    node.id.clone(),
-                    view.map(|view| {
-                        (
-                            view.owner,
-                            (view.generation, view.flow.nat),
-                            view.is_orphaned,
-                        )
-                    }),
-                )
-            })
-            .collect();
-        let first = &owners[&cluster.nodes[0].id];
-        prop_assert!(owners.values().all(|owner| owner == first), "{:?}", owners);
-        prop_assert!(
-            first.as_ref().is_none_or(|(_, _, orphaned)| !orphaned),
-            "{:?}",
-            first
-        );
-        let own = cluster
-            .nodes
-            .iter()
-            .filter(|node| node.logic.view(&key).is_some_and(|view| view.is_own));
-        prop_assert_eq!(own.count(), usize::from(first.is_some()));
+
+    agreed_view(&cluster, |logic| {
+        let views = (0..KEYS).map(|key| logic.view(&counter_name(key)));
+        views.collect::<Vec<_>>()
+    })?;
+    Ok(())
+}
+
+fn check_drains_converge(steps: &[Step]) -> Result<(), TestCaseError> {
+    let mut cluster = ModelCluster::new(NODES, |node| DrainLogic::new(node, DrainRules::default()));
+    let mut history = OrderHistory::default();
+
+    run_steps(&mut cluster, steps, |node, action, key, now| {
+        history.act(node, action, key, now);
+    });
+
+    let views = agreed_view(&cluster, |logic| {
+        let views = target_names().map(|target| logic.view(&target));
+        views.collect::<Vec<_>>()
+    })?;
+    prop_assert_eq!(views.len(), usize::from(KEYS));
+
+    let table = &cluster.nodes[0].logic;
+    let active: BTreeSet<String> = target_names()
+        .flat_map(|target| table.keys(&target))
+        .collect();
+    prop_assert!(active.is_subset(&history.issued));
+
+    // A crash may lose an order that was not yet sent; all other uncancelled orders remain.
+    let has_restart = steps.iter().any(|step| matches!(step, Step::Restart(_)));
+    if !has_restart {
+        prop_assert_eq!(active, &history.issued - &history.cancelled);
+    }
+    Ok(())
+}
+
+/// The keys of all drain orders that were issued, and of those that some node has cancelled.
+#[derive(Default)]
+struct OrderHistory {
+    issued: BTreeSet<String>,
+    cancelled: BTreeSet<String>,
+}
+
+impl OrderHistory {
+    fn act(&mut self, node: &mut ModelNode<DrainLogic>, action: u8, key: u8, now: Moment) {
+        let target = target_name(key);
+        let flag = action >= 128;
+
+        match action % 4 {
+            0 => {
+                let replaced_keys = node.logic.keys(&target);
+                self.issue(node, &target, now);
+                self.cancel(node, replaced_keys, now);
+            }
+            1 => {
+                let keys = node.logic.keys(&target);
+                self.cancel(node, keys, now);
+            }
+            2 => {
+                let open = u64::from(action);
+                _ = node.logic.advance(&target, open, flag, &mut changes());
+            }
+            _ => node.logic.set_apart(&target, flag, &mut changes()),
+        }
+    }
+
+    fn issue(&mut self, node: &mut ModelNode<DrainLogic>, target: &str, now: Moment) {
+        let key = order_key(target, self.issued.len());
+        let drain = encode(&Drain::new("web", "test", ""));
+
+        let record = node.write_directly(StateType::DRAIN, &key, Some(drain), now);
+        node.logic.put_order(&record, now, &mut changes());
+        self.issued.insert(key);
+    }
+
+    fn cancel(&mut self, node: &mut ModelNode<DrainLogic>, keys: Vec<String>, now: Moment) {
+        for key in keys {
+            node.write_directly(StateType::DRAIN, &key, None, now);
+            node.logic.take_back(&key, &mut changes());
+            self.cancelled.insert(key);
+        }
+    }
+}
+
+fn check_flows_converge(steps: &[Step]) -> Result<(), TestCaseError> {
+    let mut cluster = flow_cluster();
+    run_steps(&mut cluster, steps, act_on_flow);
+
+    for key in (0..KEYS).map(flow_key) {
+        check_single_owner(&cluster, &key)?;
     }
 
     for node in &cluster.nodes {
-        for backend in (0..2).filter_map(|number| drawn_flow(4 * number).nat) {
-            let views = (0..3).filter_map(|key| node.logic.view(&flow_key(key)));
+        for backend in (0..2).map(backend_address) {
+            let views = (0..KEYS).filter_map(|key| node.logic.view(&flow_key(key)));
             let count = views.filter(|view| view.flow.nat == Some(backend)).count();
             prop_assert_eq!(node.logic.count(backend), count);
         }
@@ -211,50 +314,127 @@ fn every_flow_ends_with_one_owner(steps: &[Step]) -> Result<(), TestCaseError> {
     Ok(())
 }
 
+fn act_on_flow(node: &mut ModelNode<Flows>, action: u8, key: u8, now: Moment) {
+    let table = &mut node.logic;
+    let key = flow_key(key);
+    let count_packet = |flow: &mut Flow| flow.packets += 1;
+
+    match action % 4 {
+        0 => _ = table.insert(key, busy_flow(), now, &mut changes()),
+        1 => {
+            // Without a subscriber, so that the flow gets a lease.
+            let changes = &mut Changes::new(false);
+            table.route(&key, now, changes, count_packet);
+            if table.view(&key).is_none() {
+                table.insert(key, flow_for(action), now, changes);
+            }
+        }
+        2 => _ = table.update(&key, now, &mut changes(), count_packet),
+        _ => _ = table.remove(&key, now, &mut changes()),
+    }
+}
+
+/// Checks that all nodes agree on a flow's owner, and that only this owner carries the flow.
+fn check_single_owner(cluster: &ModelCluster<Flows>, key: &FlowKey) -> Result<(), TestCaseError> {
+    let mut owners = BTreeMap::new();
+    let mut carrier_count = 0;
+    for node in &cluster.nodes {
+        let view = node.logic.view(key);
+        if view.as_ref().is_some_and(|view| view.is_own) {
+            carrier_count += 1;
+        }
+        owners.insert(&node.id, view.map(Ownership::from));
+    }
+
+    let first = &owners[&cluster.nodes[0].id];
+    prop_assert!(owners.values().all(|owner| owner == first), "{:?}", owners);
+
+    let is_orphaned = first
+        .as_ref()
+        .is_some_and(|ownership| ownership.is_orphaned);
+    prop_assert!(!is_orphaned, "{:?}", first);
+    prop_assert_eq!(carrier_count, usize::from(first.is_some()));
+    Ok(())
+}
+
+/// The parts of a flow's view on which all nodes must agree.
+#[derive(Debug, PartialEq)]
+struct Ownership {
+    owner: NodeId,
+    generation: u32,
+    backend: Option<SocketAddr>,
+    is_orphaned: bool,
+}
+
+impl From<FlowView> for Ownership {
+    fn from(view: FlowView) -> Self {
+        Self {
+            owner: view.owner,
+            generation: view.generation,
+            backend: view.flow.nat,
+            is_orphaned: view.is_orphaned,
+        }
+    }
+}
+
+/// A cluster whose flows are shared immediately, and do not expire during a test.
+fn flow_cluster() -> ModelCluster<Flows> {
+    let rules = ConntrackRules {
+        ttl: Duration::from_secs(100_000),
+        min_age: Duration::ZERO,
+        ..ConntrackRules::default()
+    };
+    ModelCluster::new(NODES, move |node| Flows::new(rules, node, Box::new(drop)))
+}
+
+fn flow_key(number: u8) -> FlowKey {
+    let src = ([192, 0, 2, number], 4_000);
+    let dst = ([203, 0, 113, 1], 443);
+    FlowKey::tcp(src.into(), dst.into())
+}
+
+fn backend_address(number: u8) -> SocketAddr {
+    ([10, 0, 0, number], 80).into()
+}
+
+fn busy_flow() -> Flow {
+    let mut flow = Flow::new(None);
+    flow.packets = 10;
+    flow
+}
+
+/// A flow to one of two backends, whose last packet is up to half a minute later than another's.
+fn flow_for(action: u8) -> Flow {
+    let created = SystemTime::UNIX_EPOCH;
+    let age = Duration::from_secs((action / 8).into());
+    Flow {
+        nat: Some(backend_address(action / 4 % 2)),
+        created,
+        last_seen: created + age,
+        ..busy_flow()
+    }
+}
+
 #[test]
 fn a_restarted_node_resumes_its_latest_claim_in_any_arrival_order() {
-    use Step::*;
     let steps = [
-        Act {
-            node: 1,
-            what: 192,
-            key: 0,
-        },
-        Deliver {
-            from: 1,
-            to: 0,
-            which: 0,
-        },
-        Act {
-            node: 0,
-            what: 92,
-            key: 0,
-        },
-        Act {
-            node: 0,
-            what: 51,
-            key: 0,
-        },
-        Deliver {
-            from: 0,
-            to: 4,
-            which: 1,
-        },
-        Deliver {
-            from: 0,
-            to: 1,
-            which: 0,
-        },
-        Restart(0),
+        Step::act(1, 192, 0),
+        Step::deliver(1, 0, 0),
+        Step::act(0, 92, 0),
+        Step::act(0, 51, 0),
+        Step::deliver(0, 4, 1),
+        Step::deliver(0, 1, 0),
+        Step::Restart(0),
     ];
-    every_flow_ends_with_one_owner(&steps).unwrap();
+
+    check_flows_converge(&steps).unwrap();
 }
 
 proptest! {
     #![proptest_config(crate::dev::cases::proptest(256))]
 
     #[test]
-    fn health_ends_the_same_at_all_under_every_rule(steps in steps(), of in 0_usize..5) {
+    fn health_converges_under_every_rule(steps in steps(), index in 0_usize..5) {
         let rules = [
             HealthRule::Any,
             HealthRule::Majority,
@@ -262,128 +442,32 @@ proptest! {
             HealthRule::Fraction(0.4),
             HealthRule::Latest,
         ];
-        health_ends_the_same(&rules[of], &steps)?;
+        check_health_converges(&rules[index], &steps)?;
     }
 
     #[test]
-    fn circuits_end_the_same_at_all_under_every_rule(steps in steps(), of in 0_usize..3) {
-        let rule = [CircuitRule::MostSevere, CircuitRule::AtLeast(2), CircuitRule::Fraction(0.5)][of];
-        let mut cluster = ModelCluster::new(NODES, move |me| Observations::new(Circuits(rule), me));
-        play(&mut cluster, &steps, |node, what, key, now| {
-            let target = format!("t{key}");
-            let period = Duration::from_secs(100_000);
-            let breaker =
-                |state| Breaker { state, error_rate: f64::from(what) / 256.0, period, recovered: false };
-            match what % 4 {
-                0 => node.logic.report(&target, breaker(CircuitState::Open), Some(now + period), &mut quiet()),
-                1 => node.logic.report(&target, breaker(CircuitState::HalfOpen), None, &mut quiet()),
-                2 => {
-                    let word = Breaker { recovered: true, ..breaker(CircuitState::Closed) };
-                    node.logic.report(&target, word, Some(now + period), &mut quiet());
-                }
-                _ => _ = node.logic.withdraw(&target, &mut quiet()),
-            }
-        });
-        agreed(&cluster, |logic| logic.views().all())?;
+    fn circuits_converge_under_every_rule(steps in steps(), index in 0_usize..3) {
+        let rules = [
+            CircuitRule::MostSevere,
+            CircuitRule::AtLeast(2),
+            CircuitRule::Fraction(0.5),
+        ];
+        check_circuits_converge(rules[index], &steps)?;
     }
 
     #[test]
-    fn counters_end_the_same_at_all(steps in steps()) {
-        let mut cluster = ModelCluster::new(NODES, CounterLogic::new);
-        play(&mut cluster, &steps, |node, what, key, _| {
-            let name = format!("c{key}");
-            if what % 5 == 0 {
-                node.logic.withdraw(&name, &mut quiet());
-            } else {
-                node.logic.set(&name, what.into(), &mut quiet());
-            }
-        });
-        agreed(&cluster, |logic| (0..3).map(|key| logic.view(&format!("c{key}"))).collect::<Vec<_>>())?;
+    fn counters_converge(steps in steps()) {
+        check_counters_converge(&steps)?;
     }
 
     #[test]
-    fn drains_end_the_same_at_all_and_no_order_is_lost_to_a_cancel_that_had_not_seen_it(steps in steps()) {
-        let mut cluster = ModelCluster::new(NODES, |me| DrainLogic::new(me, DrainRules::default()));
-        // Every order that was given, by key, and those that some node has cancelled.
-        let (given, cancelled) = (std::cell::RefCell::default(), std::cell::RefCell::default());
-        play(&mut cluster, &steps, |node, what, key, now| {
-            let (given, cancelled): (&mut BTreeSet<String>, &mut BTreeSet<String>) =
-                (&mut given.borrow_mut(), &mut cancelled.borrow_mut());
-            let target = format!("t{key}");
-            let of = crate::StateType::DRAIN;
-            match what % 4 {
-                0 => {
-                    let old = node.logic.keys(&target);
-                    let key = super::rules::order(&target, given.len());
-                    let drain = Value::encode(&Drain::new("web", "test", "")).unwrap();
-                    let written = node.write_by_hand(of.clone(), &key, Some(drain), now);
-                    node.logic.put_order(&written, now, &mut quiet());
-                    given.insert(key);
-                    for key in old {
-                        node.write_by_hand(of.clone(), &key, None, now);
-                        node.logic.take_back(&key, &mut quiet());
-                        cancelled.insert(key);
-                    }
-                }
-                1 => for key in node.logic.keys(&target) {
-                    node.write_by_hand(of.clone(), &key, None, now);
-                    node.logic.take_back(&key, &mut quiet());
-                    cancelled.insert(key);
-                },
-                2 => _ = node.logic.advance(&target, what.into(), what >= 128, &mut quiet()),
-                _ => node.logic.set_apart(&target, what >= 128, &mut quiet()),
-            }
-        });
-        let view = agreed(&cluster, |logic| {
-            (0..3).map(|key| logic.view(&format!("t{key}"))).collect::<Vec<_>>()
-        })?;
-        // A crash may lose an order that was not yet sent; all other uncancelled orders remain.
-        let in_force: BTreeSet<String> =
-            (0..3).flat_map(|key| cluster.nodes[0].logic.keys(&format!("t{key}"))).collect();
-        let (given, cancelled) = (given.into_inner(), cancelled.into_inner());
-        prop_assert!(in_force.is_subset(&given) && view.len() == 3);
-        if !steps.iter().any(|step| matches!(step, Step::Restart(_))) {
-            let standing: BTreeSet<_> = given.difference(&cancelled).cloned().collect();
-            prop_assert_eq!(in_force, standing);
-        }
+    fn drains_converge_and_a_cancel_removes_only_the_orders_it_saw(steps in steps()) {
+        check_drains_converge(&steps)?;
     }
 
     #[test]
-    fn every_flow_ends_with_one_owner_that_all_name(steps in steps()) {
-        every_flow_ends_with_one_owner(&steps)?;
-    }
-}
-
-fn flow_key(number: u8) -> FlowKey {
-    FlowKey::tcp(
-        ([192, 0, 2, number], 4_000).into(),
-        ([203, 0, 113, 1], 443).into(),
-    )
-}
-
-fn sharing_at_once() -> ConntrackRules {
-    let ttl = Duration::from_secs(100_000);
-    ConntrackRules {
-        ttl,
-        min_age: Duration::ZERO,
-        ..ConntrackRules::default()
-    }
-}
-
-fn flow() -> Flow {
-    let mut flow = Flow::new(None);
-    flow.packets = 10;
-    flow
-}
-
-/// A flow to one of two backends, whose last packet is up to half a minute later than another's.
-fn drawn_flow(drawn: u8) -> Flow {
-    let start = std::time::SystemTime::UNIX_EPOCH;
-    Flow {
-        nat: Some(([10, 0, 0, drawn / 4 % 2], 80).into()),
-        created: start,
-        last_seen: start + Duration::from_secs((drawn / 8).into()),
-        ..flow()
+    fn all_nodes_agree_on_one_owner_of_each_flow(steps in steps()) {
+        check_flows_converge(&steps)?;
     }
 }
 
@@ -394,43 +478,85 @@ mod slow {
         #![proptest_config(crate::dev::cases::proptest(256))]
 
         #[test]
-        fn flows_of_the_dead_pass_on_each_to_one_and_none_is_lost(
-            count in 1_u8..60, dead in proptest::collection::btree_set(0_usize..NODES, 1..NODES), back: bool,
+        fn each_flow_of_a_dead_node_passes_to_exactly_one_survivor(
+            flow_count in 1_u8..60,
+            dead_nodes in proptest::collection::btree_set(0_usize..NODES, 1..NODES),
+            heals: bool,
         ) {
-            let rules = sharing_at_once();
-            let mut cluster = ModelCluster::new(NODES, move |me| Flows::new(rules, me, Box::new(drop)));
-            for number in 0..count {
-                let now = cluster.now;
-                cluster.nodes[usize::from(number) % NODES].logic.insert(flow_key(number), flow(), now, &mut quiet());
-            }
-            cluster.repair();
-            cluster.isolates = true;
-            cluster.cut_all(&dead);
-            cluster.repair();
-            let live: Vec<_> = (0..NODES).filter(|at| !dead.contains(at)).collect();
-            let mut owners = Vec::new();
-            for number in 0..count {
-                let of = |at: &usize| cluster.nodes[*at].logic.view(&flow_key(number)).map(|view| view.owner);
-                let seen: BTreeSet<_> = live.iter().map(of).collect();
-                prop_assert_eq!(seen.len(), 1);
-                let owner = seen.into_iter().next().flatten().expect("it was spread");
-                prop_assert!(live.iter().any(|at| cluster.nodes[*at].id == owner), "{} is dead", owner);
-                let was = usize::from(number) % NODES;
-                prop_assert!(dead.contains(&was) || owner == cluster.nodes[was].id, "it was taken from the living");
-                owners.push(owner);
-            }
-            if back {
-                for at in dead {
-                    cluster.heal(at);
-                }
-                cluster.repair();
-                for (number, owner) in (0..count).zip(owners) {
-                    for node in &cluster.nodes {
-                        let view = node.logic.view(&flow_key(number)).unwrap();
-                        prop_assert_eq!(&view.owner, &owner, "{} took back", &node.id);
-                    }
-                }
+            check_takeovers(flow_count, &dead_nodes, heals)?;
+        }
+    }
+
+    /// Cuts some nodes off, and checks that each of their flows passes to one survivor. With
+    /// `heals`, the nodes return, and must not take their flows back.
+    fn check_takeovers(
+        flow_count: u8,
+        dead_nodes: &BTreeSet<usize>,
+        heals: bool,
+    ) -> Result<(), TestCaseError> {
+        let mut cluster = flow_cluster();
+        let now = cluster.now;
+        for number in 0..flow_count {
+            let table = &mut cluster.nodes[first_owner(number)].logic;
+            table.insert(flow_key(number), busy_flow(), now, &mut changes());
+        }
+        cluster.repair();
+
+        cluster.detects_isolation = true;
+        cluster.cut_all(dead_nodes);
+        cluster.repair();
+
+        let mut owners = Vec::new();
+        for number in 0..flow_count {
+            owners.push(check_surviving_owner(&cluster, dead_nodes, number)?);
+        }
+        if !heals {
+            return Ok(());
+        }
+
+        for index in dead_nodes {
+            cluster.heal(*index);
+        }
+        cluster.repair();
+
+        for (number, owner) in (0..flow_count).zip(owners) {
+            for node in &cluster.nodes {
+                let view = node.logic.view(&flow_key(number)).unwrap();
+                prop_assert_eq!(&view.owner, &owner, "{} took back", &node.id);
             }
         }
+        Ok(())
+    }
+
+    /// Returns a flow's owner, on which the survivors must agree, and which must be one of them.
+    fn check_surviving_owner(
+        cluster: &ModelCluster<Flows>,
+        dead_nodes: &BTreeSet<usize>,
+        number: u8,
+    ) -> Result<NodeId, TestCaseError> {
+        let survivors: Vec<_> = (0..NODES)
+            .filter(|index| !dead_nodes.contains(index))
+            .map(|index| &cluster.nodes[index])
+            .collect();
+
+        let views = survivors
+            .iter()
+            .map(|node| node.logic.view(&flow_key(number)));
+        let mut owners: BTreeSet<_> = views.map(|view| view.map(|view| view.owner)).collect();
+        prop_assert_eq!(owners.len(), 1);
+
+        let owner = owners.pop_first().flatten().expect("it was spread");
+        let is_survivor = survivors.iter().any(|node| node.id == owner);
+        prop_assert!(is_survivor, "{} is dead", owner);
+
+        let first = first_owner(number);
+        if !dead_nodes.contains(&first) {
+            prop_assert_eq!(&owner, &id(first), "it was taken from the living");
+        }
+        Ok(owner)
+    }
+
+    fn first_owner(flow_number: u8) -> usize {
+        usize::from(flow_number) % NODES
     }
 }

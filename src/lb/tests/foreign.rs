@@ -12,8 +12,12 @@ use serde_json::json;
 use tracing::Level;
 
 use super::{
+    TableInputs as _,
     model::id,
-    rules::{flows, key, live, order, put, quiet, secs},
+    support::{
+        alive_nodes, changes, encode, flow_key, flow_table, open_claim, order_key, put, put_claim,
+        secs, timeout_until,
+    },
 };
 use crate::{
     StateType, Value,
@@ -23,16 +27,11 @@ use crate::{
         counters::CounterLogic,
         drain::{Drain, DrainLogic, DrainRules},
         health::{Health, HealthLogic, HealthRules},
-        live_nodes::Moment,
+        live_nodes::{Live, Moment},
         observations::Observations,
         table::TableLogic,
-        tests::TableInputs as _,
     },
 };
-
-fn value(of: &(impl Serialize + ?Sized)) -> Value {
-    Value::encode(of).unwrap()
-}
 
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
@@ -48,7 +47,8 @@ impl io::Write for Log {
     }
 }
 
-fn warnings(act: impl FnOnce()) -> Vec<String> {
+/// Runs `action`, and returns the warnings that it logs.
+fn capture_warnings(action: impl FnOnce()) -> Vec<String> {
     let log = Log::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt()
@@ -56,100 +56,99 @@ fn warnings(act: impl FnOnce()) -> Vec<String> {
         .with_ansi(false)
         .with_writer(move || writer.clone())
         .finish();
-    tracing::subscriber::with_default(subscriber, act);
+
+    tracing::subscriber::with_default(subscriber, action);
+
     let bytes = log.0.lock().unwrap().clone();
-    String::from_utf8(bytes)
-        .unwrap()
-        .lines()
-        .map(Into::into)
-        .collect()
+    let text = String::from_utf8(bytes).unwrap();
+    text.lines().map(Into::into).collect()
 }
 
-/// Feeds a table a good value from `n1`, then bad ones from `n1` and `n2`.
-fn leaves_out<H: TableLogic>(
+/// Feeds a table a valid value from `n1`, then invalid ones from `n1` and `n2`. `is_visible` says
+/// whether the table's view has the value.
+fn assert_skips_invalid<H: TableLogic>(
     mut table: H,
-    (of, key): (&StateType, &str),
-    good: &Value,
-    bad: &[Value],
-    shows: impl Fn(&H) -> bool,
+    (state_type, key): (&StateType, &str),
+    valid: &Value,
+    invalid: &[Value],
+    is_visible: impl Fn(&H) -> bool,
 ) {
-    table.set_live(live(0, 3), Moment::ZERO, &mut quiet());
-    let reported = warnings(|| {
-        table.on_change(
-            &put(of.clone(), key, good.clone(), 1, 1),
-            0,
-            Moment::ZERO,
-            &mut quiet(),
-        );
-        assert!(shows(&table) && table.unreadable() == 0);
+    table.set_members(alive_nodes(0, 3));
+
+    let warnings = capture_warnings(|| {
+        table.receive(&put(state_type.clone(), key, valid.clone(), 1, 1));
+        assert!(is_visible(&table));
+        assert_eq!(table.unreadable(), 0);
+
         let mut count = 0;
-        for (round, source) in [1, 2, 1].into_iter().enumerate() {
-            for (number, bad) in bad.iter().enumerate() {
-                let version = 2 + 100 * round as u64 + number as u64;
-                let bad = put(of.clone(), key, bad.clone(), version, source);
-                table.on_change(&bad, 0, Moment::ZERO, &mut quiet());
+        for (round, source) in (0..).zip([1, 2, 1]) {
+            for (index, value) in (0..).zip(invalid) {
+                let version = 2 + 100 * round + index;
+                let change = put(state_type.clone(), key, value.clone(), version, source);
+                table.receive(&change);
+
                 count += 1;
-                assert_eq!(table.unreadable(), count, "{bad:?} is read");
-                assert!(!shows(&table), "after {bad:?} something is shown");
+                assert_eq!(table.unreadable(), count, "{change:?} is read");
+                assert!(!is_visible(&table), "after {change:?} something is shown");
             }
         }
     });
-    assert_eq!(reported.len(), 2, "each node once: {reported:#?}");
-    for (line, node) in reported.iter().zip(["n1", "n2"]) {
-        assert!(
-            line.contains(of.as_str()) && line.contains(&format!("source_node={node}")),
-            "{line}"
-        );
+
+    assert_eq!(warnings.len(), 2, "each node once: {warnings:#?}");
+    for (line, node) in warnings.iter().zip(["n1", "n2"]) {
+        assert!(line.contains(state_type.as_str()), "{line}");
+        assert!(line.contains(&format!("source_node={node}")), "{line}");
     }
-    // A later good value from the same node is accepted.
-    table.on_change(
-        &put(of.clone(), key, good.clone(), 1_000, 1),
-        0,
-        Moment::ZERO,
-        &mut quiet(),
-    );
-    assert!(shows(&table));
+
+    // A later valid value from the same node is accepted.
+    table.receive(&put(state_type.clone(), key, valid.clone(), 1_000, 1));
+    assert!(is_visible(&table));
 }
 
 /// Values that no table can read.
-fn nonsense() -> Vec<Value> {
+fn malformed_values() -> Vec<Value> {
     vec![
-        value("text"),
-        value(&("open", 7)),
-        value(&json!({})),
-        value(&()),
-        value(&f64::NAN),
-        value(&[1, 2, 3]),
+        encode("text"),
+        encode(&("open", 7)),
+        encode(&json!({})),
+        encode(&()),
+        encode(&f64::NAN),
+        encode(&[1, 2, 3]),
     ]
 }
 
-#[test]
-fn health_that_cannot_be_read_is_left_out_counted_and_reported_once_a_node() {
-    let mut bad = nonsense();
-    bad.push(value(&json!({ "status": ["healthy"] })));
-    bad.push(value(
-        &json!({ "status": "healthy", "consecutive_failures": -1 }),
-    ));
-    bad.push(value(&BTreeMap::from([
-        ("status", "healthy"),
-        ("last_check", "yesterday"),
-    ])));
-    let table = HealthLogic::new(HealthRules::default(), id(0), Box::new(drop));
-    let good = value(&Health::healthy());
-    leaves_out(table, (&StateType::HEALTH, "b"), &good, &bad, |table| {
-        !table.status("b").opinions.is_empty()
-    });
-}
-
-#[test]
-fn breakers_that_cannot_be_read_are_left_out_counted_and_reported_once_a_node() {
-    let breaker = |error_rate| Breaker {
+fn open_breaker(error_rate: f64) -> Breaker {
+    Breaker {
         state: CircuitState::Open,
         error_rate,
         period: secs(1),
         recovered: false,
-    };
-    let mut bad = nonsense();
+    }
+}
+
+#[test]
+fn health_that_cannot_be_read_is_left_out_counted_and_reported_once_a_node() {
+    let table = HealthLogic::new(HealthRules::default(), id(0), Box::new(drop));
+    let valid = encode(&Health::healthy());
+
+    let invalid_time = BTreeMap::from([("status", "healthy"), ("last_check", "yesterday")]);
+    let mut invalid = malformed_values();
+    invalid.extend([
+        encode(&json!({ "status": ["healthy"] })),
+        encode(&json!({ "status": "healthy", "consecutive_failures": -1 })),
+        encode(&invalid_time),
+    ]);
+
+    let record = (&StateType::HEALTH, "b");
+    let is_visible = |table: &HealthLogic| !table.status("b").opinions.is_empty();
+    assert_skips_invalid(table, record, &valid, &invalid, is_visible);
+}
+
+#[test]
+fn breakers_that_cannot_be_read_are_left_out_counted_and_reported_once_a_node() {
+    let table = Observations::new(Circuits(CircuitRule::MostSevere), id(0));
+    let valid = encode(&open_breaker(0.0));
+
     let rates = [
         f64::NAN,
         -f64::NAN,
@@ -159,208 +158,175 @@ fn breakers_that_cannot_be_read_are_left_out_counted_and_reported_once_a_node() 
         -0.1,
         1.1,
     ];
-    bad.extend(rates.map(|rate| value(&breaker(rate))));
-    bad.push(value(&json!({ "state": "ajar" })));
-    bad.push(value(&json!({ "state": "open", "period_ms": -1 })));
-    let table = Observations::new(Circuits(CircuitRule::MostSevere), id(0));
-    let good = value(&breaker(0.0));
-    leaves_out(
-        table,
-        (&StateType::CIRCUIT_BREAKER, "b"),
-        &good,
-        &bad,
-        |table| table.view("b").is_some(),
-    );
+    let mut invalid = malformed_values();
+    invalid.extend(rates.map(|rate| encode(&open_breaker(rate))));
+    invalid.push(encode(&json!({ "state": "ajar" })));
+    invalid.push(encode(&json!({ "state": "open", "period_ms": -1 })));
+
+    let record = (&StateType::CIRCUIT_BREAKER, "b");
+    let is_visible = |table: &Observations<Circuits>| table.view("b").is_some();
+    assert_skips_invalid(table, record, &valid, &invalid, is_visible);
 }
 
 #[test]
 fn orders_to_drain_that_cannot_be_read_are_left_out_counted_and_reported_once_a_node() {
-    let mut bad = nonsense();
-    bad.push(value(
-        &json!({ "proxy_name": "web", "deadline_ms": "soon" }),
-    ));
-    bad.push(value(&json!({ "proxy_name": "web", "deadline_ms": -1 })));
-    bad.push(value(&json!({ "proxy_name": 7 })));
-    let good = value(&Drain::new("web", "alice", ""));
-    let key = order("b", 1);
-    leaves_out(
-        DrainLogic::new(id(0), DrainRules::default()),
-        (&StateType::DRAIN, &key),
-        &good,
-        &bad,
-        |table| table.view("b").is_some(),
-    );
+    let table = DrainLogic::new(id(0), DrainRules::default());
+    let valid = encode(&Drain::new("web", "alice", ""));
+
+    let mut invalid = malformed_values();
+    invalid.extend([
+        encode(&json!({ "proxy_name": "web", "deadline_ms": "soon" })),
+        encode(&json!({ "proxy_name": "web", "deadline_ms": -1 })),
+        encode(&json!({ "proxy_name": 7 })),
+    ]);
+
+    let key = order_key("b", 1);
+    let record = (&StateType::DRAIN, key.as_str());
+    let is_visible = |table: &DrainLogic| table.view("b").is_some();
+    assert_skips_invalid(table, record, &valid, &invalid, is_visible);
 }
 
 #[test]
 fn progress_that_cannot_be_read_is_left_out_counted_and_reported_once_a_node() {
     let mut table = DrainLogic::new(id(0), DrainRules::default());
-    let given = put(
-        StateType::DRAIN,
-        "b",
-        value(&Drain::new("web", "alice", "")),
-        1,
-        1,
-    );
-    table.on_change(&given, 0, Moment::ZERO, &mut quiet());
-    let mut bad = nonsense();
-    bad.remove(2); // no field at all is progress that says nothing
-    bad.push(value(&json!({ "order": "", "open": -1 })));
-    bad.push(value(&json!({ "order": "", "done": "almost" })));
-    let good = value(&json!({ "order": "", "open": 7, "done": false, "apart": false }));
-    let shows = |table: &DrainLogic| table.view("b").is_some_and(|view| view.open == 7);
-    leaves_out(table, (&StateType::DRAIN_PROGRESS, "b"), &good, &bad, shows);
+    let order = encode(&Drain::new("web", "alice", ""));
+    table.receive(&put(StateType::DRAIN, "b", order, 1, 1));
+    let valid = encode(&json!({ "order": "", "open": 7, "done": false, "apart": false }));
+
+    let mut invalid = malformed_values();
+    invalid.remove(2); // an empty map is a valid report of progress
+    invalid.push(encode(&json!({ "order": "", "open": -1 })));
+    invalid.push(encode(&json!({ "order": "", "done": "almost" })));
+
+    let record = (&StateType::DRAIN_PROGRESS, "b");
+    let is_visible = |table: &DrainLogic| table.view("b").is_some_and(|view| view.open == 7);
+    assert_skips_invalid(table, record, &valid, &invalid, is_visible);
 }
 
 #[test]
 fn counts_that_cannot_be_read_are_left_out_counted_and_reported_once_a_node() {
-    let mut bad = nonsense();
-    bad.push(value(&json!({ "value": -1 })));
-    bad.push(value(&json!({ "value": 1.5 })));
-    bad.push(value(&BTreeMap::from([("value", f64::INFINITY)])));
-    bad.push(value(&json!({ "value": 1, "window_ms": "long" })));
-    let good = value(&json!({ "value": 7 }));
-    leaves_out(
-        CounterLogic::new(id(0)),
-        (&StateType::COUNTER, "c"),
-        &good,
-        &bad,
-        |table| table.view("c").is_some(),
-    );
+    let table = CounterLogic::new(id(0));
+    let valid = encode(&json!({ "value": 7 }));
+
+    let mut invalid = malformed_values();
+    invalid.extend([
+        encode(&json!({ "value": -1 })),
+        encode(&json!({ "value": 1.5 })),
+        encode(&BTreeMap::from([("value", f64::INFINITY)])),
+        encode(&json!({ "value": 1, "window_ms": "long" })),
+    ]);
+
+    let record = (&StateType::COUNTER, "c");
+    let is_visible = |table: &CounterLogic| table.view("c").is_some();
+    assert_skips_invalid(table, record, &valid, &invalid, is_visible);
 }
 
 #[test]
 fn flows_that_cannot_be_read_are_left_out_counted_and_reported_once_a_node() {
-    let bytes = |bytes: &[u8]| value(serde_bytes::Bytes::new(bytes));
-    let mut bad = nonsense();
-    bad.extend([
-        bytes(&[]),
-        bytes(&[0xff, 0, 0, 0, 0, 0]),
-        bytes(&[0; 6 + 65]),
-        bytes(&[0x80; 40]),
-    ]);
-    let good = Claim {
-        generation: 0,
-        closed: false,
-        flow: Flow::new(None),
-    }
-    .to_value()
-    .unwrap();
     let table = Flows::new(ConntrackRules::default(), id(0), Box::new(drop));
-    let name = key(1).to_key();
-    leaves_out(
-        table,
-        (&StateType::CONNTRACK, &name),
-        &good,
-        &bad,
-        |table| table.view(&key(1)).is_some(),
-    );
+    let valid = open_claim(0).to_value().unwrap();
+
+    let binary = |bytes: &[u8]| encode(serde_bytes::Bytes::new(bytes));
+    let mut invalid = malformed_values();
+    invalid.extend([
+        binary(&[]),
+        binary(&[0xff, 0, 0, 0, 0, 0]),
+        binary(&[0; 6 + 65]),
+        binary(&[0x80; 40]),
+    ]);
+
+    let key = flow_key(1).to_key();
+    let record = (&StateType::CONNTRACK, key.as_str());
+    let is_visible = |table: &Flows| table.view(&flow_key(1)).is_some();
+    assert_skips_invalid(table, record, &valid, &invalid, is_visible);
 }
 
-/// A field more than this version knows.
-fn later(of: impl Serialize) -> Value {
-    let mut fields = serde_json::to_value(of).unwrap();
+/// Feeds a table a value with one more field than this version knows, which must be readable.
+fn receive_with_unknown_field(
+    table: &mut impl TableLogic,
+    state_type: StateType,
+    value: impl Serialize,
+) {
+    let mut fields = serde_json::to_value(value).unwrap();
     fields["since_the_next_version"] = json!({ "weight": 0.5 });
-    value(&fields)
-}
 
-fn tell<H: TableLogic>(table: &mut H, of: StateType, value: Value) {
-    table.set_live(live(0, 3), Moment::ZERO, &mut quiet());
-    table.on_change(&put(of, "b", value, 1, 1), 0, Moment::ZERO, &mut quiet());
+    table.set_members(alive_nodes(0, 3));
+    table.receive(&put(state_type, "b", encode(&fields), 1, 1));
     assert_eq!(table.unreadable(), 0);
 }
 
 #[test]
 fn a_field_more_than_this_version_knows_is_read_over() {
     let mut health = HealthLogic::new(HealthRules::default(), id(0), Box::new(drop));
+    receive_with_unknown_field(&mut health, StateType::HEALTH, Health::healthy());
+    assert!(!health.status("b").opinions.is_empty());
+
     let mut circuits = Observations::new(Circuits(CircuitRule::MostSevere), id(0));
-    let (mut drains, mut counters) = (
-        DrainLogic::new(id(0), DrainRules::default()),
-        CounterLogic::new(id(0)),
-    );
-    let breaker = Breaker {
-        state: CircuitState::Open,
-        error_rate: 0.5,
-        period: secs(1),
-        recovered: false,
-    };
-    tell(&mut health, StateType::HEALTH, later(Health::healthy()));
-    tell(&mut circuits, StateType::CIRCUIT_BREAKER, later(breaker));
-    tell(
-        &mut drains,
-        StateType::DRAIN,
-        later(Drain::new("web", "alice", "")),
-    );
-    tell(
-        &mut drains,
-        StateType::DRAIN_PROGRESS,
-        later(json!({ "order": "", "open": 7 })),
-    );
-    tell(
-        &mut counters,
-        StateType::COUNTER,
-        later(json!({ "value": 7 })),
-    );
-    assert!(!health.status("b").opinions.is_empty() && circuits.view("b").is_some());
-    assert_eq!(
-        (
-            drains.view("b").unwrap().open,
-            counters.view("b").unwrap().sum
-        ),
-        (7, 7)
-    );
+    receive_with_unknown_field(&mut circuits, StateType::CIRCUIT_BREAKER, open_breaker(0.5));
+    assert!(circuits.view("b").is_some());
+
+    let mut drains = DrainLogic::new(id(0), DrainRules::default());
+    let order = Drain::new("web", "alice", "");
+    let progress = json!({ "order": "", "open": 7 });
+    receive_with_unknown_field(&mut drains, StateType::DRAIN, order);
+    receive_with_unknown_field(&mut drains, StateType::DRAIN_PROGRESS, progress);
+    assert_eq!(drains.view("b").unwrap().open, 7);
+
+    let mut counters = CounterLogic::new(id(0));
+    receive_with_unknown_field(&mut counters, StateType::COUNTER, json!({ "value": 7 }));
+    assert_eq!(counters.view("b").unwrap().sum, 7);
+}
+
+/// Runs all timers up to `end`, and returns the last claim that was written under each key.
+fn run_until(table: &mut Flows, end: Moment) -> BTreeMap<String, Claim> {
+    let mut claims = BTreeMap::new();
+    while let Some(now) = timeout_until(table, end) {
+        table.handle_timeout(now, &mut changes());
+        for write in table.take_writes(now) {
+            let claim = Claim::from_value(&write.value.unwrap()).unwrap();
+            claims.insert(write.key, claim);
+        }
+    }
+    claims
 }
 
 #[test]
 fn unknown_fields_of_a_flow_survive_a_takeover() {
-    let mut table = flows(ConntrackRules {
+    let mut table = flow_table(ConntrackRules {
         min_age: Moment::ZERO,
         ..ConntrackRules::default()
     });
-    let flow = |extra: &[u8]| Flow {
-        extra: extra.to_vec(),
-        ..Flow::new(None)
-    };
-    let tell = |table: &mut Flows, number, extra: &[u8]| {
-        let claim = Claim {
-            generation: 0,
-            closed: false,
-            flow: flow(extra),
-        }
-        .to_value()
-        .unwrap();
-        let told = put(StateType::CONNTRACK, &key(number).to_key(), claim, 1, 1);
-        table.on_change(&told, 0, Moment::ZERO, &mut quiet());
-    };
-    tell(&mut table, 1, &[7, 8, 9]);
-    tell(&mut table, 2, &[4, 5]);
-    // One flow is taken by `insert`, the other when its node dies; then the program updates them.
-    assert!(table.insert(key(1), Flow::new(None), secs(1), &mut quiet()));
-    let alone = crate::lb::live_nodes::Live::alone(id(0));
-    table.set_live(Arc::new(alone), secs(1), &mut quiet());
-    let mut written: BTreeMap<String, Claim> = BTreeMap::new();
-    let mut settle = |table: &mut Flows, end: Moment| {
-        while let Some(next) = table.next_timeout().filter(|next| *next <= end) {
-            table.handle_timeout(next, &mut quiet());
-            for write in table.take_writes(next) {
-                written.insert(write.key, Claim::from_value(&write.value.unwrap()).unwrap());
-            }
-        }
-        [1, 2].map(|number| written.get(&key(number).to_key()).cloned())
-    };
-    let after = settle(&mut table, secs(5))
-        .map(|claim| claim.map(|claim| (claim.generation, claim.flow.extra)));
-    assert_eq!(after, [Some((1, vec![7, 8, 9])), Some((1, vec![4, 5]))]);
-    for number in [1, 2] {
-        let replace = |held: &mut Flow| {
-            held.replace(Flow {
-                packets: 99,
-                ..Flow::new(None)
-            });
-        };
-        assert!(table.update(&key(number), secs(40), &mut quiet(), replace));
+    let extra_by_flow = [(1, vec![7, 8, 9]), (2, vec![4, 5])];
+    for (number, extra) in &extra_by_flow {
+        let mut claim = open_claim(0);
+        claim.flow.extra.clone_from(extra);
+        table.receive(&put_claim(*number, &claim, 1, 1));
     }
-    let after = settle(&mut table, secs(45))
-        .map(|claim| claim.map(|claim| (claim.flow.packets, claim.flow.extra)));
-    assert_eq!(after, [Some((99, vec![7, 8, 9])), Some((99, vec![4, 5]))]);
+
+    // One flow is taken over by `insert`, the other when its node dies.
+    assert!(table.insert(flow_key(1), Flow::new(None), secs(1), &mut changes()));
+    table.set_members_at(Arc::new(Live::alone(id(0))), secs(1));
+    let claims = run_until(&mut table, secs(5));
+    for (number, extra) in &extra_by_flow {
+        let claim = &claims[&flow_key(*number).to_key()];
+        assert_eq!(claim.generation, 1);
+        assert_eq!(claim.flow.extra, *extra);
+    }
+
+    // The application then replaces the data of both flows.
+    for number in [1, 2] {
+        let flow = Flow {
+            packets: 99,
+            ..Flow::new(None)
+        };
+        let replace = |stored: &mut Flow| stored.replace(flow);
+        assert!(table.update(&flow_key(number), secs(40), &mut changes(), replace));
+    }
+
+    let claims = run_until(&mut table, secs(45));
+    for (number, extra) in &extra_by_flow {
+        let claim = &claims[&flow_key(*number).to_key()];
+        assert_eq!(claim.flow.packets, 99);
+        assert_eq!(claim.flow.extra, *extra);
+    }
 }

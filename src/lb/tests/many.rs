@@ -3,58 +3,48 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
+    TableInputs as _,
     model::id,
-    rules::{flows, key, live, put, quiet, secs},
+    support::{
+        alive_nodes, changes, flow_key, flow_table, open_claim, put_claim, secs, timeout_until,
+    },
 };
 use crate::{
-    NodeId, StateChange, StateType,
+    NodeId, StateChange,
     lb::{
-        conntrack::{Claim, ConntrackRules, Flow, Flows},
+        conntrack::{ConntrackRules, Flow, Flows},
         live_nodes::{Live, LiveNode, Moment, Sight},
         table::TableLogic,
-        tests::TableInputs as _,
     },
 };
 
-/// More than a few pages of them.
+/// The number of flows, which fill more than a few pages.
 const FLOWS: u16 = 5_000;
 /// The limit for one call: one page of a scan and one of reviews.
 const STEP_MAX: u64 = 512;
 
-fn told(number: u16, node: usize) -> StateChange {
-    let claim = Claim {
-        generation: 0,
-        closed: false,
-        flow: Flow::new(None),
-    };
-    put(
-        StateType::CONNTRACK,
-        &key(number).to_key(),
-        claim.to_value().unwrap(),
-        1,
-        node,
-    )
+/// The arrival of a flow's first claim. `n1` owns the even flows, and `n2` the odd ones.
+fn put_first_claim(number: u16) -> StateChange {
+    let owner = 1 + usize::from(number % 2);
+    put_claim(number, &open_claim(0), 1, owner)
 }
 
-/// A table at `n0` of three nodes, which knows flows of `n1` (even ones) and of `n2`.
-fn filled() -> Flows {
-    let mut table = flows(ConntrackRules::default());
+/// A table at `n0` of three nodes, which knows the flows of `n1` and `n2`.
+fn filled_table() -> Flows {
+    let mut table = flow_table(ConntrackRules::default());
     for number in 0..FLOWS {
-        table.on_change(
-            &told(number, 1 + usize::from(number % 2)),
-            0,
-            Moment::ZERO,
-            &mut quiet(),
-        );
+        table.receive(&put_first_claim(number));
     }
     table
 }
 
-fn only(names: &[usize]) -> Arc<Live> {
-    let nodes = names
+/// The view at `n0` of a cluster that has only these nodes.
+fn members(numbers: &[usize]) -> Arc<Live> {
+    let nodes = numbers
         .iter()
         .map(|number| (id(*number), LiveNode::alive(None)))
         .collect();
+
     Arc::new(Live {
         me: id(0),
         nodes,
@@ -62,114 +52,113 @@ fn only(names: &[usize]) -> Arc<Live> {
     })
 }
 
-/// Does all that is due up to `end`, one call after the other; the most that one call has done.
-fn settle(table: &mut Flows, end: Moment) -> u64 {
-    let mut most = 0;
-    while let Some(next) = table.next_timeout().filter(|next| *next <= end) {
-        let before = table.counts.promoted;
-        table.handle_timeout(next, &mut quiet());
-        most = most.max(table.counts.promoted - before);
+/// Runs all timers up to `end`. Returns the maximum number of takeovers or writes in one call.
+fn run_until(table: &mut Flows, end: Moment) -> u64 {
+    let mut largest_step = 0;
+    while let Some(now) = timeout_until(table, end) {
+        let promoted_before = table.counts.promoted;
+        table.handle_timeout(now, &mut changes());
+        largest_step = largest_step.max(table.counts.promoted - promoted_before);
+
         while table.has_writes() {
-            most = most.max(table.take_writes(next).len() as u64);
+            let writes = table.take_writes(now);
+            largest_step = largest_step.max(writes.len() as u64);
         }
     }
-    most
+    largest_step
 }
 
 fn owners(table: &Flows) -> BTreeSet<NodeId> {
     (0..FLOWS)
-        .filter_map(|number| table.view(&key(number)))
+        .filter_map(|number| table.view(&flow_key(number)))
         .map(|view| view.owner)
+        .collect()
+}
+
+/// The numbers of the orphans among the first hundred flows.
+fn orphans(table: &Flows) -> Vec<u16> {
+    (0..100)
+        .filter(|number| {
+            let view = table.view(&flow_key(*number));
+            view.is_some_and(|view| view.is_orphaned)
+        })
         .collect()
 }
 
 #[test]
 fn the_second_successor_waits_while_the_first_takes_flows_over() {
-    let mut table = flows(ConntrackRules::default());
+    let mut table = flow_table(ConntrackRules::default());
     for number in 0..100 {
-        table.on_change(&told(number, 1), 0, Moment::ZERO, &mut quiet());
+        table.receive(&put_claim(number, &open_claim(0), 1, 1));
     }
-    table.set_live(only(&[0, 2]), secs(1), &mut quiet());
-    let orphans = |table: &mut Flows, now| {
-        settle(table, now);
-        let is_orphaned = |number: &u16| {
-            table
-                .view(&key(*number))
-                .is_some_and(|view| view.is_orphaned)
-        };
-        (0..100).filter(is_orphaned).collect::<Vec<_>>()
-    };
+
+    table.set_members_at(members(&[0, 2]), secs(1));
+    run_until(&mut table, secs(2));
+    let waiting_for_n2 = orphans(&table);
+    assert!((20..80).contains(&waiting_for_n2.len()));
+
     // These flows rank n2 first. Its claims arrive slowly, as a million would.
-    let waiting = orphans(&mut table, secs(2));
-    assert!((20..80).contains(&waiting.len()));
-    let mut left = waiting.len();
-    for (second, number) in (3..11).zip(&waiting) {
-        let claim = Claim {
-            generation: 1,
-            closed: false,
-            flow: Flow::new(None),
-        };
-        let change = put(
-            StateType::CONNTRACK,
-            &key(*number).to_key(),
-            claim.to_value().unwrap(),
-            2,
-            2,
-        );
-        table.on_change(&change, 0, secs(second), &mut quiet());
-        left -= 1;
-        assert_eq!(orphans(&mut table, secs(second)).len(), left);
+    let mut remaining = waiting_for_n2.len();
+    for (second, number) in (3..11).zip(&waiting_for_n2) {
+        table.receive_at(&put_claim(*number, &open_claim(1), 2, 2), secs(second));
+        run_until(&mut table, secs(second));
+        remaining -= 1;
+        assert_eq!(orphans(&table).len(), remaining);
     }
-    assert_eq!(orphans(&mut table, secs(11)).len(), left);
-    assert!(
-        orphans(&mut table, secs(13)).is_empty(),
-        "nothing more came of n2"
-    );
+
+    run_until(&mut table, secs(11));
+    assert_eq!(orphans(&table).len(), remaining);
+
+    run_until(&mut table, secs(13));
+    assert!(orphans(&table).is_empty(), "nothing more came of n2");
+}
+
+/// Passes the table a full read of a store that has only the flows that `is_stored` accepts.
+fn read_store(table: &mut Flows, is_stored: fn(u16) -> bool) {
+    table.begin_reading(true, Moment::ZERO);
+    for number in (0..FLOWS).filter(|number| is_stored(*number)) {
+        table.receive_at(&put_first_claim(number), secs(1));
+    }
+    table.end_reading(secs(1), &mut changes());
 }
 
 #[test]
 fn claims_missing_from_a_full_read_are_dropped_page_by_page() {
-    let mut table = filled();
-    let again = |table: &mut Flows, kept: fn(u16) -> bool| {
-        table.begin_reading(true, Moment::ZERO);
-        for number in (0..FLOWS).filter(|number| kept(*number)) {
-            table.on_change(
-                &told(number, 1 + usize::from(number % 2)),
-                0,
-                secs(1),
-                &mut quiet(),
-            );
-        }
-        table.end_reading(secs(1), &mut quiet());
-    };
-    again(&mut table, |number| number % 4 != 0);
+    let mut table = filled_table();
+
+    read_store(&mut table, |number| number % 4 != 0);
     assert!(table.len() > usize::from(FLOWS) / 4 * 3, "not all at once");
+
     // A second full read starts before the scan ends: only the last read counts.
-    again(&mut table, |number| number % 5 != 0);
-    settle(&mut table, secs(1));
-    let left: Vec<_> = (0..FLOWS)
-        .filter(|number| table.view(&key(*number)).is_some())
+    read_store(&mut table, |number| number % 5 != 0);
+    run_until(&mut table, secs(1));
+
+    let remaining: Vec<_> = (0..FLOWS)
+        .filter(|number| table.view(&flow_key(*number)).is_some())
         .collect();
-    assert!(left.iter().all(|number| number % 5 != 0));
-    assert_eq!(left.len(), usize::from(FLOWS) / 5 * 4);
+    assert!(remaining.iter().all(|number| number % 5 != 0));
+    assert_eq!(remaining.len(), usize::from(FLOWS) / 5 * 4);
 }
 
 #[test]
 fn own_claims_are_rewritten_page_by_page() {
-    let mut table = flows(ConntrackRules::default());
-    table.set_live(live(0, 3), Moment::ZERO, &mut quiet());
+    let mut table = flow_table(ConntrackRules::default());
+    table.set_members(alive_nodes(0, 3));
     for number in 0..FLOWS {
-        table.insert(key(number), Flow::new(None), Moment::ZERO, &mut quiet());
+        let key = flow_key(number);
+        table.insert(key, Flow::new(None), Moment::ZERO, &mut changes());
     }
+
     table.begin_reading(true, secs(2));
-    let mut written = BTreeSet::new();
+    let mut written_keys = BTreeSet::new();
     for _ in 0..FLOWS {
-        table.handle_timeout(secs(2), &mut quiet());
+        table.handle_timeout(secs(2), &mut changes());
         let writes = table.take_writes(secs(2));
         assert!(writes.len() as u64 <= STEP_MAX);
-        written.extend(writes.into_iter().map(|write| write.key));
+        written_keys.extend(writes.into_iter().map(|write| write.key));
     }
-    assert_eq!(written.len(), usize::from(FLOWS));
+
+    assert_eq!(written_keys.len(), usize::from(FLOWS));
 }
 
 mod slow {
@@ -177,29 +166,37 @@ mod slow {
 
     #[test]
     fn a_death_is_followed_page_by_page_and_no_flow_is_left_behind() {
-        let mut table = filled();
-        table.set_live(only(&[0]), secs(1), &mut quiet());
+        let mut table = filled_table();
+
+        table.set_members_at(members(&[0]), secs(1));
         assert!(
             table.next_timeout() <= Some(secs(1)),
             "there is more to do at once"
         );
-        let most = settle(&mut table, secs(30));
-        assert_eq!(
-            (table.counts.promoted, owners(&table)),
-            (FLOWS.into(), [id(0)].into())
+
+        let largest_step = run_until(&mut table, secs(30));
+        assert_eq!(table.counts.promoted, u64::from(FLOWS));
+        assert_eq!(owners(&table), [id(0)].into());
+        assert!(
+            (1..=STEP_MAX).contains(&largest_step),
+            "{largest_step} at once"
         );
-        assert!((1..=STEP_MAX).contains(&most), "{most} at once");
     }
 
     #[test]
     fn a_second_death_half_way_loses_nothing_and_a_return_takes_back_what_is_not_done() {
-        let mut table = filled();
-        table.set_live(only(&[0, 2]), secs(1), &mut quiet());
-        table.handle_timeout(secs(1), &mut quiet());
-        table.set_live(only(&[0]), secs(1), &mut quiet());
-        table.handle_timeout(secs(1), &mut quiet());
-        table.set_live(only(&[0, 1]), secs(1), &mut quiet());
-        settle(&mut table, secs(30));
+        let mut table = filled_table();
+
+        // n1 dies, and n2 dies during the scan that follows.
+        table.set_members_at(members(&[0, 2]), secs(1));
+        table.handle_timeout(secs(1), &mut changes());
+        table.set_members_at(members(&[0]), secs(1));
+        table.handle_timeout(secs(1), &mut changes());
+
+        // n1 returns before any takeover.
+        table.set_members_at(members(&[0, 1]), secs(1));
+        run_until(&mut table, secs(30));
+
         assert_eq!(table.counts.promoted, u64::from(FLOWS) / 2, "those of n2");
         assert_eq!(owners(&table), [id(0), id(1)].into());
     }

@@ -1,16 +1,21 @@
 //! Tests of the tables' logic without a cluster.
 //!
-//! `converge` runs on the `model`; `rules`, `drains`, `checks`, `many` (paging) and `foreign` (bad
-//! values) test single rules.
+//! `converge` has property tests on the `model` cluster. The other files test single rules: `many`
+//! those of paging, and `foreign` those for unreadable values.
 
+mod checkers;
 mod checks;
+mod circuits;
 mod converge;
+mod counters;
 mod drains;
+mod flows;
 mod foreign;
 mod many;
 mod model;
 mod record_checks;
-mod rules;
+mod support;
+mod verdicts;
 
 use std::sync::Arc;
 
@@ -47,19 +52,34 @@ pub(super) trait TableInputs: TableLogic {
         self.handle(&FeedInput::Record(change, epoch), now, changes);
     }
 
+    /// Passes a change of a record at time zero.
+    fn receive(&mut self, change: &StateChange) {
+        self.receive_at(change, Moment::ZERO);
+    }
+
+    fn receive_at(&mut self, change: &StateChange, now: Moment) {
+        self.on_change(change, 0, now, &mut support::changes());
+    }
+
+    /// Passes the membership at time zero.
+    fn set_members(&mut self, live: Arc<Live>) {
+        self.set_members_at(live, Moment::ZERO);
+    }
+
+    fn set_members_at(&mut self, live: Arc<Live>, now: Moment) {
+        self.set_live(live, now, &mut support::changes());
+    }
+
     fn set_live(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<Self::View>) {
         self.handle(&FeedInput::Members(&Self::TYPES[0], &live), now, changes);
     }
 
     fn begin_reading(&mut self, is_new: bool, now: Moment) {
-        self.handle(
-            &FeedInput::BeginReading {
-                of: &Self::TYPES[0],
-                is_new,
-            },
-            now,
-            &mut Changes::default(),
-        );
+        let input = FeedInput::BeginReading {
+            of: &Self::TYPES[0],
+            is_new,
+        };
+        self.handle(&input, now, &mut Changes::default());
     }
 
     fn end_reading(&mut self, now: Moment, changes: &mut Changes<Self::View>) {

@@ -12,13 +12,14 @@ fn check(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> 
     let _counters = Counters::attach(&cluster).unwrap();
     let _flows = Conntrack::attach(&cluster).unwrap();
     let _rules = LimitRules::attach(&cluster).unwrap();
+
     cluster.driver().check_for_table(state_type, key, value)
 }
 
 fn refusal(state_type: &StateType, key: &str, value: &impl serde::Serialize) -> Option<String> {
-    check(state_type, key, &Value::encode(value).unwrap())
-        .err()
-        .map(|error| error.to_string())
+    let value = Value::encode(value).unwrap();
+    let error = check(state_type, key, &value).err()?;
+    Some(error.to_string())
 }
 
 #[test]
@@ -26,7 +27,8 @@ fn readable_values_are_accepted_even_with_unknown_fields() {
     let mut health = Health::unhealthy("down");
     health.check = CheckKind::Passive;
     assert_eq!(refusal(&StateType::HEALTH, "b", &health), None);
-    for (state_type, value) in [
+
+    let cases = [
         (
             StateType::HEALTH,
             json!({ "status": "unknown", "weight": 7 }),
@@ -44,30 +46,24 @@ fn readable_values_are_accepted_even_with_unknown_fields() {
         ("backend".into(), json!("[2001:db8::7]:443")),
         ("backend".into(), json!({ "weight": 50, "colour": "blue" })),
         ("routes".into(), json!("anything")),
-    ] {
+    ];
+    for (state_type, value) in cases {
         assert_eq!(refusal(&state_type, "b", &value), None, "{state_type}");
     }
-    let (key, claim) = (
-        FlowKey::tcp(([192, 0, 2, 1], 1).into(), ([192, 0, 2, 2], 2).into()),
-        Claim {
-            generation: 1,
-            closed: false,
-            flow: Flow::new(None),
-        },
-    );
-    assert!(
-        check(
-            &StateType::CONNTRACK,
-            &key.to_key(),
-            &claim.to_value().unwrap()
-        )
-        .is_ok()
-    );
+
+    let key = FlowKey::tcp(([192, 0, 2, 1], 1).into(), ([192, 0, 2, 2], 2).into());
+    let claim = Claim {
+        generation: 1,
+        closed: false,
+        flow: Flow::new(None),
+    };
+    let value = claim.to_value().unwrap();
+    assert!(check(&StateType::CONNTRACK, &key.to_key(), &value).is_ok());
 }
 
 #[test]
 fn unreadable_values_are_refused_with_the_expected_format() {
-    for (state_type, value, expected) in [
+    let cases = [
         (StateType::DRAIN, json!("draining"), "proxy_name"),
         (
             StateType::DRAIN,
@@ -114,13 +110,15 @@ fn unreadable_values_are_refused_with_the_expected_format() {
         ),
         (StateType::DRAIN_PROGRESS, json!([7]), "lb::Drains"),
         (StateType::CONNTRACK, json!({}), "its key is not a flow key"),
-    ] {
-        let message = refusal(&state_type, "web-1", &value)
-            .unwrap_or_else(|| panic!("{state_type}: {value} is taken"));
-        assert!(
-            message.starts_with(&format!("record {state_type}/\"web-1\""))
-                && message.contains(expected),
-            "{message}"
-        );
+    ];
+
+    for (state_type, value, expected) in cases {
+        let Some(message) = refusal(&state_type, "web-1", &value) else {
+            panic!("{state_type}: {value} is taken");
+        };
+
+        let prefix = format!("record {state_type}/\"web-1\"");
+        assert!(message.starts_with(&prefix), "{message}");
+        assert!(message.contains(expected), "{message}");
     }
 }

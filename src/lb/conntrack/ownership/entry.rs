@@ -1,4 +1,4 @@
-//! One flow's claims, and the state of this node's own.
+//! The claims on one flow, and the state of this node's claim.
 
 use std::net::SocketAddr;
 
@@ -7,17 +7,19 @@ use crate::lb::conntrack::{
     Claim, FlowKey, FlowView, leases::FlowLeases, short_moment::ShortMoment,
 };
 use crate::lb::live_nodes::{Live, LiveNode, Moment, rank};
+use crate::lb::table::Changes;
 
-/// A node stores one for every flow of the cluster, so each byte counts.
+/// The claims on one flow. A node stores an entry for every flow of the cluster, so each byte
+/// counts.
 #[derive(Debug, Default)]
 pub(super) struct FlowEntry {
     /// Each node's claim, including this node's. Never empty while the entry is in the table.
     pub(super) claims: Box<[NodeClaim]>,
     /// Present exactly if this node has a claim.
     pub(super) own: Option<Box<LocalClaim>>,
-    /// Since when the highest claim has belonged to a node that is gone.
+    /// The time since which the highest claim has belonged to a node that is gone.
     pub(super) orphaned: Option<ShortMoment>,
-    /// The next review; queue entries with other times are stale.
+    /// The time of the next review. Queue entries with other times are stale.
     pub(super) due: Option<ShortMoment>,
     /// A packet has come here while another node carried the flow.
     pub(super) wants_flow: bool,
@@ -27,11 +29,11 @@ pub(super) struct FlowEntry {
 pub(super) struct NodeClaim {
     pub(super) node: NodeId,
     pub(super) claim: Claim,
-    /// The full read of the store in which the claim was last seen.
+    /// The number of the last full read of the store that included the claim.
     pub(super) reading: u32,
-    /// When it arrived, or expired.
+    /// The time at which the claim arrived or expired.
     pub(super) changed_at: ShortMoment,
-    /// It expired while its node could not be heard: the node may still carry the flow.
+    /// The claim expired while its node was unresponsive, so the node may still carry the flow.
     pub(super) is_expired: bool,
 }
 
@@ -47,7 +49,7 @@ pub(super) enum RevokedLease {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LocalClaim {
     pub(super) since: ShortMoment,
-    /// When a packet was seen last.
+    /// The time of the last packet.
     pub(super) seen: ShortMoment,
     pub(super) sharing: Sharing,
     /// A lease may have counted further packets.
@@ -92,10 +94,9 @@ impl LocalClaim {
     }
 
     pub(super) const fn shared(&self) -> Option<Moment> {
-        if let Sharing::Written(at) | Sharing::Resumed(at) = self.sharing {
-            Some(at.get())
-        } else {
-            None
+        match self.sharing {
+            Sharing::Written(time) | Sharing::Resumed(time) => Some(time.get()),
+            Sharing::Local { .. } | Sharing::Queued { .. } => None,
         }
     }
 
@@ -133,11 +134,11 @@ impl FlowEntry {
 
     /// Adds a claim, or replaces that of its node.
     pub(super) fn put(&mut self, new: NodeClaim) {
-        if let Some(stored) = self
+        let same_node = self
             .claims
             .iter_mut()
-            .find(|stored| stored.node == new.node)
-        {
+            .find(|stored| stored.node == new.node);
+        if let Some(stored) = same_node {
             *stored = new;
             return;
         }
@@ -160,23 +161,31 @@ impl FlowEntry {
         }
 
         let key = key.packed();
-        self.claims
-            .iter()
-            .max_by_key(|stored| (stored.claim.generation, rank(&stored.node, key.as_bytes())))
+        self.claims.iter().max_by_key(|stored| {
+            let node_rank = rank(&stored.node, key.as_bytes());
+            (stored.claim.generation, node_rank)
+        })
+    }
+
+    /// The highest claim, unless the flow has ended.
+    #[inline]
+    pub(super) fn highest_open(&self, key: &FlowKey) -> Option<&NodeClaim> {
+        self.highest(key).filter(|highest| !highest.claim.closed)
     }
 
     /// The backend of the flow, unless it has ended.
     pub(super) fn backend(&self, key: &FlowKey) -> Option<SocketAddr> {
-        let claim = &self.highest(key)?.claim;
-        claim.flow.nat.filter(|_| !claim.closed)
+        self.highest_open(key)?.claim.flow.nat
     }
 
-    /// Whether this node, whose id is `me`, has the highest claim, and the flow has not ended.
+    /// Whether this node has the highest claim, and the flow has not ended.
     pub(super) fn is_carried_by(&self, local_node: &NodeId, key: &FlowKey) -> bool {
-        self.own.is_some()
-            && self
-                .highest(key)
-                .is_some_and(|stored| stored.node == *local_node && !stored.claim.closed)
+        if self.own.is_none() {
+            return false;
+        }
+
+        let highest = self.highest_open(key);
+        highest.is_some_and(|highest| highest.node == *local_node)
     }
 
     pub(super) fn has_lease(&self) -> bool {
@@ -196,21 +205,39 @@ impl FlowEntry {
 
         let lease = leases.revoke(key);
         let claim = self.claim_of_mut(local_node);
-        let last_packet_at = lease
-            .zip(claim)
-            .and_then(|(lease, claim)| lease.add_to(&mut claim.flow));
+        let last_packet_at = match (lease, claim) {
+            (Some(lease), Some(claim)) => lease.add_to(&mut claim.flow),
+            _ => None,
+        };
 
         if let Some(own) = &mut self.own {
             own.has_lease = false;
             own.seen = own.seen.max(last_packet_at.unwrap_or_default().into());
         }
-        last_packet_at.map_or(RevokedLease::Unused, |_| RevokedLease::Used)
+
+        match last_packet_at {
+            Some(_) => RevokedLease::Used,
+            None => RevokedLease::Unused,
+        }
+    }
+
+    /// Like `view`, but `None` if no subscriber needs the changes, which saves the copy.
+    #[inline]
+    pub(super) fn view_for_subscribers(
+        &self,
+        key: &FlowKey,
+        live: &Live,
+        changes: &Changes<FlowView>,
+    ) -> Option<FlowView> {
+        if !changes.wanted() {
+            return None;
+        }
+        self.view(key, live)
     }
 
     /// The flow without the packets that a lease has counted.
     pub(super) fn view(&self, key: &FlowKey, live: &Live) -> Option<FlowView> {
-        let NodeClaim { node, claim, .. } =
-            self.highest(key).filter(|stored| !stored.claim.closed)?;
+        let NodeClaim { node, claim, .. } = self.highest_open(key)?;
         Some(FlowView {
             flow: claim.flow.clone(),
             owner: node.clone(),

@@ -1,4 +1,4 @@
-//! The program's operations on its own flows.
+//! The application's operations on its own flows.
 
 use std::sync::Arc;
 
@@ -22,36 +22,35 @@ impl Flows {
             self.update_own(&key, now, changes, |stored| stored.replace(flow));
             return false;
         }
-        let before = entry
-            .and_then(|entry| entry.highest(&key))
-            .map(|known| &known.claim);
-        let generation = before.map_or(0, |claim| claim.generation.saturating_add(1));
-        if let Some(claim) = before
-            && !claim.closed
-        {
-            flow.keep_extra(&claim.flow);
+
+        let highest = entry.and_then(|entry| entry.highest(&key));
+        let mut generation = 0;
+        if let Some(previous) = highest.map(|highest| &highest.claim) {
+            generation = previous.generation.saturating_add(1);
+            if !previous.closed {
+                flow.keep_extra(&previous.flow);
+            }
         }
-        self.claim(
-            key,
-            Claim {
-                generation,
-                closed: false,
-                flow,
-            },
-            now,
-            changes,
-        );
+
+        let claim = Claim {
+            generation,
+            closed: false,
+            flow,
+        };
+        self.claim(key, claim, now, changes);
         true
     }
 
     /// Whether inserting `flow` would give another node's flow a new backend.
     pub(crate) fn would_redirect(&self, key: &FlowKey, flow: &Flow) -> bool {
-        let highest = self.entries.get(key).and_then(|entry| entry.highest(key));
-        highest.is_some_and(|known| known.node != self.live.me && known.claim.flow.nat != flow.nat)
+        let Some(highest) = self.entries.get(key).and_then(|entry| entry.highest(key)) else {
+            return false;
+        };
+        highest.node != self.live.me && highest.claim.flow.nat != flow.nat
     }
 
-    /// Updates a flow after packets, taking it over if its owner is silent; `false` if this node
-    /// does not carry it.
+    /// Updates a flow after packets, taking it over if its owner is unresponsive; `false` if this
+    /// node does not carry it.
     pub(crate) fn update(
         &mut self,
         key: &FlowKey,
@@ -59,22 +58,22 @@ impl Flows {
         changes: &mut Changes<FlowView>,
         change: impl FnOnce(&mut Flow),
     ) -> bool {
-        let highest = self.entries.get(key).and_then(|entry| entry.highest(key));
-        if let Some(NodeClaim { node: owner, claim, .. }) = highest
-            && !claim.closed
-            && *owner != self.live.me // an onlooker is not among the live nodes
-            && !self.is_alive(owner)
+        // An onlooker is not among the live nodes, so its own claim must be excluded explicitly.
+        let entry = self.entries.get(key);
+        if let Some(highest) = entry.and_then(|entry| entry.highest_open(key))
+            && highest.node != self.live.me
+            && !self.is_alive(&highest.node)
         {
-            let claim = claim.succeeding();
+            let claim = highest.claim.succeeding();
             self.promote(*key, claim, now, changes);
         }
+
         self.update_own(key, now, changes, change)
     }
 
     pub(super) fn is_alive(&self, node: &NodeId) -> bool {
-        self.live
-            .get(node)
-            .is_some_and(|peer| peer.liveness == Liveness::Alive)
+        let peer = self.live.get(node);
+        peer.is_some_and(|peer| peer.liveness == Liveness::Alive)
     }
 
     /// Changes the data of a flow; `false` if this node does not carry it.
@@ -94,17 +93,18 @@ impl Flows {
         }
         entry.revoke_lease(key, &live.me, &self.leases);
 
-        let old = changes.wanted().then(|| entry.view(key, &live)).flatten();
+        let old = entry.view_for_subscribers(key, &live, changes);
         let Some(Claim { flow, .. }) = entry.claim_of_mut(&live.me) else {
             return false;
         };
+
         let old_backend = flow.nat;
         change(flow);
         let has_moved = flow.nat != old_backend;
         let is_busy = flow.packets >= self.rules.min_packets;
         self.backends.on_change(old_backend, flow.nat);
 
-        let new = changes.wanted().then(|| entry.view(key, &live)).flatten();
+        let new = entry.view_for_subscribers(key, &live, changes);
         if old != new {
             changes.push(&key.to_string(), old.map(Arc::new), new.map(Arc::new));
         }
@@ -116,6 +116,7 @@ impl Flows {
         if let Sharing::Resumed(shared_at) = own.sharing {
             own.sharing = Sharing::Written(shared_at);
         }
+
         let needs_write = match own.shared() {
             Some(shared_at) => has_moved || now >= shared_at + self.rules.ttl / REFRESHES,
             None => is_busy,
@@ -126,8 +127,8 @@ impl Flows {
         true
     }
 
-    /// Queues every flow and every end that the peers are missing, because this process is about to
-    /// lose the node.
+    /// Queues every flow and every closed claim that the peers are missing, because the node is
+    /// about to stop or pass to another process.
     pub(crate) fn share_all(&mut self, now: Moment) {
         for (key, entry) in self.entries.iter_mut() {
             if let Some(own) = &mut entry.own
@@ -137,6 +138,7 @@ impl Flows {
                 self.work.push(FlowTask::Batch, now, key.unpacked());
             }
         }
+
         self.work.release(Moment::MAX);
     }
 
@@ -154,14 +156,14 @@ impl Flows {
         if !entry.is_carried_by(&local_node, key) {
             return false;
         }
-        if entry.claims.len() == 1
-            && entry
-                .claim_of(&local_node)
-                .is_some_and(|claim| claim.generation == 0)
-        {
+
+        let own_claim = entry.claim_of(&local_node);
+        let is_first_owner = own_claim.is_some_and(|claim| claim.generation == 0);
+        if entry.claims.len() == 1 && is_first_owner {
             self.withdraw(key, now, changes);
             return true;
         }
+
         // Earlier owners' claims may still exist, and must not win again.
         self.change(key, changes, |entry| {
             if let Some(claim) = entry.claim_of_mut(&local_node) {
@@ -182,11 +184,13 @@ impl Flows {
         now: Moment,
         changes: &mut Changes<FlowView>,
     ) {
-        let earlier = self.own_of(&key);
+        let previous = self.own_of(&key);
+        let had_pending_removal = self.withdrawn.remove(&key);
         // A pending removal means that the store still has a record.
-        let is_stored = self.withdrawn.remove(&key) || earlier.is_some_and(|own| own.is_stored());
-        // A takeover is shared at once, and so is a flow in place of one that the peers still have.
-        // Any other waits until it is old or busy enough.
+        let is_stored = had_pending_removal || previous.is_some_and(|own| own.is_stored());
+
+        // A takeover is shared immediately, and so is a flow that replaces one that the peers still
+        // have. Any other flow waits until it is old or busy enough.
         let is_urgent =
             claim.generation > 0 || is_stored || claim.flow.packets >= self.rules.min_packets;
 
@@ -197,10 +201,12 @@ impl Flows {
         if is_urgent {
             self.queue_write(key, now);
         }
-        self.schedule(key, now + self.rules.min_age.min(self.rules.ttl));
+
+        let review_delay = self.rules.min_age.min(self.rules.ttl);
+        self.schedule(key, now + review_delay);
     }
 
-    /// Stores this node's claim, in place of any earlier one.
+    /// Stores this node's claim, replacing any earlier one.
     pub(super) fn put_own(
         &mut self,
         key: &FlowKey,
@@ -240,11 +246,13 @@ impl Flows {
         let Some(own) = self.own_of(key) else {
             return false;
         };
+
         self.change(key, changes, |entry| {
             entry.forget(&local_node);
             entry.own = None;
         });
         self.counts.own -= 1;
+
         let is_stored = own.is_stored() && self.linked;
         if is_stored {
             self.withdrawn.insert(key);
@@ -256,6 +264,7 @@ impl Flows {
         let Some(own) = self.own_of_mut(&key) else {
             return;
         };
+
         let is_new = own.queue();
         if is_new {
             self.work.push(FlowTask::Batch, now, key);
@@ -264,11 +273,12 @@ impl Flows {
 
     pub(super) fn schedule(&mut self, key: FlowKey, review_at: Moment) {
         let review_at = on_grid(review_at);
-        if let Some(entry) = self.entries.get_mut(&key)
-            && entry
-                .due
-                .is_none_or(|scheduled_at| review_at < scheduled_at.get())
-        {
+        let Some(entry) = self.entries.get_mut(&key) else {
+            return;
+        };
+
+        let scheduled_at = entry.due;
+        if scheduled_at.is_none_or(|scheduled_at| review_at < scheduled_at.get()) {
             entry.due = Some(review_at.into());
             self.work.push(FlowTask::Review, review_at, key);
         }

@@ -5,6 +5,7 @@ mod backend_counts;
 mod entry;
 mod local;
 mod packets;
+mod records;
 mod scan;
 mod takeover;
 mod withdrawn;
@@ -25,7 +26,7 @@ use crate::lb::registers::{TableWrite, Unreadable};
 use crate::lb::table::{Changes, FeedInput, TableLogic};
 use crate::{NodeId, Options, StateChange, StateType, util::small_map::SmallMap};
 
-/// A claim is written again, if packets were seen, after this part of its time to live.
+/// A claim whose flow has had packets is written again this number of times per time to live.
 const REFRESHES: u32 = 3;
 
 pub(crate) type HandoverSink = Box<dyn FnMut(Vec<(FlowKey, Handover)>) + Send + Sync>;
@@ -37,7 +38,7 @@ pub(crate) struct Flows {
     pub(super) leases: Arc<FlowLeases>,
     backends: FlowsByBackend,
     scan: Scan,
-    /// How many flows each other node claims.
+    /// The number of flows that each other node claims.
     claimed: SmallMap<NodeId, usize>,
     work: WorkQueue,
     withdrawn: WithdrawnClaims,
@@ -45,7 +46,7 @@ pub(crate) struct Flows {
     linked: bool,
     /// The number of the current full read.
     reading: u32,
-    /// When each live node was last heard to have taken an orphaned flow over.
+    /// The time at which each live node was last seen to take over an orphaned flow.
     successors: SmallMap<NodeId, Moment>,
     handovers: Vec<(FlowKey, Handover)>,
     sink: HandoverSink,
@@ -112,7 +113,9 @@ impl Flows {
         let mut views = Vec::new();
         for (key, entry) in self.entries.shard(index) {
             let key = key.unpacked();
-            views.extend(self.view_of(&key, entry).map(|view| (key, view)));
+            if let Some(view) = self.view_of(&key, entry) {
+                views.push((key, view));
+            }
         }
         views
     }
@@ -145,12 +148,8 @@ impl Flows {
 
             let lease = self.revoke_lease(key);
             self.own_of_mut(key)?.sharing = Sharing::Written(now.into());
-            value = self
-                .entries
-                .get(key)?
-                .claim_of(&self.live.me)?
-                .to_value()
-                .ok();
+            let claim = self.entries.get(key)?.claim_of(&self.live.me)?;
+            value = claim.to_value().ok();
             if lease != RevokedLease::Absent {
                 self.grant_lease(key, now);
             }
@@ -177,9 +176,11 @@ impl Flows {
             self.apply_put(record, now, changes);
             return;
         }
+
         let Some(key) = FlowKey::from_key(&record.key) else {
             return;
         };
+
         let node = &record.source_node;
         if *node == self.live.me {
             self.end_own_record(&key, now, changes);
@@ -195,38 +196,51 @@ impl Flows {
         let old = std::mem::replace(&mut self.live, live);
         self.successors
             .retain(|node, _| self.live.get(node).is_some_and(LiveNode::is_here));
+
         // Only nodes with claims matter.
-        let stands = |live: &Live, node: &NodeId| {
-            live.get(node).map(|peer| (peer.is_here(), peer.may_live()))
-        };
-        let has_changed = |node: &&NodeId| stands(&old, node) != stands(&self.live, node);
-        let nodes: Vec<_> = self.claimed.keys().filter(has_changed).cloned().collect();
-        if !nodes.is_empty() {
+        let changed_nodes: Vec<_> = self
+            .claimed
+            .keys()
+            .filter(|node| availability(&old, node) != availability(&self.live, node))
+            .cloned()
+            .collect();
+        if !changed_nodes.is_empty() {
             self.begin_scan(now);
-            self.scan.changed.extend(nodes);
-            self.process_page(now, changes); // a small table is done at once
+            self.scan.changed.extend(changed_nodes);
+            self.process_page(now, changes); // a small table is finished immediately
         }
     }
 
     fn begin_full_read(&mut self, is_new: bool, now: Moment) {
         self.linked = true;
+
         // Removals that are not written yet must still hide the older records.
         let unwritten: BTreeSet<_> = self.work.unwritten().copied().collect();
         self.withdrawn.retain(|key| unwritten.contains(key));
+
         self.reading = self.reading.wrapping_add(1);
         self.scan.sweeps = false; // until this read ends
-        if is_new {
-            for (_, entry) in self.entries.iter_mut() {
-                if let Some(own) = &mut entry.own
-                    && !own.is_resumed()
-                {
-                    own.lose_record();
-                }
-            }
-            self.begin_scan(now);
-            self.scan.rewrites = true;
+        if !is_new {
+            return;
         }
+
+        // A new store has none of this node's records, so they are written again.
+        for (_, entry) in self.entries.iter_mut() {
+            if let Some(own) = &mut entry.own
+                && !own.is_resumed()
+            {
+                own.lose_record();
+            }
+        }
+        self.begin_scan(now);
+        self.scan.rewrites = true;
     }
+}
+
+/// Whether a node takes part, and whether it may be alive. `None` if it is unknown.
+fn availability(live: &Live, node: &NodeId) -> Option<(bool, bool)> {
+    let peer = live.get(node)?;
+    Some((peer.is_here(), peer.may_live()))
 }
 
 impl TableLogic for Flows {
@@ -256,15 +270,11 @@ impl TableLogic for Flows {
     }
 
     fn next_timeout(&self) -> Option<Moment> {
-        let scan = (self.scan.left > 0).then_some(self.scan.since);
-        [
-            self.work.next(FlowTask::Review),
-            self.work.next(FlowTask::Batch),
-            scan,
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        let review_at = self.work.next(FlowTask::Review);
+        let batch_at = self.work.next(FlowTask::Batch);
+        let scan_at = (self.scan.left > 0).then_some(self.scan.since);
+
+        [review_at, batch_at, scan_at].into_iter().flatten().min()
     }
 
     fn has_writes(&self) -> bool {
@@ -286,6 +296,7 @@ impl TableLogic for Flows {
         let Some(key) = FlowKey::from_key(&write.key) else {
             return;
         };
+
         if let Some(own) = self.own_of_mut(&key) {
             own.queue();
         }

@@ -12,8 +12,8 @@ use crate::lb::{
     table::Changes,
 };
 
-/// A live owner keeps its flow for this part of the time to live after each claim. Otherwise a flow
-/// whose packets alternate between two nodes would cost a write for each.
+/// After each claim, a live owner keeps its flow for the time to live divided by this number.
+/// Otherwise a flow whose packets alternate between two nodes would cost a write for each packet.
 const KEEPS_FOR_PART: u32 = 10;
 
 impl Flows {
@@ -26,16 +26,16 @@ impl Flows {
         count: impl FnOnce(&mut Flow),
     ) -> Option<SocketAddr> {
         let entry = self.entries.get_mut(key)?;
-        let open = entry.highest(key).filter(|known| !known.claim.closed)?;
-        let backend = open.claim.flow.nat;
+        let highest = entry.highest_open(key)?;
+        let backend = highest.claim.flow.nat;
 
-        if open.node != self.live.me {
+        if highest.node != self.live.me {
             entry.wants_flow = true;
             self.take_if_wanted(key, now, changes);
         }
 
         let is_own = self.update_own(key, now, changes, count);
-        // A subscriber is notified of each packet.
+        // A subscriber is notified of each packet, so no lease is granted while there is one.
         if is_own && !changes.wanted() {
             self.grant_lease(key, now);
         }
@@ -53,13 +53,15 @@ impl Flows {
         let Some(entry) = self.entries.get_mut(key) else {
             return;
         };
-        if !std::mem::take(&mut entry.wants_flow) {
+        let needs_takeover = std::mem::take(&mut entry.wants_flow);
+        if !needs_takeover {
             return;
         }
-        let Some(highest) = entry.highest(key) else {
+
+        let Some(highest) = entry.highest_open(key) else {
             return;
         };
-        if highest.claim.closed || highest.node == self.live.me {
+        if highest.node == self.live.me {
             return;
         }
 
@@ -87,6 +89,7 @@ impl Flows {
         if !entry.is_carried_by(local_node, key) {
             return;
         }
+
         let Some(flow) = entry.claim_of(local_node).map(|claim| &claim.flow) else {
             return;
         };
@@ -97,15 +100,16 @@ impl Flows {
         // A review collects the packets at every refresh. So the record of a flow that has any
         // within the lease is written again before it expires.
         let refresh_interval = self.rules.ttl / REFRESHES;
-        let until = own.shared().unwrap_or(now) + refresh_interval + refresh_interval / 2;
+        let shared_at = own.shared().unwrap_or(now);
+        let expires_at = shared_at + refresh_interval + refresh_interval / 2;
         let packets_max = match own.sharing {
             Sharing::Local { .. } => packets_until_busy.saturating_sub(1),
             _ => u64::MAX,
         };
 
         own.has_lease = true;
-        self.leases
-            .grant(key, FlowLease::new(backend, until, packets_max));
+        let lease = FlowLease::new(backend, expires_at, packets_max);
+        self.leases.grant(key, lease);
     }
 
     /// Ends a flow's lease, and adds the packets that it has counted.

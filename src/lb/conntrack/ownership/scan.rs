@@ -13,7 +13,7 @@ use crate::{NodeId, lb::live_nodes::Moment, lb::table::Changes};
 pub(super) struct Scan {
     /// The next shard. Wraps around, so that a scan can be extended halfway through.
     pub(super) place: usize,
-    /// How many shards are left.
+    /// The number of shards that remain.
     pub(super) left: usize,
     pub(super) since: Moment,
     /// Nodes whose liveness changed; their flows are resolved again.
@@ -22,6 +22,18 @@ pub(super) struct Scan {
     pub(super) sweeps: bool,
     /// Write this node's claims again.
     pub(super) rewrites: bool,
+}
+
+impl Scan {
+    /// Whether the changes of liveness may give a flow another owner.
+    fn affects_owner(&self, entry: &FlowEntry) -> bool {
+        if self.changed.is_empty() {
+            return false;
+        }
+
+        let mut claimants = entry.claims.iter().map(|stored| &stored.node);
+        entry.orphaned.is_some() || claimants.any(|node| self.changed.contains(node))
+    }
 }
 
 impl Flows {
@@ -38,15 +50,20 @@ impl Flows {
         while self.scan.left > 0 && visited < PAGE {
             let shard = self.entries.shard(self.scan.place);
             visited += shard.len();
-            let concerned = shard.filter(|(_, entry)| self.is_concerned(entry, now));
-            let mut keys: Vec<_> = concerned.map(|(key, _)| key.unpacked()).collect();
+
+            let mut keys: Vec<_> = shard
+                .filter(|(_, entry)| self.is_concerned(entry, now))
+                .map(|(key, _)| key.unpacked())
+                .collect();
             keys.sort_unstable(); // the same order in every run
             for key in &keys {
                 self.revise(key, now, changes);
             }
+
             self.scan.place = (self.scan.place + 1) % SHARDS;
             self.scan.left -= 1;
         }
+
         if self.scan.left == 0 {
             self.scan = Scan {
                 place: self.scan.place,
@@ -56,20 +73,16 @@ impl Flows {
     }
 
     fn is_concerned(&self, entry: &FlowEntry, now: Moment) -> bool {
-        let Scan {
-            changed,
-            sweeps,
-            rewrites,
-            ..
-        } = &self.scan;
-        let has_changed = |known: &NodeClaim| changed.contains(&known.node);
-        (!changed.is_empty() && (entry.orphaned.is_some() || entry.claims.iter().any(has_changed)))
-            || (*sweeps && entry.claims.iter().any(|known| self.is_stale(known)))
-            || (*rewrites
-                && entry
-                    .own
-                    .as_ref()
-                    .is_some_and(|own| self.should_share(own, now)))
+        if self.scan.affects_owner(entry) {
+            return true;
+        }
+
+        if self.scan.sweeps && entry.claims.iter().any(|stored| self.is_stale(stored)) {
+            return true;
+        }
+
+        let own = entry.own.as_deref();
+        self.scan.rewrites && own.is_some_and(|own| self.should_share(own, now))
     }
 
     fn is_stale(&self, stored: &NodeClaim) -> bool {
@@ -77,26 +90,37 @@ impl Flows {
     }
 
     fn should_share(&self, own: &LocalClaim, now: Moment) -> bool {
-        !matches!(own.sharing, Sharing::Local { .. }) || now >= own.since.get() + self.rules.min_age
+        let is_local = matches!(own.sharing, Sharing::Local { .. });
+        !is_local || now >= own.since.get() + self.rules.min_age
     }
 
     fn revise(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
-        if self.scan.sweeps
-            && let Some(entry) = self.entries.get(key)
-        {
-            let stale = entry.claims.iter().filter(|known| self.is_stale(known));
-            let mut stale: Vec<_> = stale.map(|known| known.node.clone()).collect();
-            stale.sort_unstable();
-            for node in &stale {
-                self.drop_claim(key, node, now, changes);
-            }
+        if self.scan.sweeps {
+            self.drop_stale(key, now, changes);
         }
         self.drop_expired(key, now, changes);
+
         let own = self.own_of(key);
         if self.scan.rewrites && own.is_some_and(|own| self.should_share(&own, now)) {
             self.queue_write(*key, now);
         }
+
         self.resolve(key, now, changes);
+    }
+
+    /// Drops other nodes' claims on a flow that the last full read did not include.
+    fn drop_stale(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
+        let Some(entry) = self.entries.get(key) else {
+            return;
+        };
+
+        let stale = entry.claims.iter().filter(|stored| self.is_stale(stored));
+        let mut nodes: Vec<_> = stale.map(|stored| stored.node.clone()).collect();
+        nodes.sort_unstable();
+
+        for node in &nodes {
+            self.drop_claim(key, node, now, changes);
+        }
     }
 
     pub(super) fn review_due(&mut self, now: Moment, changes: &mut Changes<FlowView>) {
@@ -104,6 +128,7 @@ impl Flows {
             let Some((review_at, key)) = self.work.pop(FlowTask::Review, now) else {
                 return;
             };
+
             if let Some(entry) = self.entries.get_mut(&key)
                 && entry.due == Some(review_at.into())
             {

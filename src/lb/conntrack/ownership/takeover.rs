@@ -1,26 +1,27 @@
-//! Applies the claims from the store, and takes over the flows of nodes that are gone.
+//! Resolves competing claims, takes over the flows of nodes that are gone, and runs each flow's
+//! timers.
 
 use std::{sync::Arc, time::Duration};
 
-use super::entry::{FlowEntry, NodeClaim, RevokedLease, Sharing};
+use super::entry::{FlowEntry, NodeClaim, RevokedLease};
 use super::{Flows, REFRESHES};
 use crate::lb::conntrack::{Claim, ConntrackRules, FlowKey, FlowView, Handover};
 use crate::lb::live_nodes::{LiveNode, Moment, rank};
-use crate::{Error, NodeId, SyncableState, lb::table::Changes};
+use crate::{NodeId, lb::table::Changes};
 
 /// Delay before the first successor takes over an orphan, so that a node back from a partition sees
 /// earlier takeovers.
 const FIRST: Duration = Duration::from_millis(250);
-/// How long each successor waits for the one before it, which may have no table or be dead itself.
-/// The wait restarts while that node's claims keep arriving: a million take seconds.
+/// The time for which each successor waits for the one before it, which may have no table or be
+/// dead itself. The wait restarts while that node's claims keep arriving: a million take seconds.
 const GRACE: Duration = Duration::from_secs(2);
-/// A silent node's expired claim is kept for this many times to live: confirming its death may take
-/// that long.
+/// The number of times to live for which an unresponsive node's expired claim is retained:
+/// confirming its death may take that long.
 const EXPIRED_KEPT: u32 = 2;
-/// A claim's last packet must be this much earlier than another's to count as earlier. Times are
-/// shared in whole seconds, and by different clocks.
+/// The minimum difference at which one claim's last packet counts as earlier than another's. Times
+/// are shared in whole seconds, and by different clocks.
 const LATER_BY: Duration = Duration::from_secs(2);
-/// Handovers published in one batch.
+/// The maximum number of handovers published in one batch.
 const HANDOVERS_MAX: usize = 1_024;
 
 impl Flows {
@@ -34,18 +35,13 @@ impl Flows {
         let entry = self.entries.get_or_insert(key, FlowEntry::default);
         entry.revoke_lease(key, &self.live.me, &self.leases);
         let old_backend = entry.backend(key);
-        let old = changes
-            .wanted()
-            .then(|| entry.view(key, &self.live))
-            .flatten();
+        let old = entry.view_for_subscribers(key, &self.live, changes);
 
         change(entry);
 
         self.backends.on_change(old_backend, entry.backend(key));
-        let new = changes
-            .wanted()
-            .then(|| entry.view(key, &self.live))
-            .flatten();
+        let new = entry.view_for_subscribers(key, &self.live, changes);
+
         if entry.claims.is_empty() {
             self.entries.remove(key);
         }
@@ -54,167 +50,7 @@ impl Flows {
         }
     }
 
-    pub(super) fn apply_put(
-        &mut self,
-        record: &SyncableState,
-        now: Moment,
-        changes: &mut Changes<FlowView>,
-    ) {
-        let node = &record.source_node;
-        let Some(key) = FlowKey::from_key(&record.key) else {
-            let error = Error::Decode {
-                source: "its key is not a flow key".into(),
-            };
-            self.unreadable.note(record, error, &mut changes.lines);
-            return;
-        };
-        match Claim::from_value(&record.value) {
-            Ok(claim) if *node == self.live.me => self.resume(key, claim, now, changes),
-            Ok(claim) => {
-                let is_stored = self.put_claim(key, node, claim, now, changes);
-                if is_stored {
-                    self.resolve(&key, now, changes);
-                }
-            }
-            Err(error) => {
-                self.unreadable.note(record, error, &mut changes.lines);
-                if *node != self.live.me {
-                    // The value replaces its earlier claim.
-                    self.drop_claim(&key, node, now, changes);
-                }
-            }
-        }
-    }
-
-    /// Follows the removal or the expiry of this node's own record of a flow.
-    pub(super) fn end_own_record(
-        &mut self,
-        key: &FlowKey,
-        now: Moment,
-        changes: &mut Changes<FlowView>,
-    ) {
-        self.withdrawn.remove(key);
-        let Some(own) = self.own_of_mut(key) else {
-            return;
-        };
-        let was_resumed = own.is_resumed();
-        own.lose_record();
-        // Any other claim stays: its record expired while the flow was idle, and the next packets
-        // write it again.
-        if was_resumed {
-            self.expire(key, changes);
-            self.resolve(key, now, changes);
-        }
-    }
-
-    /// Forgets this node's claim to a flow that has had no packets, and notifies the data path.
-    fn expire(&mut self, key: &FlowKey, changes: &mut Changes<FlowView>) {
-        let entry = self.entries.get(key);
-        if entry.is_some_and(|entry| entry.is_carried_by(&self.live.me, key)) {
-            self.note_handover(*key, Handover::Expired);
-        }
-        self.lapse(key, changes);
-    }
-
-    /// Resumes a claim that this node made before it restarted or attached the table.
-    fn resume(&mut self, key: FlowKey, claim: Claim, now: Moment, changes: &mut Changes<FlowView>) {
-        let own = self.own_of(&key);
-        // Several old claims may come back; the store delivers the latest last.
-        if own.is_some_and(|own| !own.is_resumed()) || self.withdrawn.contains(&key) {
-            return;
-        }
-        self.put_own(&key, claim, Sharing::Resumed(now.into()), now, changes);
-        self.schedule(key, now + self.rules.ttl / REFRESHES);
-        self.resolve(&key, now, changes);
-        // A restarted process does not forward the flow yet, so it is notified as after a takeover.
-        if own.is_none()
-            && let Some(entry) = self.entries.get(&key)
-            && entry.is_carried_by(&self.live.me, &key)
-            && let Some(claim) = entry.claim_of(&self.live.me)
-        {
-            let flow = claim.flow.clone();
-            self.note_handover(key, Handover::Taken { flow });
-        }
-    }
-
-    /// Stores another node's claim; `false` if that node is over its limit.
-    fn put_claim(
-        &mut self,
-        key: FlowKey,
-        node: &NodeId,
-        claim: Claim,
-        now: Moment,
-        changes: &mut Changes<FlowView>,
-    ) -> bool {
-        let is_known = self
-            .entries
-            .get(&key)
-            .is_some_and(|entry| entry.claim_of(node).is_some());
-        if !is_known {
-            let count = self.claimed.get(node).copied().unwrap_or(0);
-            if count >= self.rules.max_per_source {
-                self.count_over_cap(node, changes);
-                return false;
-            }
-            self.claimed.insert(node.clone(), count + 1);
-        }
-        let node_claim = NodeClaim {
-            node: node.clone(),
-            claim,
-            reading: self.reading,
-            changed_at: now.into(),
-            is_expired: false,
-        };
-        self.change(&key, changes, |entry| entry.put(node_claim));
-        true
-    }
-
-    /// Counts a claim that is left out, and warns at each power of ten.
-    fn count_over_cap(&mut self, node: &NodeId, changes: &mut Changes<FlowView>) {
-        self.counts.over_cap += 1;
-        let times = self.counts.over_cap;
-        if 10_u64.pow(times.ilog10()) != times {
-            return;
-        }
-
-        let peer = node.clone();
-        let max_per_source = self.rules.max_per_source;
-        changes.lines.push(move || {
-            tracing::warn!(
-                %peer,
-                max_per_source,
-                times,
-                advice = "raise `ConntrackRules::max_per_source` on all nodes",
-                "a peer has more flows than this node tracks; the others would be lost with that peer"
-            );
-        });
-    }
-
-    pub(super) fn drop_claim(
-        &mut self,
-        key: &FlowKey,
-        node: &NodeId,
-        now: Moment,
-        changes: &mut Changes<FlowView>,
-    ) {
-        if self
-            .entries
-            .get(key)
-            .is_none_or(|entry| entry.claim_of(node).is_none())
-        {
-            return;
-        }
-        if let Some(count) = self.claimed.get_mut(node) {
-            *count -= 1;
-            if *count == 0 {
-                self.claimed.remove(node);
-            }
-        }
-        self.change(key, changes, |entry| entry.forget(node));
-        self.resolve(key, now, changes);
-    }
-
-    /// Yields to a higher claim, or takes over an orphan if it is this node's turn.
+    /// Yields to a higher claim, or takes over an orphan if this node is the next successor.
     pub(super) fn resolve(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
         if let Some(claim) = self.contesting_claim(key) {
             self.claim(*key, claim, now, changes);
@@ -224,50 +60,52 @@ impl Flows {
         let Some(entry) = self.entries.get_mut(key) else {
             return;
         };
-        let Some(NodeClaim {
-            node: owner, claim, ..
-        }) = entry.highest(key)
-        else {
+        let Some(highest) = entry.highest(key) else {
             return;
         };
-        // An expired claim is only kept for a takeover. After that it would revive the flow when
-        // its successor ends.
-        if let Some(superseded) = entry
-            .claims
-            .iter()
-            .find(|known| known.is_expired && known.node != *owner)
-        {
+        let owner = &highest.node;
+
+        // An expired claim is only retained for a takeover. After that it would revive the flow
+        // when its successor ends.
+        let is_superseded = |stored: &&NodeClaim| stored.is_expired && stored.node != *owner;
+        if let Some(superseded) = entry.claims.iter().find(is_superseded) {
             let node = superseded.node.clone();
             self.drop_claim(key, &node, now, changes);
             return;
         }
+
         if *owner == self.live.me {
             entry.orphaned = None;
             return;
         }
-        if claim.closed || self.live.get(owner).is_some_and(LiveNode::may_live) {
-            let yields = entry.own.is_some();
+
+        // Another node's claim is valid if it has ended the flow, or if that node may be alive.
+        if highest.claim.closed || self.live.get(owner).is_some_and(LiveNode::may_live) {
+            let must_yield = entry.own.is_some();
             let was_orphaned = entry.orphaned.is_some();
-            if !yields && !was_orphaned {
+            if !must_yield && !was_orphaned {
                 return;
             }
-            let to = owner.clone();
+
+            let owner = owner.clone();
             entry.orphaned = None;
             if was_orphaned {
-                self.successors.insert(to.clone(), now);
+                self.successors.insert(owner.clone(), now);
             }
-            if yields {
+            if must_yield {
                 self.counts.yielded += 1;
                 self.withdraw(key, now, changes);
-                self.note_handover(*key, Handover::Yielded { to });
+                self.note_handover(*key, Handover::Yielded { to: owner });
             }
             return;
         }
-        let claim = claim.succeeding();
-        let since = entry.orphaned.get_or_insert(now.into()).get();
-        let at = self.takeover_time(key, since);
-        if at > now {
-            self.schedule(*key, at);
+
+        // The flow is an orphan.
+        let claim = highest.claim.succeeding();
+        let orphaned_since = entry.orphaned.get_or_insert(now.into()).get();
+        let takeover_at = self.takeover_time(key, orphaned_since);
+        if takeover_at > now {
+            self.schedule(*key, takeover_at);
         } else {
             self.promote(*key, claim, now, changes);
         }
@@ -276,14 +114,15 @@ impl Flows {
     /// The claim with which this node keeps its flow against an outdated copy.
     ///
     /// The other side of a partition takes this node's flows over, and so has the higher claims
-    /// afterwards. One that has had no packets since must not change the backend, nor end the flow.
-    /// Among nodes that have heard each other all along, the higher claim is the later decision,
-    /// whatever their clocks say.
+    /// afterwards. A claim that has had no packets since must not change the backend, nor end the
+    /// flow. Among nodes that have been connected all along, the higher claim is the later
+    /// decision, whatever their clocks say.
     fn contesting_claim(&self, key: &FlowKey) -> Option<Claim> {
-        let entry = self
-            .entries
-            .get(key)
-            .filter(|entry| entry.claims.len() > 1)?;
+        let entry = self.entries.get(key)?;
+        if entry.claims.len() <= 1 {
+            return None;
+        }
+
         let own = entry.claim_of(&self.live.me).filter(|own| !own.closed)?;
         let highest = entry.highest(key)?;
         let other = &highest.claim;
@@ -302,22 +141,29 @@ impl Flows {
         })
     }
 
-    /// The time at which it is this node's turn to take over a flow that has been an orphan `since`
-    /// then.
+    /// The time at which this node takes over an orphaned flow, unless a higher-ranked node has
+    /// done so.
     fn takeover_time(&self, key: &FlowKey, orphaned_since: Moment) -> Moment {
-        let me = &self.live.me;
+        let local_node = &self.live.me;
         let key = key.packed();
         let bytes = key.as_bytes();
-        let turn = u32::try_from(self.live.turn_of(me, bytes)).unwrap_or(u32::MAX);
-        let before = self
+        let position = self.live.turn_of(local_node, bytes);
+        let position = u32::try_from(position).unwrap_or(u32::MAX);
+
+        // The wait restarts whenever a higher-ranked node takes over a flow.
+        let last_takeover_at = self
             .successors
             .iter()
-            .filter(|(successor, _)| rank(successor, bytes) > rank(me, bytes));
-        let last = before.map(|(_, heard)| *heard).max().unwrap_or_default();
-        last.max(orphaned_since + FIRST) + GRACE.saturating_mul(turn)
+            .filter(|(successor, _)| rank(successor, bytes) > rank(local_node, bytes))
+            .map(|(_, takeover_at)| *takeover_at)
+            .max()
+            .unwrap_or_default();
+
+        let wait_starts_at = last_takeover_at.max(orphaned_since + FIRST);
+        wait_starts_at + GRACE.saturating_mul(position)
     }
 
-    /// Takes a flow over from a node that cannot be heard.
+    /// Takes a flow over from an unresponsive node.
     pub(super) fn promote(
         &mut self,
         key: FlowKey,
@@ -336,21 +182,18 @@ impl Flows {
         now: Moment,
         changes: &mut Changes<FlowView>,
     ) {
-        self.note_handover(
-            key,
-            Handover::Taken {
-                flow: claim.flow.clone(),
-            },
-        );
+        let flow = claim.flow.clone();
+        self.note_handover(key, Handover::Taken { flow });
         self.claim(key, claim, now, changes);
     }
 
-    /// Keeps a claim that expired while its node could not be heard: another node may still take
+    /// Retains a claim that expired while its node was unresponsive: another node may still take
     /// the flow over.
     pub(super) fn keep_expired(&mut self, key: &FlowKey, node: &NodeId, now: Moment) {
         let Some(entry) = self.entries.get_mut(key) else {
             return;
         };
+
         if let Some(stored) = entry.claims.iter_mut().find(|stored| stored.node == *node) {
             stored.changed_at = now.into();
             stored.is_expired = true;
@@ -368,19 +211,24 @@ impl Flows {
         let Some(entry) = self.entries.get(key) else {
             return;
         };
-        let over = entry.claims.iter().filter(|known| self.is_over(known, now));
-        let over: Vec<_> = over.map(|known| known.node.clone()).collect();
-        for node in &over {
+
+        let nodes: Vec<_> = entry
+            .claims
+            .iter()
+            .filter(|stored| self.is_over(stored, now))
+            .map(|stored| stored.node.clone())
+            .collect();
+        for node in &nodes {
             self.drop_claim(key, node, now, changes);
         }
     }
 
     fn is_over(&self, stored: &NodeClaim, now: Moment) -> bool {
-        let kept_until = stored.changed_at.get() + self.rules.ttl * EXPIRED_KEPT;
-        stored.is_expired && (self.is_alive(&stored.node) || now >= kept_until)
+        let retained_until = stored.changed_at.get() + self.rules.ttl * EXPIRED_KEPT;
+        stored.is_expired && (self.is_alive(&stored.node) || now >= retained_until)
     }
 
-    fn note_handover(&mut self, key: FlowKey, handover: Handover) {
+    pub(super) fn note_handover(&mut self, key: FlowKey, handover: Handover) {
         self.handovers.push((key, handover));
         if self.handovers.len() >= HANDOVERS_MAX {
             self.publish_handovers();
@@ -414,12 +262,14 @@ impl Flows {
         }
 
         let refresh_interval = ttl / REFRESHES;
-        let share_at = own.shared().map_or(own.since.get() + min_age, |shared| {
-            shared + refresh_interval
-        });
-        if now >= share_at && own.shared().is_none_or(|shared| own.seen.get() > shared) {
+        let (share_at, has_unshared_packets) = match own.shared() {
+            Some(shared_at) => (shared_at + refresh_interval, own.seen.get() > shared_at),
+            None => (own.since.get() + min_age, true),
+        };
+        if now >= share_at && has_unshared_packets {
             self.queue_write(*key, now);
         }
+
         let review_at = if share_at > now {
             share_at
         } else {
@@ -430,5 +280,14 @@ impl Flows {
         if lease == RevokedLease::Used && !changes.wanted() {
             self.grant_lease(key, now);
         }
+    }
+
+    /// Forgets this node's claim to a flow that has had no packets, and notifies the data path.
+    pub(super) fn expire(&mut self, key: &FlowKey, changes: &mut Changes<FlowView>) {
+        let entry = self.entries.get(key);
+        if entry.is_some_and(|entry| entry.is_carried_by(&self.live.me, key)) {
+            self.note_handover(*key, Handover::Expired);
+        }
+        self.lapse(key, changes);
     }
 }

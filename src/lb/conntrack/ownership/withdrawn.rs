@@ -29,11 +29,12 @@ impl WithdrawnClaims {
         self.recent.contains(&key) || self.earlier.contains(&key)
     }
 
-    /// Returns whether the key was there.
+    /// Returns whether the key was present.
     pub(super) fn remove(&mut self, key: &FlowKey) -> bool {
         let key = key.packed();
         let was_recent = self.recent.remove(&key);
-        self.earlier.remove(&key) || was_recent
+        let was_earlier = self.earlier.remove(&key);
+        was_recent || was_earlier
     }
 
     pub(super) fn retain(&mut self, is_retained: impl Fn(&PackedKey) -> bool) {

@@ -1,0 +1,168 @@
+//! Applies the store's records of flows: other nodes' claims, and this node's from an earlier run.
+
+use super::entry::{NodeClaim, Sharing};
+use super::{Flows, REFRESHES};
+use crate::lb::conntrack::{Claim, FlowKey, FlowView, Handover};
+use crate::lb::{live_nodes::Moment, table::Changes};
+use crate::{Error, NodeId, SyncableState};
+
+impl Flows {
+    pub(super) fn apply_put(
+        &mut self,
+        record: &SyncableState,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) {
+        let node = &record.source_node;
+        let Some(key) = FlowKey::from_key(&record.key) else {
+            let error = Error::Decode {
+                source: "its key is not a flow key".into(),
+            };
+            self.unreadable.note(record, error, &mut changes.lines);
+            return;
+        };
+
+        match Claim::from_value(&record.value) {
+            Ok(claim) if *node == self.live.me => self.resume(key, claim, now, changes),
+            Ok(claim) => {
+                let is_stored = self.put_claim(key, node, claim, now, changes);
+                if is_stored {
+                    self.resolve(&key, now, changes);
+                }
+            }
+            Err(error) => {
+                self.unreadable.note(record, error, &mut changes.lines);
+                if *node != self.live.me {
+                    // The value replaces its earlier claim.
+                    self.drop_claim(&key, node, now, changes);
+                }
+            }
+        }
+    }
+
+    /// Handles the removal or the expiry of this node's own record of a flow.
+    pub(super) fn end_own_record(
+        &mut self,
+        key: &FlowKey,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) {
+        self.withdrawn.remove(key);
+        let Some(own) = self.own_of_mut(key) else {
+            return;
+        };
+
+        let was_resumed = own.is_resumed();
+        own.lose_record();
+
+        // Any other claim stays: its record expired while the flow was idle, and the next packets
+        // write it again.
+        if was_resumed {
+            self.expire(key, changes);
+            self.resolve(key, now, changes);
+        }
+    }
+
+    /// Resumes a claim that this node made before it restarted or attached the table.
+    fn resume(&mut self, key: FlowKey, claim: Claim, now: Moment, changes: &mut Changes<FlowView>) {
+        let own = self.own_of(&key);
+        // Several old claims may come back; the store delivers the latest last.
+        let has_newer_claim = own.is_some_and(|own| !own.is_resumed());
+        if has_newer_claim || self.withdrawn.contains(&key) {
+            return;
+        }
+
+        self.put_own(&key, claim, Sharing::Resumed(now.into()), now, changes);
+        self.schedule(key, now + self.rules.ttl / REFRESHES);
+        self.resolve(&key, now, changes);
+
+        // A restarted process does not forward the flow yet, so it is notified as after a takeover.
+        if own.is_none()
+            && let Some(entry) = self.entries.get(&key)
+            && entry.is_carried_by(&self.live.me, &key)
+            && let Some(claim) = entry.claim_of(&self.live.me)
+        {
+            let flow = claim.flow.clone();
+            self.note_handover(key, Handover::Taken { flow });
+        }
+    }
+
+    /// Stores another node's claim; `false` if that node is over its limit.
+    fn put_claim(
+        &mut self,
+        key: FlowKey,
+        node: &NodeId,
+        claim: Claim,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) -> bool {
+        if !self.has_claim(&key, node) {
+            let count = self.claimed.get(node).copied().unwrap_or(0);
+            if count >= self.rules.max_per_source {
+                self.count_over_cap(node, changes);
+                return false;
+            }
+            self.claimed.insert(node.clone(), count + 1);
+        }
+
+        let node_claim = NodeClaim {
+            node: node.clone(),
+            claim,
+            reading: self.reading,
+            changed_at: now.into(),
+            is_expired: false,
+        };
+        self.change(&key, changes, |entry| entry.put(node_claim));
+        true
+    }
+
+    fn has_claim(&self, key: &FlowKey, node: &NodeId) -> bool {
+        let entry = self.entries.get(key);
+        entry.is_some_and(|entry| entry.claim_of(node).is_some())
+    }
+
+    /// Counts a claim that is left out, and warns at each power of ten.
+    fn count_over_cap(&mut self, node: &NodeId, changes: &mut Changes<FlowView>) {
+        self.counts.over_cap += 1;
+        let times = self.counts.over_cap;
+        let is_power_of_ten = 10_u64.pow(times.ilog10()) == times;
+        if !is_power_of_ten {
+            return;
+        }
+
+        let peer = node.clone();
+        let max_per_source = self.rules.max_per_source;
+        changes.lines.push(move || {
+            tracing::warn!(
+                target: "phalanx::lb::conntrack::ownership::takeover",
+                %peer,
+                max_per_source,
+                times,
+                advice = "raise `ConntrackRules::max_per_source` on all nodes",
+                "a peer has more flows than this node tracks; the others would be lost with that peer"
+            );
+        });
+    }
+
+    pub(super) fn drop_claim(
+        &mut self,
+        key: &FlowKey,
+        node: &NodeId,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) {
+        if !self.has_claim(key, node) {
+            return;
+        }
+
+        if let Some(count) = self.claimed.get_mut(node) {
+            *count -= 1;
+            if *count == 0 {
+                self.claimed.remove(node);
+            }
+        }
+
+        self.change(key, changes, |entry| entry.forget(node));
+        self.resolve(key, now, changes);
+    }
+}

@@ -1,0 +1,165 @@
+//! Tests of the rules that assign a target's health checks to nodes.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+};
+
+use super::{
+    TableInputs as _,
+    model::id,
+    support::{alive_nodes, changes, put_health, secs, with_liveness},
+};
+use crate::lb::{
+    health::{Health, HealthLogic, HealthRules, HealthStatus},
+    live_nodes::{Live, Liveness, chosen},
+};
+
+/// A table at `n0`, and the targets that it asks its application to check.
+fn health_table(checkers: usize, node_count: usize) -> (HealthLogic, Arc<Mutex<Vec<String>>>) {
+    let notifications: Arc<Mutex<Vec<String>>> = Arc::default();
+    let recorded = Arc::clone(&notifications);
+    let sink = Box::new(move |targets: Vec<Arc<str>>| {
+        let names = targets.iter().map(ToString::to_string);
+        recorded.lock().unwrap().extend(names);
+    });
+
+    let rules = HealthRules {
+        checkers,
+        ..HealthRules::default()
+    };
+    let mut table = HealthLogic::new(rules, id(0), sink);
+    table.set_members(alive_nodes(0, node_count));
+    (table, notifications)
+}
+
+/// A target for which the nodes of `ranking` have the highest ranks, in that order.
+fn target_with_ranking(ranking: &[usize], node_count: usize) -> String {
+    let live = alive_nodes(0, node_count);
+    let expected: Vec<_> = ranking.iter().map(|node| id(*node)).collect();
+
+    let mut names = (0..).map(|number| format!("b{number}"));
+    let target = names.find(|name| {
+        let highest = chosen(live.alive_in(None), name.as_bytes(), ranking.len());
+        highest.into_iter().eq(&expected)
+    });
+    target.unwrap()
+}
+
+/// Asks the table, at a time in seconds, whether its node is to check the target.
+fn request_check(table: &mut HealthLogic, target: &str, seconds: u64) -> bool {
+    table.take_turn(target, secs(seconds), &mut changes())
+}
+
+#[test]
+fn a_checker_withdraws_its_report_only_once_others_check() {
+    let (mut table, _) = health_table(2, 2);
+    let target = target_with_ranking(&[1, 2, 0], 3);
+    let healthy = Health::healthy();
+    assert!(request_check(&mut table, &target, 0));
+    table.report(&target, Health::healthy(), 1, &mut changes());
+
+    table.set_members_at(alive_nodes(0, 3), secs(1));
+    let is_assigned = request_check(&mut table, &target, 2);
+    assert!(is_assigned, "nobody else has spoken");
+
+    let unknown = Health::new(HealthStatus::Unknown, "not checked yet");
+    table.receive_at(&put_health(&target, &healthy, 1, 1), secs(3));
+    table.receive_at(&put_health(&target, &unknown, 2, 2), secs(3));
+    assert!(request_check(&mut table, &target, 4), "one of two has");
+
+    let unhealthy = Health::unhealthy("down");
+    table.receive_at(&put_health(&target, &unhealthy, 3, 2), secs(5));
+    assert!(
+        request_check(&mut table, &target, 6),
+        "that was found before, and something else: this node's own is news"
+    );
+
+    table.receive_at(&put_health(&target, &healthy, u64::MAX, 2), secs(7));
+    assert!(!request_check(&mut table, &target, 8));
+    assert!(table.reported(&target).is_none());
+}
+
+#[test]
+fn a_target_that_others_do_not_have_is_checked_by_who_does_and_by_as_many_as_are_needed() {
+    // The two highest-ranked nodes do not have the target. The nodes that do ask every second.
+    let nodes = [3, 4, 5, 6];
+    let target = target_with_ranking(&[1, 2], 7);
+    let mut tables = nodes.map(|node| {
+        let mut table = HealthLogic::new(HealthRules::default(), id(node), Box::new(drop));
+        table.set_members(alive_nodes(node, 7));
+        table
+    });
+
+    let mut version = 0;
+    for now in 0..60 {
+        let mut checkers = BTreeSet::new();
+        for (index, node) in nodes.into_iter().enumerate() {
+            let is_assigned = request_check(&mut tables[index], &target, now);
+            if !is_assigned {
+                continue;
+            }
+
+            checkers.insert(node);
+            tables[index].report(&target, Health::unhealthy("down"), 1, &mut changes());
+
+            version += 1;
+            let report = put_health(&target, &Health::unhealthy("down"), version, node);
+            for peer in (0..nodes.len()).filter(|peer| *peer != index) {
+                tables[peer].receive_at(&report, secs(now));
+            }
+        }
+
+        assert!(checkers.len() <= 2, "{checkers:?} at {now} s");
+        assert!(now < 10 || checkers.len() == 2, "{checkers:?} at {now} s");
+    }
+
+    for table in &tables {
+        assert_eq!(table.status(&target).status, HealthStatus::Unhealthy);
+    }
+}
+
+#[test]
+fn a_new_checker_is_notified() {
+    let (mut table, notifications) = health_table(1, 3);
+    let target = target_with_ranking(&[1, 0], 3);
+    assert!(!request_check(&mut table, &target, 0));
+    table.receive_at(&put_health(&target, &Health::healthy(), 1, 1), secs(1));
+    assert!(notifications.lock().unwrap().is_empty());
+
+    let n1_left = with_liveness(&alive_nodes(0, 3), &[1], Liveness::Left, true);
+    table.set_members_at(Arc::clone(&n1_left), secs(2));
+    assert_eq!(*notifications.lock().unwrap(), [target.as_str()]);
+    table.report(&target, Health::healthy(), 1, &mut changes());
+
+    // The node is notified again after its own absence.
+    let mut after_return = Live::clone(&n1_left);
+    after_return.nodes.get_mut(&id(0)).unwrap().returns = 1;
+    table.set_members_at(Arc::new(after_return), secs(3));
+    assert_eq!(notifications.lock().unwrap().len(), 2);
+    assert_eq!(table.reported(&target), None, "it is to say it again");
+
+    // An application that reports only changes confirms its report by asking again.
+    assert!(request_check(&mut table, &target, 4));
+    assert!(table.reported(&target).is_none());
+    assert!(request_check(&mut table, &target, 9));
+    assert!(table.reported(&target).is_some());
+}
+
+#[test]
+fn a_report_is_withdrawn_when_the_program_stops_asking() {
+    let (mut table, _) = health_table(1, 1);
+    for now in [0, 40, 80] {
+        // The application asks only about `b`, but reports on `c` too.
+        assert!(request_check(&mut table, "b", now));
+        table.report("b", Health::healthy(), 1, &mut changes());
+        table.report("c", Health::healthy(), 1, &mut changes());
+    }
+
+    table.handle_timeout(secs(80 + 119), &mut changes());
+    assert!(table.reported("b").is_some());
+
+    table.handle_timeout(secs(80 + 120), &mut changes());
+    assert!(table.reported("b").is_none());
+    assert!(table.reported("c").is_some());
+}

@@ -1,0 +1,250 @@
+//! Tests of the rules of circuit breakers.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use super::{
+    TableInputs as _,
+    model::id,
+    support::{alive_nodes, changes, encode, put, secs, with_liveness, zoned_nodes},
+};
+use crate::{
+    StateChange, StateType, Value,
+    lb::{
+        circuit::{
+            Breaker, CircuitRule,
+            CircuitState::{self, Closed, HalfOpen, Open},
+            Circuits,
+        },
+        live_nodes::{Live, Liveness, Moment},
+        observations::Observations,
+        table::TableLogic,
+    },
+};
+
+type CircuitTable = Observations<Circuits>;
+
+/// A table at node `local`, in which the most severe breaker counts.
+fn circuit_table(local: usize) -> CircuitTable {
+    Observations::new(Circuits(CircuitRule::MostSevere), id(local))
+}
+
+fn breaker(state: CircuitState) -> Breaker {
+    Breaker {
+        state,
+        error_rate: 0.5,
+        period: secs(1),
+        recovered: false,
+    }
+}
+
+/// The arrival of a node's breaker for the target `b`.
+fn put_breaker(state: CircuitState, version: u64, source: usize) -> StateChange {
+    put_value(encode(&breaker(state)), version, source)
+}
+
+fn put_value(value: Value, version: u64, source: usize) -> StateChange {
+    put(StateType::CIRCUIT_BREAKER, "b", value, version, source)
+}
+
+fn state(table: &CircuitTable) -> CircuitState {
+    table.view("b").map(|view| view.state).unwrap_or_default()
+}
+
+/// The state in a cluster of four nodes after these reports, in this order.
+fn combined_state(rule: CircuitRule, reports: &[(usize, CircuitState)]) -> CircuitState {
+    let mut table = Observations::new(Circuits(rule), id(0));
+    table.set_members(alive_nodes(0, 4));
+
+    for (version, (node, state)) in (0..).zip(reports) {
+        table.receive(&put_breaker(*state, version, *node));
+    }
+    state(&table)
+}
+
+#[test]
+fn the_more_severe_of_two_breakers_counts_unless_the_later_one_is_a_trial() {
+    let cases = [
+        (Open, Closed, Open),
+        (Closed, Open, Open),
+        (HalfOpen, Closed, HalfOpen),
+        (Closed, HalfOpen, HalfOpen),
+        (HalfOpen, Open, Open),
+        (Open, HalfOpen, HalfOpen),
+    ];
+
+    for (earlier, later, expected) in cases {
+        for [first, second] in [[1, 2], [2, 1]] {
+            let reports = [(first, earlier), (second, later)];
+            assert_eq!(combined_state(CircuitRule::MostSevere, &reports), expected);
+        }
+    }
+}
+
+#[test]
+fn so_many_or_such_a_share_must_say_that_a_circuit_is_open() {
+    let two = CircuitRule::AtLeast(2);
+    assert_eq!(combined_state(two, &[(1, Open)]), Closed);
+    assert_eq!(combined_state(two, &[(1, Open), (2, HalfOpen)]), HalfOpen);
+    assert_eq!(combined_state(two, &[(1, Open), (2, Open)]), Open);
+
+    let half = CircuitRule::Fraction(0.5);
+    assert_eq!(combined_state(half, &[(1, Open)]), Closed, "one of four");
+    let two_open = [(1, Open), (3, Open)];
+    assert_eq!(combined_state(half, &two_open), Open, "two of four");
+}
+
+#[test]
+fn a_late_record_does_not_reopen_an_expired_breaker() {
+    let mut table = circuit_table(0);
+    table.begin_reading(true, Moment::ZERO);
+    let open = Breaker {
+        period: secs(5),
+        ..breaker(Open)
+    };
+
+    table.report("b", open.clone(), Some(secs(5)), &mut changes());
+    let writes = table.take_writes(secs(1));
+    assert_eq!(writes.len(), 1);
+    assert_eq!(writes[0].options.ttl, Some(secs(4)));
+    assert!(writes[0].options.urgent);
+
+    table.handle_timeout(secs(5), &mut changes());
+    assert!(table.view("b").is_none());
+
+    table.receive_at(&put_breaker(Open, 1, 0), secs(5));
+    assert!(
+        table.view("b").is_none(),
+        "its store tells late of what has ended"
+    );
+
+    // A late record does not reopen a closed breaker either.
+    table.report("c", open, Some(secs(9)), &mut changes());
+    table.withdraw("c", &mut changes());
+    let value = encode(&breaker(Open));
+    let late_record = put(StateType::CIRCUIT_BREAKER, "c", value, 2, 0);
+    table.receive_at(&late_record, secs(6));
+    assert!(table.view("c").is_none());
+
+    let writes = table.take_writes(secs(6));
+    let are_removals = writes.iter().all(|write| write.value.is_none());
+    assert!(are_removals, "nothing but removals: {writes:?}");
+}
+
+#[test]
+fn in_half_open_one_may_try_and_all_agree_who() {
+    let mut choices = Vec::new();
+    for local in 0..9 {
+        let mut table = circuit_table(local);
+        table.set_members(alive_nodes(local, 9));
+        table.receive(&put_breaker(HalfOpen, 1, 5));
+        choices.push(table.view("b").unwrap().probers.clone());
+    }
+
+    for probers in &choices {
+        assert_eq!(*probers, [id(5)], "{choices:?}");
+    }
+}
+
+/// The state at the local node of `live` after `n5` has opened its breaker.
+fn state_after_n5_opened(live: Arc<Live>) -> CircuitState {
+    let mut table = Observations::new(Circuits(CircuitRule::MostSevere), live.me.clone());
+    table.receive(&put_breaker(Open, 1, 5));
+    table.set_members(live);
+    state(&table)
+}
+
+#[test]
+fn a_circuit_is_open_in_the_zone_whose_nodes_opened_it_whatever_becomes_of_them() {
+    let states = [0, 1, 2].map(|local| state_after_n5_opened(zoned_nodes(local, 9, 3)));
+    assert_eq!(states, [Closed, Closed, Open]);
+
+    for liveness in [Liveness::Left, Liveness::Dead, Liveness::Unreachable] {
+        let live = with_liveness(&zoned_nodes(2, 9, 3), &[5], liveness, false);
+        assert_eq!(state_after_n5_opened(live), Open, "{liveness:?}");
+    }
+
+    let without_n5 = zoned_nodes(2, 5, 3);
+    assert_eq!(
+        state_after_n5_opened(without_n5),
+        Closed,
+        "it was forgotten"
+    );
+}
+
+#[test]
+fn the_node_that_half_opened_a_circuit_sends_the_trial() {
+    // Another node may be idle, and would then never learn that the target has recovered.
+    for node in 0..9 {
+        let mut table = circuit_table(0);
+        table.set_members(alive_nodes(0, 9));
+
+        table.receive(&put_breaker(HalfOpen, 1, node));
+
+        let view = table.view("b").unwrap();
+        assert!(view.probers.contains(&id(node)), "n{node}");
+    }
+}
+
+#[test]
+fn a_successful_trial_closes_only_earlier_breakers() {
+    let mut table = circuit_table(0);
+    table.set_members(alive_nodes(0, 4));
+    table.begin_reading(true, Moment::ZERO);
+
+    let trial = Breaker {
+        state: HalfOpen,
+        error_rate: 0.0,
+        period: Duration::ZERO,
+        recovered: false,
+    };
+    table.report("b", trial, None, &mut changes());
+    assert_eq!(table.take_writes(Moment::ZERO).len(), 1);
+
+    table.receive(&put_breaker(HalfOpen, 3, 0));
+    assert_eq!(state(&table), HalfOpen, "its own, with its version");
+    table.receive(&put_breaker(HalfOpen, 4, 1));
+    assert_eq!(state(&table), HalfOpen);
+
+    let recovery = Breaker {
+        state: Closed,
+        error_rate: 0.0,
+        period: Duration::ZERO,
+        recovered: true,
+    };
+    table.receive(&put_value(encode(&recovery), 5, 2));
+    assert_eq!(state(&table), Closed);
+    assert!(table.own("b").is_none(), "it has nothing to say any more");
+    let writes = table.take_writes(Moment::ZERO);
+    assert!(writes.iter().all(|write| write.value.is_none()));
+
+    table.receive(&put_breaker(HalfOpen, 6, 3));
+    assert_eq!(state(&table), HalfOpen, "a later one is another matter");
+
+    table.receive(&put_breaker(Open, 2, 3));
+    assert_eq!(state(&table), Closed, "an earlier open one was tried too");
+
+    table.receive(&put_breaker(Open, 7, 3));
+    assert_eq!(state(&table), Open);
+}
+
+#[test]
+fn a_rate_that_is_none_makes_a_peers_value_unreadable() {
+    let mut table = circuit_table(0);
+    table.set_members(alive_nodes(0, 3));
+    table.receive(&put_breaker(Open, 1, 1));
+
+    for (version, rate) in [(2, f64::NAN), (3, 7.0)] {
+        let fields = BTreeMap::from([("error_rate", rate)]);
+        let invalid = encode(&(fields, "open"));
+        table.receive(&put_value(invalid, version, 1));
+    }
+
+    let invalid = Breaker {
+        error_rate: f64::NAN,
+        ..breaker(Open)
+    };
+    table.receive(&put_value(encode(&invalid), 4, 1));
+
+    assert!(table.view("b").is_none());
+    assert_eq!(table.unreadable(), 3);
+}

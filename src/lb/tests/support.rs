@@ -1,0 +1,140 @@
+//! Builders of the members, records and tables that several test files need.
+
+use std::{sync::Arc, time::Duration};
+
+use serde::Serialize;
+
+use super::{TableInputs as _, model::id};
+use crate::{
+    StateChange, StateType, SyncableState, Value,
+    lb::{
+        conntrack::{Claim, ConntrackRules, Flow, FlowKey, Flows},
+        health::Health,
+        live_nodes::{Live, LiveNode, Liveness, Moment, Sight},
+        table::{Changes, TableLogic},
+    },
+    types::drain_key::{key_of, name_of},
+};
+
+pub(super) const fn secs(secs: u64) -> Duration {
+    Duration::from_secs(secs)
+}
+
+/// A collector of changes that the test does not read. The table computes them nevertheless.
+pub(super) fn changes<V>() -> Changes<V> {
+    Changes::new(true)
+}
+
+pub(super) fn encode(value: &(impl Serialize + ?Sized)) -> Value {
+    Value::encode(value).unwrap()
+}
+
+/// The view at node `local` of `count` nodes from `n0` on, all alive and without a zone.
+pub(super) fn alive_nodes(local: usize, count: usize) -> Arc<Live> {
+    nodes_with_zones(local, count, |_| None)
+}
+
+/// Like `alive_nodes`, spread over `zones` zones.
+pub(super) fn zoned_nodes(local: usize, count: usize, zones: usize) -> Arc<Live> {
+    nodes_with_zones(local, count, |number| Some(format!("z{}", number % zones)))
+}
+
+fn nodes_with_zones(
+    local: usize,
+    count: usize,
+    zone: impl Fn(usize) -> Option<String>,
+) -> Arc<Live> {
+    let nodes = (0..count)
+        .map(|number| (id(number), LiveNode::alive(zone(number))))
+        .collect();
+
+    Arc::new(Live {
+        me: id(local),
+        nodes,
+        sight: Sight::Whole,
+    })
+}
+
+/// A copy with a different liveness for some nodes.
+pub(super) fn with_liveness(
+    live: &Live,
+    nodes: &[usize],
+    liveness: Liveness,
+    is_recent: bool,
+) -> Arc<Live> {
+    let mut live = live.clone();
+    for number in nodes {
+        let peer = live.nodes.get_mut(&id(*number)).unwrap();
+        peer.liveness = liveness;
+        peer.is_recent = is_recent;
+    }
+    Arc::new(live)
+}
+
+/// The arrival of a record that node `source` has written.
+pub(super) fn put(
+    state_type: StateType,
+    key: &str,
+    value: Value,
+    version: u64,
+    source: usize,
+) -> StateChange {
+    StateChange::Put {
+        new: SyncableState::new(state_type, key, value, version, id(source)),
+        old: None,
+    }
+}
+
+pub(super) fn put_health(
+    target: &str,
+    health: &Health,
+    version: u64,
+    source: usize,
+) -> StateChange {
+    put(StateType::HEALTH, target, encode(health), version, source)
+}
+
+pub(super) fn put_claim(
+    flow_number: u16,
+    claim: &Claim,
+    version: u64,
+    source: usize,
+) -> StateChange {
+    let key = flow_key(flow_number).to_key();
+    let value = claim.to_value().unwrap();
+    put(StateType::CONNTRACK, &key, value, version, source)
+}
+
+/// The key of a drain order.
+pub(super) fn order_key(target: &str, number: usize) -> String {
+    key_of(target, &name_of((number as u64, 0)))
+}
+
+/// A table of flows at `n0`, in a cluster of three nodes.
+pub(super) fn flow_table(rules: ConntrackRules) -> Flows {
+    let mut table = Flows::new(rules, id(0), Box::new(drop));
+    table.begin_reading(true, Moment::ZERO);
+    table.end_reading(Moment::ZERO, &mut changes());
+    table.set_members(alive_nodes(0, 3));
+    table
+}
+
+pub(super) fn flow_key(number: u16) -> FlowKey {
+    let src = ([192, 0, 2, 1], number);
+    let dst = ([203, 0, 113, 1], 443);
+    FlowKey::tcp(src.into(), dst.into())
+}
+
+/// A claim on a new flow without a backend.
+pub(super) fn open_claim(generation: u32) -> Claim {
+    Claim {
+        generation,
+        closed: false,
+        flow: Flow::new(None),
+    }
+}
+
+/// The table's next timeout, unless it is after `end`.
+pub(super) fn timeout_until(table: &impl TableLogic, end: Moment) -> Option<Moment> {
+    table.next_timeout().filter(|timeout| *timeout <= end)
+}
