@@ -45,10 +45,10 @@ async fn resolve(
         Host::Name(name) => name,
     };
     let lookup = timeout(RESOLVE_MAX, tokio::net::lookup_host((name.as_str(), 0))).await;
-    let found = lookup
+    let addresses = lookup
         .map_err(|_| "it was not resolved within 5 s")?
         .map_err(|error| error.to_string())?;
-    Advertise::best_of(found.map(|address| address.ip()), bound, current)
+    Advertise::best_of(addresses.map(|address| address.ip()), bound, current)
         .ok_or_else(|| "it has no address".into())
 }
 
@@ -59,19 +59,19 @@ pub(in crate::driver) async fn resolve_first(
 ) -> Option<IpAddr> {
     match resolve(advertise, bound, None).await {
         Ok(ip) => Some(ip),
-        Err(fault) => {
-            warn_unresolved(advertise, &fault, 1);
+        Err(reason) => {
+            warn_unresolved(advertise, &reason, 1);
             None
         }
     }
 }
 
-fn warn_unresolved(advertise: &Advertise, fault: &str, times: u64) {
+fn warn_unresolved(advertise: &Advertise, reason: &str, times: u64) {
     if let Host::Name(name) = &advertise.host {
         tracing::warn!(
             target: "phalanx::driver::advertise",
             name,
-            fault,
+            fault = reason,
             times,
             advice = "repair DNS; the lookup is repeated",
             "advertise-address: cannot resolve the name; advertising another address meanwhile"
@@ -85,7 +85,7 @@ pub(in crate::driver) async fn follow_given(run: Weak<Running>, advertise: Adver
 }
 
 async fn keep_resolving(run: &Weak<Running>, advertise: &Advertise) {
-    let mut faults = Repeats::default();
+    let mut failures = Repeats::default();
     loop {
         let Some((bound, current)) = run.upgrade().map(|run| (run.bound, run.advertised())) else {
             return;
@@ -94,9 +94,9 @@ async fn keep_resolving(run: &Weak<Running>, advertise: &Advertise) {
         let Some(run) = run.upgrade() else { return };
         match resolved {
             Ok(ip) => run.advertise_given(advertise.at(ip, bound)),
-            Err(fault) => {
-                if let Some(times) = faults.note(clock::monotonic()) {
-                    warn_unresolved(advertise, &fault, times);
+            Err(reason) => {
+                if let Some(times) = failures.note(clock::monotonic()) {
+                    warn_unresolved(advertise, &reason, times);
                 }
             }
         }
@@ -184,16 +184,16 @@ impl Running {
         let bound = self.bound;
         let current = self.advertised().ip();
         let is_detected = self.detects_address();
-        let is_settled = if is_detected {
+        let is_final = if is_detected {
             current == bound.ip()
         } else {
             !is_loopback(current)
         };
-        if is_settled || is_loopback(bound.ip()) {
+        if is_final || is_loopback(bound.ip()) {
             return;
         }
-        let others = self.seeds_and_peers(newcomer);
-        self.note_hosts(&others);
+        let remotes = self.seeds_and_peers(newcomer);
+        self.note_hosts(&remotes);
         if !is_detected {
             if !self.is_withheld(current) {
                 return;
@@ -205,7 +205,7 @@ impl Running {
             return;
         }
         let local = Some(current).filter(|current| is_local(*current));
-        let ip = choose(bound.ip(), local, &others, |target| {
+        let ip = choose(bound.ip(), local, &remotes, |target| {
             source(bound.ip(), target)
         });
         if ip != current {
@@ -232,13 +232,13 @@ impl Running {
                     .take(ROUTES_MAX),
             );
         }
-        let mut all = lock(&self.address_hints.seeds).clone();
+        let mut addresses = lock(&self.address_hints.seeds).clone();
         for peer in peers {
-            if !all.contains(&peer) {
-                all.push(peer);
+            if !addresses.contains(&peer) {
+                addresses.push(peer);
             }
         }
-        all
+        addresses
     }
 
     fn note_hosts(&self, addresses: &[SocketAddr]) {
@@ -260,12 +260,12 @@ impl Running {
 
     /// Records resolved seeds. They decide the address even while none answers, which is when an
     /// operator looks at it.
-    pub(super) fn note_seeds_at<'a>(&self, found: impl Iterator<Item = &'a SocketAddr>) {
+    pub(super) fn note_seeds_at<'a>(&self, resolved: impl Iterator<Item = &'a SocketAddr>) {
         let mut seeds = lock(&self.address_hints.seeds);
-        let known = seeds.clone();
+        let previous = seeds.clone();
         seeds.extend(
-            found
-                .filter(|address| !known.contains(address))
+            resolved
+                .filter(|address| !previous.contains(address))
                 .take(ROUTES_MAX),
         );
         let surplus = seeds.len().saturating_sub(ROUTES_MAX);
@@ -276,19 +276,19 @@ impl Running {
 
     /// Warns that a peer sees this node at an address other than the advertised one. If the host
     /// has both, either may work, so there is no warning unless the advertised one is a loopback.
-    pub(in crate::driver) fn note_seen_at(&self, by: &NodeId, seen: SocketAddr) {
+    pub(in crate::driver) fn note_seen_at(&self, observer: &NodeId, observed: SocketAddr) {
         let current = self.advertised();
-        let is_current = current.ip().to_canonical() == seen.ip().to_canonical();
-        let is_near = is_local(seen.ip()) || is_link_local(seen.ip());
-        if is_current || is_near && is_routable(current.ip()) {
+        let is_current = current.ip().to_canonical() == observed.ip().to_canonical();
+        let is_local_or_link_local = is_local(observed.ip()) || is_link_local(observed.ip());
+        if is_current || is_local_or_link_local && is_routable(current.ip()) {
             return;
         }
         let times = lock(&self.address_hints.seen_elsewhere).note(clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(
                 target: "phalanx::driver::advertise",
-                %seen,
-                %by,
+                seen = %observed,
+                by = %observer,
                 told = %current,
                 times,
                 advice = "set advertise-address, unless it is right already",
@@ -301,15 +301,15 @@ impl Running {
     /// each other, the cluster depends on the seed that they joined through. If its whole zone is
     /// affected, the address is not the cause.
     pub(in crate::driver) fn note_unreachable(&self, peer: &NodeId) {
-        let Some((error, at)) = self.unanswered_dial(peer) else {
+        let Some((error, failed_at)) = self.unanswered_dial(peer) else {
             return;
         };
-        let began = at.checked_sub(HANDSHAKE).unwrap_or(at);
+        let dialled_at = failed_at.checked_sub(HANDSHAKE).unwrap_or(failed_at);
         let lived = |member: &NodeInfo| {
             let was_reached =
-                |probe: LastProbe| probe.outcome == ProbeOutcome::Reached && probe.at >= began;
+                |probe: LastProbe| probe.outcome == ProbeOutcome::Reached && probe.at >= dialled_at;
             // A member that started after the dial was simply down.
-            member.epoch < wall_ms(began) && member.last_probe.is_some_and(was_reached)
+            member.epoch < wall_ms(dialled_at) && member.last_probe.is_some_and(was_reached)
         };
         let member = self
             .read_core(|protocol| protocol.node(peer))
@@ -339,7 +339,7 @@ impl Running {
             );
         } else {
             let current = self.advertised();
-            let seen = self
+            let observed = self
                 .read_core(Protocol::seen_elsewhere)
                 .flatten()
                 .unwrap_or(current);
@@ -350,7 +350,7 @@ impl Running {
                 %through,
                 error = %OneLine(&error),
                 told = %current,
-                %seen,
+                seen = %observed,
                 times,
                 advice = "correct advertise-address on that member, or open UDP between the two",
                 "a member is alive but unreachable at its advertised address; is its advertise-address right?"

@@ -48,7 +48,7 @@ impl Driver {
         run: &Arc<Running>,
     ) -> Result<(), Error> {
         run.first_claim().await?;
-        let mut others: Vec<_> = {
+        let mut origins: Vec<_> = {
             let mut sources = lock(&self.sources);
             sources.asked_in = run.run_id;
             sources
@@ -58,15 +58,15 @@ impl Driver {
                 .map(SeedOrigin::Source)
                 .collect()
         };
-        let known: Vec<_> = run.peers.all().into_iter().map(|(peer, _)| peer).collect();
-        if !known.is_empty() {
-            others.push(SeedOrigin::Known(known));
+        let known_peers: Vec<_> = run.peers.all().into_iter().map(|(peer, _)| peer).collect();
+        if !known_peers.is_empty() {
+            origins.push(SeedOrigin::Known(known_peers));
         }
         #[cfg(feature = "authority")]
-        others.extend(self.seeds_of_issuer());
-        let mut outcomes = self.start_background(run, others);
+        origins.extend(self.seeds_of_issuer());
+        let mut outcomes = self.start_background(run, origins);
         run.step(Protocol::look_for_others);
-        let round = async {
+        let any_seed_joined = async {
             while let Some(outcome) = outcomes.recv().await {
                 if matches!(outcome, SeedOutcome::Joined(_)) {
                     return;
@@ -75,7 +75,7 @@ impl Driver {
         };
         tokio::select! {
             biased;
-            _ = timeout(FIRST_ROUND, round) => {}
+            _ = timeout(FIRST_ROUND, any_seed_joined) => {}
             () = run.met() => {}
         }
         match run.incumbent() {

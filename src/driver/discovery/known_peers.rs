@@ -43,14 +43,14 @@ impl KnownPeers {
         uptime: Duration,
     ) {
         let Absences { by_peer, counted } = &mut *lock(&self.0);
-        let passed = if counted.0 == run_id {
+        let elapsed = if counted.0 == run_id {
             uptime.saturating_sub(counted.1)
         } else {
             uptime
         };
         *counted = (run_id, uptime);
         for absence in by_peer.values_mut() {
-            *absence = absence.saturating_add(passed);
+            *absence = absence.saturating_add(elapsed);
         }
         by_peer.extend(live.iter().map(|peer| (*peer, Duration::ZERO)));
         by_peer.retain(|_, absence| live.is_empty() || *absence < ABSENT_MAX);

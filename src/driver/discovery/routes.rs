@@ -46,11 +46,11 @@ pub(super) fn is_local(ip: IpAddr) -> bool {
     if ip.is_unspecified() || ip.is_multicast() {
         return false;
     }
-    let itself = SocketAddr::new(ip, 9);
-    let is_sender = UdpSocket::bind(SocketAddr::new(ip, 0))
-        .and_then(|socket| socket.connect(itself))
+    let target = SocketAddr::new(ip, 9);
+    let can_send = UdpSocket::bind(SocketAddr::new(ip, 0))
+        .and_then(|socket| socket.connect(target))
         .is_ok();
-    is_sender && (ip.is_ipv4() || source(Ipv6Addr::UNSPECIFIED.into(), itself) == Some(ip))
+    can_send && (ip.is_ipv4() || source(Ipv6Addr::UNSPECIFIED.into(), target) == Some(ip))
 }
 
 /// Whether the address belongs to another host, which a socket bound like ours can reach.
@@ -158,13 +158,13 @@ pub(super) fn is_link_local(ip: IpAddr) -> bool {
 pub(in crate::driver) fn source(bound: IpAddr, target: SocketAddr) -> Option<IpAddr> {
     let mut target = target;
     target.set_ip(target.ip().to_canonical());
-    let any = match (bound, target) {
+    let wildcard = match (bound, target) {
         // One bound to `::` takes IPv4 as well.
         (_, SocketAddr::V4(_)) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         (IpAddr::V6(_), SocketAddr::V6(_)) => bound,
         (IpAddr::V4(_), SocketAddr::V6(_)) => return None,
     };
-    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
+    let socket = UdpSocket::bind(SocketAddr::new(wildcard, 0)).ok()?;
     socket.connect(target).ok()?;
     socket
         .local_addr()
@@ -209,17 +209,17 @@ mod tests {
 
     #[test]
     fn a_host_has_its_own_addresses_and_no_others() {
-        let is_ours = |ip: &str| is_local(ip.parse().unwrap());
-        assert!(is_ours("127.0.0.1"));
+        let host_has = |ip: &str| is_local(ip.parse().unwrap());
+        assert!(host_has("127.0.0.1"));
         assert_eq!(
-            is_ours("127.0.0.2"),
+            host_has("127.0.0.2"),
             UdpSocket::bind("127.0.0.2:0").is_ok(),
             "Linux has it, macOS not"
         );
-        assert!(!is_ours("192.0.2.1") && !is_ours("2001:db8::1"));
-        assert!(!is_ours("0.0.0.0") && !is_ours("::"));
+        assert!(!host_has("192.0.2.1") && !host_has("2001:db8::1"));
+        assert!(!host_has("0.0.0.0") && !host_has("::"));
         assert!(
-            !is_ours("239.1.2.3") && !is_ours("ff02::1"),
+            !host_has("239.1.2.3") && !host_has("ff02::1"),
             "a group can be bound, and is no host"
         );
         let default = advertised("0.0.0.0:4711", &[]).ip();
@@ -240,8 +240,8 @@ mod tests {
 
     /// The choice on a host with `172.31.0.1` (management, default route) and `10.9.0.1` and
     /// `fd00::1` (cluster).
-    fn chosen(current: Option<&str>, others: &[&str]) -> String {
-        let others: Vec<_> = others
+    fn chosen(current: Option<&str>, remotes: &[&str]) -> String {
+        let others: Vec<_> = remotes
             .iter()
             .map(|ip| SocketAddr::new(ip.parse().unwrap(), 7946))
             .collect();
@@ -275,11 +275,14 @@ mod tests {
 
     #[test]
     fn most_seeds_and_peers_decide_and_a_draw_moves_nobody() {
-        let (here, there) = ("10.9.0.2", "172.31.0.2");
+        let (cluster_peer, management_peer) = ("10.9.0.2", "172.31.0.2");
         for current in ["10.9.0.1", "172.31.0.1"] {
-            assert_eq!(chosen(Some(current), &[here, there]), current);
             assert_eq!(
-                chosen(Some(current), &[there, here, "10.9.0.3"]),
+                chosen(Some(current), &[cluster_peer, management_peer]),
+                current
+            );
+            assert_eq!(
+                chosen(Some(current), &[management_peer, cluster_peer, "10.9.0.3"]),
                 "10.9.0.1"
             );
             assert_eq!(chosen(Some(current), &[]), current, "nobody to go by");

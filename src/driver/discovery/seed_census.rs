@@ -104,7 +104,7 @@ impl SeedCensus {
         core: &mut Protocol,
         seed: u64,
         count: Option<SeedCount>,
-        may_hold: bool,
+        may_block: bool,
     ) {
         if self.stage == CensusStage::Over {
             return;
@@ -116,13 +116,13 @@ impl SeedCensus {
         };
         self.review(core);
 
-        let is_held = may_hold && self.count().is_some();
-        core.hold_founding(is_held);
+        let is_blocked = may_block && self.count().is_some();
+        core.hold_founding(is_blocked);
         self.stage = match self.stage {
-            CensusStage::Starting if is_held => CensusStage::Held {
+            CensusStage::Starting if is_blocked => CensusStage::Held {
                 since: clock::monotonic(),
             },
-            CensusStage::Held { .. } if !is_held => CensusStage::Starting,
+            CensusStage::Held { .. } if !is_blocked => CensusStage::Starting,
             stage => stage,
         };
     }
@@ -154,13 +154,13 @@ impl SeedCensus {
     fn review(&mut self, core: &Protocol) {
         let members = core.peer_addresses();
         for count in self.by_seed.values_mut() {
-            let found: Vec<_> = count
+            let now_members: Vec<_> = count
                 .silent
                 .iter()
                 .filter(|address| members.contains(address))
                 .copied()
                 .collect();
-            for address in found {
+            for address in now_members {
                 count.silent.remove(&address);
                 count.answered.insert(address);
             }

@@ -89,9 +89,11 @@ pub(in crate::driver) enum SeedOutcome {
 
 impl SeedOutcome {
     /// The outcome for the core. A list of addresses is not identified with any one member.
-    fn answer(&self, of: &SeedOrigin) -> Answer {
+    fn answer(&self, origin: &SeedOrigin) -> Answer {
         match self {
-            Self::Joined(node) if matches!(of, SeedOrigin::Seed(_)) => Answer::Member(node.clone()),
+            Self::Joined(node) if matches!(origin, SeedOrigin::Seed(_)) => {
+                Answer::Member(node.clone())
+            }
             Self::Joined(_) | Self::Known => Answer::NobodyElse,
             Self::Failed(Error::Refused { code, .. }) if *code != CloseCode::LEFT.0 => {
                 Answer::Refused
@@ -112,7 +114,7 @@ impl SeedOutcome {
     fn or(self, error: Error) -> Self {
         match self {
             Self::Joined(_) => self,
-            Self::Failed(known) if incumbent(&known).is_some() => Self::Failed(known),
+            Self::Failed(earlier) if incumbent(&earlier).is_some() => Self::Failed(earlier),
             Self::Failed(_) | Self::Known | Self::InPart(_) => Self::Failed(error),
         }
     }
@@ -127,19 +129,19 @@ struct Registration {
 
 impl Registration {
     fn take(run: &Arc<Running>) -> Self {
-        let due = Arc::new(Notify::new());
+        let wake_up = Arc::new(Notify::new());
         let number = {
-            let mut asked = lock(&run.asked);
-            asked.last += 1;
-            let number = asked.last;
-            asked.waiting.insert(number, Arc::clone(&due));
+            let mut registry = lock(&run.asked);
+            registry.last += 1;
+            let number = registry.last;
+            registry.waiting.insert(number, Arc::clone(&wake_up));
             number
         };
         run.step(|protocol, now| protocol.add_seed(number, now));
         Self {
             run: Arc::downgrade(run),
             number,
-            due,
+            due: wake_up,
         }
     }
 }
@@ -158,12 +160,12 @@ impl Drop for Registration {
 pub(in crate::driver) async fn contact(
     run: Weak<Running>,
     seed: SeedOrigin,
-    first: mpsc::Sender<SeedOutcome>,
+    first_outcome: mpsc::Sender<SeedOutcome>,
 ) {
     let mut failures = Faults::default();
-    let mut thorough: Option<Instant> = None;
-    let mut faulty_lines = Vec::new();
-    let begun = clock::monotonic();
+    let mut last_thorough: Option<Instant> = None;
+    let mut invalid_lines = Vec::new();
+    let started_at = clock::monotonic();
     let Some(registration) = run.upgrade().map(|run| Registration::take(&run)) else {
         return;
     };
@@ -176,35 +178,35 @@ pub(in crate::driver) async fn contact(
     let Some(node) = run.upgrade().map(|run| run.node_id.clone()) else {
         return;
     };
-    let mut dialler = SeedDialler::new(node, registration.number, &seed, first);
+    let mut dialler = SeedDialler::new(node, registration.number, &seed, first_outcome);
     if let Some(run) = run.upgrade() {
         dialler.publish_count(&run);
     }
     loop {
         seed.wait_until_due(&registration.due).await;
         if let SeedOrigin::File(path) = &seed {
-            log_faulty_lines(path, &mut faulty_lines).await;
+            log_faulty_lines(path, &mut invalid_lines).await;
         }
-        let Some(alive) = run.upgrade() else { return };
+        let Some(running) = run.upgrade() else { return };
         let now = clock::monotonic();
-        let is_thorough = thorough.is_none_or(|last| now.duration_since(last) >= THOROUGH);
+        let is_thorough = last_thorough.is_none_or(|last| now.duration_since(last) >= THOROUGH);
         if is_thorough {
-            thorough = Some(now);
+            last_thorough = Some(now);
         }
-        let patience = if is_thorough {
+        let dial_timeout = if is_thorough {
             limits::HANDSHAKE
         } else {
             limits::ANSWER
         };
-        let outcome = try_seed(&alive, &seed, &mut dialler, patience).await;
-        dialler.publish_count(&alive);
-        alive.repeat_seed_warning();
+        let outcome = try_seed(&running, &seed, &mut dialler, dial_timeout).await;
+        dialler.publish_count(&running);
+        running.repeat_seed_warning();
         // Overdue peers do not delay the initial sync, but a lone node keeps dialling them: it may
         // be cut off itself.
         let is_overdue = matches!(seed, SeedOrigin::Known(_))
-            && (begun.elapsed() >= ABSENT_MAX || alive.peers.are_all_overdue());
+            && (started_at.elapsed() >= ABSENT_MAX || running.peers.are_all_overdue());
         let is_given_up = is_overdue
-            && alive
+            && running
                 .read_core(Protocol::peer_addresses)
                 .is_some_and(|live| !live.is_empty());
         let answer = if is_overdue {
@@ -212,8 +214,8 @@ pub(in crate::driver) async fn contact(
         } else {
             outcome.answer(&seed)
         };
-        alive.step(|protocol, now| protocol.seed_answered(registration.number, answer, now));
-        drop(alive);
+        running.step(|protocol, now| protocol.seed_answered(registration.number, answer, now));
+        drop(running);
         if let SeedOutcome::Failed(error) | SeedOutcome::InPart(Some(error)) = &outcome {
             let code = if let Error::Refused { code, .. } = error {
                 Some(*code)
@@ -252,18 +254,18 @@ pub(in crate::driver) async fn contact(
 async fn log_faulty_lines(path: &Path, logged: &mut Vec<String>) {
     // The attempt itself reports a missing file.
     let lines = read_seeds(path).await.unwrap_or_default();
-    let faults: Vec<_> = lines.into_iter().filter_map(Result::err).collect();
-    if faults != *logged {
-        for fault in faults.iter().take(FAULTS_LOGGED) {
+    let reasons: Vec<_> = lines.into_iter().filter_map(Result::err).collect();
+    if reasons != *logged {
+        for reason in reasons.iter().take(FAULTS_LOGGED) {
             tracing::warn!(
                 target: "phalanx::driver::seeds",
                 file = %shown::path(path),
-                fault,
+                fault = reason,
                 advice = "correct that line",
                 "skipping an invalid line of the seeds file"
             );
         }
-        *logged = faults;
+        *logged = reasons;
     }
 }
 
@@ -277,28 +279,37 @@ async fn read_seeds(path: &Path) -> Result<Vec<Result<Seed, String>>, Error> {
 /// Contacts each seed once. Returns how many admitted this node, and leaves their other addresses
 /// to the background.
 pub(in crate::driver) async fn join(run: &Arc<Running>, seeds: Vec<Seed>) -> usize {
-    let (first, mut outcomes) = mpsc::channel(seeds.len().max(1));
+    let (first_outcome, mut outcomes) = mpsc::channel(seeds.len().max(1));
     for seed in seeds {
         run.spawn(contact_once(
             Arc::clone(run),
             SeedOrigin::Seed(seed),
-            first.clone(),
+            first_outcome.clone(),
         ));
     }
-    drop(first);
-    let mut answered = 0;
+    drop(first_outcome);
+    let mut admitted = 0;
     while let Some(outcome) = outcomes.recv().await {
-        answered += usize::from(matches!(
+        admitted += usize::from(matches!(
             outcome,
             SeedOutcome::Joined(_) | SeedOutcome::InPart(_)
         ));
     }
-    answered
+    admitted
 }
 
-async fn contact_once(run: Arc<Running>, seed: SeedOrigin, first: mpsc::Sender<SeedOutcome>) {
+async fn contact_once(
+    run: Arc<Running>,
+    seed: SeedOrigin,
+    first_outcome: mpsc::Sender<SeedOutcome>,
+) {
     let registration = Registration::take(&run);
-    let mut dialler = SeedDialler::new(run.node_id.clone(), registration.number, &seed, first);
+    let mut dialler = SeedDialler::new(
+        run.node_id.clone(),
+        registration.number,
+        &seed,
+        first_outcome,
+    );
     let outcome = try_seed(&run, &seed, &mut dialler, limits::HANDSHAKE).await;
     if let SeedOutcome::Failed(error) = &outcome {
         tracing::warn!(
@@ -316,7 +327,7 @@ async fn try_seed(
     run: &Arc<Running>,
     seed: &SeedOrigin,
     dialler: &mut SeedDialler,
-    patience: Duration,
+    dial_timeout: Duration,
 ) -> SeedOutcome {
     let is_synced = run.read_core(Protocol::is_synced) == Some(true);
     let extent = if is_synced {
@@ -324,20 +335,20 @@ async fn try_seed(
     } else {
         LookupExtent::All
     };
-    let (found, unresolved_names) = match seed.resolve(extent, &mut dialler.log).await {
+    let (groups, unresolved_names) = match seed.resolve(extent, &mut dialler.log).await {
         Ok(resolved) => resolved,
         Err(error) => {
             dialler.log.unresolved(&error);
             return SeedOutcome::Failed(error);
         }
     };
-    dialler.log.resolved(found.iter().map(BTreeSet::len).sum());
-    run.note_seeds_at(found.iter().flatten());
-    if matches!(seed, SeedOrigin::Seed(_)) && found.iter().all(BTreeSet::is_empty) {
+    dialler.log.resolved(groups.iter().map(BTreeSet::len).sum());
+    run.note_seeds_at(groups.iter().flatten());
+    if matches!(seed, SeedOrigin::Seed(_)) && groups.iter().all(BTreeSet::is_empty) {
         return SeedOutcome::Failed(unresolved(&seed.shown(), "it has no address"));
     }
 
-    let outcome = dialler.attempt(run, found, patience).await;
+    let outcome = dialler.attempt(run, groups, dial_timeout).await;
     dialler.count_unresolved(unresolved_names);
     outcome
 }
@@ -348,10 +359,10 @@ async fn try_seed(
 )]
 async fn resolve(seed: &Seed, extent: LookupExtent) -> Result<Found, Error> {
     #[cfg(test)]
-    if let Some(found) =
+    if let Some(groups) =
         crate::net::memory::current().and_then(|network| network.resolve(&shown(seed)))
     {
-        return Ok(found);
+        return Ok(groups);
     }
     match seed {
         Seed::Address(address) => Ok(vec![BTreeSet::from([canonical(*address)])]),
@@ -375,9 +386,9 @@ async fn resolve(seed: &Seed, extent: LookupExtent) -> Result<Found, Error> {
                 LookupExtent::All => ALL_HOSTS_MAX,
                 LookupExtent::Sample => HOSTS_MAX,
             };
-            let found = resolver.service(name, count).await;
+            let groups = resolver.service(name, count).await;
             let canonical = |some: BTreeSet<_>| some.into_iter().map(canonical).collect();
-            found
+            groups
                 .map(|found| found.into_iter().map(canonical).collect())
                 .map_err(|error| unresolved(&shown(seed), &error.to_string()))
         }
@@ -437,7 +448,7 @@ impl SeedOrigin {
             }
             while let Some(resolved) = names.join_next().await {
                 match resolved {
-                    Ok(Ok(found)) => addresses.extend(found.into_iter().flatten()),
+                    Ok(Ok(groups)) => addresses.extend(groups.into_iter().flatten()),
                     Ok(Err(error)) => faults.push(error),
                     Err(_) => {} // aborted: the node stops
                 }
@@ -467,13 +478,13 @@ impl SeedOrigin {
     }
 
     /// Waits until the seed is due, or its file changes.
-    async fn wait_until_due(&self, due: &Notify) {
+    async fn wait_until_due(&self, wake_up: &Notify) {
         let Self::File(path) = self else {
-            due.notified().await;
+            wake_up.notified().await;
             return;
         };
         let before = stamp(path.clone()).await;
-        while timeout(FILE_POLL, due.notified()).await.is_err() {
+        while timeout(FILE_POLL, wake_up.notified()).await.is_err() {
             if stamp(path.clone()).await != before {
                 return;
             }

@@ -13,9 +13,9 @@ impl Running {
         let is_required = self
             .driver()
             .is_some_and(|driver| driver.setup().config.require_most_seeds);
-        let may_hold = is_required && !self.saving.was_whole.load(SeqCst);
+        let may_block = is_required && !self.saving.was_whole.load(SeqCst);
 
-        self.step(|core, _| lock(&self.seed_census).update(core, number, count, may_hold));
+        self.step(|core, _| lock(&self.seed_census).update(core, number, count, may_block));
     }
 
     /// Repeats the warning of silent seeds, if one is due.

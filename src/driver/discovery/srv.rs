@@ -121,8 +121,8 @@ impl Resolver {
                 "its record says that there is no such service",
             ));
         }
-        let mut hosts = JoinSet::new();
-        let turns = Arc::new(Semaphore::new(HOSTS_MAX));
+        let mut lookups = JoinSet::new();
+        let permits = Arc::new(Semaphore::new(HOSTS_MAX));
         for Target {
             priority,
             port,
@@ -131,27 +131,27 @@ impl Resolver {
         } in chosen(targets, count)
         {
             let resolver = self.clone();
-            let turns = Arc::clone(&turns);
-            hosts.spawn(async move {
+            let turns = Arc::clone(&permits);
+            lookups.spawn(async move {
                 let _turn = turns.acquire().await;
                 (priority, port, resolver.addresses(&host).await)
             });
         }
-        let mut found = SmallMap::<u16, BTreeSet<_>>::new();
-        let mut fault = None;
-        while let Some(looked_up) = hosts.join_next().await {
-            match looked_up {
+        let mut by_priority = SmallMap::<u16, BTreeSet<_>>::new();
+        let mut last_error = None;
+        while let Some(result) = lookups.join_next().await {
+            match result {
                 Ok((priority, port, Ok(ips))) => {
                     let addresses = ips.into_iter().map(|ip| SocketAddr::new(ip, port));
-                    found.entry(priority).or_default().extend(addresses);
+                    by_priority.entry(priority).or_default().extend(addresses);
                 }
-                Ok((_, _, Err(error))) => fault = Some(error),
+                Ok((_, _, Err(error))) => last_error = Some(error),
                 Err(_) => {} // aborted: the node stops
             }
         }
-        match fault {
-            Some(fault) if found.is_empty() => Err(fault),
-            _ => Ok(found.into_values().collect()),
+        match last_error {
+            Some(error) if by_priority.is_empty() => Err(error),
+            _ => Ok(by_priority.into_values().collect()),
         }
     }
 
@@ -210,51 +210,51 @@ impl Resolver {
             .unwrap_or_else(|| clock::monotonic() + ASK_MAX);
         let query = Arc::new(Query::new(name, kind));
         let count = self.servers.len();
-        let mut unasked = (0..count)
+        let mut remaining = (0..count)
             .cycle()
             .skip(self.first.load(Relaxed))
             .take(count);
-        let mut asking = JoinSet::new();
-        let mut faults = SmallMap::new();
+        let mut queries = JoinSet::new();
+        let mut reasons = SmallMap::new();
         loop {
-            let mut until = deadline;
-            if let Some(at) = unasked.next() {
+            let mut wait_until = deadline;
+            if let Some(index) = remaining.next() {
                 let query = Arc::clone(&query);
-                let server = self.servers[at];
+                let server = self.servers[index];
                 let transport = self.transport;
-                asking.spawn(async move { (at, query.put_to(server, transport).await) });
-                faults.insert(at, format!("name server {server} does not answer"));
-                until = deadline.min(clock::monotonic() + NEXT_SERVER);
+                queries.spawn(async move { (index, query.put_to(server, transport).await) });
+                reasons.insert(index, format!("name server {server} does not answer"));
+                wait_until = deadline.min(clock::monotonic() + NEXT_SERVER);
             }
-            let (at, answer) = match timeout_at(until, asking.join_next()).await {
+            let (index, answer) = match timeout_at(wait_until, queries.join_next()).await {
                 Ok(Some(Ok(answered))) => answered,
-                Err(_) if until < deadline => continue,
-                ended => {
-                    let kind = if ended.is_err() {
+                Err(_) if wait_until < deadline => continue,
+                result => {
+                    let kind = if result.is_err() {
                         ErrorKind::TimedOut
                     } else {
                         ErrorKind::Other
                     };
                     return Err(Error::new(
                         kind,
-                        faults.into_values().collect::<Vec<_>>().join("; "),
+                        reasons.into_values().collect::<Vec<_>>().join("; "),
                     ));
                 }
             };
-            let server = self.servers[at];
+            let server = self.servers[index];
             let answer = match answer {
                 Ok(answer) => answer,
                 Err(error) => {
-                    faults.insert(at, format!("name server {server}: {error}"));
+                    reasons.insert(index, format!("name server {server}: {error}"));
                     continue;
                 }
             };
             let packet = query.read(&answer.bytes)?;
-            if let Some(fault) = self.fault_of(&packet) {
-                faults.insert(at, format!("name server {server} {fault}"));
+            if let Some(reason) = self.fault_of(&packet) {
+                reasons.insert(index, format!("name server {server} {reason}"));
                 continue;
             }
-            self.first.store(at, Relaxed);
+            self.first.store(index, Relaxed);
             self.has_fallen_back.fetch_or(answer.is_fallback, Relaxed);
             return match packet.rcode() {
                 RCODE::NameError => Err(absent(format!("{name:?} does not exist"))),

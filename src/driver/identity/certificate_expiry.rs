@@ -64,8 +64,8 @@ pub(in crate::driver) async fn watch(run: Weak<Running>) {
     }
 }
 
-fn warn(driver: &Driver, ending: &Ending, reason: String) {
-    if ending.authority().is_some() {
+fn warn(driver: &Driver, expiry: &Ending, reason: String) {
+    if expiry.authority().is_some() {
         tracing::warn!(
             target: "phalanx::driver::certificate_expiry",
             reason,

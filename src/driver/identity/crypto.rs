@@ -29,14 +29,14 @@ pub(in crate::driver) struct KeyState {
 }
 
 impl IdentityCrypto {
-    pub(in crate::driver) fn note(&self, signed: Result<Bytes, String>) -> Option<Bytes> {
+    pub(in crate::driver) fn note(&self, result: Result<Bytes, String>) -> Option<Bytes> {
         let mut key = lock(&self.key);
         let was_failing = key.fault.is_some();
-        key.fault = signed.as_ref().err().cloned();
-        if was_failing != signed.is_err() {
+        key.fault = result.as_ref().err().cloned();
+        if was_failing != result.is_err() {
             key.news = Some(key.fault.clone().map_or(Ok(()), Err));
         }
-        signed.ok()
+        result.ok()
     }
 
     pub(in crate::driver) fn fault(&self) -> Option<String> {
@@ -71,7 +71,7 @@ impl CoreCrypto for IdentityCrypto {
 
     fn verify(
         &self,
-        who: (&NodeId, Option<&str>),
+        claimant: (&NodeId, Option<&str>),
         chain: &[u8],
         message: &[u8],
         signature: &[u8],
@@ -79,7 +79,7 @@ impl CoreCrypto for IdentityCrypto {
         self.in_force
             .get()
             .trust
-            .verify_claim(who, chain, message, signature)
+            .verify_claim(claimant, chain, message, signature)
     }
 
     fn explain_claim(&self, chain: &[u8]) -> String {

@@ -34,7 +34,7 @@ impl Running {
     }
 
     /// Returns whether `answer` will be called.
-    fn submit(&self, usage: KeyUse, message: Vec<u8>, answer: Answer) -> bool {
+    fn submit(&self, usage: KeyUse, message: Vec<u8>, handler: Answer) -> bool {
         let run = self.this.clone();
         let generation = self.crypto.generation();
         let submitted = self
@@ -48,7 +48,7 @@ impl Running {
                 run.step(|protocol, now| {
                     // After a reload the core has asked the new key instead.
                     if run.crypto.generation() == generation {
-                        answer(protocol, run.crypto.note(signed), now);
+                        handler(protocol, run.crypto.note(signed), now);
                     }
                 });
                 run.note_progress();
@@ -62,10 +62,10 @@ impl Running {
     pub(in crate::driver) async fn first_claim(&self) -> Result<(), Error> {
         let mut progress = self.waiting();
         let is_pending = || self.read_core(Protocol::has_signed_claim) == Some(false);
-        let (_held, hold) = mpsc::sync_channel::<()>(0);
+        let (_keep_blocked, blocker) = mpsc::sync_channel::<()>(0);
         if is_pending() && core_clock::paused().is_some() {
             // A blocking task keeps paused time from advancing while the key's thread works.
-            spawn_blocking(move || hold.recv_timeout(FIRST_CLAIM_MAX));
+            spawn_blocking(move || blocker.recv_timeout(FIRST_CLAIM_MAX));
         }
         let answered = async {
             while is_pending() && self.crypto.fault().is_none() && progress.changed().await.is_ok()
@@ -76,13 +76,13 @@ impl Running {
         if !is_pending() {
             return Ok(());
         }
-        let why = self
+        let reason = self
             .crypto
             .fault()
             .unwrap_or_else(|| format!("no answer within {FIRST_CLAIM_MAX:?}"));
         Err(Error::Identity {
             what: "signing key".into(),
-            fault: format!("it did not sign this node's membership claim: {why}"),
+            fault: format!("it did not sign this node's membership claim: {reason}"),
             remedy: "check the device and its session, then start again".into(),
             source: None,
         })

@@ -54,13 +54,13 @@ type Reading = Result<(u128, Option<Result<Identity, Error>>), Error>;
 
 pub(in crate::driver) async fn watch(driver: Weak<Driver>, paths: FilePaths, interval: Duration) {
     loop {
-        let Some(alive) = driver.upgrade() else {
+        let Some(upgraded) = driver.upgrade() else {
             return;
         };
-        let rule = alive.setup().config.name_rule();
-        let known = lock(&alive.settings).watched.clone();
-        drop(alive); // do not keep it alive while reading
-        let Some(reading) = steady(&paths, rule, &known).await else {
+        let rule = upgraded.setup().config.name_rule();
+        let polled = lock(&upgraded.settings).watched.clone();
+        drop(upgraded); // do not keep it alive while reading
+        let Some(reading) = steady(&paths, rule, &polled).await else {
             return;
         };
         let Some(driver) = driver.upgrade() else {
@@ -73,29 +73,33 @@ pub(in crate::driver) async fn watch(driver: Weak<Driver>, paths: FilePaths, int
 }
 
 /// Reads until two readings in a row are the same. `None` once the runtime ends.
-async fn steady(paths: &FilePaths, rule: Option<NameRule>, known: &PolledFiles) -> Option<Reading> {
-    let secret = known.secret;
-    let settled = known.settled;
+async fn steady(
+    paths: &FilePaths,
+    rule: Option<NameRule>,
+    polled: &PolledFiles,
+) -> Option<Reading> {
+    let secret = polled.secret;
+    let applied = polled.settled;
     let mut last = None;
     for _ in 0..READINGS_MAX {
         let paths = paths.clone();
         let rule = rule.clone();
-        let before = last.clone();
+        let previous = last.clone();
         let reading = spawn_blocking(move || {
             let files = Files::read(&paths)?;
             let contents = files.fingerprint(secret);
-            let is_steady = before == Some(Ok(contents)) && settled != Some(contents);
+            let is_steady = previous == Some(Ok(contents)) && applied != Some(contents);
             Ok((contents, is_steady.then(|| files.load(rule.as_ref()))))
         });
         let reading: Reading = reading.await.ok()?;
-        let seen = reading
+        let current = reading
             .as_ref()
             .map(|(contents, _)| *contents)
             .map_err(ToString::to_string);
-        if last.as_ref() == Some(&seen) || seen.as_ref().ok() == settled.as_ref() {
+        if last.as_ref() == Some(&current) || current.as_ref().ok() == applied.as_ref() {
             return Some(reading);
         }
-        last = Some(seen);
+        last = Some(current);
         sleep(DEBOUNCE).await;
     }
     let source = std::io::Error::other("they keep changing");
@@ -110,7 +114,7 @@ impl Driver {
     /// valid later.
     fn apply_files(&self, reading: Reading) {
         lock(&self.settings).watched.looks += 1;
-        let (rejected, error) = match reading {
+        let (rejection, error) = match reading {
             Err(error) => (Rejected::Unreadable(error.to_string()), error),
             Ok((_, None)) => return,
             Ok((contents, Some(loaded))) => {
@@ -131,8 +135,8 @@ impl Driver {
         let mut settings = lock(&self.settings);
         // If the earlier contents are restored, they must be checked again.
         settings.watched.settled = None;
-        let is_new = settings.watched.rejected.as_ref() != Some(&rejected);
-        settings.watched.rejected = Some(rejected);
+        let is_new = settings.watched.rejected.as_ref() != Some(&rejection);
+        settings.watched.rejected = Some(rejection);
         drop(settings);
         if is_new {
             self.report_failed_reload(&error);
@@ -143,6 +147,6 @@ impl Driver {
         lock(&self.settings)
             .given
             .as_ref()
-            .is_some_and(|given| given.holds(identity))
+            .is_some_and(|supplied| supplied.holds(identity))
     }
 }

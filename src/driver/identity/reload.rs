@@ -150,10 +150,10 @@ impl Driver {
         let mut settings = lock(&self.settings);
         let policy = settings.policy;
         let warnings = new.warnings();
-        let in_force = self.renew(&mut settings, new, policy)?;
+        let reloaded = self.renew(&mut settings, new, policy)?;
         drop(settings);
         drop(updating);
-        in_force.log();
+        reloaded.log();
         for warning in warnings {
             tracing::warn!(target: "phalanx::driver::identity_reload", "{warning}");
         }
@@ -179,13 +179,13 @@ impl Driver {
                 .any(|known| known.holds(new))
         });
         let mut change = None;
-        let mut in_force = None;
+        let mut reloaded = None;
         if let Some(new) = new {
             let old = settings
                 .identity
                 .as_ref()
                 .map_or_else(|| "none".into(), Identity::to_string);
-            in_force = Some(self.renew(&mut settings, new.clone(), policy)?);
+            reloaded = Some(self.renew(&mut settings, new.clone(), policy)?);
             change = Some(ConfigChange::new("identity", old, new.to_string()));
         } else if policy != settings.policy
             && let Some(identity) = &settings.identity
@@ -197,7 +197,7 @@ impl Driver {
         }
         settings.policy = policy;
         drop(settings);
-        if let Some(reloaded) = in_force {
+        if let Some(reloaded) = reloaded {
             reloaded.log();
         }
         Ok(change)
@@ -210,11 +210,11 @@ impl Driver {
         policy: Policy,
     ) -> Result<Reloaded, Error> {
         let mut outdated_list = None;
-        if let Some(given) = &settings.given {
-            new.check_same_node(given)?;
+        if let Some(supplied) = &settings.given {
+            new.check_same_node(supplied)?;
             // An outdated list never comes into force, so it need not hold up a renewal.
-            match new.check_successor(given) {
-                Err(error) if new.is_renewal_of(given) => outdated_list = Some(error),
+            match new.check_successor(supplied) {
+                Err(error) if new.is_renewal_of(supplied) => outdated_list = Some(error),
                 checked => checked?,
             }
         }
@@ -233,7 +233,7 @@ impl Driver {
             None => 0,
         };
         settings.given = Some(match &settings.given {
-            Some(given) => new.with_lists_of(given),
+            Some(supplied) => new.with_lists_of(supplied),
             None => new,
         });
         settings.set_identity(identity.clone());
@@ -248,7 +248,7 @@ impl Driver {
 
     pub(in crate::driver) fn renewal_stats(&self, now: SystemTime) -> IdentityStats {
         let settings = lock(&self.settings);
-        let end = settings.identity.as_ref().map(Identity::not_after);
+        let not_after = settings.identity.as_ref().map(Identity::not_after);
         let Renewals {
             taken,
             failed,
@@ -258,9 +258,9 @@ impl Driver {
             ..
         } = &settings.renewals;
         IdentityStats {
-            not_after: end,
+            not_after,
             renew_by: settings.identity.as_ref().map(Identity::renew_by),
-            days_left: end.map(|end| days_left(end, now)),
+            days_left: not_after.map(|not_after| days_left(not_after, now)),
             looks: settings.watched.looks,
             renewals: *taken,
             failed_renewals: *failed,
@@ -288,14 +288,14 @@ impl Driver {
 
     /// Adds intermediate CAs to the identity in use, so that their revocation lists can be
     /// verified.
-    pub(super) fn learn(&self, shown: Vec<CertificateDer<'static>>) {
+    pub(super) fn learn(&self, presented: Vec<CertificateDer<'static>>) {
         let Some(run) = self.run() else { return };
         let mut settings = lock(&self.settings);
         let Some(current) = &settings.identity else {
             return;
         };
 
-        let new = current.new_authorities(shown, clock::wall_now());
+        let new = current.new_authorities(presented, clock::wall_now());
         if new.is_empty() {
             return;
         }
@@ -335,7 +335,7 @@ impl Driver {
         let Some(current) = &settings.identity else {
             return;
         };
-        let (judged, failure) = match current.with_list_of_peer(&list.bytes, &list.age) {
+        let (verdict, failure) = match current.with_list_of_peer(&list.bytes, &list.age) {
             ListOutcome::Known => (ListVerdict::Known, None),
             ListOutcome::Bad(error) => {
                 log.push(move || {
@@ -376,7 +376,7 @@ impl Driver {
         };
         drop(settings);
         drop(log);
-        run.step(|protocol, now| protocol.list_judged(from, judged, now));
+        run.step(|protocol, now| protocol.list_judged(from, verdict, now));
         if let Some(error) = failure {
             self.report_failed_reload(&error);
         }
@@ -385,9 +385,12 @@ impl Driver {
 
 /// Learns intermediate CAs from peers' chains. With the roots alone, their revocation lists could
 /// not be verified.
-pub(in crate::driver) async fn take_authorities(driver: Weak<Driver>, shown: Arc<NewAuthorities>) {
+pub(in crate::driver) async fn take_authorities(
+    driver: Weak<Driver>,
+    presented: Arc<NewAuthorities>,
+) {
     loop {
-        let new = shown.next().await;
+        let new = presented.next().await;
         let driver = driver.clone();
         let learning = spawn_blocking(move || {
             if let Some(driver) = driver.upgrade() {
@@ -408,12 +411,12 @@ pub(in crate::driver) async fn judge_lists(
 ) {
     while let Some((from, list)) = lists.recv().await {
         let driver = driver.clone();
-        let judging = spawn_blocking(move || {
+        let verifying = spawn_blocking(move || {
             if let Some(driver) = driver.upgrade() {
                 driver.take_list(&from, &list);
             }
         });
-        if judging.await.is_err() {
+        if verifying.await.is_err() {
             return; // the runtime ends
         }
     }

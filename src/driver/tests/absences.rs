@@ -35,7 +35,7 @@ async fn restart(node: &Cluster) {
 
 #[tokio::test(start_paused = true)]
 async fn a_send_that_a_stop_interrupts_says_whether_it_may_have_arrived() {
-    let (mut unsent, mut in_doubt) = (0, 0);
+    let (mut unsent, mut maybe_arrived) = (0, 0);
     for yields in 0..3 {
         let fleet = world(Weather::default()).fleet(2).await;
         let (mut messages, to) = (fleet[1].messages("news").unwrap(), id("n2"));
@@ -55,11 +55,11 @@ async fn a_send_that_a_stop_interrupts_says_whether_it_may_have_arrived() {
                         may_have_arrived: true,
                     },
                 ..
-            }) => in_doubt += 1,
+            }) => maybe_arrived += 1,
             other => panic!("{other:?}"),
         }
     }
-    assert!(unsent > 0 && in_doubt > 0);
+    assert!(unsent > 0 && maybe_arrived > 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -109,11 +109,11 @@ mod slow {
                 restart(&fleet[0]).await;
             }
             world.network.group(address(4), 0);
-            let took = until("all see all", || {
+            let elapsed = until("all see all", || {
                 fleet.iter().all(|node| node.cluster_size() == 4)
             })
             .await;
-            assert!(took < Duration::from_secs(120), "{took:?}");
+            assert!(elapsed < Duration::from_secs(120), "{elapsed:?}");
         }
     }
 }

@@ -10,11 +10,11 @@ const NODES: usize = 16;
 const UPDATES: usize = 100;
 
 fn packets_sent(nodes: &TestCluster) -> u64 {
-    let pairs = nodes
+    let explanations = nodes
         .iter()
         .flat_map(|node| nodes.iter().map(|peer| node.explain(&peer.node_id())));
-    pairs
-        .filter_map(|explained| Some(explained?.connection?.packets_sent))
+    explanations
+        .filter_map(|explanation| Some(explanation?.connection?.packets_sent))
         .sum()
 }
 

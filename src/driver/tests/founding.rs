@@ -95,14 +95,14 @@ mod slow {
         };
         set_firewall(&world, true);
 
-        let old = setup.start(&world, 1..=4).await;
-        let new = setup.start(&world, 5..=6).await;
-        assert_eq!(silent_seeds(&old).await, [0; 4]);
-        assert_eq!(silent_seeds(&new).await, [4; 2]);
+        let old_sites = setup.start(&world, 1..=4).await;
+        let new_site = setup.start(&world, 5..=6).await;
+        assert_eq!(silent_seeds(&old_sites).await, [0; 4]);
+        assert_eq!(silent_seeds(&new_site).await, [4; 2]);
 
         set_firewall(&world, false);
         sleep(WAIT / 4).await;
-        assert_eq!(silent_seeds(&new).await, [0; 2]);
+        assert_eq!(silent_seeds(&new_site).await, [0; 2]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -125,17 +125,17 @@ mod slow {
             };
             set_firewall(&world, true);
 
-            let old = setup.start(&world, 1..=4).await;
-            silent_seeds(&old).await;
-            old[0].broadcast("bans", "client-7", &true).unwrap();
+            let old_sites = setup.start(&world, 1..=4).await;
+            silent_seeds(&old_sites).await;
+            old_sites[0].broadcast("bans", "client-7", &true).unwrap();
 
-            let new = setup.start(&world, 5..=6).await;
-            assert!(new[0].wait_synced(WAIT).await.is_err());
-            assert_eq!(new[1].driver().silent_seeds().unwrap().len(), 4);
+            let new_site = setup.start(&world, 5..=6).await;
+            assert!(new_site[0].wait_synced(WAIT).await.is_err());
+            assert_eq!(new_site[1].driver().silent_seeds().unwrap().len(), 4);
 
             set_firewall(&world, false);
-            assert_eq!(silent_seeds(&new).await, [0; 2]);
-            assert!(new.iter().all(has_ban));
+            assert_eq!(silent_seeds(&new_site).await, [0; 2]);
+            assert!(new_site.iter().all(has_ban));
         }
     }
 
@@ -147,9 +147,9 @@ mod slow {
                 has_name,
                 ..REQUIRED
             };
-            let all = setup.start(&world, 1..=6).await;
-            assert_eq!(silent_seeds(&all).await, [0; 6]);
-            join_all(all.iter().map(Cluster::stop)).await;
+            let all_nodes = setup.start(&world, 1..=6).await;
+            assert_eq!(silent_seeds(&all_nodes).await, [0; 6]);
+            join_all(all_nodes.iter().map(Cluster::stop)).await;
 
             // Half of the seeds are not most.
             let mut nodes = setup.start(&world, 1..=3).await;
@@ -170,15 +170,15 @@ mod slow {
             ..REQUIRED
         };
 
-        let all = setup.start(&world, 1..=6).await;
-        silent_seeds(&all).await;
-        all[0].broadcast("bans", "client-7", &true).unwrap();
-        until("all have it", || all.iter().all(has_ban)).await;
-        join_all(all.iter().map(Cluster::stop)).await;
+        let all_nodes = setup.start(&world, 1..=6).await;
+        silent_seeds(&all_nodes).await;
+        all_nodes[0].broadcast("bans", "client-7", &true).unwrap();
+        until("all have it", || all_nodes.iter().all(has_ban)).await;
+        join_all(all_nodes.iter().map(Cluster::stop)).await;
 
-        let again = setup.start(&world, 1..=6).await;
-        assert_eq!(silent_seeds(&again).await, [0; 6]);
-        join_all(again.iter().map(Cluster::stop)).await;
+        let restarted = setup.start(&world, 1..=6).await;
+        assert_eq!(silent_seeds(&restarted).await, [0; 6]);
+        join_all(restarted.iter().map(Cluster::stop)).await;
 
         let survivors = setup.start(&world, 1..=2).await;
         assert_eq!(silent_seeds(&survivors).await, [4; 2]);

@@ -53,12 +53,12 @@ fn greatest_lag(node: &Cluster, count: u64) -> tokio::task::JoinHandle<u64> {
     let node = node.clone();
     tokio::spawn(async move {
         let mut lag = 0;
-        for read in 0..count {
+        for read_count in 0..count {
             assert!(
                 changes.next().await.unwrap().record().is_some(),
                 "the watch has lagged"
             );
-            lag = lag.max(stored(&node) - read);
+            lag = lag.max(stored(&node) - read_count);
         }
         lag
     })
@@ -103,13 +103,13 @@ async fn the_verification_of_a_packet_yields_after_eight_signatures() {
     let run = node.driver().run().unwrap();
     let from = id("n1");
     let mut verifying = pin!(verify_unlocked(&run, &from, &packet));
-    let mut turns = 0;
+    let mut polls = 0;
     poll_fn(|cx| {
-        turns += 1;
+        polls += 1;
         verifying.as_mut().poll(cx)
     })
     .await;
-    assert_eq!(turns, 10);
+    assert_eq!(polls, 10);
 }
 
 #[tokio::test(start_paused = true)]

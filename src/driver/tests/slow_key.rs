@@ -56,10 +56,10 @@ impl SigningKey for Gated {
     }
 }
 
-async fn soon(what: &str, condition: impl FnMut() -> bool) {
-    tokio::time::timeout(LIMIT, until(what, condition))
+async fn soon(label: &str, condition: impl FnMut() -> bool) {
+    tokio::time::timeout(LIMIT, until(label, condition))
         .await
-        .expect(what);
+        .expect(label);
 }
 
 fn gated(authority: &Authority, name: &str) -> (Identity, Arc<Gated>) {
@@ -101,8 +101,8 @@ fn join(dialler: &Cluster, seed: &Cluster) -> tokio::task::JoinHandle<usize> {
     tokio::spawn(async move { dialler.join(&[seed]).await.unwrap() })
 }
 
-fn has(node: &Cluster, of: &str, key: &str) -> bool {
-    node.get(&of.into(), key).is_some()
+fn has(node: &Cluster, state_type: &str, key: &str) -> bool {
+    node.get(&state_type.into(), key).is_some()
 }
 
 struct Pair {
@@ -145,11 +145,11 @@ impl Pair {
 async fn a_node_serves_its_peers_while_a_handshake_in_either_direction_waits_for_the_key() {
     for dials in [false, true] {
         let pair = Pair::new(|_| ()).await;
-        let new = started(on_loopback(pair.authority.issue(&id("new")).unwrap())).await;
+        let newcomer = started(on_loopback(pair.authority.issue(&id("new")).unwrap())).await;
         let joining = if dials {
-            join(&pair.slow, &new)
+            join(&pair.slow, &newcomer)
         } else {
-            join(&new, &pair.slow)
+            join(&newcomer, &pair.slow)
         };
         pair.key.reached().await;
         pair.exchange_unsigned_records().await;
@@ -199,12 +199,12 @@ async fn a_reload_replaces_a_key_that_hangs() {
         } = Pair::new(|_| ()).await;
         slow.broadcast("signed", "k", &1).unwrap();
         key.reached().await;
-        let next = if is_device {
+        let replacement = if is_device {
             gated(&authority, "slow").0
         } else {
             authority.issue(&id("slow")).unwrap()
         };
-        slow.reload_identity(next).unwrap();
+        slow.reload_identity(replacement).unwrap();
         soon("the new key signs it", || has(&peer, "signed", "k")).await;
         key.set(Gate::Open);
     }
@@ -214,9 +214,9 @@ async fn a_reload_replaces_a_key_that_hangs() {
 async fn a_start_awaits_its_first_claim_and_fails_with_the_key() {
     let (identity, key) = gated(&Authority::generate("edge").unwrap(), "slow");
     let slow = Cluster::new(on_loopback(identity)).unwrap();
-    let start = async |then| {
+    let start = async |final_state| {
         key.set(Gate::Closed);
-        tokio::join!(slow.start(), key.reached().map(|()| key.set(then))).0
+        tokio::join!(slow.start(), key.reached().map(|()| key.set(final_state))).0
     };
     let error = start(Gate::Broken).await.unwrap_err().to_string();
     assert!(

@@ -56,12 +56,12 @@ impl SeedDialler {
         node: NodeId,
         number: u64,
         origin: &SeedOrigin,
-        first: mpsc::Sender<SeedOutcome>,
+        first_outcome: mpsc::Sender<SeedOutcome>,
     ) -> Self {
         Self {
             number,
             needs_member: matches!(origin, SeedOrigin::Seed(_)),
-            first: Some(first),
+            first: Some(first_outcome),
             met: SmallMap::new(),
             own: BTreeSet::new(),
             tried: SmallMap::new(),
@@ -73,8 +73,8 @@ impl SeedDialler {
     }
 
     pub(super) fn report(&mut self, outcome: SeedOutcome) {
-        if let Some(first) = self.first.take() {
-            let _ = first.try_send(outcome); // the channel has one slot per seed
+        if let Some(sender) = self.first.take() {
+            let _ = sender.try_send(outcome); // the channel has one slot per seed
         }
     }
 
@@ -92,35 +92,36 @@ impl SeedDialler {
     pub(super) async fn attempt(
         &mut self,
         run: &Arc<Running>,
-        found: Found,
-        patience: Duration,
+        groups: Found,
+        dial_timeout: Duration,
     ) -> SeedOutcome {
-        let (addresses, local) = usable(run, found, &mut self.log);
+        let (addresses, local) = usable(run, groups, &mut self.log);
         self.forget_outdated(run, &addresses);
-        let strangers = self.strangers(run, &addresses);
-        let (mut failed, untried): (Vec<_>, Vec<_>) =
-            strangers.iter().partition(|at| self.tried.contains_key(at));
+        let memberless = self.strangers(run, &addresses);
+        let (mut failed, untried): (Vec<_>, Vec<_>) = memberless
+            .iter()
+            .partition(|address| self.tried.contains_key(address));
         failed.cold_sort_by_key(|address| self.tried.get(address));
         let mut outcome = SeedOutcome::Known;
         if !untried.is_empty() {
             run.step(|protocol, _| protocol.search_seed(self.number));
             outcome = self.search(run, untried).await;
-        } else if strangers.len() == addresses.len() {
+        } else if memberless.len() == addresses.len() {
             failed.truncate(DIALS);
-            outcome = self.dial(run, &failed, patience, outcome).await;
+            outcome = self.dial(run, &failed, dial_timeout, outcome).await;
         } else if !failed.is_empty() {
             // Stale addresses must not fill a thin link, and a patient dial repeats its packets
             // seldom.
             failed.truncate((failed.len() / DIALS).clamp(RETRIES_MIN, DIALS));
             outcome = self.dial(run, &failed, limits::HANDSHAKE, outcome).await;
         } else if self.needs_member && self.met.is_empty() {
-            let some = &addresses[..addresses.len().min(RETRIES_MIN)];
-            outcome = self.dial(run, some, patience, outcome).await;
+            let sample = &addresses[..addresses.len().min(RETRIES_MIN)];
+            outcome = self.dial(run, sample, dial_timeout, outcome).await;
         }
         self.log_members(run, &addresses);
-        let strangers = self.strangers(run, &addresses);
-        let left = strangers.len();
-        self.recount(addresses.iter().chain(&local), strangers);
+        let memberless = self.strangers(run, &addresses);
+        let left = memberless.len();
+        self.recount(addresses.iter().chain(&local), memberless);
 
         match self.met.values().next() {
             _ if 0 < left && left + self.own.len() < addresses.len() => outcome.in_part(),
@@ -133,11 +134,11 @@ impl SeedDialler {
     fn recount<'a>(
         &mut self,
         listed: impl Iterator<Item = &'a SocketAddr>,
-        strangers: Vec<SocketAddr>,
+        memberless: Vec<SocketAddr>,
     ) {
         let Some(count) = &mut self.count else { return };
 
-        count.silent = strangers.into_iter().collect();
+        count.silent = memberless.into_iter().collect();
         count
             .silent
             .retain(|address| !count.answered.contains(address));
@@ -154,17 +155,17 @@ impl SeedDialler {
     /// Dials addresses a few at a time, except those that new peers announce meanwhile.
     async fn search(&mut self, run: &Arc<Running>, mut addresses: Vec<SocketAddr>) -> SeedOutcome {
         let mut outcome = SeedOutcome::Known;
-        let mut patience = limits::HANDSHAKE;
+        let mut dial_timeout = limits::HANDSHAKE;
         while !addresses.is_empty() {
-            let next_turn = clock::monotonic() + limits::ANSWER;
-            let rest = addresses.split_off(addresses.len().min(DIALS));
-            outcome = self.dial(run, &addresses, patience, outcome).await;
-            if !rest.is_empty() {
+            let next_batch_at = clock::monotonic() + limits::ANSWER;
+            let remaining = addresses.split_off(addresses.len().min(DIALS));
+            outcome = self.dial(run, &addresses, dial_timeout, outcome).await;
+            if !remaining.is_empty() {
                 // A push-pull brings the members in that time.
-                tokio::time::sleep_until(next_turn).await;
+                tokio::time::sleep_until(next_batch_at).await;
             }
-            addresses = self.strangers(run, &rest);
-            patience = limits::ANSWER; // 1,000 silent addresses then take a minute
+            addresses = self.strangers(run, &remaining);
+            dial_timeout = limits::ANSWER; // 1,000 silent addresses then take a minute
         }
         outcome
     }
@@ -174,7 +175,7 @@ impl SeedDialler {
         &mut self,
         run: &Arc<Running>,
         addresses: &[SocketAddr],
-        patience: Duration,
+        dial_timeout: Duration,
         mut outcome: SeedOutcome,
     ) -> SeedOutcome {
         let mut dials = JoinSet::new();
@@ -182,11 +183,11 @@ impl SeedDialler {
             self.last_dial += 1;
             self.tried.insert(address, self.last_dial);
             let run = Arc::clone(run);
-            dials.spawn(async move { (address, run.dial_seed(address, patience).await) });
+            dials.spawn(async move { (address, run.dial_seed(address, dial_timeout).await) });
         }
         // A dial is aborted only when the node stops.
-        while let Some(Ok((address, dialled))) = dials.join_next().await {
-            outcome = self.note_dial(run, address, dialled, outcome);
+        while let Some(Ok((address, result))) = dials.join_next().await {
+            outcome = self.note_dial(run, address, result, outcome);
         }
         outcome
     }
@@ -195,10 +196,10 @@ impl SeedDialler {
         &mut self,
         run: &Running,
         address: SocketAddr,
-        dialled: Result<Option<NodeId>, Error>,
+        result: Result<Option<NodeId>, Error>,
         outcome: SeedOutcome,
     ) -> SeedOutcome {
-        match dialled {
+        match result {
             Ok(Some(node)) => {
                 if let Some(epoch) = present_epoch(run, &node) {
                     self.met.insert(address, (node.clone(), epoch));
@@ -224,7 +225,7 @@ impl SeedDialler {
         let members = run.read_core(Protocol::peer_addresses).unwrap_or_default();
         let unmet = addresses
             .iter()
-            .filter(|at| !self.met.contains_key(at) && !self.own.contains(at));
+            .filter(|address| !self.met.contains_key(address) && !self.own.contains(address));
         unmet
             .filter(|address| !members.contains(address))
             .copied()
@@ -240,7 +241,7 @@ impl SeedDialler {
         let members = run.read_core(Protocol::peer_addresses).unwrap_or_default();
         for address in addresses
             .iter()
-            .filter(|at| members.contains(at) && !self.met.contains_key(at))
+            .filter(|address| members.contains(address) && !self.met.contains_key(address))
         {
             self.log
                 .skipped(*address, "a member has this address already");
@@ -250,8 +251,8 @@ impl SeedDialler {
     fn forget_outdated(&mut self, run: &Running, addresses: &[SocketAddr]) {
         let listed: BTreeSet<_> = addresses.iter().copied().collect();
         self.own.clear();
-        self.met.retain(|at, (node, epoch)| {
-            listed.contains(at) && present_epoch(run, node) == Some(*epoch)
+        self.met.retain(|address, (node, epoch)| {
+            listed.contains(address) && present_epoch(run, node) == Some(*epoch)
         });
         if self.tried.len() > listed.len() + ABSENT_MAX {
             self.tried.retain(|address, _| listed.contains(address));
@@ -261,13 +262,13 @@ impl SeedDialler {
 
 /// The addresses that may lead to other nodes: by priority, and within one at random, which spreads
 /// a fleet's dials. Also returns those of this node.
-fn usable(run: &Running, found: Found, log: &mut SeedLog) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
+fn usable(run: &Running, groups: Found, log: &mut SeedLog) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
     let mut random = fastrand::Rng::with_seed(clock::entropy());
     let mut addresses = Vec::new();
-    for priority in found {
-        let begin = addresses.len();
-        addresses.extend(priority);
-        random.shuffle(&mut addresses[begin..]);
+    for group in groups {
+        let start = addresses.len();
+        addresses.extend(group);
+        random.shuffle(&mut addresses[start..]);
     }
     // Skip addresses of a family that the socket cannot reach. If there are no others, their dials
     // name that fault.

@@ -75,14 +75,14 @@ impl SeedLog {
         }
     }
 
-    pub(super) fn skipped(&mut self, address: SocketAddr, why: &str) {
-        if self.note_result(SeedTopic::Address(address), why) {
+    pub(super) fn skipped(&mut self, address: SocketAddr, reason: &str) {
+        if self.note_result(SeedTopic::Address(address), reason) {
             tracing::debug!(
                 target: "phalanx::driver::seeds::dialling",
                 node = %self.node,
                 seed = self.seed,
                 %address,
-                why,
+                why = reason,
                 "skipping an address of a seed"
             );
         }
@@ -114,9 +114,9 @@ impl SeedLog {
         }
     }
 
-    pub(super) fn ended(&self, why: &str) {
+    pub(super) fn ended(&self, reason: &str) {
         let Self { node, seed, .. } = self;
-        tracing::debug!(target: "phalanx::driver::seeds", %node, seed, why, "a seed is no longer dialled");
+        tracing::debug!(target: "phalanx::driver::seeds", %node, seed, why = reason, "a seed is no longer dialled");
     }
 
     /// Returns whether the result needs a line.
@@ -125,7 +125,8 @@ impl SeedLog {
         if !debug_log::is_on() || self.results.get(&topic).is_some_and(|last| last == result) {
             return false;
         }
-        self.failures.retain(|(of, _)| *of != topic);
+        self.failures
+            .retain(|(failed_topic, _)| *failed_topic != topic);
         self.results.insert(topic, result.into());
         true
     }

@@ -77,12 +77,12 @@ impl Query {
                 let stream = TcpStream::connect(server).await?;
                 self.put_over(stream, &question).await?
             }
-            DnsTransport::TcpFirst(limit) => {
-                let asking = async {
+            DnsTransport::TcpFirst(tcp_timeout) => {
+                let over_tcp = async {
                     let stream = timeout(CONNECTS_WITHIN, TcpStream::connect(server)).await??;
                     self.put_over(stream, &question).await
                 };
-                if let Ok(Ok(bytes)) = timeout(limit, asking).await {
+                if let Ok(Ok(bytes)) = timeout(tcp_timeout, over_tcp).await {
                     bytes
                 } else {
                     is_fallback = true;
@@ -96,20 +96,20 @@ impl Query {
 
     /// Repeats a datagram until it is answered, and turns to TCP if the answer is truncated.
     async fn put_by_datagram(&self, server: SocketAddr, question: &[u8]) -> Result<Vec<u8>> {
-        let any = if server.is_ipv4() {
+        let wildcard = if server.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
             Ipv6Addr::UNSPECIFIED.into()
         };
-        let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
+        let socket = UdpSocket::bind(SocketAddr::new(wildcard, 0)).await?;
         socket.connect(server).await?;
-        let mut wait = RESEND;
+        let mut resend_delay = RESEND;
         let answer = loop {
             socket.send(question).await?;
-            if let Ok(answer) = timeout(wait, self.receive(&socket)).await {
+            if let Ok(answer) = timeout(resend_delay, self.receive(&socket)).await {
                 break answer?;
             }
-            wait = backoff::doubled(wait, Duration::MAX);
+            resend_delay = backoff::doubled(resend_delay, Duration::MAX);
         };
         match answer {
             Some(answer) => Ok(answer),

@@ -72,7 +72,7 @@ pub async fn look_up(
     } else {
         Resolver::new(servers)
     };
-    let resolver = Resolver {
+    let host_resolver = Resolver {
         deadline,
         ..resolver
     };
@@ -81,14 +81,14 @@ pub async fn look_up(
     } else {
         DnsTransport::TcpFirst(limit / 3)
     };
-    let first = Resolver {
+    let name_resolver = Resolver {
         transport,
-        ..resolver.clone()
+        ..host_resolver.clone()
     };
 
-    let answer = find(name, records, &first, &resolver).await?;
+    let answer = find(name, records, &name_resolver, &host_resolver).await?;
     Ok(DnsAnswer {
-        is_fallback: first.has_fallen_back.load(Relaxed),
+        is_fallback: name_resolver.has_fallen_back.load(Relaxed),
         ..answer
     })
 }
@@ -97,23 +97,24 @@ pub async fn look_up(
 async fn find(
     name: &str,
     records: DnsRecords,
-    first: &Resolver,
-    resolver: &Resolver,
+    name_resolver: &Resolver,
+    host_resolver: &Resolver,
 ) -> Result<DnsAnswer> {
     let kind = match records {
         DnsRecords::A => TYPE::A,
         DnsRecords::Aaaa => TYPE::AAAA,
         DnsRecords::Addresses => {
-            let ask = |name: String| async move { host(&name, first).await };
-            return first
+            let ask = |name: String| async move { host(&name, name_resolver).await };
+            return name_resolver
                 .search
                 .find(name, AfterFault::NoFurtherDomain, ask)
                 .await;
         }
-        DnsRecords::Srv => return service(name, first, resolver).await,
+        DnsRecords::Srv => return service(name, name_resolver, host_resolver).await,
     };
-    let ask = |name: String| async move { answer_of(&name, first.ask(&name, kind, ip).await?) };
-    first
+    let ask =
+        |name: String| async move { answer_of(&name, name_resolver.ask(&name, kind, ip).await?) };
+    name_resolver
         .search
         .find(name, AfterFault::NoFurtherDomain, ask)
         .await
@@ -134,9 +135,9 @@ fn answer_of(name: &str, ips: Vec<IpAddr>) -> Result<DnsAnswer> {
 
 /// A host's IPv4 addresses, or else its IPv6 addresses.
 async fn host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
-    let v4_fault = match resolver.ask(name, TYPE::A, ip).await {
+    let v4_error = match resolver.ask(name, TYPE::A, ip).await {
         Ok(ips) if !ips.is_empty() => return answer_of(name, ips),
-        found => found.err(),
+        result => result.err(),
     };
     // Some servers refuse the question for a family that they lack, so the caller decides whether
     // that fault matters.
@@ -146,20 +147,20 @@ async fn host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
         .and_then(|ips| answer_of(name, ips))
     {
         Ok(answer) => Ok(DnsAnswer {
-            v4_fault: v4_fault.map(|fault| fault.to_string()),
+            v4_fault: v4_error.map(|fault| fault.to_string()),
             ..answer
         }),
-        Err(error) => Err(v4_fault.unwrap_or(error)),
+        Err(error) => Err(v4_error.unwrap_or(error)),
     }
 }
 
 /// The targets of a service, and the IPv4 addresses that the server has added for their hosts (RFC
 /// 2782).
 fn targets(packet: &Packet<'_>) -> (Vec<Target>, BTreeMap<String, Vec<IpAddr>>) {
-    let mut added = BTreeMap::<_, Vec<_>>::new();
+    let mut additional = BTreeMap::<_, Vec<_>>::new();
     for record in &packet.additional_records {
         if let Some(address) = ip(&record.rdata).filter(IpAddr::is_ipv4) {
-            added
+            additional
                 .entry(record.name.to_string().to_ascii_lowercase())
                 .or_default()
                 .push(address);
@@ -171,7 +172,7 @@ fn targets(packet: &Packet<'_>) -> (Vec<Target>, BTreeMap<String, Vec<IpAddr>>) 
             .iter()
             .filter_map(|record| target(&record.rdata))
             .collect(),
-        added,
+        additional,
     )
 }
 
@@ -179,18 +180,22 @@ async fn ask_targets(
     name: String,
     resolver: &Resolver,
 ) -> Result<(Vec<Target>, BTreeMap<String, Vec<IpAddr>>)> {
-    let (targets, added) = resolver.ask_for(&name, TYPE::SRV, targets).await?;
+    let (targets, additional) = resolver.ask_for(&name, TYPE::SRV, targets).await?;
     if targets.is_empty() {
         return Err(absent(format!("{name:?} has no service records")));
     }
-    Ok((targets, added))
+    Ok((targets, additional))
 }
 
-async fn service(name: &str, first: &Resolver, resolver: &Resolver) -> Result<DnsAnswer> {
-    let (mut targets, mut added) = first
+async fn service(
+    name: &str,
+    name_resolver: &Resolver,
+    host_resolver: &Resolver,
+) -> Result<DnsAnswer> {
+    let (mut targets, mut additional) = name_resolver
         .search
         .find(name, AfterFault::NoFurtherDomain, |name| {
-            ask_targets(name, first)
+            ask_targets(name, name_resolver)
         })
         .await?;
     targets.retain(|target| !target.host.is_empty() && target.port > 0);
@@ -208,14 +213,14 @@ async fn service(name: &str, first: &Resolver, resolver: &Resolver) -> Result<Dn
             .insert((target.port, target.weight));
     }
     let mut answer = DnsAnswer::default();
-    let mut asking = JoinSet::new();
+    let mut lookups = JoinSet::new();
     loop {
-        while asking.len() < AT_ONCE
+        while lookups.len() < AT_ONCE
             && let Some((name, ports)) = hosts.pop_first()
         {
-            let resolver = resolver.clone();
-            let known = added.remove(&name);
-            asking.spawn(async move {
+            let resolver = host_resolver.clone();
+            let known = additional.remove(&name);
+            lookups.spawn(async move {
                 let found = match known {
                     Some(ips) => answer_of(&name, ips),
                     None => host(&name, &resolver).await,
@@ -225,7 +230,7 @@ async fn service(name: &str, first: &Resolver, resolver: &Resolver) -> Result<Dn
                     .map_err(|error| Error::other(format!("the host {name:?}: {error}")))
             });
         }
-        let Some(asked) = asking.join_next().await else {
+        let Some(asked) = lookups.join_next().await else {
             return Ok(answer);
         };
         let (of_host, ports) = asked??;

@@ -59,33 +59,33 @@ impl SearchList {
     pub(super) async fn find<T, F: Future<Output = Result<T>>>(
         &self,
         name: &str,
-        after_fault: AfterFault,
-        ask: impl Fn(String) -> F,
+        after_error: AfterFault,
+        query: impl Fn(String) -> F,
     ) -> Result<T> {
-        let mut faults = Vec::new();
+        let mut reasons = Vec::new();
         let mut is_list_ended = false;
         for candidate in self.candidates(name) {
             let is_completed = candidate != name;
             if is_completed && is_list_ended {
                 continue;
             }
-            let error = match ask(candidate.clone()).await {
-                Ok(found) => return Ok(found),
+            let error = match query(candidate.clone()).await {
+                Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };
             if error.kind() == ErrorKind::NotFound {
-                faults.push(error.to_string());
+                reasons.push(error.to_string());
                 continue;
             }
-            is_list_ended |= after_fault == AfterFault::NoFurtherDomain;
+            is_list_ended |= after_error == AfterFault::NoFurtherDomain;
             is_list_ended |= is_completed && error.kind() == ErrorKind::TimedOut;
-            faults.push(if is_completed {
+            reasons.push(if is_completed {
                 format!("{candidate:?}: {error}")
             } else {
                 error.to_string()
             });
         }
-        Err(Error::other(faults.join("; ")))
+        Err(Error::other(reasons.join("; ")))
     }
 
     fn candidates(&self, name: &str) -> Vec<String> {
@@ -93,20 +93,20 @@ impl SearchList {
             return vec![name.into()];
         }
         let completed = self.domains.iter().map(|domain| format!("{name}.{domain}"));
-        let mut all: Vec<_> = completed.filter(|full| Name::new(full).is_ok()).collect();
-        let place = if name.matches('.').count() >= self.ndots {
+        let mut candidates: Vec<_> = completed.filter(|full| Name::new(full).is_ok()).collect();
+        let index = if name.matches('.').count() >= self.ndots {
             0
         } else {
-            all.len()
+            candidates.len()
         };
-        all.insert(place, name.into());
-        all
+        candidates.insert(index, name.into());
+        candidates
     }
 }
 
 /// The error for a name that does not exist, or has no records of the wanted type.
-pub(super) fn absent(text: String) -> Error {
-    Error::new(ErrorKind::NotFound, text)
+pub(super) fn absent(message: String) -> Error {
+    Error::new(ErrorKind::NotFound, message)
 }
 
 fn ndots_in(option: &str) -> Option<usize> {
@@ -148,7 +148,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_query_leads_a_seed_to_the_next_domain_but_not_a_source() {
-        for (after_fault, kind, name, expected) in [
+        for (after_error, kind, name, expected) in [
             (
                 AfterFault::NoFurtherDomain,
                 ErrorKind::NotFound,
@@ -170,16 +170,16 @@ mod tests {
                 "a.b a.b.x",
             ),
         ] {
-            let asked = RefCell::new(Vec::new());
+            let queried = RefCell::new(Vec::new());
             let fail = |name| {
-                asked.borrow_mut().push(name);
+                queried.borrow_mut().push(name);
                 ready(Err::<(), _>(kind.into()))
             };
             SearchList::parse("search x y")
-                .find(name, after_fault, fail)
+                .find(name, after_error, fail)
                 .await
                 .unwrap_err();
-            assert_eq!(asked.take().join(" "), expected, "{kind}");
+            assert_eq!(queried.take().join(" "), expected, "{kind}");
         }
     }
 }

@@ -63,8 +63,8 @@ impl Driver {
         };
         // From now on the node passes the issuer's empty list to peers that require one.
         self.learn(vec![issuer.certificate().clone()]);
-        let in_force = run.crypto.in_force.clone();
-        if in_force.get().identity.lists().is_empty() {
+        let current = run.crypto.in_force.clone();
+        if current.get().identity.lists().is_empty() {
             return Err(unfit(
                 "its node has no revocation list".into(),
                 "set tls.crl",
@@ -83,22 +83,22 @@ impl Driver {
         let uses = TokenUses::open(&dir.join("tokens"), now)?;
         let port = {
             let _context = run.runtime.enter();
-            IssuerPort::new(socket, key, in_force.clone())?
+            IssuerPort::new(socket, key, current.clone())?
         };
         lock(&self.settings).renewals.issuer_end = Some(issuer.info().not_after);
         self.enrolment.doubt(); // it may have been revoked while it was off
-        let awaited = Arc::<AwaitedHosts>::default();
+        let pending_hosts = Arc::<AwaitedHosts>::default();
         run.spawn(notice::announce(
             Arc::downgrade(&run),
             issuer.info().clone(),
-            Arc::clone(&awaited),
+            Arc::clone(&pending_hosts),
         ));
         let issuing = Issuing {
             issuer,
             uses,
-            in_force,
+            in_force: current,
             run: Arc::downgrade(&run),
-            awaited,
+            awaited: pending_hosts,
             refusals: Mutex::default(),
         };
         let mut synced = run.synced();
@@ -210,12 +210,12 @@ impl Issuing {
             Denied::Final(reason) => (true, reason.to_string()),
             Denied::Failed(reason) => (false, reason),
         };
-        let due = if request.is_trial {
+        let repeats = if request.is_trial {
             None
         } else {
             lock(&self.refusals).note(is_final, clock::monotonic())
         };
-        if let Some(times) = due {
+        if let Some(times) = repeats {
             tracing::warn!(
                 target: "phalanx::driver::enrolment::issuing",
                 times,
@@ -255,7 +255,9 @@ impl Issuing {
             .unwrap_or_default()
             .into_values();
         let mut others: Vec<_> = members
-            .filter(|it| it.status == NodeStatus::Alive && it.address != run.advertised())
+            .filter(|member| {
+                member.status == NodeStatus::Alive && member.address != run.advertised()
+            })
             .collect();
         // Those that have run longest are the likeliest to be there at the client's next start.
         others.cold_sort_by_key(|member| member.epoch);

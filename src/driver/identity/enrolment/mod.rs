@@ -88,8 +88,8 @@ impl EnrolmentState {
 impl Running {
     /// Asks the issuers if a close code says that the certificate was refused. A peer's claim alone
     /// proves no revocation.
-    pub(in crate::driver) fn note_refusal(&self, number: u64) {
-        if close::is_of_certificate(number)
+    pub(in crate::driver) fn note_refusal(&self, close_code: u64) {
+        if close::is_of_certificate(close_code)
             && let Some(driver) = self.driver()
         {
             driver.enrolment.doubt();
@@ -177,39 +177,39 @@ async fn enrol(newcomer: &Newcomer, issuers: &[String], policy: Policy) -> Resul
         };
         newcomer.complete(&answer, policy, clock::wall_now())
     };
-    let made = newcomer.store_key()?;
-    let begun = clock::monotonic();
+    let stored_key = newcomer.store_key()?;
+    let started_at = clock::monotonic();
     let mut may_be_recorded = false;
-    let mut pause = PAUSE;
+    let mut delay = PAUSE;
     loop {
-        let misses = match ask(&applicant, issuers, &request, complete).await {
+        let failures = match ask(&applicant, issuers, &request, complete).await {
             Ok(identity) => return Ok(identity),
             Err(misses) => misses,
         };
-        may_be_recorded |= misses
+        may_be_recorded |= failures
             .iter()
             .any(|(_, miss)| matches!(miss, Miss::Lost(_) | Miss::Unusable(_)));
-        let is_temporary = misses
+        let is_temporary = failures
             .iter()
             .any(|(_, miss)| matches!(miss, Miss::Lost(_) | Miss::Unavailable(_)));
-        let is_final = misses.iter().any(|(_, miss)| {
+        let is_final = failures.iter().any(|(_, miss)| {
             matches!(
                 miss,
                 Miss::Refused(_) | Miss::Revoked(_) | Miss::Unusable(_)
             )
         });
-        if is_final || !is_temporary || begun.elapsed() + pause > PATIENCE {
+        if is_final || !is_temporary || started_at.elapsed() + delay > PATIENCE {
             if !may_be_recorded {
-                made.undo();
+                stored_key.undo();
             }
             return Err(failure(
                 format!("token for {}", newcomer.token().info().name),
-                misses,
+                failures,
                 NEW_TOKEN,
             ));
         }
-        sleep(jittered(pause)).await;
-        pause = backoff::doubled(pause, PATIENCE);
+        sleep(jittered(delay)).await;
+        delay = backoff::doubled(delay, PATIENCE);
     }
 }
 
@@ -299,7 +299,7 @@ impl Driver {
         tokio::select! {
             biased;
             () = self.lifecycle.stopping(run_id) => {}
-            _ = needs_restart.wait_for(|is_so| *is_so) => {}
+            _ = needs_restart.wait_for(|needs_restart| *needs_restart) => {}
         }
     }
 
@@ -328,26 +328,29 @@ impl Driver {
         members
             .retain(|member| member.status != NodeStatus::Left && member.node_id != self.node_id);
         members.cold_sort_by_key(|member| member.status != NodeStatus::Alive);
-        let tagged = members
+        let tagged_issuers = members
             .into_iter()
             .filter_map(|mut member| member.tags.remove(TAG))
             .take(TAGGED_MAX);
-        let own = self
+        let own_issuer = self
             .identity()
             .and_then(|identity| identity.issuer())
             .map(|issuer| issuer.address);
-        let old = lock(&self.enrolment.contacts).clone();
-        let issuers = own.into_iter().chain(tagged).chain(old.issuers.clone());
+        let old_contacts = lock(&self.enrolment.contacts).clone();
+        let issuers = own_issuer
+            .into_iter()
+            .chain(tagged_issuers)
+            .chain(old_contacts.issuers.clone());
         let seeds = if seeds.is_empty() {
-            old.seeds.as_slice()
+            old_contacts.seeds.as_slice()
         } else {
             seeds
         };
-        let new = Contacts::new(issuers, seeds.iter().copied());
-        if new != old {
-            lock(&self.enrolment.contacts).clone_from(&new);
+        let new_contacts = Contacts::new(issuers, seeds.iter().copied());
+        if new_contacts != old_contacts {
+            lock(&self.enrolment.contacts).clone_from(&new_contacts);
             if let Some(cert) = &self.setup().config.tls.cert
-                && let Err(error) = new.write_beside(cert)
+                && let Err(error) = new_contacts.write_beside(cert)
             {
                 tracing::debug!(
                     target: "phalanx::driver::enrolment",
@@ -356,7 +359,7 @@ impl Driver {
                 );
             }
         }
-        new
+        new_contacts
     }
 }
 
@@ -398,14 +401,14 @@ async fn warn_of_new_zone(run: Weak<Running>) {
 
 /// Between half and one and a half times a pause, so that nodes that failed together do not return
 /// together.
-fn jittered(pause: Duration) -> Duration {
-    pause / 2 + pause.mul_f64(fastrand::Rng::with_seed(clock::entropy()).f64())
+fn jittered(delay: Duration) -> Duration {
+    delay / 2 + delay.mul_f64(fastrand::Rng::with_seed(clock::entropy()).f64())
 }
 
 /// The error for a round in which no issuer gave a certificate. The most telling reason comes
 /// first.
-fn failure(what: String, mut misses: Vec<(String, Miss)>, remedy_if_refused: &str) -> Error {
-    misses.cold_sort_by_key(|(_, miss)| match miss {
+fn failure(label: String, mut failures: Vec<(String, Miss)>, remedy_if_refused: &str) -> Error {
+    failures.cold_sort_by_key(|(_, failure)| match failure {
         Miss::Unusable(_) => 0,
         Miss::Refused(_) | Miss::Revoked(_) => 1,
         Miss::Lost(_) => 2,
@@ -414,8 +417,8 @@ fn failure(what: String, mut misses: Vec<(String, Miss)>, remedy_if_refused: &st
     });
     let mut reasons = Vec::new();
     let mut remedy = None;
-    for (address, miss) in misses {
-        let (reason, then) = match miss {
+    for (address, failure) in failures {
+        let (reason, advice) = match failure {
             Miss::Unusable(error) => return error,
             Miss::Refused(reason) => (
                 format!("{reason} (says the issuer at {address})"),
@@ -439,10 +442,10 @@ fn failure(what: String, mut misses: Vec<(String, Miss)>, remedy_if_refused: &st
             ),
         };
         reasons.push(reason);
-        remedy.get_or_insert(then);
+        remedy.get_or_insert(advice);
     }
     Error::Identity {
-        what,
+        what: label,
         fault: reasons.join("; "),
         remedy: remedy.unwrap_or(remedy_if_refused).into(),
         source: None,
@@ -455,8 +458,8 @@ async fn apart<T: Send + 'static, F: Future<Output = Result<T, Error>>>(
     work: impl FnOnce() -> F + Send + 'static,
 ) -> Result<T, Error> {
     let caller = runtime::Handle::try_current().map_err(|_| Error::NoRuntime)?;
-    let (_waiting, abandoned) = oneshot::channel::<()>();
-    let worked = caller.spawn_blocking(move || {
+    let (_caller_alive, abandoned) = oneshot::channel::<()>();
+    let task = caller.spawn_blocking(move || {
         let own = runtime::Builder::new_current_thread().enable_all().build();
         let own = own.map_err(|source| Error::System {
             action: "reach an issuer",
@@ -472,5 +475,5 @@ async fn apart<T: Send + 'static, F: Future<Output = Result<T, Error>>>(
         own.shutdown_background(); // a name server may never answer
         result
     });
-    worked.await.map_err(|_| Error::NotRunning)?
+    task.await.map_err(|_| Error::NotRunning)?
 }

@@ -116,7 +116,11 @@ impl AwaitedHosts {
     }
 }
 
-pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Arc<AwaitedHosts>) {
+pub(super) async fn announce(
+    run: Weak<Running>,
+    issuer: IssuerInfo,
+    pending_hosts: Arc<AwaitedHosts>,
+) {
     let mut last = IssuerNotice::default();
     let mut next_reminder = SystemTime::UNIX_EPOCH;
     let mut was_revoked = false;
@@ -125,12 +129,12 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
         let Some(driver) = run.driver() else { return };
         let now = clock::wall_now();
         let credentials = Arc::clone(&run.crypto.in_force.get());
-        let absent = awaited.overdue(&run, &credentials.trust, driver.dead_node_reclaim());
-        let ending = issuer.warning(now);
-        let ends_at_ms = ending.as_ref().map(|_| wall_ms(issuer.not_after));
-        let name = ending.as_ref().map(|_| issuer.name.clone());
+        let absent = pending_hosts.overdue(&run, &credentials.trust, driver.dead_node_reclaim());
+        let expiry_warning = issuer.warning(now);
+        let ends_at_ms = expiry_warning.as_ref().map(|_| wall_ms(issuer.not_after));
+        let name = expiry_warning.as_ref().map(|_| issuer.name.clone());
         let notice = IssuerNotice {
-            ending,
+            ending: expiry_warning,
             ends_at_ms,
             name,
             absent,
@@ -176,9 +180,9 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
 
 /// Writes or removes the record, unless it is up to date. A failure is repeated with the next call.
 fn publish(driver: &Driver, notice: &IssuerNotice) {
-    let of = BuiltIn::IssuerNotice.state_type();
+    let state_type = BuiltIn::IssuerNotice.state_type();
     let record = driver
-        .read_core(|protocol| protocol.get(&of, KEY))
+        .read_core(|protocol| protocol.get(&state_type, KEY))
         .flatten();
     let stored: IssuerNotice = record
         .and_then(|record| record.value.decode_compact().ok())
@@ -187,12 +191,12 @@ fn publish(driver: &Driver, notice: &IssuerNotice) {
         return;
     }
     if *notice == IssuerNotice::default() {
-        driver.command(|protocol, now| protocol.remove(&of, KEY, now));
+        driver.command(|protocol, now| protocol.remove(&state_type, KEY, now));
     } else if let Ok(value) = Value::encode(notice) {
         let options = Options {
             ttl: Some(LASTS),
             urgent: false,
         };
-        driver.command(|protocol, now| protocol.broadcast(&of, KEY, value, options, now));
+        driver.command(|protocol, now| protocol.broadcast(&state_type, KEY, value, options, now));
     }
 }

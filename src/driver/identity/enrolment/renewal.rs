@@ -59,7 +59,7 @@ struct Schedule {
     failures: Repeats,
 }
 
-pub(super) async fn keep_certified(driver: Weak<Driver>, news: Arc<Notify>) {
+pub(super) async fn keep_certified(driver: Weak<Driver>, wake_up: Arc<Notify>) {
     let mut schedule = Schedule::new(None);
     loop {
         let Some(driver) = driver.upgrade().filter(|driver| !driver.needs_restart()) else {
@@ -68,19 +68,19 @@ pub(super) async fn keep_certified(driver: Weak<Driver>, news: Arc<Notify>) {
         let wait = schedule.step(&driver).await;
         drop(driver); // do not keep it alive while waiting
         // News cuts a wait short, but never makes a busy loop.
-        let least = wait.min(PAUSE / 5);
-        sleep(least).await;
-        let _ = timeout(wait.saturating_sub(least), news.notified()).await;
+        let min_wait = wait.min(PAUSE / 5);
+        sleep(min_wait).await;
+        let _ = timeout(wait.saturating_sub(min_wait), wake_up.notified()).await;
     }
 }
 
 impl Schedule {
-    fn new(received: Option<SystemTime>) -> Self {
+    fn new(received_at: Option<SystemTime>) -> Self {
         #[expect(clippy::cast_possible_truncation, reason = "any bits will do")]
-        let chance = clock::entropy() as u16;
+        let jitter = clock::entropy() as u16;
         Self {
-            chance,
-            received,
+            chance: jitter,
+            received: received_at,
             pause: PAUSE,
             next_trial: clock::monotonic(),
             failures: Repeats::default(),
@@ -160,12 +160,12 @@ impl Schedule {
                 "no issuer has renewed the certificate"
             );
         }
-        let longest = if driver.why_useless(identity).is_some() {
+        let max_delay = if driver.why_useless(identity).is_some() {
             SHUT_OUT_PAUSE_MAX
         } else {
             PAUSE_MAX
         };
-        self.back_off((identity.lifetime() / 20).clamp(PAUSE, longest))
+        self.back_off((identity.lifetime() / 20).clamp(PAUSE, max_delay))
     }
 
     /// Counts a failure. If a report is due, publishes it, and returns the number of failures since
@@ -181,11 +181,11 @@ impl Schedule {
         Some(times)
     }
 
-    fn back_off(&mut self, longest: Duration) -> Duration {
-        let pause = self.pause.min(longest);
+    fn back_off(&mut self, max_delay: Duration) -> Duration {
+        let delay = self.pause.min(max_delay);
         // Not limited to `longest`, which may be greater at the next failure.
-        self.pause = backoff::doubled(pause, PAUSE_MAX);
-        jittered(pause)
+        self.pause = backoff::doubled(delay, PAUSE_MAX);
+        jittered(delay)
     }
 }
 
@@ -203,17 +203,23 @@ impl Driver {
     async fn try_certificate(self: &Arc<Self>, identity: Identity) {
         self.enrolment.is_doubted.store(false, SeqCst);
         let driver = Arc::clone(self);
-        let asking = apart(move || async move {
+        let trial = apart(move || async move {
             Ok(driver.ask_issuers(&identity, &EnrolRequest::trial()).await)
         });
-        let _ = asking.await; // the next refusal asks again
+        let _ = trial.await; // the next refusal asks again
     }
 
     /// Asks all known issuers, and takes note of a revocation. Blocks on the disk.
     async fn ask_issuers(&self, identity: &Identity, request: &EnrolRequest) -> Round {
         let issuers = self.learn_contacts(&[]).issuers;
-        let patience = STRAGGLERS.min(identity.lifetime() / 20);
-        let round = ask_all(&Arc::new(identity.applicant()), &issuers, request, patience).await;
+        let straggler_timeout = STRAGGLERS.min(identity.lifetime() / 20);
+        let round = ask_all(
+            &Arc::new(identity.applicant()),
+            &issuers,
+            request,
+            straggler_timeout,
+        )
+        .await;
         let mut settings = lock(&self.settings);
         if round.proof.is_some() {
             settings.note_revoked(identity);
@@ -239,10 +245,10 @@ impl Driver {
                 return Ok(());
             }
             let remedy = driver.setup().config.new_token_remedy();
-            let what = format!("certificate of {}", driver.node_id);
+            let label = format!("certificate of {}", driver.node_id);
             let old = match driver.why_useless(&identity) {
                 Some(old) if driver.setup().config.has_token() => old,
-                _ => return Err(failure(what, round.misses, &remedy)),
+                _ => return Err(failure(label, round.misses, &remedy)),
             };
             let enrolled = driver.enrol_again(old, &round).await.map_err(|error| {
                 let state = if old == OldCertificate::Revoked {
@@ -255,7 +261,7 @@ impl Driver {
                     other => other.to_string(),
                 };
                 fault(
-                    what,
+                    label,
                     format!("{state}, and the node cannot enrol again ({cause})"),
                     remedy,
                 )
@@ -282,19 +288,19 @@ impl Driver {
 
     /// Puts a renewed certificate in use, and tries to save it. Blocks on the disk.
     fn take_renewal(&self, answer: &EnrolAnswer) -> Result<(), Error> {
-        let given = lock(&self.settings)
+        let supplied = lock(&self.settings)
             .given
             .clone()
             .ok_or(Error::NotRunning)?;
         let policy = lock(&self.settings).policy;
-        let mut renewed = given.with_chain(&answer.chain)?;
+        let mut renewed = supplied.with_chain(&answer.chain)?;
         if policy.crl_required {
             // An issuer of 0.1.2 or earlier sends no list, but peers may have sent it.
-            let in_force = self
+            let current_lists = self
                 .identity()
                 .map(|identity| identity.list_ders())
                 .unwrap_or_default();
-            renewed = renewed.with_issuers_list(&[answer.lists.clone(), in_force].concat())?;
+            renewed = renewed.with_issuers_list(&[answer.lists.clone(), current_lists].concat())?;
         }
         // With the lists in the files alone, as the next start will have them.
         renewed.check_usable(policy, clock::wall_now())?;

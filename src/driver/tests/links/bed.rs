@@ -95,7 +95,7 @@ impl Bed {
             config.zone = Some(format!("z{zone}"));
             match case.seeds {
                 SeedForm::Addresses => {
-                    config.seeds = (0..zones.len()).map(|n| at(n).to_string()).collect();
+                    config.seeds = (0..zones.len()).map(|peer| at(peer).to_string()).collect();
                 }
                 SeedForm::Name | SeedForm::GrowingName => config.seeds = vec![seed_name()],
                 #[cfg(feature = "srv")]
@@ -132,14 +132,14 @@ impl Bed {
     pub(super) fn lay_routes(&mut self) {
         let mut percents = BTreeMap::from([((0, 1), 100)]);
         let mut latencies = BTreeMap::new();
-        for (from, here) in self.zones.iter().enumerate() {
+        for (from, from_zone) in self.zones.iter().enumerate() {
             for (to, there) in self
                 .zones
                 .iter()
                 .enumerate()
-                .filter(|(_, there)| *there != here)
+                .filter(|(_, there)| *there != from_zone)
             {
-                let pair = (*here.min(there), *here.max(there));
+                let pair = (*from_zone.min(there), *from_zone.max(there));
                 let percent = *percents
                     .entry(pair)
                     .or_insert_with(|| self.rng.u32(50..=100));
@@ -221,9 +221,9 @@ impl Bed {
 
     /// Cuts one zone off from the others, or with `None` ends the cut.
     pub(super) fn cut_off(&self, zone: Option<usize>) {
-        for (node, its_zone) in self.zones.iter().enumerate() {
+        for (node, node_zone) in self.zones.iter().enumerate() {
             self.network
-                .group(at(node), u8::from(Some(*its_zone) == zone));
+                .group(at(node), u8::from(Some(*node_zone) == zone));
         }
     }
 
@@ -258,7 +258,7 @@ impl Bed {
     fn write_with(
         &mut self,
         writer: usize,
-        of: StateType,
+        state_type: StateType,
         (count, len): (usize, usize),
         options: Options,
     ) -> usize {
@@ -267,7 +267,7 @@ impl Bed {
         for _ in 0..count {
             let key = self.written.0.to_string();
             self.nodes[writer]
-                .broadcast_with(of.clone(), &key, &value, options)
+                .broadcast_with(state_type.clone(), &key, &value, options)
                 .unwrap();
             missing.extend(self.healthy().map(|node| (key.clone(), node)));
             self.written.0 += 1;
@@ -276,7 +276,7 @@ impl Bed {
         let at = clock::monotonic();
         self.writes.push(TrackedWrite {
             at,
-            of,
+            of: state_type,
             missing,
             took: Duration::ZERO,
         });
@@ -312,22 +312,22 @@ impl Bed {
             .collect()
     }
 
-    pub(super) async fn run(&mut self, span: Duration) {
-        self.run_until(span, |_| false).await;
+    pub(super) async fn run(&mut self, duration: Duration) {
+        self.run_until(duration, |_| false).await;
     }
 
     /// Lets time pass until a condition holds, and returns whether it did within the limit.
     pub(super) async fn run_until(
         &mut self,
-        limit: Duration,
-        mut is_so: impl FnMut(&Self) -> bool,
+        timeout: Duration,
+        mut condition: impl FnMut(&Self) -> bool,
     ) -> bool {
-        let end = clock::monotonic() + limit;
-        while !is_so(self) {
-            if clock::monotonic() >= end {
+        let deadline = clock::monotonic() + timeout;
+        while !condition(self) {
+            if clock::monotonic() >= deadline {
                 return false;
             }
-            sleep(self.tick().min(end - clock::monotonic())).await;
+            sleep(self.tick().min(deadline - clock::monotonic())).await;
             self.observe_writes();
             self.observe_events();
         }
@@ -336,8 +336,8 @@ impl Bed {
 
     /// The pause that measures the latency of the youngest write within 2 %, where speed counts.
     fn tick(&self) -> Duration {
-        let youngest = self.writes.iter().rfind(|write| !write.missing.is_empty());
-        match youngest {
+        let latest = self.writes.iter().rfind(|write| !write.missing.is_empty());
+        match latest {
             Some(write) if !self.case.is_thin() => (write.at.elapsed() / 100).clamp(ms(1), TICK),
             _ => TICK,
         }

@@ -84,9 +84,9 @@ impl LinkCase {
     pub(super) fn drawn(sim_seed: u64) -> Self {
         let rng = &mut Rng::with_seed(sim_seed);
         let seeds = one_of(rng, SEED_FORMS);
-        let apart = Duration::from_millis(one_of(rng, &[0, 100, 2_000]));
+        let max_delay = Duration::from_millis(one_of(rng, &[0, 100, 2_000]));
         let orders = [
-            StartOrder::Shuffled(apart),
+            StartOrder::Shuffled(max_delay),
             StartOrder::NewSites,
             StartOrder::BehindFirewall,
         ];

@@ -19,21 +19,21 @@ use crate::wire::path::FAR;
 const TRIES: u64 = 20;
 
 /// Whether a known fault explains a broken promise of a drawn case.
-pub(super) fn explain_breach(case: &LinkCase, breach: &Breach) -> bool {
-    matches!(breach, Breach::SyncedWithoutState { .. }) && case.kbit <= 512
+pub(super) fn explain_breach(case: &LinkCase, violation: &Breach) -> bool {
+    matches!(violation, Breach::SyncedWithoutState { .. }) && case.kbit <= 512
 }
 
 /// Whether a known fault explains an excess of a drawn scene. All need a host below 2 Mbit/s.
-pub(super) fn explain_excess(scene: &Scene, excess: &Excess) -> bool {
+pub(super) fn explain_excess(scene: &Scene, violation: &Excess) -> bool {
     let Some(OddHost::Slow(kbit @ ..2_000)) = scene.odd_host else {
         return false;
     };
     let has_large_load = scene.links.burst.0 * scene.links.burst.1 >= 1_000_000;
 
-    match excess {
-        Excess::FalseDeath { of, .. } => {
+    match violation {
+        Excess::FalseDeath { of: victim, .. } => {
             let has_dead_near_hosts = scene.dead_zone > 0 && scene.links.round_trip < FAR;
-            *of == scene.odd_node() && kbit <= 256 && (has_dead_near_hosts || has_large_load)
+            *victim == scene.odd_node() && kbit <= 256 && (has_dead_near_hosts || has_large_load)
         }
         Excess::Time {
             figure: Figure::P99,
@@ -61,8 +61,8 @@ fn assert_no_excess(mut scene: Scene, loads: usize) {
     for _ in 0..TRIES {
         let score =
             on_paused_time(async { Score::measure_writes(&mut scene.bed(), &scene, loads).await });
-        let excesses = excesses(&scene, &score);
-        assert!(excesses.is_empty(), "{excesses:?}");
+        let violations = excesses(&scene, &score);
+        assert!(violations.is_empty(), "{violations:?}");
 
         scene.links.sim_seed += 1;
     }
@@ -83,8 +83,8 @@ mod slow {
                 order: StartOrder::NewSites,
                 ..LinkCase::plain()
             };
-            let breaches = on_paused_time(async { story::start(&mut Bed::new(case)).await });
-            assert!(breaches.is_empty(), "{breaches:?}");
+            let violations = on_paused_time(async { story::start(&mut Bed::new(case)).await });
+            assert!(violations.is_empty(), "{violations:?}");
         }
     }
 

@@ -101,19 +101,19 @@ mod slow {
 
     #[test]
     fn drawn_cases_keep_the_promises_of_links() {
-        let mut failed = Vec::new();
+        let mut failed_seeds = Vec::new();
         for sim_seed in band_asked_for().unwrap_or(0..4) {
             let case = LinkCase::drawn(sim_seed);
-            let mut breaches = story::breaches_of(&case);
-            breaches.retain(|breach| !known_faults::explain_breach(&case, breach));
-            if !breaches.is_empty() {
-                println!("{case:?}\n    {breaches:?}");
-                failed.push(sim_seed);
+            let mut violations = story::breaches_of(&case);
+            violations.retain(|violation| !known_faults::explain_breach(&case, violation));
+            if !violations.is_empty() {
+                println!("{case:?}\n    {violations:?}");
+                failed_seeds.push(sim_seed);
             }
         }
         assert!(
-            failed.is_empty(),
-            "repeat a case with PHALANX_SIM_SEED, one of {failed:?}"
+            failed_seeds.is_empty(),
+            "repeat a case with PHALANX_SIM_SEED, one of {failed_seeds:?}"
         );
     }
 }

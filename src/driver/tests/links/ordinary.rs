@@ -64,20 +64,23 @@ pub(super) fn excesses(scene: &Scene, score: &Score) -> Vec<Excess> {
         (Figure::Death, score.death, detection_time(scene)),
     ];
 
-    let mut excesses = Vec::new();
+    let mut violations = Vec::new();
     for (figure, elapsed, allowed) in times {
         if elapsed > allowed {
-            excesses.push(Excess::Time {
+            violations.push(Excess::Time {
                 figure,
                 elapsed,
                 allowed,
             });
         }
     }
-    for &(by, of) in &score.false_deaths {
-        excesses.push(Excess::FalseDeath { by, of });
+    for &(declared_by, victim) in &score.false_deaths {
+        violations.push(Excess::FalseDeath {
+            by: declared_by,
+            of: victim,
+        });
     }
-    excesses
+    violations
 }
 
 /// The way to another zone, and on to its other nodes.
@@ -96,11 +99,11 @@ fn slowest_update(scene: &Scene) -> Duration {
         1
     };
     let copies_at_risk = u8::from(scene.loss > 0) + u8::from(scene.odd_host.is_some());
-    let repaired = crossing(scene) + round_trip * 4 + ms(200);
+    let repair_time = crossing(scene) + round_trip * 4 + ms(200);
     if !is_datagram && scene.odd_host == Some(OddHost::Dies) {
-        repaired + secs(2) // for so long, a stream to a dead relay may look like one on a thin link
+        repair_time + secs(2) // for so long, a stream to a dead relay may look like one on a thin link
     } else if copies_at_risk >= copies {
-        repaired
+        repair_time
     } else if in_flight > 5 * PACKET {
         crossing(scene) + round_trip * 2 // slow start
     } else {
@@ -158,8 +161,8 @@ fn detection_time(scene: &Scene) -> Duration {
     let dead_hosts = 2 * scene.dead_zone as u64;
     // A lone writer is probed only by other zones, whose turns are 4 s apart. The first turn may
     // miss it.
-    let missed_turn = if scene.links.zones[0] == 1 { 4 } else { 0 };
-    secs(10 + dead_hosts + missed_turn) + scene.round_trip() * 6
+    let missed_probe = if scene.links.zones[0] == 1 { 4 } else { 0 };
+    secs(10 + dead_hosts + missed_probe) + scene.round_trip() * 6
 }
 
 /// Runs a scene of the scorecard, which must be as fast as its path allows.
@@ -170,8 +173,8 @@ fn judged(name: &str) -> Score {
         .find(|(other, _)| *other == name)
         .unwrap();
     let score = Score::of(&scene);
-    let excesses = excesses(&scene, &score);
-    assert!(excesses.is_empty(), "{excesses:?}");
+    let violations = excesses(&scene, &score);
+    assert!(violations.is_empty(), "{violations:?}");
     score
 }
 
@@ -180,19 +183,19 @@ mod slow {
 
     #[test]
     fn drawn_scenes_are_as_fast_as_their_paths_allow() {
-        let mut failed = Vec::new();
+        let mut failed_seeds = Vec::new();
         for sim_seed in band_asked_for().unwrap_or(0..2) {
             let scene = Scene::drawn(sim_seed);
-            let mut excesses = excesses(&scene, &Score::of(&scene));
-            excesses.retain(|excess| !known_faults::explain_excess(&scene, excess));
-            if !excesses.is_empty() {
-                println!("{scene:?}\n    {excesses:?}");
-                failed.push(sim_seed);
+            let mut violations = excesses(&scene, &Score::of(&scene));
+            violations.retain(|violation| !known_faults::explain_excess(&scene, violation));
+            if !violations.is_empty() {
+                println!("{scene:?}\n    {violations:?}");
+                failed_seeds.push(sim_seed);
             }
         }
         assert!(
-            failed.is_empty(),
-            "repeat a scene with PHALANX_SIM_SEED, one of {failed:?}"
+            failed_seeds.is_empty(),
+            "repeat a scene with PHALANX_SIM_SEED, one of {failed_seeds:?}"
         );
     }
 
@@ -203,8 +206,8 @@ mod slow {
             let scene = Scene::drawn(sim_seed);
             assert_eq!(scene.dead_zone, 5);
 
-            let excesses = excesses(&scene, &Score::of(&scene));
-            assert!(excesses.is_empty(), "{scene:?}: {excesses:?}");
+            let violations = excesses(&scene, &Score::of(&scene));
+            assert!(violations.is_empty(), "{scene:?}: {violations:?}");
         }
     }
 

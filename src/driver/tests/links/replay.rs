@@ -38,8 +38,8 @@ fn assert_replays(run: impl Fn() -> Vec<TracedPacket> + Sync) -> Vec<TracedPacke
         (run(), second.join().unwrap())
     });
 
-    for (index, (one, other)) in first.iter().zip(&second).enumerate() {
-        assert_eq!(one, other, "packet {index} differs");
+    for (index, (first_packet, second_packet)) in first.iter().zip(&second).enumerate() {
+        assert_eq!(first_packet, second_packet, "packet {index} differs");
     }
     assert_eq!(first.len(), second.len());
     first
@@ -71,8 +71,8 @@ mod slow {
         let packets = assert_replays(|| packets_of_scene(&scene));
 
         scene.links.sim_seed += 1;
-        let others = packets_of_scene(&scene);
-        assert_ne!(packets.len(), others.len());
+        let other_packets = packets_of_scene(&scene);
+        assert_ne!(packets.len(), other_packets.len());
     }
 
     #[test]

@@ -134,8 +134,8 @@ impl Scene {
 
     /// Forms the cluster, begins the lasting troubles, and lets the nodes meet them.
     pub(super) async fn start(&self, bed: &mut Bed) {
-        let breaches = story::start(bed).await;
-        assert!(breaches.is_empty(), "{self:?}: {breaches:?}");
+        let violations = story::start(bed).await;
+        assert!(violations.is_empty(), "{self:?}: {violations:?}");
 
         let network = Arc::clone(&bed.network);
         network.set_loss(0.02);

@@ -90,10 +90,10 @@ impl Score {
         let (count, len) = bed.case.burst;
         let load = bed.write(0, (count, len));
         bed.run(PAUSE).await;
-        let aside = bed.write_aside(0);
+        let small_write = bed.write_aside(0);
         time_until(bed, Bed::has_all_writes).await;
         self.load = self.load.max(bed.latency(load));
-        self.aside = self.aside.max(bed.latency(aside));
+        self.aside = self.aside.max(bed.latency(small_write));
         catch_up(bed).await;
         let percent = (bed.bytes_into_zones()[1] - before) * 100 / (count * len);
         self.load_percent = self.load_percent.max(percent);
@@ -121,9 +121,9 @@ async fn time_to_heal(bed: &mut Bed) -> Duration {
     bed.write_aside(bed.nodes_in(1)[0]);
     bed.run(bed.case.cut / 2).await;
     bed.cut_off(None);
-    let took = time_until(bed, Bed::has_all_writes).await;
+    let elapsed = time_until(bed, Bed::has_all_writes).await;
     bed.run(secs(20)).await;
-    took
+    elapsed
 }
 
 async fn time_to_death(bed: &mut Bed) -> Duration {
@@ -135,12 +135,12 @@ async fn time_to_death(bed: &mut Bed) -> Duration {
     .await
 }
 
-async fn time_until(bed: &mut Bed, is_so: impl FnMut(&Bed) -> bool) -> Duration {
-    let begun = clock::monotonic();
+async fn time_until(bed: &mut Bed, condition: impl FnMut(&Bed) -> bool) -> Duration {
+    let started_at = clock::monotonic();
     assert!(
-        bed.run_until(EVENTUALLY, is_so).await,
+        bed.run_until(EVENTUALLY, condition).await,
         "no end in {:?}",
         bed.case
     );
-    begun.elapsed()
+    started_at.elapsed()
 }

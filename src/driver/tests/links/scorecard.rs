@@ -110,22 +110,22 @@ pub(super) fn scenes() -> [(&'static str, Scene); 13] {
 fn no_row_of_the_scorecard_is_clearly_worse_than_recorded() {
     let page = std::fs::read_to_string(PAGE).unwrap();
     let mut table = row("scene", COLUMNS.map(|(name, _)| name));
-    let (text, recorded) = page.split_once(&table).unwrap();
+    let (preamble, recorded) = page.split_once(&table).unwrap();
     table += &row("---", COLUMNS.map(|_| "--:"));
     print!("\n{table}");
-    let mut worse = Vec::new();
+    let mut findings = Vec::new();
     for (name, scene) in scenes() {
         let figures = medians(&scene);
         print!("{}", row(name, figures));
         table += &row(name, figures);
-        worse.extend(regressions(recorded, name, figures));
+        findings.extend(regressions(recorded, name, figures));
     }
     if std::env::var_os("SCORECARD").is_some_and(|mode| mode == "write") {
-        std::fs::write(PAGE, [text, &table].concat()).unwrap();
+        std::fs::write(PAGE, [preamble, &table].concat()).unwrap();
     } else {
         assert!(
-            worse.is_empty(),
-            "{worse:#?}\nSCORECARD=write records the new figures"
+            findings.is_empty(),
+            "{findings:#?}\nSCORECARD=write records the new figures"
         );
     }
 }
@@ -186,12 +186,14 @@ fn regressions(recorded: &str, name: &str, figures: Figures) -> Vec<String> {
         return vec![format!("{name}: no figures are recorded")];
     };
     let mut cells = cells.split('|');
-    let mut worse = Vec::new();
+    let mut findings = Vec::new();
     for ((column, noise), figure) in COLUMNS.into_iter().zip(figures) {
-        let before: usize = cells.next().unwrap().trim().parse().unwrap();
-        if figure > before + before / 4 + noise {
-            worse.push(format!("{name}: {column} is {figure}, and was {before}"));
+        let recorded_figure: usize = cells.next().unwrap().trim().parse().unwrap();
+        if figure > recorded_figure + recorded_figure / 4 + noise {
+            findings.push(format!(
+                "{name}: {column} is {figure}, and was {recorded_figure}"
+            ));
         }
     }
-    worse
+    findings
 }

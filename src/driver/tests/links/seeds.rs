@@ -9,8 +9,8 @@ use super::{
 };
 
 fn assert_starts(case: &LinkCase) {
-    let breaches = on_paused_time(async { story::start(&mut Bed::new(case.clone())).await });
-    assert!(breaches.is_empty(), "{case:?}: {breaches:?}");
+    let violations = on_paused_time(async { story::start(&mut Bed::new(case.clone())).await });
+    assert!(violations.is_empty(), "{case:?}: {violations:?}");
 }
 
 fn silent_addresses(count: u16) -> BTreeSet<SocketAddr> {
@@ -44,8 +44,8 @@ mod slow {
     #[test]
     fn the_handshakes_of_new_sites_do_not_keep_a_thin_link_full() {
         for sim_seed in [132, 190] {
-            let breaches = story::breaches_of(&LinkCase::drawn(sim_seed));
-            assert!(breaches.is_empty(), "sim seed {sim_seed}: {breaches:?}");
+            let violations = story::breaches_of(&LinkCase::drawn(sim_seed));
+            assert!(violations.is_empty(), "sim seed {sim_seed}: {violations:?}");
         }
     }
 
@@ -118,11 +118,11 @@ mod slow {
         for node in 2..6 {
             bed.crash(node);
         }
-        for away in [10, 40, 100] {
+        for downtime in [10, 40, 100] {
             bed.run(secs(10)).await;
             bed.crash(0);
             bed.crash(1);
-            bed.run(secs(away)).await;
+            bed.run(secs(downtime)).await;
             for seed in [0, 1] {
                 bed.reinstall(seed);
                 bed.start(seed);
@@ -130,7 +130,7 @@ mod slow {
             assert!(bed.run_until(secs(30), |bed| bed.is_synced(0)).await);
             assert!(
                 bed.nodes[0].get(&routes(), "old").is_some(),
-                "after {away} s"
+                "after {downtime} s"
             );
         }
     }

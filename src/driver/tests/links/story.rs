@@ -53,20 +53,20 @@ pub(super) fn breaches_of(case: &LinkCase) -> Vec<Breach> {
 
 /// Runs all phases of a case.
 pub(super) async fn run(bed: &mut Bed) -> Vec<Breach> {
-    let mut breaches = start(bed).await;
-    if breaches.is_empty() {
-        breaches.extend(burst(bed).await);
-        breaches.extend(cut(bed).await);
+    let mut violations = start(bed).await;
+    if violations.is_empty() {
+        violations.extend(burst(bed).await);
+        violations.extend(cut(bed).await);
     }
-    breaches
+    violations
 }
 
 /// Starts the nodes, which must become one cluster.
 pub(super) async fn start(bed: &mut Bed) -> Vec<Breach> {
-    let mut breaches = Vec::new();
+    let mut violations = Vec::new();
     match bed.case.order {
-        StartOrder::Shuffled(apart) => start_shuffled(bed, apart).await,
-        StartOrder::NewSites => breaches.extend(start_new_sites(bed).await),
+        StartOrder::Shuffled(max_delay) => start_shuffled(bed, max_delay).await,
+        StartOrder::NewSites => violations.extend(start_new_sites(bed).await),
         StartOrder::BehindFirewall => {
             bed.cut_off(Some(0));
             start_shuffled(bed, Duration::ZERO).await;
@@ -74,19 +74,19 @@ pub(super) async fn start(bed: &mut Bed) -> Vec<Breach> {
             bed.cut_off(None);
         }
     }
-    breaches.extend(converge(bed).await);
+    violations.extend(converge(bed).await);
     bed.run(secs(10)).await; // the remaining handshakes are not part of what is measured next
-    breaches.extend(false_death(bed));
-    breaches
+    violations.extend(false_death(bed));
+    violations
 }
 
-async fn start_shuffled(bed: &mut Bed, apart: Duration) {
+async fn start_shuffled(bed: &mut Bed, max_delay: Duration) {
     let mut order: Vec<_> = (0..bed.nodes.len()).collect();
     bed.rng.shuffle(&mut order);
     for node in order {
         bed.start(node);
-        let pause = apart * bed.rng.u32(0..=100) / 100;
-        bed.run(pause).await;
+        let delay = max_delay * bed.rng.u32(0..=100) / 100;
+        bed.run(delay).await;
     }
 }
 
@@ -116,8 +116,8 @@ async fn start_new_sites(bed: &mut Bed) -> Option<Breach> {
 pub(super) async fn burst(bed: &mut Bed) -> Vec<Breach> {
     let case = bed.case.clone();
     let writer = bed.rng.usize(..bed.nodes.len());
-    let begun = clock::monotonic();
-    let before = bed.bytes_into_zones();
+    let started_at = clock::monotonic();
+    let bytes_before = bed.bytes_into_zones();
     write_steadily(bed, writer, secs(3)).await;
     let burst = bed.write(writer, case.burst);
     let backlog = case.time_of(case.burst.0 * (case.burst.1 + BYTES_PER_VALUE));
@@ -127,22 +127,22 @@ pub(super) async fn burst(bed: &mut Bed) -> Vec<Breach> {
     // The steady writes and the headers leave a third of the link. QUIC needs round trips to find
     // its rate.
     write_steadily(bed, writer, backlog * 3 + case.round_trip * 30).await;
-    let mut breaches = Vec::from_iter(recover(bed, writer, burst).await);
-    breaches.extend(converge(bed).await);
+    let mut violations = Vec::from_iter(recover(bed, writer, burst).await);
+    violations.extend(converge(bed).await);
     if !case.is_thin() {
         if bed.latency(order) > secs(3) {
-            breaches.push(Breach::LateOrder(bed.latency(order)));
+            violations.push(Breach::LateOrder(bed.latency(order)));
         }
-        breaches.extend(copies(bed, &before, begun.elapsed()));
+        violations.extend(copies(bed, &bytes_before, started_at.elapsed()));
     }
-    breaches.extend(false_death(bed));
-    breaches
+    violations.extend(false_death(bed));
+    violations
 }
 
 /// Checks that the backlog has ended although the writes go on. A thin link gets more time.
 async fn recover(bed: &mut Bed, writer: usize, burst: usize) -> Option<Breach> {
     let allowed = bed.case.round_trip + bed.case.time_of(bed.case.value_len) * 2 + ms(50);
-    let latest = clock::monotonic()
+    let deadline = clock::monotonic()
         + if bed.case.is_thin() {
             THIN_RECOVERY
         } else {
@@ -150,16 +150,16 @@ async fn recover(bed: &mut Bed, writer: usize, burst: usize) -> Option<Breach> {
         };
     loop {
         let has_passed = bed.has_arrived(burst);
-        let last = write_steadily(bed, writer, secs(3).max(allowed * 4)).await;
+        let recent_writes = write_steadily(bed, writer, secs(3).max(allowed * 4)).await;
         let latency = if has_passed {
-            percentile(bed, &last, 50)
+            percentile(bed, &recent_writes, 50)
         } else {
             bed.latency(burst)
         };
         if latency <= allowed {
             return None;
         }
-        if clock::monotonic() >= latest {
+        if clock::monotonic() >= deadline {
             return Some(Breach::NoRecovery { latency, allowed });
         }
     }
@@ -175,14 +175,15 @@ async fn cut(bed: &mut Bed) -> Vec<Breach> {
     bed.run(bed.case.cut).await;
     bed.cut_off(None);
     bed.run(secs(5)).await;
-    let mut breaches = Vec::from_iter(converge(bed).await);
+    let mut violations = Vec::from_iter(converge(bed).await);
     if bed.case.cut > secs(1) {
-        bed.deaths
-            .retain(|(by, of)| (bed.zones[*by] == zone) == (bed.zones[*of] == zone));
+        bed.deaths.retain(|(declared_by, victim)| {
+            (bed.zones[*declared_by] == zone) == (bed.zones[*victim] == zone)
+        });
     }
-    breaches.extend(false_death(bed));
-    breaches.extend(confirm(bed).await);
-    breaches
+    violations.extend(false_death(bed));
+    violations.extend(confirm(bed).await);
+    violations
 }
 
 /// Checks that a write is confirmed by every node, and that every node has it by then.
@@ -198,14 +199,14 @@ async fn confirm(bed: &Bed) -> Option<Breach> {
     (!is_everywhere || spread.reached.len() < bed.nodes.len()).then_some(Breach::LostWrite)
 }
 
-pub(super) async fn write_steadily(bed: &mut Bed, writer: usize, span: Duration) -> Vec<usize> {
-    let end = clock::monotonic() + span;
-    let mut numbers = Vec::new();
-    while clock::monotonic() < end {
-        numbers.push(bed.write(writer, (1, bed.case.value_len)));
+pub(super) async fn write_steadily(bed: &mut Bed, writer: usize, duration: Duration) -> Vec<usize> {
+    let deadline = clock::monotonic() + duration;
+    let mut writes = Vec::new();
+    while clock::monotonic() < deadline {
+        writes.push(bed.write(writer, (1, bed.case.value_len)));
         bed.run(bed.case.write_interval()).await;
     }
-    numbers
+    writes
 }
 
 pub(super) fn percentile(bed: &Bed, writes: &[usize], percent: usize) -> Duration {
@@ -232,30 +233,33 @@ fn false_death(bed: &mut Bed) -> Option<Breach> {
     bed.deaths
         .drain(..)
         .next()
-        .map(|(by, of)| Breach::FalseDeath { by, of })
+        .map(|(declared_by, victim)| Breach::FalseDeath {
+            by: declared_by,
+            of: victim,
+        })
 }
 
 /// Compares the bytes that have entered each zone with one copy of every value, and two of each
 /// that fits a datagram.
-fn copies(bed: &Bed, before: &[usize], span: Duration) -> Option<Breach> {
+fn copies(bed: &Bed, bytes_before: &[usize], duration: Duration) -> Option<Breach> {
     let (count, len) = bed.written;
-    let seconds = usize::try_from(span.as_secs()).unwrap();
-    let small = if bed.case.value_len <= 1_300 {
+    let seconds = usize::try_from(duration.as_secs()).unwrap();
+    let small_values = if bed.case.value_len <= 1_300 {
         count - bed.case.burst.0
     } else {
         0
     };
-    let second_copies = small * (bed.case.value_len + BYTES_PER_VALUE);
+    let second_copies = small_values * (bed.case.value_len + BYTES_PER_VALUE);
     let allowed = len * 13 / 10
         + count * BYTES_PER_VALUE
         + second_copies
         + seconds * bed.nodes.len() * BYTES_PER_NODE;
-    let carried = bed
+    let bytes_by_zone = bed
         .bytes_into_zones()
         .into_iter()
-        .zip(before)
+        .zip(bytes_before)
         .map(|(after, before)| after - before);
-    let (into_zone, bytes) = carried.enumerate().max_by_key(|(_, bytes)| *bytes)?;
+    let (into_zone, bytes) = bytes_by_zone.enumerate().max_by_key(|(_, bytes)| *bytes)?;
     (bytes > allowed).then_some(Breach::Copies {
         into_zone,
         bytes,

@@ -9,8 +9,8 @@ use super::{
 
 async fn started(case: LinkCase) -> Bed {
     let mut bed = Bed::new(case);
-    let breaches = story::start(&mut bed).await;
-    assert!(breaches.is_empty(), "{breaches:?}");
+    let violations = story::start(&mut bed).await;
+    assert!(violations.is_empty(), "{violations:?}");
     bed
 }
 
@@ -119,8 +119,8 @@ mod slow {
             ..LinkCase::plain()
         })
         .await;
-        let breaches = story::burst(&mut bed).await;
-        assert!(breaches.is_empty(), "{breaches:?}");
+        let violations = story::burst(&mut bed).await;
+        assert!(violations.is_empty(), "{violations:?}");
     }
 
     #[tokio::test(start_paused = true)]

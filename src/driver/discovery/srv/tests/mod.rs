@@ -174,21 +174,21 @@ async fn an_answer_without_a_service_says_why() {
 async fn a_response_to_another_query_is_ignored() {
     let server = server(|question, _| {
         let good = honest(question, &[record(0, 0, 7, "h1.test")]);
-        let lie = [record(0, 0, 7, "h66.test")];
-        let mut of_another = reply(question, lie.clone());
-        of_another.set_id(question.id().wrapping_add(1));
-        let mut to_another = reply(question, lie.clone());
-        to_another.questions[0].qname = Name::new("elsewhere.test").unwrap();
-        let mut no_answer = reply(question, lie);
-        no_answer.remove_flags(PacketFlag::RESPONSE);
-        let cut = good[..good.len() - 1].to_vec();
+        let spoofed = [record(0, 0, 7, "h66.test")];
+        let mut wrong_id = reply(question, spoofed.clone());
+        wrong_id.set_id(question.id().wrapping_add(1));
+        let mut wrong_name = reply(question, spoofed.clone());
+        wrong_name.questions[0].qname = Name::new("elsewhere.test").unwrap();
+        let mut not_a_response = reply(question, spoofed);
+        not_a_response.remove_flags(PacketFlag::RESPONSE);
+        let truncated = good[..good.len() - 1].to_vec();
         vec![
             vec![],
             vec![0xff; 400],
-            cut,
-            bytes(&of_another),
-            bytes(&to_another),
-            bytes(&no_answer),
+            truncated,
+            bytes(&wrong_id),
+            bytes(&wrong_name),
+            bytes(&not_a_response),
             good,
         ]
     })
@@ -201,32 +201,32 @@ async fn of_hundreds_of_records_a_few_are_looked_up() {
     let records: Vec<_> = (1..=600)
         .map(|host| record(0, 1, 7, &format!("h{host}.test")))
         .collect();
-    let server = server(move |question, by| {
-        let whole = honest(question, &records);
-        if by == By::Tcp || whole.len() <= 512 {
-            return vec![whole];
+    let server = server(move |question, transport| {
+        let complete = honest(question, &records);
+        if transport == By::Tcp || complete.len() <= 512 {
+            return vec![complete];
         }
-        let mut cut = reply(question, []);
-        cut.set_flags(PacketFlag::TRUNCATION);
-        vec![bytes(&cut)]
+        let mut truncated = reply(question, []);
+        truncated.set_flags(PacketFlag::TRUNCATION);
+        vec![bytes(&truncated)]
     })
     .await;
-    let found = found(server).await.unwrap();
+    let groups = found(server).await.unwrap();
     assert_eq!(
-        found.iter().map(BTreeSet::len).collect::<Vec<_>>(),
+        groups.iter().map(BTreeSet::len).collect::<Vec<_>>(),
         [HOSTS_MAX]
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn silence_ends_within_the_time_for_one_question() {
-    let begun = clock::monotonic();
+    let started_at = clock::monotonic();
     let error = found(server(|_, _| Vec::new()).await).await.unwrap_err();
     assert!(error.contains("does not answer"), "{error}");
     assert!(
-        begun.elapsed() < ASK_MAX + Duration::from_millis(100),
+        started_at.elapsed() < ASK_MAX + Duration::from_millis(100),
         "{:?}",
-        begun.elapsed()
+        started_at.elapsed()
     );
 }
 
@@ -330,9 +330,9 @@ async fn a_node_that_is_not_synced_resolves_every_target_in_one_lookup() {
     let records: Vec<_> = (0..20)
         .map(|number| record(number, 0, 7, &format!("gone{number}")))
         .collect();
-    let (asked, mut questions) = tokio::sync::mpsc::channel(1_000);
+    let (sender, mut questions) = tokio::sync::mpsc::channel(1_000);
     let server = server(move |question, _| {
-        let _ = asked.try_send((kind(question), question.questions[0].qname.to_string()));
+        let _ = sender.try_send((kind(question), question.questions[0].qname.to_string()));
         vec![honest(question, &records)]
     })
     .await;
@@ -388,11 +388,11 @@ mod slow {
         let dead = server(|_, _| Vec::new()).await;
         let good =
             server(|question, _| vec![honest(question, &[record(0, 0, 7, "h1.test")])]).await;
-        let found = Resolver::new(&[dead, good])
+        let groups = Resolver::new(&[dead, good])
             .service(SERVICE, HOSTS_MAX)
             .await
             .unwrap();
-        assert_eq!(found, [addresses(1..=1, 7)]);
+        assert_eq!(groups, [addresses(1..=1, 7)]);
     }
 
     #[tokio::test]

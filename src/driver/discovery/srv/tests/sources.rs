@@ -25,16 +25,16 @@ async fn count(records: DnsRecords, servers: &[SocketAddr]) -> usize {
 async fn datagram_server(delay: Duration, answer: fn(&Packet<'_>) -> Vec<u8>) -> SocketAddr {
     // The port is bound and does not listen, so that it refuses connections and no other test gets
     // it.
-    let (socket, closed) = loop {
-        let closed = tokio::net::TcpSocket::new_v4().unwrap();
-        closed.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-        if let Ok(socket) = UdpSocket::bind(closed.local_addr().unwrap()).await {
-            break (socket, closed);
+    let (socket, reserved_port) = loop {
+        let reserved_port = tokio::net::TcpSocket::new_v4().unwrap();
+        reserved_port.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        if let Ok(socket) = UdpSocket::bind(reserved_port.local_addr().unwrap()).await {
+            break (socket, reserved_port);
         }
     };
     let address = socket.local_addr().unwrap();
     tokio::spawn(async move {
-        let _closed = closed;
+        let _closed = reserved_port;
         let mut bytes = [0; 512];
         loop {
             let (length, from) = socket.recv_from(&mut bytes).await.unwrap();
@@ -70,8 +70,8 @@ async fn a_name_with_both_families_lists_each_machine_once() {
 
 #[tokio::test]
 async fn a_server_that_shortens_its_datagrams_is_asked_over_tcp() {
-    let server = server(|question, by| {
-        let last = if by == By::Tcp { 8 } else { 3 };
+    let server = server(|question, transport| {
+        let last = if transport == By::Tcp { 8 } else { 3 };
         vec![bytes(&reply(question, (1..=last).map(a)))]
     })
     .await;
@@ -137,13 +137,13 @@ async fn a_referral_or_a_bare_refusal_is_followed_by_the_next_server() {
 async fn behind_a_silent_server_only_the_hosts_without_an_additional_record_are_looked_up() {
     let questions = Arc::new(AtomicUsize::new(0));
     let silent = server(|_, _| Vec::new());
-    let counts = Arc::clone(&questions);
+    let counter = Arc::clone(&questions);
     let records: Vec<_> = (1..=600)
         .map(|host| record(0, 1, 7, &format!("h{host}.test")))
         .collect();
     let good = server(move |question, _| {
         if kind(question) != TYPE::SRV {
-            counts.fetch_add(1, SeqCst);
+            counter.fetch_add(1, SeqCst);
             return vec![honest(question, &[])];
         }
         let mut reply = reply(question, records.clone());
