@@ -10,7 +10,7 @@
 use std::{
     net::{IpAddr, SocketAddr},
     sync::{Weak, atomic::Ordering::SeqCst},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use tokio::time::{sleep, timeout};
@@ -19,7 +19,7 @@ use super::routes::{
     ROUTES_MAX, choose, is_link_local, is_local, is_other_host, is_routable, source,
 };
 use crate::{
-    LastProbe, NodeId, NodeInfo, ProbeOutcome,
+    NodeId, NodeInfo, ProbeOutcome,
     config::{Advertise, Host, is_loopback},
     driver::running::Running,
     proto::{Protocol, time::wall_ms},
@@ -44,12 +44,14 @@ async fn resolve(
         Host::Ip(ip) => return Ok(*ip),
         Host::Name(name) => name,
     };
+
     let lookup = timeout(RESOLVE_MAX, tokio::net::lookup_host((name.as_str(), 0))).await;
     let addresses = lookup
         .map_err(|_| "it was not resolved within 5 s")?
         .map_err(|error| error.to_string())?;
-    Advertise::best_of(addresses.map(|address| address.ip()), bound, current)
-        .ok_or_else(|| "it has no address".into())
+
+    let ips = addresses.map(|address| address.ip());
+    Advertise::best_of(ips, bound, current).ok_or_else(|| "it has no address".into())
 }
 
 /// Resolves at start-up, where a failure is only logged.
@@ -91,6 +93,7 @@ async fn keep_resolving(run: &Weak<Running>, advertise: &Advertise) {
             return;
         };
         let resolved = resolve(advertise, bound.ip(), Some(current.ip())).await;
+
         let Some(run) = run.upgrade() else { return };
         match resolved {
             Ok(ip) => run.advertise_given(advertise.at(ip, bound)),
@@ -100,20 +103,25 @@ async fn keep_resolving(run: &Weak<Running>, advertise: &Advertise) {
                 }
             }
         }
+
         drop(run); // do not keep it alive while waiting
         if matches!(advertise.host, Host::Ip(_)) {
             return;
         }
+
         sleep(RESOLVE_INTERVAL).await;
     }
 }
 
 /// Keeps a detected address up to date until the run ends.
 pub(in crate::driver) async fn follow_host(run: Weak<Running>) {
-    if let Some(run) = run.upgrade().filter(|run| !run.bound.ip().is_unspecified()) {
+    if let Some(run) = run.upgrade()
+        && !run.bound.ip().is_unspecified()
+    {
         run.advertise_at(run.bound);
         return;
     }
+
     keep_checking(&run).await;
 }
 
@@ -122,10 +130,12 @@ pub(in crate::driver) async fn follow_host(run: Weak<Running>) {
 async fn keep_checking(run: &Weak<Running>) {
     loop {
         let Some(run) = run.upgrade() else { return };
+
         let current = run.advertised().ip();
         if is_loopback(current) || (run.detects_address() && !is_local(current)) {
             run.choose_address(None);
         }
+
         drop(run);
         sleep(CHECK_INTERVAL).await;
     }
@@ -147,16 +157,19 @@ impl Running {
     }
 
     fn detects_address(&self) -> bool {
-        self.address_hints.is_given_replaced.load(SeqCst)
-            || self
-                .driver()
-                .is_some_and(|driver| driver.setup().checked.advertise.is_none())
+        if self.address_hints.is_given_replaced.load(SeqCst) {
+            return true;
+        }
+
+        self.driver()
+            .is_some_and(|driver| driver.setup().checked.advertise.is_none())
     }
 
     fn advertise_given(&self, address: SocketAddr) {
         if is_loopback(address.ip()) {
             self.note_hosts(&self.seeds_and_peers(None));
         }
+
         if self.is_withheld(address.ip()) {
             self.replace_given(address.ip());
             self.choose_address(None);
@@ -192,22 +205,25 @@ impl Running {
         if is_final || is_loopback(bound.ip()) {
             return;
         }
+
         let remotes = self.seeds_and_peers(newcomer);
         self.note_hosts(&remotes);
+
         if !is_detected {
             if !self.is_withheld(current) {
                 return;
             }
             self.replace_given(current);
         }
+
         if !bound.ip().is_unspecified() {
             self.advertise_at(bound);
             return;
         }
-        let local = Some(current).filter(|current| is_local(*current));
-        let ip = choose(bound.ip(), local, &remotes, |target| {
-            source(bound.ip(), target)
-        });
+
+        let current_if_local = is_local(current).then_some(current);
+        let route = |target| source(bound.ip(), target);
+        let ip = choose(bound.ip(), current_if_local, &remotes, route);
         if ip != current {
             self.advertise_at(SocketAddr::new(ip, bound.port()));
         }
@@ -219,19 +235,17 @@ impl Running {
             .map(|transport| transport.remotes(ROUTES_MAX))
             .unwrap_or_default();
         peers.extend(newcomer);
+
         if is_loopback(self.advertised().ip()) {
             // A peer on this host passes the loopback on to members that have no connection to this
             // node.
-            let members = self
-                .read_core(Protocol::peer_addresses)
-                .unwrap_or_default()
-                .into_iter();
-            peers.extend(
-                members
-                    .filter(|member| is_routable(member.ip()))
-                    .take(ROUTES_MAX),
-            );
+            let members = self.read_core(Protocol::peer_addresses).unwrap_or_default();
+            let routable = members
+                .into_iter()
+                .filter(|member| is_routable(member.ip()));
+            peers.extend(routable.take(ROUTES_MAX));
         }
+
         let mut addresses = lock(&self.address_hints.seeds).clone();
         for peer in peers {
             if !addresses.contains(&peer) {
@@ -242,10 +256,10 @@ impl Running {
     }
 
     fn note_hosts(&self, addresses: &[SocketAddr]) {
-        if addresses
+        let has_other_host = addresses
             .iter()
-            .any(|address| is_other_host(self.bound.ip(), *address))
-        {
+            .any(|address| is_other_host(self.bound.ip(), *address));
+        if has_other_host {
             self.address_hints.has_other_hosts.store(true, SeqCst);
         }
     }
@@ -263,32 +277,32 @@ impl Running {
     pub(super) fn note_seeds_at<'a>(&self, resolved: impl Iterator<Item = &'a SocketAddr>) {
         let mut seeds = lock(&self.address_hints.seeds);
         let previous = seeds.clone();
-        seeds.extend(
-            resolved
-                .filter(|address| !previous.contains(address))
-                .take(ROUTES_MAX),
-        );
+        let new_addresses = resolved.filter(|address| !previous.contains(address));
+        seeds.extend(new_addresses.take(ROUTES_MAX));
+
         let surplus = seeds.len().saturating_sub(ROUTES_MAX);
         seeds.drain(..surplus);
+
         drop(seeds);
         self.choose_address(None);
     }
 
     /// Warns that a peer sees this node at an address other than the advertised one. If the host
     /// has both, either may work, so there is no warning unless the advertised one is a loopback.
-    pub(in crate::driver) fn note_seen_at(&self, observer: &NodeId, observed: SocketAddr) {
+    pub(in crate::driver) fn note_seen_at(&self, peer: &NodeId, observed: SocketAddr) {
         let current = self.advertised();
         let is_current = current.ip().to_canonical() == observed.ip().to_canonical();
         let is_local_or_link_local = is_local(observed.ip()) || is_link_local(observed.ip());
-        if is_current || is_local_or_link_local && is_routable(current.ip()) {
+        if is_current || (is_local_or_link_local && is_routable(current.ip())) {
             return;
         }
+
         let times = lock(&self.address_hints.seen_elsewhere).note(clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(
                 target: "phalanx::driver::advertise",
                 seen = %observed,
-                by = %observer,
+                by = %peer,
                 told = %current,
                 times,
                 advice = "set advertise-address, unless it is right already",
@@ -305,16 +319,9 @@ impl Running {
             return;
         };
         let dialled_at = failed_at.checked_sub(HANDSHAKE).unwrap_or(failed_at);
-        let lived = |member: &NodeInfo| {
-            let was_reached =
-                |probe: LastProbe| probe.outcome == ProbeOutcome::Reached && probe.at >= dialled_at;
-            // A member that started after the dial was simply down.
-            member.epoch < wall_ms(dialled_at) && member.last_probe.is_some_and(was_reached)
-        };
-        let member = self
-            .read_core(|protocol| protocol.node(peer))
-            .flatten()
-            .filter(lived);
+
+        let member = self.read_core(|protocol| protocol.node(peer)).flatten();
+        let member = member.filter(|member| was_alive_since(member, dialled_at));
         let Some(NodeInfo {
             address,
             zone,
@@ -324,10 +331,13 @@ impl Running {
         else {
             return;
         };
+
         let Some(times) = lock(&self.address_hints.unreachable).note(clock::monotonic()) else {
             return;
         };
-        if self.read_core(|protocol| protocol.zone_helper(peer).is_some()) == Some(true) {
+
+        let is_zone_affected = self.read_core(|protocol| protocol.zone_helper(peer).is_some());
+        if is_zone_affected == Some(true) {
             let zone = zone.unwrap_or_default();
             tracing::warn!(
                 target: "phalanx::driver::advertise",
@@ -357,4 +367,16 @@ impl Running {
             );
         }
     }
+}
+
+/// Whether the member was already running at `dialled_at`, and has answered a probe since.
+fn was_alive_since(member: &NodeInfo, dialled_at: SystemTime) -> bool {
+    // A member that started after the dial was simply down.
+    if member.epoch >= wall_ms(dialled_at) {
+        return false;
+    }
+
+    member
+        .last_probe
+        .is_some_and(|probe| probe.outcome == ProbeOutcome::Reached && probe.at >= dialled_at)
 }

@@ -1,4 +1,4 @@
-//! Contacts the seeds, the known peers and the program's seed sources when a run starts.
+//! Contacts the seeds, the known peers and the application's seed sources when a run starts.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -26,15 +26,15 @@ impl Driver {
     pub(crate) fn add_seed_source(&self, source: Arc<dyn SeedSource>) {
         let mut sources = lock(&self.sources);
         sources.all.push(Arc::clone(&source));
+
         // Checked under the lock: a concurrent start has either read the list already or will see
         // this source.
-        if let Some(run) = self.run().filter(|run| run.run_id == sources.asked_in) {
-            let (first, _) = tokio::sync::mpsc::channel(1); // nobody waits for it
-            run.spawn(seeds::contact(
-                Arc::downgrade(&run),
-                SeedOrigin::Source(source),
-                first,
-            ));
+        if let Some(run) = self.run()
+            && run.run_id == sources.asked_in
+        {
+            let (first_outcome, _) = tokio::sync::mpsc::channel(1); // nobody waits for it
+            let origin = SeedOrigin::Source(source);
+            run.spawn(seeds::contact(Arc::downgrade(&run), origin, first_outcome));
         }
     }
 
@@ -48,6 +48,7 @@ impl Driver {
         run: &Arc<Running>,
     ) -> Result<(), Error> {
         run.first_claim().await?;
+
         let mut origins: Vec<_> = {
             let mut sources = lock(&self.sources);
             sources.asked_in = run.run_id;
@@ -58,14 +59,17 @@ impl Driver {
                 .map(SeedOrigin::Source)
                 .collect()
         };
+
         let known_peers: Vec<_> = run.peers.all().into_iter().map(|(peer, _)| peer).collect();
         if !known_peers.is_empty() {
             origins.push(SeedOrigin::Known(known_peers));
         }
         #[cfg(feature = "authority")]
         origins.extend(self.seeds_of_issuer());
+
         let mut outcomes = self.start_background(run, origins);
         run.step(Protocol::look_for_others);
+
         let any_seed_joined = async {
             while let Some(outcome) = outcomes.recv().await {
                 if matches!(outcome, SeedOutcome::Joined(_)) {
@@ -78,6 +82,7 @@ impl Driver {
             _ = timeout(FIRST_ROUND, any_seed_joined) => {}
             () = run.met() => {}
         }
+
         match run.incumbent() {
             Some(incumbent) => Err(Error::DuplicateNodeId {
                 node_id: self.node_id(),
@@ -89,6 +94,7 @@ impl Driver {
 
     pub(in crate::driver) async fn advertised_ip(&self) -> Option<IpAddr> {
         let setup = self.setup();
-        advertise::resolve_first(setup.checked.advertise.as_ref()?, setup.config.bind_address).await
+        let configured = setup.checked.advertise.as_ref()?;
+        advertise::resolve_first(configured, setup.config.bind_address).await
     }
 }

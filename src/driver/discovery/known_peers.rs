@@ -9,9 +9,10 @@ use crate::util::cold::ColdSort as _;
 use crate::util::small_map::SmallMap;
 use crate::util::sync::lock;
 
-/// A peer that has been absent for this long is overdue.
+/// The absence after which a peer is overdue.
 pub(super) const ABSENT_MAX: Duration = Duration::from_secs(24 * 3_600);
-/// The most addresses kept; those absent longest go first. Any one of them leads to the cluster.
+/// The maximum number of addresses; those absent longest are dropped first. Any one of them leads
+/// to the cluster.
 const PEERS_MAX: usize = 4_096;
 
 /// The peers of any run of this handle that have not left.
@@ -34,8 +35,8 @@ impl KnownPeers {
         }
     }
 
-    /// Notes the live peers of a run, and forgets overdue ones. A lone node forgets none: it may be
-    /// cut off itself.
+    /// Records the live peers of a run, and forgets overdue ones. A lone node forgets none: it may
+    /// be cut off itself.
     pub(in crate::driver) fn see(
         &self,
         live: &BTreeSet<SocketAddr>,
@@ -43,16 +44,20 @@ impl KnownPeers {
         uptime: Duration,
     ) {
         let Absences { by_peer, counted } = &mut *lock(&self.0);
-        let elapsed = if counted.0 == run_id {
-            uptime.saturating_sub(counted.1)
+
+        let (last_run_id, last_uptime) = *counted;
+        let elapsed = if last_run_id == run_id {
+            uptime.saturating_sub(last_uptime)
         } else {
             uptime
         };
         *counted = (run_id, uptime);
+
         for absence in by_peer.values_mut() {
             *absence = absence.saturating_add(elapsed);
         }
         by_peer.extend(live.iter().map(|peer| (*peer, Duration::ZERO)));
+
         by_peer.retain(|_, absence| live.is_empty() || *absence < ABSENT_MAX);
         if by_peer.len() > PEERS_MAX {
             let mut peers = Vec::from_iter(std::mem::take(by_peer));
@@ -101,10 +106,12 @@ mod tests {
     fn a_peer_is_forgotten_after_a_day_of_running_time_across_restarts() {
         let peers = KnownPeers::default();
         peers.adopt([(at(1), 3 * HOUR)]);
+
         for (run_id, hours) in [(1, 5), (1, 10), (2, 10)] {
             peers.see(&[at(2)].into(), run_id, hours * HOUR);
         }
         assert_eq!(peers.all(), [(at(1), 23 * HOUR), (at(2), Duration::ZERO)]);
+
         peers.see(&[at(2)].into(), 3, HOUR);
         assert_eq!(peers.all(), [(at(2), Duration::ZERO)]);
     }
@@ -112,15 +119,13 @@ mod tests {
     #[test]
     fn changing_addresses_displace_the_oldest_ones() {
         let peers = KnownPeers::default();
+
         peers.see(&(0..4_000).map(at).collect(), 1, HOUR);
         peers.see(&(4_000..8_000).map(at).collect(), 1, 2 * HOUR);
-        let all = peers.all();
-        assert_eq!(
-            (
-                all.len(),
-                all.iter().filter(|(_, absence)| absence.is_zero()).count()
-            ),
-            (PEERS_MAX, 4_000)
-        );
+
+        let remembered = peers.all();
+        let live = remembered.iter().filter(|(_, absence)| absence.is_zero());
+        assert_eq!(remembered.len(), PEERS_MAX);
+        assert_eq!(live.count(), 4_000);
     }
 }

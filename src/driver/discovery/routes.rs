@@ -7,8 +7,8 @@ use std::{
 
 use crate::{config::Seed, util::log_backoff::Repeats};
 
-/// The most seed addresses, and the most peer addresses, that are considered. Each costs a route
-/// lookup.
+/// The maximum number of seed addresses, and of peer addresses, that are considered. Each costs a
+/// route lookup.
 pub(super) const ROUTES_MAX: usize = 32;
 
 /// Inputs to the choice of the advertised address, and the back-off of its warnings.
@@ -17,7 +17,7 @@ pub(in crate::driver) struct AddressHints {
     pub(in crate::driver) seeds: Mutex<Vec<SocketAddr>>,
     /// A seed or peer has been on another host. The run never moves to a loopback after that.
     pub(super) has_other_hosts: AtomicBool,
-    /// A detected address stands in for the configured one, which is of no use to other hosts.
+    /// A detected address replaces the configured one, which is of no use to other hosts.
     pub(super) is_given_replaced: AtomicBool,
     pub(in crate::driver) seen_elsewhere: Mutex<Repeats>,
     pub(super) unreachable: Mutex<Repeats>,
@@ -42,10 +42,12 @@ impl AddressHints {
 /// a local IPv6 address from that very address.
 pub(super) fn is_local(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
+
     // Both can be bound, but identify no host.
     if ip.is_unspecified() || ip.is_multicast() {
         return false;
     }
+
     let target = SocketAddr::new(ip, 9);
     let can_send = UdpSocket::bind(SocketAddr::new(ip, 0))
         .and_then(|socket| socket.connect(target))
@@ -67,79 +69,96 @@ pub(in crate::driver) fn at_start(bound: SocketAddr, seeds: &[Seed]) -> SocketAd
     if !bound.ip().is_unspecified() {
         return bound;
     }
-    let ip = choose(bound.ip(), None, &addresses(seeds), |target| {
-        source(bound.ip(), target)
-    });
+
+    let route = |target| source(bound.ip(), target);
+    let ip = choose(bound.ip(), None, &addresses(seeds), route);
     SocketAddr::new(ip, bound.port())
 }
 
 fn addresses(seeds: &[Seed]) -> Vec<SocketAddr> {
-    let address = |seed: &Seed| {
-        if let Seed::Address(address) = seed {
-            Some(*address)
-        } else {
-            None
-        }
-    };
-    seeds.iter().filter_map(address).take(ROUTES_MAX).collect()
+    seeds
+        .iter()
+        .filter_map(|seed| match seed {
+            Seed::Address(address) => Some(*address),
+            _ => None,
+        })
+        .take(ROUTES_MAX)
+        .collect()
 }
 
 /// Chooses the address for a wildcard socket. `current` is the advertised address, if the host
 /// still has it; `route` gives the source address for a destination.
 ///
-/// In order of preference: the source for most of `others`; a local address among `others` (a
-/// shared seed list names this host too); `current`; a loopback, if all `others` are local; the
+/// In order of preference: the source for most of `remotes`; a local address among `remotes` (a
+/// shared seed list names this host too); `current`; a loopback, if all `remotes` are local; the
 /// source of the default route; the loopback.
 pub(super) fn choose(
     bound: IpAddr,
     current: Option<IpAddr>,
-    others: &[SocketAddr],
+    remotes: &[SocketAddr],
     route: impl Fn(SocketAddr) -> Option<IpAddr>,
 ) -> IpAddr {
     let current = current.filter(|ip| is_routable(*ip));
-    let routes = others
+
+    let routes = remotes
         .iter()
-        .filter_map(|other| Some((route(*other)?, other.ip().to_canonical())));
-    let (routable, others): (Vec<_>, Vec<_>) = routes.partition(|(from, _)| is_routable(*from));
-    let (own, elsewhere): (Vec<_>, Vec<_>) =
+        .filter_map(|remote| Some((route(*remote)?, remote.ip().to_canonical())));
+    let (routable, unroutable): (Vec<_>, Vec<_>) = routes.partition(|(from, _)| is_routable(*from));
+    let (to_this_host, to_other_hosts): (Vec<_>, Vec<_>) =
         routable.into_iter().partition(|(from, to)| from == to);
-    let here = if bound.is_ipv4() {
-        Ipv4Addr::LOCALHOST.into()
-    } else {
-        Ipv6Addr::LOCALHOST.into()
-    };
+
+    if let Some(ip) = most_frequent(&to_other_hosts, current) {
+        return ip;
+    }
+
+    // Second, because a seed may be a floating address (VRRP) that is only here for now.
+    if let Some(ip) = most_frequent(&to_this_host, current).or(current) {
+        return ip;
+    }
+
+    unroutable
+        .iter()
+        .map(|(from, _)| *from)
+        .find(|from| from.to_canonical().is_loopback())
+        .or_else(|| default_route_source(route))
+        .unwrap_or_else(|| localhost_for(bound))
+}
+
+/// The source address of the default route. A routable IPv6 address takes precedence.
+fn default_route_source(route: impl Fn(SocketAddr) -> Option<IpAddr>) -> Option<IpAddr> {
     // Documentation addresses (RFC 5737, RFC 3849): nobody has them, so the default route leads
     // there.
     let far_v4 = SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), 9));
     let far_v6 = SocketAddr::from((Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), 9));
-    most_frequent(&elsewhere, current)
-        // Second, because a seed may be a floating address (VRRP) that is only here for now.
-        .or_else(|| most_frequent(&own, current))
-        .or(current)
-        .or_else(|| {
-            others
-                .iter()
-                .map(|(from, _)| *from)
-                .find(|from| from.to_canonical().is_loopback())
-        })
-        .or_else(|| route(far_v6).filter(|from| is_routable(*from)))
+
+    route(far_v6)
+        .filter(|from| is_routable(*from))
         .or_else(|| route(far_v4))
-        .unwrap_or(here)
+}
+
+/// The loopback address of the same IP version as `bound`.
+fn localhost_for(bound: IpAddr) -> IpAddr {
+    if bound.is_ipv4() {
+        Ipv4Addr::LOCALHOST.into()
+    } else {
+        Ipv6Addr::LOCALHOST.into()
+    }
 }
 
 /// The most frequent source of these routes. A tie goes to `current`, to avoid flapping, or else to
 /// the first.
 fn most_frequent(routes: &[(IpAddr, IpAddr)], current: Option<IpAddr>) -> Option<IpAddr> {
     let count = |ip: IpAddr| routes.iter().filter(|(from, _)| *from == ip).count();
-    let most = routes.iter().map(|(from, _)| count(*from)).max()?;
-    current
-        .filter(|current| count(*current) == most)
-        .or_else(|| {
-            routes
-                .iter()
-                .map(|(from, _)| *from)
-                .find(|from| count(*from) == most)
-        })
+    let max_count = routes.iter().map(|(from, _)| count(*from)).max()?;
+
+    if current.is_some_and(|ip| count(ip) == max_count) {
+        return current;
+    }
+
+    routes
+        .iter()
+        .map(|(from, _)| *from)
+        .find(|from| count(*from) == max_count)
 }
 
 /// Whether other hosts can use the address. A link-local one needs a scope id, which differs
@@ -158,19 +177,19 @@ pub(super) fn is_link_local(ip: IpAddr) -> bool {
 pub(in crate::driver) fn source(bound: IpAddr, target: SocketAddr) -> Option<IpAddr> {
     let mut target = target;
     target.set_ip(target.ip().to_canonical());
+
     let wildcard = match (bound, target) {
-        // One bound to `::` takes IPv4 as well.
+        // A socket bound to `::` handles IPv4 as well.
         (_, SocketAddr::V4(_)) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         (IpAddr::V6(_), SocketAddr::V6(_)) => bound,
         (IpAddr::V4(_), SocketAddr::V6(_)) => return None,
     };
+
     let socket = UdpSocket::bind(SocketAddr::new(wildcard, 0)).ok()?;
     socket.connect(target).ok()?;
-    socket
-        .local_addr()
-        .ok()
-        .map(|address| address.ip())
-        .filter(|ip| !ip.is_unspecified())
+
+    let ip = socket.local_addr().ok()?.ip();
+    if ip.is_unspecified() { None } else { Some(ip) }
 }
 
 #[cfg(test)]
@@ -199,6 +218,7 @@ mod tests {
             advertised("0.0.0.0:4711", &["127.0.0.1:7946"]),
             "127.0.0.1:4711".parse().unwrap()
         );
+
         // A list that all nodes share may begin with this very host.
         let default = advertised("0.0.0.0:4711", &[]);
         if !default.ip().is_loopback() {
@@ -216,12 +236,14 @@ mod tests {
             UdpSocket::bind("127.0.0.2:0").is_ok(),
             "Linux has it, macOS not"
         );
+
         assert!(!host_has("192.0.2.1") && !host_has("2001:db8::1"));
         assert!(!host_has("0.0.0.0") && !host_has("::"));
         assert!(
             !host_has("239.1.2.3") && !host_has("ff02::1"),
             "a group can be bound, and is no host"
         );
+
         let default = advertised("0.0.0.0:4711", &[]).ip();
         assert!(is_local(default), "{default}");
     }
@@ -235,29 +257,38 @@ mod tests {
                 "{current}"
             );
         }
+
         assert!(!advertised("[::]:4711", &[]).ip().is_unspecified());
     }
 
     /// The choice on a host with `172.31.0.1` (management, default route) and `10.9.0.1` and
     /// `fd00::1` (cluster).
     fn chosen(current: Option<&str>, remotes: &[&str]) -> String {
-        let others: Vec<_> = remotes
+        let remotes: Vec<_> = remotes
             .iter()
             .map(|ip| SocketAddr::new(ip.parse().unwrap(), 7946))
             .collect();
-        let route = |target: SocketAddr| {
-            let from = match target.ip() {
-                IpAddr::V4(ip) if ip.is_loopback() => "127.0.0.1",
-                IpAddr::V4(ip) if ip.octets()[0] == 10 => "10.9.0.1",
-                IpAddr::V4(_) => "172.31.0.1",
-                IpAddr::V6(ip) if ip.is_unicast_link_local() => "fe80::1",
-                IpAddr::V6(ip) if ip.segments()[0] == 0xfd00 => "fd00::1",
-                IpAddr::V6(_) => return None,
-            };
-            Some(from.parse().unwrap())
-        };
+
         let current = current.map(|ip| ip.parse().unwrap());
-        choose(Ipv6Addr::UNSPECIFIED.into(), current, &others, route).to_string()
+        choose(
+            Ipv6Addr::UNSPECIFIED.into(),
+            current,
+            &remotes,
+            multihomed_route,
+        )
+        .to_string()
+    }
+
+    fn multihomed_route(target: SocketAddr) -> Option<IpAddr> {
+        let from = match target.ip() {
+            IpAddr::V4(ip) if ip.is_loopback() => "127.0.0.1",
+            IpAddr::V4(ip) if ip.octets()[0] == 10 => "10.9.0.1",
+            IpAddr::V4(_) => "172.31.0.1",
+            IpAddr::V6(ip) if ip.is_unicast_link_local() => "fe80::1",
+            IpAddr::V6(ip) if ip.segments()[0] == 0xfd00 => "fd00::1",
+            IpAddr::V6(_) => return None,
+        };
+        Some(from.parse().unwrap())
     }
 
     #[test]
@@ -275,7 +306,9 @@ mod tests {
 
     #[test]
     fn most_seeds_and_peers_decide_and_a_draw_moves_nobody() {
-        let (cluster_peer, management_peer) = ("10.9.0.2", "172.31.0.2");
+        let cluster_peer = "10.9.0.2";
+        let management_peer = "172.31.0.2";
+
         for current in ["10.9.0.1", "172.31.0.1"] {
             assert_eq!(
                 chosen(Some(current), &[cluster_peer, management_peer]),
@@ -291,19 +324,21 @@ mod tests {
 
     #[test]
     fn a_floating_seed_address_is_not_advertised_once_there_are_peers() {
-        let route = |target: SocketAddr| {
-            let last = if target.ip().to_string() == "10.9.0.100" {
-                100
-            } else {
-                1
-            };
-            Some(IpAddr::from([10, 9, 0, last]))
-        };
-        let [seed, peer] = [[10, 9, 0, 100], [10, 9, 0, 2]].map(|ip| SocketAddr::from((ip, 7946)));
-        let advertised =
-            |others: &[SocketAddr]| choose(Ipv4Addr::UNSPECIFIED.into(), None, others, route);
+        let seed = SocketAddr::from(([10, 9, 0, 100], 7946));
+        let peer = SocketAddr::from(([10, 9, 0, 2], 7946));
+        let route = |target| Some(floating_source(target));
+        let bound = Ipv4Addr::UNSPECIFIED.into();
+        let advertised = |remotes: &[SocketAddr]| choose(bound, None, remotes, route);
+
         assert_eq!(advertised(&[seed]), seed.ip());
         assert_eq!(advertised(&[seed, peer]), IpAddr::from([10, 9, 0, 1]));
+    }
+
+    /// The source address of the host `10.9.0.1` while it also has the floating `10.9.0.100`.
+    fn floating_source(target: SocketAddr) -> IpAddr {
+        let is_floating = target.ip().to_string() == "10.9.0.100";
+        let last_octet = if is_floating { 100 } else { 1 };
+        IpAddr::from([10, 9, 0, last_octet])
     }
 
     #[test]
@@ -314,6 +349,7 @@ mod tests {
         );
         assert_eq!(chosen(None, &["127.0.0.1", "fe80::2"]), "127.0.0.1");
         assert_eq!(chosen(None, &["fe80::2"]), "172.31.0.1");
+
         assert_eq!(
             choose(Ipv6Addr::UNSPECIFIED.into(), None, &[], |_| None).to_string(),
             "::1"

@@ -1,7 +1,8 @@
 //! Counts the seeds that have ever answered, and decides what that means for founding.
 //!
-//! A new site behind a closed firewall cannot be told from the first site of a cluster. So a node
-//! that founds a cluster without most of its seeds says so, and `require-most-seeds` forbids it.
+//! A new site behind a closed firewall cannot be distinguished from the first site of a cluster. So
+//! a node that founds a cluster without most of its seeds logs a warning, and `require-most-seeds`
+//! forbids it.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 use crate::proto::Protocol;
 use crate::util::{clock, log_backoff::Repeats, shown, small_map::SmallMap};
 
-/// A node that may not found a cluster says so after this time. Every start has a moment in which
+/// The delay before a node warns that it may not found a cluster. Every start has a moment in which
 /// no seed has answered yet.
 const HELD_GRACE: Duration = Duration::from_secs(10);
 
@@ -59,21 +60,23 @@ impl SeedCount {
         }
     }
 
-    /// Drops the addresses of the IP version that answers less. A name with both versions has each
-    /// host twice.
+    /// Drops the addresses of the IP version that answers less. A name with both versions lists
+    /// each host twice.
     pub(super) fn keep_one_family(&mut self) {
-        let count_ipv4 = |addresses: &BTreeSet<SocketAddr>| {
-            addresses.iter().filter(|address| address.is_ipv4()).count()
-        };
-        let ipv4 = (count_ipv4(&self.answered), count_ipv4(&self.silent));
-        let ipv6 = (self.answered.len() - ipv4.0, self.silent.len() - ipv4.1);
+        let (answered_v4, answered_v6) = count_by_family(&self.answered);
+        let (silent_v4, silent_v6) = count_by_family(&self.silent);
 
-        let keeps_ipv4 = ipv4 >= ipv6;
-        self.answered
-            .retain(|address| address.is_ipv4() == keeps_ipv4);
-        self.silent
-            .retain(|address| address.is_ipv4() == keeps_ipv4);
+        let keeps_ipv4 = (answered_v4, silent_v4) >= (answered_v6, silent_v6);
+        let is_retained = |address: &SocketAddr| address.is_ipv4() == keeps_ipv4;
+        self.answered.retain(is_retained);
+        self.silent.retain(is_retained);
     }
+}
+
+/// The numbers of IPv4 and of IPv6 addresses.
+fn count_by_family(addresses: &BTreeSet<SocketAddr>) -> (usize, usize) {
+    let ipv4 = addresses.iter().filter(|address| address.is_ipv4()).count();
+    (ipv4, addresses.len() - ipv4)
 }
 
 impl SilentSeeds {
@@ -88,6 +91,7 @@ impl SilentSeeds {
         } else {
             "this node waits for most of its seeds"
         };
+
         format!(
             "{consequence}: {} of its {} seeds never answered ({}); reach them, or remove them and reload",
             self.names.len(),
@@ -98,7 +102,8 @@ impl SilentSeeds {
 }
 
 impl SeedCensus {
-    /// Replaces or drops a seed's count. With `may_hold`, silent seeds keep the core from founding.
+    /// Replaces or drops a seed's count. With `may_block`, silent seeds keep the core from
+    /// founding.
     pub(super) fn update(
         &mut self,
         core: &mut Protocol,
@@ -118,6 +123,7 @@ impl SeedCensus {
 
         let is_blocked = may_block && self.count().is_some();
         core.hold_founding(is_blocked);
+
         self.stage = match self.stage {
             CensusStage::Starting if is_blocked => CensusStage::Held {
                 since: clock::monotonic(),
@@ -132,6 +138,7 @@ impl SeedCensus {
         self.stage = CensusStage::Founded;
         self.warnings = Repeats::default();
         self.review(core);
+
         self.take_warning()
     }
 
@@ -141,7 +148,8 @@ impl SeedCensus {
         }
     }
 
-    /// The silent seeds, while they keep this node from founding or cast doubt on its cluster.
+    /// The silent seeds, while they keep this node from founding, or suggest that it has founded a
+    /// second cluster.
     pub(super) fn silent_seeds(&self) -> Option<SilentSeeds> {
         match self.stage {
             CensusStage::Held { since } if since.elapsed() >= HELD_GRACE => self.count(),
@@ -150,7 +158,8 @@ impl SeedCensus {
         }
     }
 
-    /// Counts the addresses of members as answered, and ends a founder's doubt once most have.
+    /// Counts the addresses of members as answered. A founder stops tracking once most seeds have
+    /// answered.
     fn review(&mut self, core: &Protocol) {
         let members = core.peer_addresses();
         for count in self.by_seed.values_mut() {
@@ -171,6 +180,7 @@ impl SeedCensus {
         }
     }
 
+    /// The seeds that have never answered, if they are half of all or more.
     fn count(&self) -> Option<SilentSeeds> {
         let counts = || self.by_seed.values();
         let answered: BTreeSet<_> = counts().flat_map(|count| &count.answered).collect();
@@ -181,8 +191,12 @@ impl SeedCensus {
         let mut names: BTreeSet<_> = silent.map(SocketAddr::to_string).collect();
         names.extend(counts().flat_map(|count| count.unresolved.iter().cloned()));
 
-        let are_half = !names.is_empty() && names.len() >= answered.len();
-        are_half.then(|| SilentSeeds {
+        let are_half_or_more = !names.is_empty() && names.len() >= answered.len();
+        if !are_half_or_more {
+            return None;
+        }
+
+        Some(SilentSeeds {
             total: names.len() + answered.len(),
             names,
             is_founder: self.stage == CensusStage::Founded,
@@ -191,7 +205,8 @@ impl SeedCensus {
 
     pub(super) fn take_warning(&mut self) -> Option<SilentSeeds> {
         let silent = self.silent_seeds()?;
-        self.warnings.note(clock::monotonic()).map(|_| silent)
+        let is_due = self.warnings.note(clock::monotonic()).is_some();
+        is_due.then_some(silent)
     }
 
     fn end(&mut self) {
@@ -214,6 +229,7 @@ mod tests {
         };
 
         count.keep_one_family();
+
         assert_eq!(count.silent, addresses(&["[2001:db8::2]:7"]));
         assert_eq!(count.answered.len(), 1);
     }

@@ -53,10 +53,10 @@ const RESOLVE_MAX: Duration = Duration::from_secs(30);
 
 /// How often a seeds file is checked for changes.
 const FILE_POLL: Duration = Duration::from_secs(2);
-/// The most invalid lines of a seeds file that are logged.
+/// The maximum number of invalid lines of a seeds file that are logged.
 const FAULTS_LOGGED: usize = 10;
 
-/// Addresses in order of priority.
+/// Groups of addresses, in order of priority.
 type Found = Vec<BTreeSet<SocketAddr>>;
 
 /// How many of an SRV name's targets are resolved.
@@ -81,8 +81,8 @@ pub(in crate::driver) enum SeedOutcome {
     Joined(NodeId),
     /// Every address belongs to a member already, or to this node.
     Known,
-    /// Some addresses belong to members, and others do not. Has the failure of one that this
-    /// attempt has dialled.
+    /// Some addresses belong to members, and others do not. Contains the error of an address that
+    /// this attempt has dialled.
     InPart(Option<Error>),
     Failed(Error),
 }
@@ -138,6 +138,7 @@ impl Registration {
             number
         };
         run.step(|protocol, now| protocol.add_seed(number, now));
+
         Self {
             run: Arc::downgrade(run),
             number,
@@ -156,7 +157,7 @@ impl Drop for Registration {
     }
 }
 
-/// Dials a seed whenever the core asks for it. Sends the first outcome to `first`.
+/// Dials a seed whenever the core requests it. Sends the first outcome to `first_outcome`.
 pub(in crate::driver) async fn contact(
     run: Weak<Running>,
     seed: SeedOrigin,
@@ -166,6 +167,7 @@ pub(in crate::driver) async fn contact(
     let mut last_thorough: Option<Instant> = None;
     let mut invalid_lines = Vec::new();
     let started_at = clock::monotonic();
+
     let Some(registration) = run.upgrade().map(|run| Registration::take(&run)) else {
         return;
     };
@@ -175,6 +177,7 @@ pub(in crate::driver) async fn contact(
         // Its first lookup may take long.
         run.step(|protocol, _| protocol.search_seed(registration.number));
     }
+
     let Some(node) = run.upgrade().map(|run| run.node_id.clone()) else {
         return;
     };
@@ -182,11 +185,13 @@ pub(in crate::driver) async fn contact(
     if let Some(run) = run.upgrade() {
         dialler.publish_count(&run);
     }
+
     loop {
         seed.wait_until_due(&registration.due).await;
         if let SeedOrigin::File(path) = &seed {
             log_faulty_lines(path, &mut invalid_lines).await;
         }
+
         let Some(running) = run.upgrade() else { return };
         let now = clock::monotonic();
         let is_thorough = last_thorough.is_none_or(|last| now.duration_since(last) >= THOROUGH);
@@ -198,17 +203,16 @@ pub(in crate::driver) async fn contact(
         } else {
             limits::ANSWER
         };
+
         let outcome = try_seed(&running, &seed, &mut dialler, dial_timeout).await;
         dialler.publish_count(&running);
         running.repeat_seed_warning();
+
         // Overdue peers do not delay the initial sync, but a lone node keeps dialling them: it may
         // be cut off itself.
         let is_overdue = matches!(seed, SeedOrigin::Known(_))
             && (started_at.elapsed() >= ABSENT_MAX || running.peers.are_all_overdue());
-        let is_given_up = is_overdue
-            && running
-                .read_core(Protocol::peer_addresses)
-                .is_some_and(|live| !live.is_empty());
+        let is_abandoned = is_overdue && has_live_peers(&running);
         let answer = if is_overdue {
             Answer::NobodyElse
         } else {
@@ -216,38 +220,61 @@ pub(in crate::driver) async fn contact(
         };
         running.step(|protocol, now| protocol.seed_answered(registration.number, answer, now));
         drop(running);
-        if let SeedOutcome::Failed(error) | SeedOutcome::InPart(Some(error)) = &outcome {
-            let code = if let Error::Refused { code, .. } = error {
-                Some(*code)
-            } else {
-                None
-            };
-            let is_logged =
-                (is_thorough || code.is_some()) && !matches!(seed, SeedOrigin::Known(_));
-            if is_logged && let Some(times) = failures.note(code, clock::monotonic()) {
-                let seed = seed.shown();
-                tracing::warn!(
-                    target: "phalanx::driver::seeds",
-                    seed,
-                    error = %OneLine(&error),
-                    times,
-                    advice = "check the address, the certificates, and that UDP is open both ways",
-                    "cannot join through a seed; retrying"
-                );
-            }
+
+        let is_known_peers = matches!(seed, SeedOrigin::Known(_));
+        if !is_known_peers
+            && let SeedOutcome::Failed(error) | SeedOutcome::InPart(Some(error)) = &outcome
+        {
+            warn_of_failure(&seed, error, is_thorough, &mut failures);
         }
-        let is_over = matches!(outcome, SeedOutcome::Known) || is_given_up;
+
+        let is_finished = matches!(outcome, SeedOutcome::Known) || is_abandoned;
         dialler.report(outcome);
-        if is_over && matches!(seed, SeedOrigin::Known(_)) {
-            let why = if is_given_up {
+        if is_finished && is_known_peers {
+            let reason = if is_abandoned {
                 "the missing peers have been absent for too long"
             } else {
                 "all are members"
             };
-            dialler.log.ended(why);
+            dialler.log.ended(reason);
             return;
         }
     }
+}
+
+fn has_live_peers(run: &Running) -> bool {
+    run.read_core(Protocol::peer_addresses)
+        .is_some_and(|live| !live.is_empty())
+}
+
+/// Warns of a refusal, or of the failure of a thorough attempt. `failures` limits the repeats.
+fn warn_of_failure(
+    seed: &SeedOrigin,
+    error: &Error,
+    is_thorough: bool,
+    failures: &mut Faults<Option<u64>>,
+) {
+    let refusal_code = match error {
+        Error::Refused { code, .. } => Some(*code),
+        _ => None,
+    };
+    if !is_thorough && refusal_code.is_none() {
+        return;
+    }
+
+    let Some(times) = failures.note(refusal_code, clock::monotonic()) else {
+        return;
+    };
+
+    let seed = seed.shown();
+    tracing::warn!(
+        target: "phalanx::driver::seeds",
+        seed,
+        error = %OneLine(&error),
+        times,
+        advice = "check the address, the certificates, and that UDP is open both ways",
+        "cannot join through a seed; retrying"
+    );
 }
 
 /// Warns of the invalid lines of a seeds file, unless they are unchanged.
@@ -255,6 +282,7 @@ async fn log_faulty_lines(path: &Path, logged: &mut Vec<String>) {
     // The attempt itself reports a missing file.
     let lines = read_seeds(path).await.unwrap_or_default();
     let reasons: Vec<_> = lines.into_iter().filter_map(Result::err).collect();
+
     if reasons != *logged {
         for reason in reasons.iter().take(FAULTS_LOGGED) {
             tracing::warn!(
@@ -271,29 +299,27 @@ async fn log_faulty_lines(path: &Path, logged: &mut Vec<String>) {
 
 async fn read_seeds(path: &Path) -> Result<Vec<Result<Seed, String>>, Error> {
     let path = path.to_path_buf();
-    let read = spawn_blocking(move || read_bounded(&path, SEEDS_FILE_LEN_MAX)).await;
-    read.unwrap_or_else(|_| Err(Error::NotRunning))
-        .map(|bytes| seeds_in(&bytes))
+    let reading = spawn_blocking(move || read_bounded(&path, SEEDS_FILE_LEN_MAX));
+    let bytes = reading.await.map_err(|_| Error::NotRunning)??;
+    Ok(seeds_in(&bytes))
 }
 
 /// Contacts each seed once. Returns how many admitted this node, and leaves their other addresses
 /// to the background.
 pub(in crate::driver) async fn join(run: &Arc<Running>, seeds: Vec<Seed>) -> usize {
     let (first_outcome, mut outcomes) = mpsc::channel(seeds.len().max(1));
+
     for seed in seeds {
-        run.spawn(contact_once(
-            Arc::clone(run),
-            SeedOrigin::Seed(seed),
-            first_outcome.clone(),
-        ));
+        let origin = SeedOrigin::Seed(seed);
+        run.spawn(contact_once(Arc::clone(run), origin, first_outcome.clone()));
     }
     drop(first_outcome);
+
     let mut admitted = 0;
     while let Some(outcome) = outcomes.recv().await {
-        admitted += usize::from(matches!(
-            outcome,
-            SeedOutcome::Joined(_) | SeedOutcome::InPart(_)
-        ));
+        if matches!(outcome, SeedOutcome::Joined(_) | SeedOutcome::InPart(_)) {
+            admitted += 1;
+        }
     }
     admitted
 }
@@ -304,13 +330,10 @@ async fn contact_once(
     first_outcome: mpsc::Sender<SeedOutcome>,
 ) {
     let registration = Registration::take(&run);
-    let mut dialler = SeedDialler::new(
-        run.node_id.clone(),
-        registration.number,
-        &seed,
-        first_outcome,
-    );
+    let node = run.node_id.clone();
+    let mut dialler = SeedDialler::new(node, registration.number, &seed, first_outcome);
     let outcome = try_seed(&run, &seed, &mut dialler, limits::HANDSHAKE).await;
+
     if let SeedOutcome::Failed(error) = &outcome {
         tracing::warn!(
             target: "phalanx::driver::seeds",
@@ -320,6 +343,7 @@ async fn contact_once(
             "joining through an address failed"
         );
     }
+
     dialler.report(outcome);
 }
 
@@ -335,6 +359,7 @@ async fn try_seed(
     } else {
         LookupExtent::All
     };
+
     let (groups, unresolved_names) = match seed.resolve(extent, &mut dialler.log).await {
         Ok(resolved) => resolved,
         Err(error) => {
@@ -342,8 +367,10 @@ async fn try_seed(
             return SeedOutcome::Failed(error);
         }
     };
+
     dialler.log.resolved(groups.iter().map(BTreeSet::len).sum());
     run.note_seeds_at(groups.iter().flatten());
+
     if matches!(seed, SeedOrigin::Seed(_)) && groups.iter().all(BTreeSet::is_empty) {
         return SeedOutcome::Failed(unresolved(&seed.shown(), "it has no address"));
     }
@@ -359,20 +386,22 @@ async fn try_seed(
 )]
 async fn resolve(seed: &Seed, extent: LookupExtent) -> Result<Found, Error> {
     #[cfg(test)]
-    if let Some(groups) =
-        crate::net::memory::current().and_then(|network| network.resolve(&shown(seed)))
+    if let Some(network) = crate::net::memory::current()
+        && let Some(groups) = network.resolve(&shown(seed))
     {
         return Ok(groups);
     }
+
     match seed {
         Seed::Address(address) => Ok(vec![BTreeSet::from([canonical(*address)])]),
         Seed::Host(host, port) => {
-            match timeout(RESOLVE_MAX, tokio::net::lookup_host((host.as_str(), *port))).await {
+            let lookup = tokio::net::lookup_host((host.as_str(), *port));
+            match timeout(RESOLVE_MAX, lookup).await {
                 Ok(Ok(addresses)) => Ok(vec![addresses.map(canonical).collect()]),
-                Ok(Err(error)) => Err(unresolved(
-                    &shown(seed),
-                    &format!("it was not resolved: {error}"),
-                )),
+                Ok(Err(error)) => {
+                    let reason = format!("it was not resolved: {error}");
+                    Err(unresolved(&shown(seed), &reason))
+                }
                 Err(_) => Err(unresolved(&shown(seed), "it was not resolved within 30 s")),
             }
         }
@@ -386,11 +415,13 @@ async fn resolve(seed: &Seed, extent: LookupExtent) -> Result<Found, Error> {
                 LookupExtent::All => ALL_HOSTS_MAX,
                 LookupExtent::Sample => HOSTS_MAX,
             };
-            let groups = resolver.service(name, count).await;
-            let canonical = |some: BTreeSet<_>| some.into_iter().map(canonical).collect();
-            groups
-                .map(|found| found.into_iter().map(canonical).collect())
-                .map_err(|error| unresolved(&shown(seed), &error.to_string()))
+
+            let groups = resolver
+                .service(name, count)
+                .await
+                .map_err(|error| unresolved(&shown(seed), &error.to_string()))?;
+            let canonical_group = |group: BTreeSet<_>| group.into_iter().map(canonical).collect();
+            Ok(groups.into_iter().map(canonical_group).collect())
         }
     }
 }
@@ -409,63 +440,38 @@ impl SeedOrigin {
         extent: LookupExtent,
         log: &mut SeedLog,
     ) -> Result<(Found, Vec<String>), Error> {
-        let parsed = |text: &String| {
-            Seed::parse(text).map_err(|(why, _)| unresolved(&shown::bare(text), &why))
-        };
         let seeds: Vec<_> = match self {
             Self::Seed(seed) => return Ok((resolve(seed, extent).await?, Vec::new())),
             Self::Known(peers) => return Ok((vec![peers.iter().copied().collect()], Vec::new())),
             Self::File(path) => {
-                let seed = |line: Result<_, String>| {
-                    line.map_err(|fault| unresolved(&self.shown(), &fault))
-                };
-                read_seeds(path).await?.into_iter().map(seed).collect()
+                let lines = read_seeds(path).await?;
+                lines
+                    .into_iter()
+                    .map(|line| line.map_err(|reason| unresolved(&self.shown(), &reason)))
+                    .collect()
             }
             Self::Source(source) => {
-                let source = Arc::clone(source);
-                let asked =
-                    spawn_blocking(move || guarded("a source of seeds", || source.seeds())).await;
-                // Not treated as empty: the source may know of peers.
-                let texts = asked
-                    .ok()
-                    .flatten()
-                    .ok_or_else(|| unresolved(&self.shown(), "it panicked"))?;
-                texts.iter().map(parsed).collect()
+                // A panic is not treated as an empty list: the source may know of peers.
+                let Some(entries) = query_source(Arc::clone(source)).await else {
+                    return Err(unresolved(&self.shown(), "it panicked"));
+                };
+                entries.iter().map(|entry| parse_entry(entry)).collect()
             }
         };
-        let mut addresses = BTreeSet::new();
-        let mut faults = Vec::new();
-        let mut seeds = seeds.into_iter().peekable();
-        while seeds.peek().is_some() {
-            let mut names = JoinSet::new();
-            for seed in seeds.by_ref().take(DIALS) {
-                match seed {
-                    Ok(seed) => {
-                        names.spawn(async move { resolve(&seed, extent).await });
-                    }
-                    Err(error) => faults.push(error),
-                }
-            }
-            while let Some(resolved) = names.join_next().await {
-                match resolved {
-                    Ok(Ok(groups)) => addresses.extend(groups.into_iter().flatten()),
-                    Ok(Err(error)) => faults.push(error),
-                    Err(_) => {} // aborted: the node stops
-                }
-            }
-        }
-        log.unusable_entries(&faults);
+
+        let (addresses, mut errors) = resolve_all(seeds, extent).await;
+        log.unusable_entries(&errors);
         if addresses.is_empty()
-            && let Some(fault) = faults.pop()
+            && let Some(error) = errors.pop()
         {
-            return Err(fault);
+            return Err(error);
         }
 
-        let names = faults.into_iter().filter_map(|fault| match fault {
+        let unresolved_names = errors.into_iter().filter_map(|error| match error {
             Error::Unreachable { address, .. } => Some(address),
             _ => None,
         });
-        Ok((vec![addresses], names.collect()))
+        Ok((vec![addresses], unresolved_names.collect()))
     }
 
     fn shown(&self) -> String {
@@ -483,6 +489,7 @@ impl SeedOrigin {
             wake_up.notified().await;
             return;
         };
+
         let before = stamp(path.clone()).await;
         while timeout(FILE_POLL, wake_up.notified()).await.is_err() {
             if stamp(path.clone()).await != before {
@@ -490,6 +497,48 @@ impl SeedOrigin {
             }
         }
     }
+}
+
+/// The entries of an application's source, or `None` if it panics.
+async fn query_source(source: Arc<dyn SeedSource>) -> Option<Vec<String>> {
+    let query = spawn_blocking(move || guarded("a source of seeds", || source.seeds()));
+    query.await.ok().flatten()
+}
+
+fn parse_entry(entry: &str) -> Result<Seed, Error> {
+    Seed::parse(entry).map_err(|(reason, _)| unresolved(&shown::bare(entry), &reason))
+}
+
+/// Resolves a list in batches. Returns all addresses, and the errors of the unusable entries.
+async fn resolve_all(
+    seeds: Vec<Result<Seed, Error>>,
+    extent: LookupExtent,
+) -> (BTreeSet<SocketAddr>, Vec<Error>) {
+    let mut addresses = BTreeSet::new();
+    let mut errors = Vec::new();
+
+    let mut seeds = seeds.into_iter().peekable();
+    while seeds.peek().is_some() {
+        let mut lookups = JoinSet::new();
+        for seed in seeds.by_ref().take(DIALS) {
+            match seed {
+                Ok(seed) => {
+                    lookups.spawn(async move { resolve(&seed, extent).await });
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+
+        while let Some(resolved) = lookups.join_next().await {
+            match resolved {
+                Ok(Ok(groups)) => addresses.extend(groups.into_iter().flatten()),
+                Ok(Err(error)) => errors.push(error),
+                Err(_) => {} // aborted: the node stops
+            }
+        }
+    }
+
+    (addresses, errors)
 }
 
 async fn stamp(path: PathBuf) -> Option<FileStamp> {

@@ -1,4 +1,4 @@
-//! Feeds a running node's census of seeds, and warns of those that have never answered.
+//! Tracks which of a running node's seeds have answered, and warns of those that never have.
 
 use std::sync::atomic::Ordering::SeqCst;
 

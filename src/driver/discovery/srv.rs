@@ -36,27 +36,27 @@ use crate::{
 
 /// Time limit of a seed's query.
 const ASK_MAX: Duration = Duration::from_secs(2);
-/// The next server is asked after this long, and the earlier ones may still answer. Three fit
+/// The delay before the next server is queried; the earlier ones may still answer. Three fit
 /// [`ASK_MAX`].
 const NEXT_SERVER: Duration = Duration::from_millis(600);
-/// The most system name servers queried, as in resolver(5).
+/// The maximum number of system name servers queried, as in resolver(5).
 const SERVERS_MAX: usize = 3;
-/// The targets that are resolved at a time, and in all by a sample.
+/// The maximum number of targets that are resolved concurrently, and the size of a sample.
 pub(super) const HOSTS_MAX: usize = 16;
-/// The most targets that a complete lookup resolves.
+/// The maximum number of targets that a complete lookup resolves.
 pub(super) const ALL_HOSTS_MAX: usize = 256;
-/// So many targets are drawn without regard to priority and weight, so that every target is tried
-/// in time.
+/// The number of targets that are drawn without regard to priority and weight, so that every target
+/// is tried eventually.
 const HOSTS_AT_RANDOM: usize = 4;
-/// How many addresses of one host are taken, of each family.
+/// The maximum number of addresses of one host, for each family.
 const ADDRESSES_MAX: usize = 8;
 const FILE_LEN_MAX: u64 = 1 << 16;
 
-/// Name servers, in the order in which they are asked.
+/// Name servers, in the order in which they are queried.
 #[derive(Clone)]
 pub(in crate::driver) struct Resolver {
     servers: Arc<[SocketAddr]>,
-    /// The position of the server that has answered last. It is asked first, so that a silent one
+    /// The position of the server that has answered last. It is queried first, so that a silent one
     /// costs time only once.
     first: Arc<AtomicUsize>,
     /// Only the system's name servers have search domains. The hosts in service records are never
@@ -65,8 +65,8 @@ pub(in crate::driver) struct Resolver {
     transport: DnsTransport,
     /// An accepted answer has come by datagram after TCP had failed.
     has_fallen_back: Arc<AtomicBool>,
-    /// The end of a source's whole lookup. With it, an answer that is truncated even over TCP is an
-    /// error.
+    /// The deadline of a source's entire lookup. With it, an answer that is truncated even over TCP
+    /// is an error.
     deadline: Option<Instant>,
 }
 
@@ -92,13 +92,13 @@ impl Resolver {
     /// The system's name servers and search domains, read again for each lookup because they change
     /// with the network.
     pub(super) async fn of_the_system() -> Self {
-        let read =
-            spawn_blocking(|| read_bounded(Path::new("/etc/resolv.conf"), FILE_LEN_MAX)).await;
-        let bytes = read
-            .ok()
-            .and_then(std::result::Result::ok)
-            .unwrap_or_default();
+        let reading = spawn_blocking(|| read_bounded(Path::new("/etc/resolv.conf"), FILE_LEN_MAX));
+        let bytes = match reading.await {
+            Ok(Ok(bytes)) => bytes,
+            _ => Vec::new(),
+        };
         let text = String::from_utf8_lossy(&bytes);
+
         Self {
             search: Arc::new(SearchList::parse(&text)),
             ..Self::new(&servers_in(&text))
@@ -121,22 +121,19 @@ impl Resolver {
                 "its record says that there is no such service",
             ));
         }
+
         let mut lookups = JoinSet::new();
         let permits = Arc::new(Semaphore::new(HOSTS_MAX));
-        for Target {
-            priority,
-            port,
-            host,
-            ..
-        } in chosen(targets, count)
-        {
+        for target in chosen(targets, count) {
             let resolver = self.clone();
-            let turns = Arc::clone(&permits);
+            let permits = Arc::clone(&permits);
             lookups.spawn(async move {
-                let _turn = turns.acquire().await;
-                (priority, port, resolver.addresses(&host).await)
+                let _permit = permits.acquire().await;
+                let ips = resolver.addresses(&target.host).await;
+                (target.priority, target.port, ips)
             });
         }
+
         let mut by_priority = SmallMap::<u16, BTreeSet<_>>::new();
         let mut last_error = None;
         while let Some(result) = lookups.join_next().await {
@@ -149,6 +146,7 @@ impl Resolver {
                 Err(_) => {} // aborted: the node stops
             }
         }
+
         match last_error {
             Some(error) if by_priority.is_empty() => Err(error),
             _ => Ok(by_priority.into_values().collect()),
@@ -160,6 +158,7 @@ impl Resolver {
         if targets.is_empty() {
             return Err(absent(format!("{name:?} has no service records")));
         }
+
         Ok(targets)
     }
 
@@ -169,11 +168,11 @@ impl Resolver {
             (Err(error), Err(_)) => return Err(error),
             (v4, v6) => (v4.unwrap_or_default(), v6.unwrap_or_default()),
         };
-        let ips: Vec<_> = v4
-            .into_iter()
-            .take(ADDRESSES_MAX)
-            .chain(v6.into_iter().take(ADDRESSES_MAX))
-            .collect();
+
+        let v4 = v4.into_iter().take(ADDRESSES_MAX);
+        let v6 = v6.into_iter().take(ADDRESSES_MAX);
+        let ips: Vec<_> = v4.chain(v6).collect();
+
         if ips.is_empty() {
             return Err(Error::other(format!("its host {host:?} has no address")));
         }
@@ -181,7 +180,7 @@ impl Resolver {
     }
 
     /// Maps the records of the first answer with `read`. Owner names are not checked: a CNAME may
-    /// intervene, and a lying server could use the right name anyway.
+    /// intervene, and a malicious server could use the right name anyway.
     async fn ask<T>(
         &self,
         name: &str,
@@ -189,11 +188,8 @@ impl Resolver {
         read: fn(&RData<'_>) -> Option<T>,
     ) -> Result<Vec<T>> {
         self.ask_for(name, kind, |packet| {
-            packet
-                .answers
-                .iter()
-                .filter_map(|it| read(&it.rdata))
-                .collect()
+            let records = packet.answers.iter();
+            records.filter_map(|record| read(&record.rdata)).collect()
         })
         .await
     }
@@ -210,10 +206,9 @@ impl Resolver {
             .unwrap_or_else(|| clock::monotonic() + ASK_MAX);
         let query = Arc::new(Query::new(name, kind));
         let count = self.servers.len();
-        let mut remaining = (0..count)
-            .cycle()
-            .skip(self.first.load(Relaxed))
-            .take(count);
+        let preferred = self.first.load(Relaxed);
+        let mut remaining = (0..count).cycle().skip(preferred).take(count);
+
         let mut queries = JoinSet::new();
         let mut reasons = SmallMap::new();
         loop {
@@ -226,6 +221,7 @@ impl Resolver {
                 reasons.insert(index, format!("name server {server} does not answer"));
                 wait_until = deadline.min(clock::monotonic() + NEXT_SERVER);
             }
+
             let (index, answer) = match timeout_at(wait_until, queries.join_next()).await {
                 Ok(Some(Ok(answered))) => answered,
                 Err(_) if wait_until < deadline => continue,
@@ -235,12 +231,11 @@ impl Resolver {
                     } else {
                         ErrorKind::Other
                     };
-                    return Err(Error::new(
-                        kind,
-                        reasons.into_values().collect::<Vec<_>>().join("; "),
-                    ));
+                    let reasons: Vec<_> = reasons.into_values().collect();
+                    return Err(Error::new(kind, reasons.join("; ")));
                 }
             };
+
             let server = self.servers[index];
             let answer = match answer {
                 Ok(answer) => answer,
@@ -249,11 +244,13 @@ impl Resolver {
                     continue;
                 }
             };
+
             let packet = query.read(&answer.bytes)?;
             if let Some(reason) = self.fault_of(&packet) {
                 reasons.insert(index, format!("name server {server} {reason}"));
                 continue;
             }
+
             self.first.store(index, Relaxed);
             self.has_fallen_back.fetch_or(answer.is_fallback, Relaxed);
             return match packet.rcode() {
@@ -263,14 +260,11 @@ impl Resolver {
         }
     }
 
-    /// The reason why a response settles nothing, so that another server must be asked.
+    /// The reason why a response is inconclusive, so that another server must be queried.
     fn fault_of(&self, packet: &Packet<'_>) -> Option<String> {
+        let is_incomplete = self.deadline.is_some() && packet.has_flags(PacketFlag::TRUNCATION);
         match packet.rcode() {
-            RCODE::NoError
-                if self.deadline.is_some() && packet.has_flags(PacketFlag::TRUNCATION) =>
-            {
-                Some("has more records than fit one answer".into())
-            }
+            RCODE::NoError if is_incomplete => Some("has more records than fit one answer".into()),
             RCODE::NoError if is_referral(packet) => Some("does not resolve this name".into()),
             RCODE::NoError | RCODE::NameError => None,
             code => Some(format!("has no answer: {code:?}")),
@@ -281,21 +275,24 @@ impl Resolver {
 /// Whether an empty response only points to other servers, and so does not say that there is no
 /// record (RFC 2308 §2.2).
 fn is_referral(packet: &Packet<'_>) -> bool {
-    let has = |kind| {
-        packet
-            .name_servers
-            .iter()
-            .any(|record| record.rdata.type_code() == kind)
-    };
     let knows_name = packet.has_flags(PacketFlag::AUTHORITATIVE_ANSWER)
-        || (packet.has_flags(PacketFlag::RECURSION_AVAILABLE) && !has(TYPE::NS));
-    packet.answers.is_empty() && !has(TYPE::SOA) && !knows_name
+        || (packet.has_flags(PacketFlag::RECURSION_AVAILABLE) && !has_authority(packet, TYPE::NS));
+    packet.answers.is_empty() && !has_authority(packet, TYPE::SOA) && !knows_name
+}
+
+/// Whether the response's authority section has a record of this type.
+fn has_authority(packet: &Packet<'_>, kind: TYPE) -> bool {
+    packet
+        .name_servers
+        .iter()
+        .any(|record| record.rdata.type_code() == kind)
 }
 
 fn target(data: &RData<'_>) -> Option<Target> {
     let RData::SRV(record) = data else {
         return None;
     };
+
     let host = record.target.to_string().to_ascii_lowercase();
     Some(Target {
         priority: record.priority,
@@ -316,6 +313,7 @@ fn ip(data: &RData<'_>) -> Option<IpAddr> {
 /// Selects targets by priority, and within a priority at random in proportion to weight.
 fn chosen(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Target> {
     let mut random = fastrand::Rng::with_seed(clock::entropy());
+
     // Each exponential draw is the smallest with a probability proportional to its rate. Weight 0
     // gets a small rate.
     let mut draw = |target: &Target| -random.f64().ln() / (f64::from(target.weight) + 0.01);
@@ -323,9 +321,11 @@ fn chosen(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Target> {
         .into_iter()
         .map(|target| (draw(&target), target))
         .collect();
-    drawn.cold_sort_by(|(a, one), (b, other)| {
-        one.priority.cmp(&other.priority).then(a.total_cmp(b))
+    drawn.cold_sort_by(|(left_draw, left), (right_draw, right)| {
+        let by_priority = left.priority.cmp(&right.priority);
+        by_priority.then(left_draw.total_cmp(right_draw))
     });
+
     if drawn.len() > count {
         random.shuffle(&mut drawn[count - HOSTS_AT_RANDOM..]);
     }
@@ -352,6 +352,7 @@ fn server_in(line: &str) -> Option<SocketAddr> {
     if words.next()? != "nameserver" {
         return None;
     }
+
     let host = words.next()?;
     // Accepts numeric scope ids, but not interface names.
     host.parse()

@@ -17,7 +17,7 @@ pub(in crate::driver) struct IdentityCrypto {
     pub(in crate::driver) key: Mutex<KeyState>,
 }
 
-/// Tracks signing failures. They are noted under the core's lock, so changes are logged later.
+/// Tracks signing failures. They are recorded under the core's lock, so changes are logged later.
 #[derive(Default)]
 pub(in crate::driver) struct KeyState {
     /// The number of identity reloads.
@@ -33,9 +33,15 @@ impl IdentityCrypto {
         let mut key = lock(&self.key);
         let was_failing = key.fault.is_some();
         key.fault = result.as_ref().err().cloned();
+
         if was_failing != result.is_err() {
-            key.news = Some(key.fault.clone().map_or(Ok(()), Err));
+            let change = match &result {
+                Ok(_) => Ok(()),
+                Err(error) => Err(error.clone()),
+            };
+            key.news = Some(change);
         }
+
         result.ok()
     }
 
@@ -119,11 +125,8 @@ impl CoreCrypto for IdentityCrypto {
     }
 
     fn term(&self, chain: &[u8]) -> Option<ChainTerm> {
-        self.in_force
-            .get()
-            .signer
-            .term_of(chain)
-            .map(|(end, renew_by)| chain_term(end, renew_by))
+        let (end, renew_by) = self.in_force.get().signer.term_of(chain)?;
+        Some(chain_term(end, renew_by))
     }
 }
 

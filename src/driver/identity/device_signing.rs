@@ -21,61 +21,82 @@ type Answer = fn(&mut Protocol, Option<Bytes>, Now);
 impl Running {
     /// Submits the core's next claim and record, without waiting for the key.
     pub(in crate::driver) fn feed_key(&self, protocol: &mut Protocol, now: Now) {
-        if let Some(message) = protocol.claim_to_sign()
-            && !self.submit(KeyUse::Claim, message, Protocol::claim_signed)
-        {
-            protocol.claim_signed(None, now);
+        if let Some(message) = protocol.claim_to_sign() {
+            let was_submitted = self.submit(KeyUse::Claim, message, Protocol::claim_signed);
+            if !was_submitted {
+                protocol.claim_signed(None, now);
+            }
         }
-        if let Some(message) = protocol.record_to_sign(now)
-            && !self.submit(KeyUse::Record, message, Protocol::record_signed)
-        {
-            protocol.record_signed(None, now);
+
+        if let Some(message) = protocol.record_to_sign(now) {
+            let was_submitted = self.submit(KeyUse::Record, message, Protocol::record_signed);
+            if !was_submitted {
+                protocol.record_signed(None, now);
+            }
         }
     }
 
-    /// Returns whether `answer` will be called.
+    /// Returns whether `handler` will be called.
     fn submit(&self, usage: KeyUse, message: Vec<u8>, handler: Answer) -> bool {
         let run = self.this.clone();
         let generation = self.crypto.generation();
+        let on_signed = move |result| {
+            if let Some(run) = run.upgrade() {
+                run.deliver_signature(result, generation, handler);
+            }
+        };
+
         let submitted = self
             .crypto
             .in_force
             .get()
             .signer
-            .submit(usage, message, move |signed| {
-                let Some(run) = run.upgrade() else { return };
-                let _clock = run.runtime.enter(); // a test may have paused it
-                run.step(|protocol, now| {
-                    // After a reload the core has asked the new key instead.
-                    if run.crypto.generation() == generation {
-                        handler(protocol, run.crypto.note(signed), now);
-                    }
-                });
-                run.note_progress();
-            });
-        let Err(fault) = submitted else { return true };
-        self.crypto.note(Err(fault));
-        false
+            .submit(usage, message, on_signed);
+        if let Err(reason) = submitted {
+            self.crypto.note(Err(reason));
+            return false;
+        }
+
+        true
+    }
+
+    /// Passes a signature to the core, unless the identity was reloaded since `generation`.
+    fn deliver_signature(&self, result: Result<Bytes, String>, generation: u64, handler: Answer) {
+        let _clock = self.runtime.enter(); // a test may have paused it
+
+        self.step(|protocol, now| {
+            // After a reload the core has sent the request to the new key instead.
+            if self.crypto.generation() == generation {
+                let signature = self.crypto.note(result);
+                handler(protocol, signature, now);
+            }
+        });
+        self.note_progress();
     }
 
     /// Waits for the first claim to be signed. No peer admits a node without one.
     pub(in crate::driver) async fn first_claim(&self) -> Result<(), Error> {
         let mut progress = self.waiting();
         let is_pending = || self.read_core(Protocol::has_signed_claim) == Some(false);
+
         let (_keep_blocked, blocker) = mpsc::sync_channel::<()>(0);
         if is_pending() && core_clock::paused().is_some() {
             // A blocking task keeps paused time from advancing while the key's thread works.
             spawn_blocking(move || blocker.recv_timeout(FIRST_CLAIM_MAX));
         }
+
         let answered = async {
-            while is_pending() && self.crypto.fault().is_none() && progress.changed().await.is_ok()
-            {
+            while is_pending() && self.crypto.fault().is_none() {
+                if progress.changed().await.is_err() {
+                    break;
+                }
             }
         };
         let _ = timeout(FIRST_CLAIM_MAX, answered).await; // checked next
         if !is_pending() {
             return Ok(());
         }
+
         let reason = self
             .crypto
             .fault()

@@ -1,4 +1,4 @@
-//! Polls the identity's files, reloads them when they change, and reports each fault once.
+//! Polls the identity's files, reloads them when they change, and reports each error once.
 //!
 //! File notifications miss changes on network file systems and where a symlinked directory is
 //! swapped (Kubernetes, Vault), so polling would be needed anyway. It reads a few kilobytes per
@@ -17,7 +17,7 @@ use crate::{
 
 /// How long the files must be unchanged before they are loaded, so that their writer has finished.
 const DEBOUNCE: Duration = Duration::from_millis(250);
-/// The most reads per poll while the files keep changing.
+/// The maximum number of reads per poll while the files keep changing.
 const READINGS_MAX: usize = 20;
 
 /// The results of earlier polls.
@@ -27,7 +27,7 @@ pub(in crate::driver) struct PolledFiles {
     secret: (u64, u64),
     /// The fingerprint of the contents in use.
     settled: Option<u128>,
-    /// The fault that was last reported.
+    /// The error that was last reported.
     rejected: Option<Rejected>,
     pub(super) looks: u64,
 }
@@ -57,12 +57,15 @@ pub(in crate::driver) async fn watch(driver: Weak<Driver>, paths: FilePaths, int
         let Some(upgraded) = driver.upgrade() else {
             return;
         };
+
         let rule = upgraded.setup().config.name_rule();
         let polled = lock(&upgraded.settings).watched.clone();
         drop(upgraded); // do not keep it alive while reading
+
         let Some(reading) = steady(&paths, rule, &polled).await else {
             return;
         };
+
         let Some(driver) = driver.upgrade() else {
             return;
         };
@@ -80,28 +83,38 @@ async fn steady(
 ) -> Option<Reading> {
     let secret = polled.secret;
     let applied = polled.settled;
+
     let mut last = None;
     for _ in 0..READINGS_MAX {
         let paths = paths.clone();
         let rule = rule.clone();
         let previous = last.clone();
-        let reading = spawn_blocking(move || {
+        let task = spawn_blocking(move || -> Reading {
             let files = Files::read(&paths)?;
             let contents = files.fingerprint(secret);
-            let is_steady = previous == Some(Ok(contents)) && applied != Some(contents);
-            Ok((contents, is_steady.then(|| files.load(rule.as_ref()))))
+
+            let is_stable = previous == Some(Ok(contents));
+            if !is_stable || applied == Some(contents) {
+                return Ok((contents, None));
+            }
+
+            Ok((contents, Some(files.load(rule.as_ref()))))
         });
-        let reading: Reading = reading.await.ok()?;
-        let current = reading
-            .as_ref()
-            .map(|(contents, _)| *contents)
-            .map_err(ToString::to_string);
-        if last.as_ref() == Some(&current) || current.as_ref().ok() == applied.as_ref() {
+        let reading = task.await.ok()?;
+
+        let current = match &reading {
+            Ok((contents, _)) => Ok(*contents),
+            Err(error) => Err(error.to_string()),
+        };
+        let is_stable = last.as_ref() == Some(&current);
+        if is_stable || current.as_ref().ok() == applied.as_ref() {
             return Some(reading);
         }
+
         last = Some(current);
         sleep(DEBOUNCE).await;
     }
+
     let source = std::io::Error::other("they keep changing");
     Some(Err(Error::System {
         action: "read the identity's files",
@@ -114,6 +127,7 @@ impl Driver {
     /// valid later.
     fn apply_files(&self, reading: Reading) {
         lock(&self.settings).watched.looks += 1;
+
         let (rejection, error) = match reading {
             Err(error) => (Rejected::Unreadable(error.to_string()), error),
             Ok((_, None)) => return,
@@ -132,12 +146,14 @@ impl Driver {
                 (Rejected::Contents(contents), error)
             }
         };
+
         let mut settings = lock(&self.settings);
         // If the earlier contents are restored, they must be checked again.
         settings.watched.settled = None;
         let is_new = settings.watched.rejected.as_ref() != Some(&rejection);
         settings.watched.rejected = Some(rejection);
         drop(settings);
+
         if is_new {
             self.report_failed_reload(&error);
         }

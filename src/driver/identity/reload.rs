@@ -1,5 +1,5 @@
 //! Reloads the identity, and applies newer revocation lists (CRLs) that peers send. Everything is
-//! validated first; after a fault the old identity stays in use.
+//! validated first; after an error the old identity stays in use.
 
 use std::{
     sync::{Arc, Weak},
@@ -29,7 +29,7 @@ pub(in crate::driver) struct Renewals {
     taken: u64,
     pub(in crate::driver) failed: u64,
     last: Option<SystemTime>,
-    /// The end of the issuer that the node serves.
+    /// The expiry of the issuer that the node serves.
     pub(super) issuer_end: Option<SystemTime>,
     /// Cached, because finding the issuer of a long list is slow.
     lists: Vec<ListStats>,
@@ -37,8 +37,8 @@ pub(in crate::driver) struct Renewals {
     refused: Option<Bytes>,
     /// The serial number of the node's certificate, if a list has revoked it.
     revoked: Option<String>,
-    /// The serial number of the node's certificate, while an issuer calls it revoked without proof
-    /// and none contradicts it.
+    /// The serial number of the node's certificate, while an issuer reports it as revoked without
+    /// proof and none contradicts it.
     #[cfg(any(feature = "authority", all(feature = "control", unix)))]
     pub(super) called_revoked: Option<String>,
 }
@@ -68,14 +68,16 @@ impl Settings {
         self.renewals.revoked = Some(identity.serial().into());
     }
 
-    /// A list that revokes this node never comes into force, so that fact is kept apart.
+    /// Marks the certificate as revoked if a list of `refused` revokes it. Such a list never
+    /// becomes active, so the fact is stored separately.
     fn note_refused_lists(&mut self, refused: &Identity) {
-        let current = self
-            .identity
-            .clone()
-            .map(|current| current.with_lists_of(refused));
-        if let Some(revoked) = current.filter(|current| current.is_revoked(clock::wall_now())) {
-            self.note_revoked(&revoked);
+        let Some(current) = self.identity.clone() else {
+            return;
+        };
+
+        let with_new_lists = current.with_lists_of(refused);
+        if with_new_lists.is_revoked(clock::wall_now()) {
+            self.note_revoked(&with_new_lists);
         }
     }
 }
@@ -91,7 +93,7 @@ fn list_stats(identity: &Identity) -> Vec<ListStats> {
 struct Reloaded {
     identity: Identity,
     closed: usize,
-    /// Why one of the given revocation lists was left out.
+    /// The reason why one of the supplied revocation lists was left out.
     outdated_list: Option<Error>,
 }
 
@@ -129,23 +131,24 @@ impl Driver {
         applied
     }
 
-    /// Whether the certificate in use is revoked, by a list or by the word of an issuer.
+    /// Whether the certificate in use is revoked, according to a list or to an issuer.
     #[cfg(any(feature = "authority", all(feature = "control", unix)))]
     pub(crate) fn is_revoked(&self) -> bool {
         let settings = lock(&self.settings);
-        let in_use = settings.identity.as_ref().map(Identity::serial);
-        let Renewals {
-            revoked,
-            called_revoked,
-            ..
-        } = &settings.renewals;
-        in_use.is_some() && (in_use == revoked.as_deref() || in_use == called_revoked.as_deref())
+        let Some(serial) = settings.identity.as_ref().map(Identity::serial) else {
+            return false;
+        };
+
+        let renewals = &settings.renewals;
+        renewals.revoked.as_deref() == Some(serial)
+            || renewals.called_revoked.as_deref() == Some(serial)
     }
 
     /// Validates a new identity and puts it in use.
     pub(super) fn apply_identity(&self, new: Identity) -> Result<(), Error> {
         let updating = lock(&self.updating);
         new.check_zone(self.setup().config.zone.as_deref())?;
+
         // Held throughout, so that concurrent reloads cannot interleave.
         let mut settings = lock(&self.settings);
         let policy = settings.policy;
@@ -153,6 +156,7 @@ impl Driver {
         let reloaded = self.renew(&mut settings, new, policy)?;
         drop(settings);
         drop(updating);
+
         reloaded.log();
         for warning in warnings {
             tracing::warn!(target: "phalanx::driver::identity_reload", "{warning}");
@@ -168,23 +172,19 @@ impl Driver {
     ) -> Result<Option<ConfigChange>, Error> {
         let setup = self.setup();
         let mut settings = lock(&self.settings);
+
         // An unrelated change must not restore an identity that `reload_identity` or a peer's list
         // has replaced.
-        let known = [&setup.checked.identity, &settings.given, &settings.identity];
-        let new = new.filter(|new| {
-            !known
-                .iter()
-                .copied()
-                .flatten()
-                .any(|known| known.holds(new))
-        });
+        let known_identities = [&setup.checked.identity, &settings.given, &settings.identity];
+        let new = new.filter(|new| !is_among(new, &known_identities));
+
         let mut change = None;
         let mut reloaded = None;
         if let Some(new) = new {
-            let old = settings
-                .identity
-                .as_ref()
-                .map_or_else(|| "none".into(), Identity::to_string);
+            let old = match &settings.identity {
+                Some(identity) => identity.to_string(),
+                None => "none".into(),
+            };
             reloaded = Some(self.renew(&mut settings, new.clone(), policy)?);
             change = Some(ConfigChange::new("identity", old, new.to_string()));
         } else if policy != settings.policy
@@ -195,8 +195,10 @@ impl Driver {
                 run.trust(identity, policy)?;
             }
         }
+
         settings.policy = policy;
         drop(settings);
+
         if let Some(reloaded) = reloaded {
             reloaded.log();
         }
@@ -212,7 +214,7 @@ impl Driver {
         let mut outdated_list = None;
         if let Some(supplied) = &settings.given {
             new.check_same_node(supplied)?;
-            // An outdated list never comes into force, so it need not hold up a renewal.
+            // An outdated list never becomes active, so it need not block a renewal.
             match new.check_successor(supplied) {
                 Err(error) if new.is_renewal_of(supplied) => outdated_list = Some(error),
                 checked => checked?,
@@ -224,14 +226,17 @@ impl Driver {
             Some(current) => new.clone().with_lists_of(current),
             None => new.clone(),
         };
+
         if let Err(error) = identity.check_usable(policy, clock::wall_now()) {
             settings.note_refused_lists(&identity);
             return Err(error);
         }
+
         let closed = match self.run() {
             Some(run) => run.reload(&identity, policy)?,
             None => 0,
         };
+
         settings.given = Some(match &settings.given {
             Some(supplied) => new.with_lists_of(supplied),
             None => new,
@@ -239,6 +244,7 @@ impl Driver {
         settings.set_identity(identity.clone());
         settings.renewals.taken += 1;
         settings.renewals.last = Some(clock::wall_now());
+
         Ok(Reloaded {
             identity,
             closed,
@@ -249,29 +255,24 @@ impl Driver {
     pub(in crate::driver) fn renewal_stats(&self, now: SystemTime) -> IdentityStats {
         let settings = lock(&self.settings);
         let not_after = settings.identity.as_ref().map(Identity::not_after);
-        let Renewals {
-            taken,
-            failed,
-            last,
-            lists,
-            issuer_end,
-            ..
-        } = &settings.renewals;
+        let renewals = &settings.renewals;
+
         IdentityStats {
             not_after,
             renew_by: settings.identity.as_ref().map(Identity::renew_by),
             days_left: not_after.map(|not_after| days_left(not_after, now)),
             looks: settings.watched.looks,
-            renewals: *taken,
-            failed_renewals: *failed,
-            last_renewal: *last,
-            issuer_not_after: *issuer_end,
-            revocation_lists: lists.iter().map(|list| list.at(now)).collect(),
+            renewals: renewals.taken,
+            failed_renewals: renewals.failed,
+            last_renewal: renewals.last,
+            issuer_not_after: renewals.issuer_end,
+            revocation_lists: renewals.lists.iter().map(|list| list.at(now)).collect(),
         }
     }
 
     pub(in crate::driver) fn report_failed_reload(&self, error: &Error) {
         lock(&self.settings).renewals.failed += 1;
+
         tracing::warn!(
             target: "phalanx::driver::identity_reload",
             error = %OneLine(&error),
@@ -282,6 +283,7 @@ impl Driver {
             EventKind::IdentityReloadFailed,
             EventData::Reason(error.to_string()),
         );
+
         #[cfg(feature = "authority")]
         self.enrolment.wake();
     }
@@ -306,22 +308,19 @@ impl Driver {
         }
     }
 
-    /// Adds the lists of an earlier run, unless they revoke this node, which its peers will tell
-    /// it.
+    /// Adds the lists of an earlier run, unless they revoke this node. Its peers will report that.
     pub(in crate::driver) fn take_saved_lists(&self, saved: &Identity) {
         let mut settings = lock(&self.settings);
         // The identity may have been reloaded meanwhile.
-        let Some(identity) = settings
-            .identity
-            .clone()
-            .map(|current| current.with_lists_of(saved))
-        else {
+        let Some(current) = settings.identity.clone() else {
             return;
         };
-        if identity
+
+        let identity = current.with_lists_of(saved);
+        let is_usable = identity
             .check_usable(settings.policy, clock::wall_now())
-            .is_ok()
-        {
+            .is_ok();
+        if is_usable {
             settings.set_identity(identity);
         }
     }
@@ -331,10 +330,12 @@ impl Driver {
         let Some(run) = self.run() else { return };
         let mut log = DeferredLogs::default();
         let has_state_dir = self.state_file().is_some();
+
         let mut settings = lock(&self.settings);
         let Some(current) = &settings.identity else {
             return;
         };
+
         let (verdict, failure) = match current.with_list_of_peer(&list.bytes, &list.age) {
             ListOutcome::Known => (ListVerdict::Known, None),
             ListOutcome::Bad(error) => {
@@ -374,13 +375,23 @@ impl Driver {
                 }
             },
         };
+
         drop(settings);
         drop(log);
+
         run.step(|protocol, now| protocol.list_judged(from, verdict, now));
         if let Some(error) = failure {
             self.report_failed_reload(&error);
         }
     }
+}
+
+fn is_among(identity: &Identity, candidates: &[&Option<Identity>]) -> bool {
+    candidates
+        .iter()
+        .copied()
+        .flatten()
+        .any(|candidate| candidate.holds(identity))
 }
 
 /// Learns intermediate CAs from peers' chains. With the roots alone, their revocation lists could
@@ -428,19 +439,27 @@ pub(in crate::driver) fn lists_of(identity: &Identity) -> Vec<List> {
     let lists = identity.lists();
     let mut announced = Vec::new();
     for list in &lists {
-        let others = lists
+        let plain_lists_of_issuer = lists
             .iter()
             .filter(|other| other.is_plain && other.issuer == list.issuer);
-        let is_newest = others.max_by_key(|other| &other.age) == Some(list);
-        let under = |issuer, is_alias| List {
-            issuer,
+        let is_newest = plain_lists_of_issuer.max_by_key(|other| &other.age) == Some(list);
+
+        let under_partition = List {
+            issuer: list.part,
             age: list.age.clone(),
             bytes: list.der.clone(),
-            is_alias,
+            is_alias: is_newest,
         };
-        announced.push(under(list.part, is_newest));
+        announced.push(under_partition);
+
         if is_newest {
-            announced.push(under(list.issuer, false));
+            let under_issuer = List {
+                issuer: list.issuer,
+                age: list.age.clone(),
+                bytes: list.der.clone(),
+                is_alias: false,
+            };
+            announced.push(under_issuer);
         }
     }
     announced

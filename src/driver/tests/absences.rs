@@ -3,24 +3,19 @@
 use super::*;
 use crate::DirectFault;
 
-/// Nodes that remember the dead for a minute. The first two are each other's seed, and the first
-/// that of the rest.
+/// Starts nodes that remember dead members for a minute. The first two are each other's seed, and
+/// the first is the seed of the others.
 async fn forgetful(world: &World, size: u8) -> Vec<Cluster> {
     let mut fleet = Vec::new();
     for number in 1..=size {
-        let config = world.config(
-            &format!("n{number}"),
-            number,
-            &[if number == 1 { 2 } else { 1 }],
-        );
-        fleet.push(
-            started(Config {
-                dead_node_reclaim: Duration::from_secs(60),
-                ..config
-            })
-            .await,
-        );
+        let seed = if number == 1 { 2 } else { 1 };
+        let config = Config {
+            dead_node_reclaim: Duration::from_secs(60),
+            ..world.config(&format!("n{number}"), number, &[seed])
+        };
+        fleet.push(started(config).await);
     }
+
     until("all see all", || {
         fleet.iter().all(|node| node.cluster_size() == fleet.len())
     })
@@ -35,16 +30,21 @@ async fn restart(node: &Cluster) {
 
 #[tokio::test(start_paused = true)]
 async fn a_send_that_a_stop_interrupts_says_whether_it_may_have_arrived() {
-    let (mut unsent, mut maybe_arrived) = (0, 0);
+    let mut unsent = 0;
+    let mut maybe_arrived = 0;
     for yields in 0..3 {
         let fleet = world(Weather::default()).fleet(2).await;
-        let (mut messages, to) = (fleet[1].messages("news").unwrap(), id("n2"));
-        let mut sending = Box::pin(fleet[0].send(&to, "news", "hello"));
+        let mut messages = fleet[1].messages("news").unwrap();
+        let receiver = id("n2");
+
+        let mut sending = Box::pin(fleet[0].send(&receiver, "news", "hello"));
         assert!(sending.as_mut().now_or_never().is_none());
         for _ in 0..yields {
             tokio::task::yield_now().await;
         }
-        match tokio::join!(fleet[0].stop(), sending).1 {
+        let (_, result) = tokio::join!(fleet[0].stop(), sending);
+
+        match result {
             Err(Error::NotRunning) => {
                 unsent += 1;
                 assert!(messages.next().now_or_never().is_none());
@@ -59,6 +59,7 @@ async fn a_send_that_a_stop_interrupts_says_whether_it_may_have_arrived() {
             other => panic!("{other:?}"),
         }
     }
+
     assert!(unsent > 0 && maybe_arrived > 0);
 }
 
@@ -67,8 +68,12 @@ async fn a_wait_that_a_stop_interrupts_is_dropped_before_the_caller_hears_of_it(
     let node = world(Weather::default()).node(1).await;
     let (sender, waiting) = tokio::sync::oneshot::channel::<()>();
     let mut wait = Box::pin(node.driver().within(Duration::from_secs(60), waiting));
-    assert!(wait.as_mut().now_or_never().is_none() && node.stop().now_or_never().is_none());
-    assert!(matches!(wait.now_or_never(), Some(Err(Error::NotRunning))) && sender.is_closed());
+    assert!(wait.as_mut().now_or_never().is_none());
+
+    assert!(node.stop().now_or_never().is_none());
+
+    assert!(matches!(wait.now_or_never(), Some(Err(Error::NotRunning))));
+    assert!(sender.is_closed());
 }
 
 mod slow {
@@ -78,16 +83,19 @@ mod slow {
     async fn the_dead_are_forgotten_although_the_others_restart_in_turn() {
         let world = world(Weather::default());
         let mut fleet = forgetful(&world, 3).await;
+
         world.network.group(address(3), 1);
         fleet.pop();
         until("it is dead", || {
             fleet.iter().all(|node| holds(node, "n3", NodeStatus::Dead))
         })
         .await;
+
         for node in fleet.iter().cycle().take(6) {
             restart(node).await;
             sleep(Duration::from_secs(20)).await;
         }
+
         assert!(fleet.iter().all(|node| node.explain(&id("n3")).is_none()));
     }
 
@@ -96,15 +104,15 @@ mod slow {
         for seed_restarts in [false, true] {
             let world = world(Weather::default());
             let fleet = forgetful(&world, 4).await;
+
             world.network.group(address(4), 1);
             until("it is forgotten", || {
-                fleet
-                    .iter()
-                    .map(|node| node.all_nodes().len())
-                    .eq([3, 3, 3, 1])
+                let known_counts = fleet.iter().map(|node| node.all_nodes().len());
+                known_counts.eq([3, 3, 3, 1])
             })
             .await;
             sleep(Duration::from_secs(20)).await; // until the last dial has failed
+
             if seed_restarts {
                 restart(&fleet[0]).await;
             }

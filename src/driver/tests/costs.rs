@@ -1,4 +1,5 @@
-//! Counts the packets of whole nodes on paused time, where the machine's load does not change them.
+//! Counts the packets of complete nodes on paused time, where the machine's load does not change
+//! them.
 
 use std::time::Duration;
 
@@ -26,21 +27,23 @@ mod slow {
         clock::let_wall_follow_tokio();
         let nodes = TestCluster::start(NODES).await.unwrap();
         sleep(Duration::from_secs(20)).await;
+
         let before = packets_sent(&nodes);
         for update in 0..UPDATES {
-            nodes[update % NODES]
+            let writer = &nodes[update % NODES];
+            writer
                 .broadcast("updates", update.to_string(), &update)
                 .unwrap();
             sleep(Duration::from_millis(100)).await;
         }
+
         let packets = packets_sent(&nodes) - before;
         let deliveries = (NODES * UPDATES) as u64;
         println!("{packets} packets for {deliveries} deliveries");
-        assert!(
-            nodes
-                .iter()
-                .all(|node| node.stats().gossip.counters.records_held == UPDATES as u64)
-        );
+
+        for node in nodes.iter() {
+            assert_eq!(node.stats().gossip.counters.records_held, UPDATES as u64);
+        }
         assert!(packets < 5 * deliveries);
     }
 }

@@ -32,22 +32,23 @@ const REQUIRED: Setup<'_> = Setup {
 
 impl Setup<'_> {
     async fn start(self, world: &World, numbers: RangeInclusive<u8>) -> Vec<Cluster> {
-        let configs = numbers.map(|number| {
-            let config = world.config(&format!("n{number}"), number, &[1, 2, 3, 4, 5, 6]);
-            Config {
-                seeds: if self.has_name {
-                    vec![NAME.into()]
-                } else {
-                    config.seeds.clone()
-                },
-                zone: Some(format!("z{}", number.div_ceil(2))),
-                require_most_seeds: self.is_required,
-                persist_state: self.state_dir.is_some(),
-                state_dir: self.state_dir.map(Into::into),
-                ..config
-            }
-        });
+        let configs = numbers.map(|number| self.config(world, number));
         join_all(configs.map(started)).await
+    }
+
+    fn config(self, world: &World, number: u8) -> Config {
+        let mut config = world.config(&format!("n{number}"), number, &[1, 2, 3, 4, 5, 6]);
+        if self.has_name {
+            config.seeds = vec![NAME.into()];
+        }
+
+        Config {
+            zone: Some(format!("z{}", number.div_ceil(2))),
+            require_most_seeds: self.is_required,
+            persist_state: self.state_dir.is_some(),
+            state_dir: self.state_dir.map(Into::into),
+            ..config
+        }
     }
 }
 
@@ -58,9 +59,8 @@ fn network() -> World {
 }
 
 fn publish(world: &World, numbers: RangeInclusive<u8>) {
-    world
-        .network
-        .set_name(NAME, vec![numbers.map(address).collect()]);
+    let addresses = numbers.map(address).collect();
+    world.network.set_name(NAME, vec![addresses]);
 }
 
 /// Closes or opens the firewall around the third zone.
@@ -147,6 +147,7 @@ mod slow {
                 has_name,
                 ..REQUIRED
             };
+
             let all_nodes = setup.start(&world, 1..=6).await;
             assert_eq!(silent_seeds(&all_nodes).await, [0; 6]);
             join_all(all_nodes.iter().map(Cluster::stop)).await;
@@ -192,6 +193,7 @@ mod slow {
             has_name: true,
             ..REQUIRED
         };
+
         let pods = setup.start(&world, 1..=2).await;
         sleep(WAIT).await;
         assert!(!pods.iter().any(Cluster::is_synced));

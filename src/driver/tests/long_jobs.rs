@@ -1,4 +1,4 @@
-//! Long jobs keep their cryptography outside the core's lock, and let the program's tasks run
+//! Long jobs keep their cryptography outside the core's lock, and let the application's tasks run
 //! between their steps.
 
 use std::{future::poll_fn, pin::pin, time::Duration};
@@ -20,17 +20,20 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 fn records(writer: &Cluster, count: u64) -> Vec<SyncableState> {
     let value = Value::encode(&[0_u8; 32]).unwrap();
-    let keys = (0..count).map(|number| format!("{number:016}"));
-    keys.map(|key| {
-        SyncableState::new(
+
+    let mut records = Vec::new();
+    for number in 0..count {
+        let key = format!("{number:016}");
+        let version = writer.next_version();
+        records.push(SyncableState::new(
             "routes",
             key,
             value.clone(),
-            writer.next_version(),
+            version,
             writer.node_id(),
-        )
-    })
-    .collect()
+        ));
+    }
+    records
 }
 
 fn stored(node: &Cluster) -> u64 {
@@ -40,24 +43,23 @@ fn stored(node: &Cluster) -> u64 {
 }
 
 async fn signing(config: Config) -> Cluster {
-    started(Config {
+    let config = Config {
         sign: Sign::All,
         ..config
-    })
-    .await
+    };
+    started(config).await
 }
 
-/// Watches the records in a task. Returns the most that were stored but not yet read.
+/// Watches the records in a task. Returns the maximum number that were stored but not yet read.
 fn greatest_lag(node: &Cluster, count: u64) -> tokio::task::JoinHandle<u64> {
     let mut changes = node.watch(&"routes".into());
     let node = node.clone();
+
     tokio::spawn(async move {
         let mut lag = 0;
         for read_count in 0..count {
-            assert!(
-                changes.next().await.unwrap().record().is_some(),
-                "the watch has lagged"
-            );
+            let change = changes.next().await.unwrap();
+            assert!(change.record().is_some(), "the watch has lagged");
             lag = lag.max(stored(&node) - read_count);
         }
         lag
@@ -70,16 +72,19 @@ async fn relayed_and_synced_records_are_verified_outside_the_lock() {
     let writer = signing(world.config("n1", 1, &[])).await;
     let peer = signing(world.config("n2", 2, &[1])).await;
     peer.wait_synced(LIMIT).await.unwrap();
+
     // A datagram, and then batches on a stream.
     for count in [1, 300] {
         writer.broadcast_many(records(&writer, count)).unwrap();
         until("the peer has the records", || stored(&peer) == count).await;
     }
+
     // With a new certificate in the writer's claim, the old one comes in the frame of the first
     // records.
     writer.stop().await.unwrap();
     let restarted = signing(world.config("n1", 1, &[2])).await;
     until("the joiner has the records", || stored(&restarted) == 300).await;
+
     for node in [peer, restarted] {
         assert_eq!(node.driver().read_core(Protocol::verified_in_core), Some(0));
     }
@@ -93,22 +98,26 @@ async fn the_verification_of_a_packet_yields_after_eight_signatures() {
         .broadcast_many_flushed(records(&writer, 80), LIMIT)
         .await
         .unwrap();
-    let save = |core: &mut Protocol, now| {
-        core.snapshot_slice(&"routes".into(), &mut Written::default(), now)
-    };
-    let Some(Slice::Last(packet)) = writer.driver().command(save) else {
+
+    let slice = writer
+        .driver()
+        .command(|core, now| core.snapshot_slice(&"routes".into(), &mut Written::default(), now));
+    let Some(Slice::Last(packet)) = slice else {
         panic!("the records fit a slice")
     };
+
     let node = signing(world.config("n2", 2, &[])).await;
     let run = node.driver().run().unwrap();
     let from = id("n1");
     let mut verifying = pin!(verify_unlocked(&run, &from, &packet));
+
     let mut polls = 0;
     poll_fn(|cx| {
         polls += 1;
         verifying.as_mut().poll(cx)
     })
     .await;
+
     assert_eq!(polls, 10);
 }
 
@@ -117,10 +126,12 @@ async fn a_watch_gets_turns_during_a_flushed_batch() {
     let world = world(Weather::default());
     let writer = world.node(1).await;
     let lag = greatest_lag(&writer, 5_000);
+
     writer
         .broadcast_many_flushed(records(&writer, 5_000), LIMIT)
         .await
         .unwrap();
+
     let lag = lag.await.unwrap();
     assert!(lag <= 1_024, "{lag}");
 }
@@ -130,7 +141,9 @@ async fn a_long_batch_is_written_in_slices_of_512() {
     let world = world(Weather::default());
     let writer = world.node(1).await;
     tokio::time::sleep(LIMIT).await;
+
     writer.broadcast_many(records(&writer, 5_000)).unwrap();
+
     // Time stands still, so only the first slice was flushed.
     assert_eq!(writer.stats().gossip.counters.records_spread, 512);
 }
@@ -143,14 +156,12 @@ async fn the_limit_on_types_holds_across_the_slices_of_a_batch() {
     for (number, record) in batch.iter_mut().enumerate() {
         record.state_type = format!("type-{}", number / 30).as_str().into();
     }
-    assert!(matches!(
-        writer.broadcast_many(batch.clone()),
-        Err(Error::TooManyTypes { .. })
-    ));
-    assert!(matches!(
-        writer.broadcast_many_flushed(batch, LIMIT).await,
-        Err(Error::TooManyTypes { .. })
-    ));
+
+    let result = writer.broadcast_many(batch.clone());
+    assert!(matches!(result, Err(Error::TooManyTypes { .. })));
+
+    let result = writer.broadcast_many_flushed(batch, LIMIT).await;
+    assert!(matches!(result, Err(Error::TooManyTypes { .. })));
     assert_eq!(stored(&writer), 0);
 }
 
@@ -165,9 +176,11 @@ mod slow {
             .broadcast_many_flushed(records(&writer, 20_000), LIMIT)
             .await
             .unwrap();
+
         let joiner = Cluster::new(world.config("n2", 2, &[1])).unwrap();
         let lag = greatest_lag(&joiner, 20_000);
         joiner.start().await.unwrap();
+
         let lag = lag.await.unwrap();
         assert!(lag <= 1_024, "{lag}");
     }

@@ -49,6 +49,7 @@ impl SigningKey for Gated {
             *gate = Gate::Reached;
             gate = self.opened.wait(gate).unwrap();
         }
+
         let signer = self
             .key
             .choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
@@ -63,12 +64,12 @@ async fn soon(label: &str, condition: impl FnMut() -> bool) {
 }
 
 fn gated(authority: &Authority, name: &str) -> (Identity, Arc<Gated>) {
-    let (issued, dir) = (
-        authority.issue(&id(name)).unwrap(),
-        tempfile::tempdir().unwrap(),
-    );
+    let issued = authority.issue(&id(name)).unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let files = issued.write_to(dir.path()).unwrap();
-    let [ca, cert] = [files.ca, files.cert].map(|path| std::fs::read(path).unwrap());
+    let ca = std::fs::read(files.ca).unwrap();
+    let cert = std::fs::read(files.cert).unwrap();
+
     let secret = issued.secret().unwrap().clone_key();
     let key = crate::identity::provider()
         .key_provider
@@ -79,10 +80,9 @@ fn gated(authority: &Authority, name: &str) -> (Identity, Arc<Gated>) {
         gate: Mutex::new(Gate::Open),
         opened: Condvar::new(),
     });
-    (
-        Identity::from_signing_key(&ca, &cert, Arc::clone(&key) as _).unwrap(),
-        key,
-    )
+
+    let identity = Identity::from_signing_key(&ca, &cert, Arc::clone(&key) as _).unwrap();
+    (identity, key)
 }
 
 fn on_loopback(identity: Identity) -> Config {
@@ -97,8 +97,25 @@ fn on_loopback(identity: Identity) -> Config {
 }
 
 fn join(dialler: &Cluster, seed: &Cluster) -> tokio::task::JoinHandle<usize> {
-    let (dialler, seed) = (dialler.clone(), seed.local_node().address.to_string());
+    let dialler = dialler.clone();
+    let seed = seed.local_node().address.to_string();
     tokio::spawn(async move { dialler.join(&[seed]).await.unwrap() })
+}
+
+/// Writes the key `k` of a type in a task, which ends when the record is flushed.
+fn spawn_flushed_write(node: &Cluster, state_type: &str) -> tokio::task::JoinHandle<usize> {
+    let node = node.clone();
+    let record = SyncableState::new(
+        state_type,
+        "k",
+        Value::NIL,
+        node.next_version(),
+        node.node_id(),
+    );
+    tokio::spawn(async move {
+        let flushed = node.broadcast_many_flushed(vec![record], LIMIT).await;
+        flushed.unwrap()
+    })
 }
 
 fn has(node: &Cluster, state_type: &str, key: &str) -> bool {
@@ -121,6 +138,7 @@ impl Pair {
         change(&mut config);
         let slow = started(config).await;
         let peer = started(on_loopback(authority.issue(&id("peer")).unwrap())).await;
+
         assert_eq!(join(&peer, &slow).await.unwrap(), 1);
         key.set(Gate::Closed);
         Self {
@@ -146,14 +164,17 @@ async fn a_node_serves_its_peers_while_a_handshake_in_either_direction_waits_for
     for dials in [false, true] {
         let pair = Pair::new(|_| ()).await;
         let newcomer = started(on_loopback(pair.authority.issue(&id("new")).unwrap())).await;
+
         let joining = if dials {
             join(&pair.slow, &newcomer)
         } else {
             join(&newcomer, &pair.slow)
         };
         pair.key.reached().await;
+
         pair.exchange_unsigned_records().await;
         assert!(!joining.is_finished());
+
         pair.key.set(Gate::Open);
         assert_eq!(joining.await.unwrap(), 1);
     }
@@ -162,24 +183,21 @@ async fn a_node_serves_its_peers_while_a_handshake_in_either_direction_waits_for
 #[tokio::test]
 async fn only_signed_records_claims_and_their_flush_wait_for_the_key() {
     let pair = Pair::new(|_| ()).await;
-    let flush = |of: &str| {
-        let slow = pair.slow.clone();
-        let record = SyncableState::new(of, "k", Value::NIL, slow.next_version(), slow.node_id());
-        tokio::spawn(async move {
-            slow.broadcast_many_flushed(vec![record], LIMIT)
-                .await
-                .unwrap()
-        })
-    };
     let is_tagged = || !pair.peer.all_nodes()[&id("slow")].tags.is_empty();
-    let signed = flush("signed");
+
+    let signed = spawn_flushed_write(&pair.slow, "signed");
     pair.key.reached().await;
-    pair.slow
-        .set_tags([("rack".into(), "r1".into())].into())
-        .unwrap();
-    assert_eq!(flush("plain").await.unwrap(), 1);
+    let tags = [("rack".into(), "r1".into())].into();
+    pair.slow.set_tags(tags).unwrap();
+
+    let unsigned = spawn_flushed_write(&pair.slow, "plain");
+    assert_eq!(unsigned.await.unwrap(), 1);
     pair.exchange_unsigned_records().await;
-    assert!(!signed.is_finished() && !has(&pair.peer, "signed", "k") && !is_tagged());
+
+    assert!(!signed.is_finished());
+    assert!(!has(&pair.peer, "signed", "k"));
+    assert!(!is_tagged());
+
     pair.key.set(Gate::Open);
     assert_eq!(signed.await.unwrap(), 1);
     soon("both arrive", || {
@@ -197,8 +215,10 @@ async fn a_reload_replaces_a_key_that_hangs() {
             key,
             peer,
         } = Pair::new(|_| ()).await;
+
         slow.broadcast("signed", "k", &1).unwrap();
         key.reached().await;
+
         let replacement = if is_device {
             gated(&authority, "slow").0
         } else {
@@ -214,16 +234,36 @@ async fn a_reload_replaces_a_key_that_hangs() {
 async fn a_start_awaits_its_first_claim_and_fails_with_the_key() {
     let (identity, key) = gated(&Authority::generate("edge").unwrap(), "slow");
     let slow = Cluster::new(on_loopback(identity)).unwrap();
-    let start = async |final_state| {
-        key.set(Gate::Closed);
-        tokio::join!(slow.start(), key.reached().map(|()| key.set(final_state))).0
-    };
-    let error = start(Gate::Broken).await.unwrap_err().to_string();
+
+    let error = start_gated(&slow, &key, Gate::Broken)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("the token was pulled out"), "{error}");
+    assert!(!slow.is_running(), "{error}");
+
     assert!(
-        error.contains("the token was pulled out") && !slow.is_running(),
-        "{error}"
+        start_gated(&slow, &key, Gate::Open)
+            .await
+            .unwrap()
+            .is_some()
     );
-    assert!(start(Gate::Open).await.unwrap().is_some());
+}
+
+/// Starts a node with its gate closed, and sets the gate to `final_state` once the key is needed.
+async fn start_gated(
+    node: &Cluster,
+    key: &Gated,
+    final_state: Gate,
+) -> Result<Option<crate::Started>, Error> {
+    key.set(Gate::Closed);
+    let release = async {
+        key.reached().await;
+        key.set(final_state);
+    };
+
+    let (result, ()) = tokio::join!(node.start(), release);
+    result
 }
 
 mod slow {
@@ -232,14 +272,18 @@ mod slow {
     #[tokio::test]
     async fn a_persisted_record_that_was_not_signed_before_a_stop_is_signed_after_the_start() {
         let dir = tempfile::tempdir().unwrap();
-        let persist = |config: &mut Config| {
-            (config.state_dir, config.persist_state) = (Some(dir.path().into()), true);
-        };
+        let pair = Pair::new(|config: &mut Config| {
+            config.state_dir = Some(dir.path().into());
+            config.persist_state = true;
+        })
+        .await;
         let Pair {
             slow, key, peer, ..
-        } = Pair::new(persist).await;
+        } = pair;
+
         slow.broadcast("signed", "k", &1).unwrap();
         slow.stop().await.unwrap();
+
         key.set(Gate::Open);
         slow.start().await.unwrap();
         soon("it arrives", || has(&peer, "signed", "k")).await;

@@ -1,5 +1,5 @@
 //! Dials the addresses of one seed that lead to no member. Any of them may be in another partition,
-//! so a success at one address does not spare the others.
+//! so a success at one address is no reason to skip the others.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -20,18 +20,18 @@ use crate::{
 
 /// How many addresses of one seed are dialled at a time.
 pub(super) const DIALS: usize = 16;
-/// The fewest addresses that an attempt tries again once the seed has led to a member. Each dial
-/// sends about 12 kB.
+/// The minimum number of addresses that an attempt tries again once the seed has led to a member.
+/// Each dial sends about 12 kB.
 const RETRIES_MIN: usize = 2;
-/// The most addresses that are remembered although the seed's latest answer lacks them. A name
-/// server may show a sample.
+/// The maximum number of addresses that are remembered although they are missing from the seed's
+/// latest answer. A name server may return only a sample.
 const ABSENT_MAX: usize = 1_024;
 
 /// The dials of one seed, over all its attempts.
 pub(super) struct SeedDialler {
     /// The seed's number in the core.
     number: u64,
-    /// The seed stands for a member, which the core watches. So one of its addresses is dialled
+    /// The seed represents a member, which the core watches. So one of its addresses is dialled
     /// even if all are known.
     needs_member: bool,
     /// Receives the first success as soon as there is one, or else the outcome of the first
@@ -58,6 +58,11 @@ impl SeedDialler {
         origin: &SeedOrigin,
         first_outcome: mpsc::Sender<SeedOutcome>,
     ) -> Self {
+        let count = match origin {
+            SeedOrigin::Known(_) => None,
+            _ => Some(SeedCount::unresolved(origin.shown())),
+        };
+
         Self {
             number,
             needs_member: matches!(origin, SeedOrigin::Seed(_)),
@@ -66,8 +71,7 @@ impl SeedDialler {
             own: BTreeSet::new(),
             tried: SmallMap::new(),
             last_dial: 0,
-            count: (!matches!(origin, SeedOrigin::Known(_)))
-                .then(|| SeedCount::unresolved(origin.shown())),
+            count,
             log: SeedLog::new(node, origin.shown()),
         }
     }
@@ -97,11 +101,13 @@ impl SeedDialler {
     ) -> SeedOutcome {
         let (addresses, local) = usable(run, groups, &mut self.log);
         self.forget_outdated(run, &addresses);
+
         let memberless = self.strangers(run, &addresses);
         let (mut failed, untried): (Vec<_>, Vec<_>) = memberless
             .iter()
             .partition(|address| self.tried.contains_key(address));
         failed.cold_sort_by_key(|address| self.tried.get(address));
+
         let mut outcome = SeedOutcome::Known;
         if !untried.is_empty() {
             run.step(|protocol, _| protocol.search_seed(self.number));
@@ -110,21 +116,27 @@ impl SeedDialler {
             failed.truncate(DIALS);
             outcome = self.dial(run, &failed, dial_timeout, outcome).await;
         } else if !failed.is_empty() {
-            // Stale addresses must not fill a thin link, and a patient dial repeats its packets
-            // seldom.
-            failed.truncate((failed.len() / DIALS).clamp(RETRIES_MIN, DIALS));
+            // Stale addresses must not fill a low-bandwidth link, and a dial with a long timeout
+            // seldom repeats its packets.
+            let retries = (failed.len() / DIALS).clamp(RETRIES_MIN, DIALS);
+            failed.truncate(retries);
             outcome = self.dial(run, &failed, limits::HANDSHAKE, outcome).await;
         } else if self.needs_member && self.met.is_empty() {
             let sample = &addresses[..addresses.len().min(RETRIES_MIN)];
             outcome = self.dial(run, sample, dial_timeout, outcome).await;
         }
+
         self.log_members(run, &addresses);
         let memberless = self.strangers(run, &addresses);
-        let left = memberless.len();
+        let memberless_count = memberless.len();
         self.recount(addresses.iter().chain(&local), memberless);
 
+        let leads_to_member = memberless_count + self.own.len() < addresses.len();
+        if memberless_count > 0 && leads_to_member {
+            return outcome.in_part();
+        }
+
         match self.met.values().next() {
-            _ if 0 < left && left + self.own.len() < addresses.len() => outcome.in_part(),
             Some((node, _)) if self.needs_member => SeedOutcome::Joined(node.clone()),
             _ => outcome,
         }
@@ -156,21 +168,24 @@ impl SeedDialler {
     async fn search(&mut self, run: &Arc<Running>, mut addresses: Vec<SocketAddr>) -> SeedOutcome {
         let mut outcome = SeedOutcome::Known;
         let mut dial_timeout = limits::HANDSHAKE;
+
         while !addresses.is_empty() {
             let next_batch_at = clock::monotonic() + limits::ANSWER;
             let remaining = addresses.split_off(addresses.len().min(DIALS));
             outcome = self.dial(run, &addresses, dial_timeout, outcome).await;
+
             if !remaining.is_empty() {
                 // A push-pull brings the members in that time.
                 tokio::time::sleep_until(next_batch_at).await;
             }
+
             addresses = self.strangers(run, &remaining);
             dial_timeout = limits::ANSWER; // 1,000 silent addresses then take a minute
         }
         outcome
     }
 
-    /// Dials addresses at once, and merges the results into `outcome`.
+    /// Dials addresses concurrently, and merges the results into `outcome`.
     async fn dial(
         &mut self,
         run: &Arc<Running>,
@@ -185,6 +200,7 @@ impl SeedDialler {
             let run = Arc::clone(run);
             dials.spawn(async move { (address, run.dial_seed(address, dial_timeout).await) });
         }
+
         // A dial is aborted only when the node stops.
         while let Some(Ok((address, result))) = dials.join_next().await {
             outcome = self.note_dial(run, address, result, outcome);
@@ -223,10 +239,9 @@ impl SeedDialler {
     /// The addresses at which no member is known.
     fn strangers(&self, run: &Running, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
         let members = run.read_core(Protocol::peer_addresses).unwrap_or_default();
-        let unmet = addresses
+        addresses
             .iter()
-            .filter(|address| !self.met.contains_key(address) && !self.own.contains(address));
-        unmet
+            .filter(|address| !self.met.contains_key(address) && !self.own.contains(address))
             .filter(|address| !members.contains(address))
             .copied()
             .collect()
@@ -234,26 +249,28 @@ impl SeedDialler {
 
     /// Logs the addresses that have needed no dial.
     fn log_members(&mut self, run: &Running, addresses: &[SocketAddr]) {
-        // A seed that lacks its member is dialled in any case.
+        // A seed whose member is missing is dialled in any case.
         if !debug_log::is_on() || (self.needs_member && self.met.is_empty()) {
             return;
         }
+
         let members = run.read_core(Protocol::peer_addresses).unwrap_or_default();
-        for address in addresses
-            .iter()
-            .filter(|address| members.contains(address) && !self.met.contains_key(address))
-        {
-            self.log
-                .skipped(*address, "a member has this address already");
+        for address in addresses {
+            if members.contains(address) && !self.met.contains_key(address) {
+                self.log
+                    .skipped(*address, "a member has this address already");
+            }
         }
     }
 
     fn forget_outdated(&mut self, run: &Running, addresses: &[SocketAddr]) {
         let listed: BTreeSet<_> = addresses.iter().copied().collect();
+
         self.own.clear();
         self.met.retain(|address, (node, epoch)| {
             listed.contains(address) && present_epoch(run, node) == Some(*epoch)
         });
+
         if self.tried.len() > listed.len() + ABSENT_MAX {
             self.tried.retain(|address, _| listed.contains(address));
         }
@@ -270,8 +287,9 @@ fn usable(run: &Running, groups: Found, log: &mut SeedLog) -> (Vec<SocketAddr>, 
         addresses.extend(group);
         random.shuffle(&mut addresses[start..]);
     }
+
     // Skip addresses of a family that the socket cannot reach. If there are no others, their dials
-    // name that fault.
+    // report the mismatch.
     if addresses.iter().any(|address| has_way(run, *address)) {
         for address in addresses.extract_if(.., |address| !has_way(run, *address)) {
             log.skipped(address, "bind-address has the other IP version");
@@ -291,15 +309,18 @@ fn has_way(run: &Running, address: SocketAddr) -> bool {
     reachability::wrong_family(run.bound.ip(), address).is_none()
 }
 
-/// The epoch of a live member that is connected or, with an overlay, alive: its own neighbours
-/// watch that one.
+/// The epoch of a live member that is connected. With an overlay it suffices that the member is
+/// alive, since its own neighbours watch it.
 fn present_epoch(run: &Running, node: &NodeId) -> Option<u64> {
     let (member, has_overlay) =
         run.read_core(|protocol| (protocol.node(node), protocol.has_overlay()))?;
-    let member =
-        member.filter(|member| matches!(member.status, NodeStatus::Alive | NodeStatus::Suspect))?;
-    let is_present =
-        run.remote_of(node).is_some() || has_overlay && member.status == NodeStatus::Alive;
+    let member = member?;
+    if !matches!(member.status, NodeStatus::Alive | NodeStatus::Suspect) {
+        return None;
+    }
+
+    let is_connected = run.remote_of(node).is_some();
+    let is_present = is_connected || (has_overlay && member.status == NodeStatus::Alive);
     is_present.then_some(member.epoch)
 }
 
@@ -309,6 +330,7 @@ fn is_own(run: &Running, address: SocketAddr) -> bool {
     if address == bound || address == canonical(run.advertised()) {
         return true;
     }
-    // Bound to every address of the host: it is ours if the host has it.
+
+    // A wildcard socket receives at every address of the host.
     bound.ip().is_unspecified() && address.port() == bound.port() && is_local(address.ip())
 }

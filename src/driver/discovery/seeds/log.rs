@@ -1,5 +1,5 @@
-//! Logs at `debug` what becomes of a seed and of each of its addresses. A retry with the same
-//! result makes no line.
+//! Logs the results of a seed and of each of its addresses at `debug`. A retry with the same result
+//! is not logged.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,13 +8,14 @@ use std::{
 
 use crate::{Error, NodeId, types::error::OneLine, util::debug_log};
 
-/// The most results that are remembered. Beyond that all are forgotten, and so logged once more.
+/// The maximum number of remembered results. Beyond that all are forgotten, and so logged once
+/// more.
 const RESULTS_MAX: usize = 4_096;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum SeedTopic {
     Lookup,
-    /// The unusable lines of a file, or entries of a program's source.
+    /// The unusable lines of a file, or entries of an application's source.
     Entries,
     Address(SocketAddr),
 }
@@ -24,8 +25,8 @@ pub(super) struct SeedLog {
     seed: String,
     /// The last result of each topic, unless that was a failure.
     results: BTreeMap<SeedTopic, String>,
-    /// The failures since then. Short and patient dials take turns, and describe one fault in
-    /// different words.
+    /// The failures since then. Dials with short and long timeouts alternate, and describe one
+    /// problem in different words.
     failures: BTreeSet<(SeedTopic, String)>,
 }
 
@@ -40,14 +41,21 @@ impl SeedLog {
     }
 
     pub(super) fn resolved(&mut self, addresses: usize) {
-        if self.note_result(SeedTopic::Lookup, &addresses.to_string()) {
-            let Self { node, seed, .. } = &*self;
-            tracing::debug!(target: "phalanx::driver::seeds", %node, seed, addresses, "a seed was resolved");
+        let needs_line = self.note_result(SeedTopic::Lookup, &addresses.to_string());
+        if needs_line {
+            tracing::debug!(
+                target: "phalanx::driver::seeds",
+                node = %self.node,
+                seed = self.seed,
+                addresses,
+                "a seed was resolved"
+            );
         }
     }
 
     pub(super) fn unresolved(&mut self, error: &Error) {
-        if self.note_failure(SeedTopic::Lookup, error) {
+        let needs_line = self.note_failure(SeedTopic::Lookup, error);
+        if needs_line {
             tracing::debug!(
                 target: "phalanx::driver::seeds",
                 node = %self.node,
@@ -62,8 +70,10 @@ impl SeedLog {
         if errors.is_empty() {
             self.note_result(SeedTopic::Entries, "");
         }
+
         for error in errors {
-            if self.note_failure(SeedTopic::Entries, error) {
+            let needs_line = self.note_failure(SeedTopic::Entries, error);
+            if needs_line {
                 tracing::debug!(
                     target: "phalanx::driver::seeds",
                     node = %self.node,
@@ -76,7 +86,8 @@ impl SeedLog {
     }
 
     pub(super) fn skipped(&mut self, address: SocketAddr, reason: &str) {
-        if self.note_result(SeedTopic::Address(address), reason) {
+        let needs_line = self.note_result(SeedTopic::Address(address), reason);
+        if needs_line {
             tracing::debug!(
                 target: "phalanx::driver::seeds::dialling",
                 node = %self.node,
@@ -89,7 +100,8 @@ impl SeedLog {
     }
 
     pub(super) fn failed(&mut self, address: SocketAddr, error: &Error) {
-        if self.note_failure(SeedTopic::Address(address), error) {
+        let needs_line = self.note_failure(SeedTopic::Address(address), error);
+        if needs_line {
             tracing::debug!(
                 target: "phalanx::driver::seeds::dialling",
                 node = %self.node,
@@ -102,7 +114,8 @@ impl SeedLog {
     }
 
     pub(super) fn joined(&mut self, address: SocketAddr, peer: &NodeId) {
-        if self.note_result(SeedTopic::Address(address), peer.as_str()) {
+        let needs_line = self.note_result(SeedTopic::Address(address), peer.as_str());
+        if needs_line {
             tracing::debug!(
                 target: "phalanx::driver::seeds::dialling",
                 node = %self.node,
@@ -115,34 +128,41 @@ impl SeedLog {
     }
 
     pub(super) fn ended(&self, reason: &str) {
-        let Self { node, seed, .. } = self;
-        tracing::debug!(target: "phalanx::driver::seeds", %node, seed, why = reason, "a seed is no longer dialled");
+        tracing::debug!(
+            target: "phalanx::driver::seeds",
+            node = %self.node,
+            seed = self.seed,
+            why = reason,
+            "a seed is no longer dialled"
+        );
     }
 
-    /// Returns whether the result needs a line.
+    /// Stores the result, and returns whether it needs a line.
     fn note_result(&mut self, topic: SeedTopic, result: &str) -> bool {
         self.make_room();
         if !debug_log::is_on() || self.results.get(&topic).is_some_and(|last| last == result) {
             return false;
         }
+
         self.failures
             .retain(|(failed_topic, _)| *failed_topic != topic);
         self.results.insert(topic, result.into());
         true
     }
 
-    /// Returns whether the failure needs a line.
+    /// Stores the failure, and returns whether it needs a line.
     fn note_failure(&mut self, topic: SeedTopic, error: &Error) -> bool {
         self.make_room();
         if !debug_log::is_on() {
             return false;
         }
+
         self.results.remove(&topic);
         self.failures.insert((topic, error.to_string()))
     }
 
-    /// Also forgets everything while debug lines are off, so that the log is whole once they are on
-    /// again.
+    /// Forgets all results at the limit. Also does so while debug lines are off, so that the log is
+    /// complete once they are on again.
     fn make_room(&mut self) {
         if !debug_log::is_on() || self.results.len() + self.failures.len() >= RESULTS_MAX {
             self.results.clear();

@@ -1,4 +1,4 @@
-//! Puts one question to one name server, by datagram or over TCP (RFC 1035 §4.2, RFC 7766). The
+//! Sends one question to one name server, by datagram or over TCP (RFC 1035 §4.2, RFC 7766). The
 //! caller limits the time.
 
 use std::{
@@ -18,13 +18,13 @@ use tokio::{
 
 use crate::util::{backoff, clock};
 
-/// A datagram is sent again after this long, and then after twice as long each time. Earlier ones
+/// The delay before a datagram is first sent again; it then doubles each time. Earlier datagrams
 /// may still be answered.
 const RESEND: Duration = Duration::from_secs(1);
-/// A connection gets this long before a datagram is tried in its place. That allows for one lost
+/// The time limit for connecting, after which a datagram is tried instead. It allows for one lost
 /// SYN.
 const CONNECTS_WITHIN: Duration = Duration::from_secs(2);
-/// Nothing over 512 bytes is asked for, but some servers send more.
+/// Nothing over 512 bytes is requested, but some servers send more.
 const DATAGRAM_MAX: usize = 65_535;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,8 +35,8 @@ const DATAGRAM_MAX: usize = 65_535;
 pub(super) enum DnsTransport {
     /// A datagram, and TCP if the answer is truncated.
     Datagram,
-    /// TCP, and a datagram if that fails or takes this long. Some servers shorten a datagram and do
-    /// not say so.
+    /// TCP, and a datagram if that fails or exceeds this timeout. Some servers shorten a datagram
+    /// without marking it as truncated.
     TcpFirst(Duration),
     Tcp,
 }
@@ -103,6 +103,7 @@ impl Query {
         };
         let socket = UdpSocket::bind(SocketAddr::new(wildcard, 0)).await?;
         socket.connect(server).await?;
+
         let mut resend_delay = RESEND;
         let answer = loop {
             socket.send(question).await?;
@@ -111,13 +112,13 @@ impl Query {
             }
             resend_delay = backoff::doubled(resend_delay, Duration::MAX);
         };
-        match answer {
-            Some(answer) => Ok(answer),
-            None => {
-                self.put_over(TcpStream::connect(server).await?, question)
-                    .await
-            }
+
+        if let Some(answer) = answer {
+            return Ok(answer);
         }
+
+        let stream = TcpStream::connect(server).await?;
+        self.put_over(stream, question).await
     }
 
     /// Waits for the answer; `None` if it is truncated.
@@ -126,40 +127,50 @@ impl Query {
         loop {
             let length = socket.recv(&mut buffer).await?;
             let bytes = &buffer[..length];
+
             // Checked first, since a record cut in the middle cannot be parsed.
-            if header_buffer::id(bytes) == Ok(self.id)
-                && header_buffer::has_flags(bytes, PacketFlag::RESPONSE | PacketFlag::TRUNCATION)
-                    == Ok(true)
-            {
+            if self.is_truncated_response(bytes) {
                 return Ok(None);
             }
+
+            // Any other datagram is spoofed or late, so the wait continues.
             if self.read(bytes).is_ok() {
                 return Ok(Some(bytes.into()));
-            } // else spoofed or late: keep waiting
+            }
         }
+    }
+
+    fn is_truncated_response(&self, bytes: &[u8]) -> bool {
+        let flags = PacketFlag::RESPONSE | PacketFlag::TRUNCATION;
+        header_buffer::id(bytes) == Ok(self.id)
+            && header_buffer::has_flags(bytes, flags) == Ok(true)
     }
 
     async fn put_over(&self, mut stream: TcpStream, question: &[u8]) -> Result<Vec<u8>> {
         let length = u16::try_from(question.len()).map_err(Error::other)?;
-        stream
-            .write_all(&[&length.to_be_bytes(), question].concat())
-            .await?;
-        let mut answer = vec![0; stream.read_u16().await?.into()];
+        let frame = [&length.to_be_bytes(), question].concat();
+        stream.write_all(&frame).await?;
+
+        let answer_length = stream.read_u16().await?;
+        let mut answer = vec![0; answer_length.into()];
         stream.read_exact(&mut answer).await?;
-        self.read(&answer).map(drop)?;
+
+        self.read(&answer)?;
         Ok(answer)
     }
 
     pub(super) fn write(&self) -> Result<Vec<u8>> {
         let name = Name::new(&self.name).map_err(unreadable)?;
-        let mut packet = Packet::new_query(self.id);
-        packet.set_flags(PacketFlag::RECURSION_DESIRED);
-        packet.questions.push(Question::new(
+        let question = Question::new(
             name,
             QTYPE::TYPE(self.kind),
             QCLASS::CLASS(CLASS::IN),
             false,
-        ));
+        );
+
+        let mut packet = Packet::new_query(self.id);
+        packet.set_flags(PacketFlag::RECURSION_DESIRED);
+        packet.questions.push(question);
         packet.build_bytes_vec().map_err(unreadable)
     }
 
@@ -169,16 +180,10 @@ impl Query {
         let repeats_question = match packet.questions.as_slice() {
             // A server that refuses need not repeat the question.
             [] => !matches!(packet.rcode(), RCODE::NoError | RCODE::NameError),
-            // Names compare without regard to case (RFC 1035 §2.3.3).
-            [one] => {
-                one.qtype == QTYPE::TYPE(self.kind)
-                    && one
-                        .qname
-                        .to_string()
-                        .eq_ignore_ascii_case(self.name.trim_end_matches('.'))
-            }
+            [question] => self.matches(question),
             _ => false,
         };
+
         if packet.id() == self.id && packet.has_flags(PacketFlag::RESPONSE) && repeats_question {
             Ok(packet)
         } else {
@@ -187,6 +192,16 @@ impl Query {
                 "it answers another question",
             ))
         }
+    }
+
+    fn matches(&self, question: &Question<'_>) -> bool {
+        if question.qtype != QTYPE::TYPE(self.kind) {
+            return false;
+        }
+
+        // Names compare without regard to case (RFC 1035 §2.3.3).
+        let name = self.name.trim_end_matches('.');
+        question.qname.to_string().eq_ignore_ascii_case(name)
     }
 }
 

@@ -22,10 +22,12 @@ use crate::util::clock;
 use crate::util::cold::CollectMap as _;
 use crate::util::small_map::SmallMap;
 
-/// The hosts of a service that are looked up at once.
+/// The maximum number of a service's hosts that are looked up concurrently.
 const AT_ONCE: usize = 16;
 
-/// The records to ask for.
+type PortsAndWeights = BTreeSet<(u16, u16)>;
+
+/// The records to query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DnsRecords {
@@ -46,19 +48,20 @@ pub struct DnsAnswer {
     /// The addresses, with their weights in a service. The port is 0 unless a service's record
     /// names one.
     pub found: BTreeMap<SocketAddr, u16>,
-    /// The fault of a question for IPv4 addresses, if only IPv6 addresses were found in their
+    /// The error of the query for IPv4 addresses, if only IPv6 addresses were found in their
     /// place.
     pub v4_fault: Option<String>,
     /// TCP has failed, and the answer is a datagram, which the server may have shortened.
     pub is_fallback: bool,
 }
 
-/// Asks `servers`, or the system's if there are none. The first question goes over TCP, and unless
-/// `only_tcp` is set, by datagram if that fails. With the system's servers, its search domains
-/// complete a name that does not end in a dot.
+/// Queries `servers`, or the system's if there are none. The first question goes over TCP, and
+/// unless `only_tcp` is set, by datagram if that fails. With the system's servers, its search
+/// domains complete a name that does not end in a dot.
 ///
 /// # Errors
-/// If a name does not exist or has no address, or if no server gives a whole answer within `limit`.
+/// If a name does not exist or has no address, or if no server gives a complete answer within
+/// `limit`.
 pub async fn look_up(
     name: &str,
     records: DnsRecords,
@@ -76,6 +79,7 @@ pub async fn look_up(
         deadline,
         ..resolver
     };
+
     let transport = if only_tcp {
         DnsTransport::Tcp
     } else {
@@ -93,42 +97,39 @@ pub async fn look_up(
     })
 }
 
-/// Asks `first` for the name, and `resolver` for the hosts of a service.
+/// Queries `name_resolver` for the name, and `host_resolver` for the hosts of a service.
 async fn find(
     name: &str,
     records: DnsRecords,
     name_resolver: &Resolver,
     host_resolver: &Resolver,
 ) -> Result<DnsAnswer> {
+    let search = &name_resolver.search;
     let kind = match records {
         DnsRecords::A => TYPE::A,
         DnsRecords::Aaaa => TYPE::AAAA,
         DnsRecords::Addresses => {
-            let ask = |name: String| async move { host(&name, name_resolver).await };
-            return name_resolver
-                .search
-                .find(name, AfterFault::NoFurtherDomain, ask)
-                .await;
+            let query = |name: String| async move { host(&name, name_resolver).await };
+            return search.find(name, AfterFault::NoFurtherDomain, query).await;
         }
         DnsRecords::Srv => return service(name, name_resolver, host_resolver).await,
     };
-    let ask =
-        |name: String| async move { answer_of(&name, name_resolver.ask(&name, kind, ip).await?) };
-    name_resolver
-        .search
-        .find(name, AfterFault::NoFurtherDomain, ask)
-        .await
+
+    let query = |name: String| async move {
+        let ips = name_resolver.ask(&name, kind, ip).await?;
+        answer_of(&name, ips)
+    };
+    search.find(name, AfterFault::NoFurtherDomain, query).await
 }
 
 fn answer_of(name: &str, ips: Vec<IpAddr>) -> Result<DnsAnswer> {
     if ips.is_empty() {
         return Err(absent(format!("{name:?} has no address")));
     }
+
+    let addresses = ips.into_iter().map(|ip| (SocketAddr::new(ip, 0), 0));
     Ok(DnsAnswer {
-        found: ips
-            .into_iter()
-            .map(|ip| (SocketAddr::new(ip, 0), 0))
-            .collect_map(),
+        found: addresses.collect_map(),
         ..DnsAnswer::default()
     })
 }
@@ -139,15 +140,13 @@ async fn host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
         Ok(ips) if !ips.is_empty() => return answer_of(name, ips),
         result => result.err(),
     };
-    // Some servers refuse the question for a family that they lack, so the caller decides whether
-    // that fault matters.
-    match resolver
-        .ask(name, TYPE::AAAA, ip)
-        .await
-        .and_then(|ips| answer_of(name, ips))
-    {
+
+    // Some servers refuse the query for a family that they have no records of, so the caller
+    // decides whether that error matters.
+    let v6_ips = resolver.ask(name, TYPE::AAAA, ip).await;
+    match v6_ips.and_then(|ips| answer_of(name, ips)) {
         Ok(answer) => Ok(DnsAnswer {
-            v4_fault: v4_error.map(|fault| fault.to_string()),
+            v4_fault: v4_error.map(|error| error.to_string()),
             ..answer
         }),
         Err(error) => Err(v4_error.unwrap_or(error)),
@@ -160,20 +159,17 @@ fn targets(packet: &Packet<'_>) -> (Vec<Target>, BTreeMap<String, Vec<IpAddr>>) 
     let mut additional = BTreeMap::<_, Vec<_>>::new();
     for record in &packet.additional_records {
         if let Some(address) = ip(&record.rdata).filter(IpAddr::is_ipv4) {
-            additional
-                .entry(record.name.to_string().to_ascii_lowercase())
-                .or_default()
-                .push(address);
+            let host = record.name.to_string().to_ascii_lowercase();
+            additional.entry(host).or_default().push(address);
         }
     }
-    (
-        packet
-            .answers
-            .iter()
-            .filter_map(|record| target(&record.rdata))
-            .collect(),
-        additional,
-    )
+
+    let targets = packet
+        .answers
+        .iter()
+        .filter_map(|record| target(&record.rdata))
+        .collect();
+    (targets, additional)
 }
 
 async fn ask_targets(
@@ -192,26 +188,16 @@ async fn service(
     name_resolver: &Resolver,
     host_resolver: &Resolver,
 ) -> Result<DnsAnswer> {
-    let (mut targets, mut additional) = name_resolver
-        .search
-        .find(name, AfterFault::NoFurtherDomain, |name| {
-            ask_targets(name, name_resolver)
-        })
+    let search = &name_resolver.search;
+    let query = |name| ask_targets(name, name_resolver);
+    let (targets, mut additional) = search
+        .find(name, AfterFault::NoFurtherDomain, query)
         .await?;
-    targets.retain(|target| !target.host.is_empty() && target.port > 0);
-    let priority = targets.iter().map(|target| target.priority).min();
-    let priority =
-        priority.ok_or_else(|| Error::other(format!("{name:?} has no service records")))?;
-    let mut hosts = SmallMap::<String, BTreeSet<(u16, u16)>>::new();
-    for target in targets
-        .into_iter()
-        .filter(|target| target.priority == priority)
-    {
-        hosts
-            .entry(target.host)
-            .or_default()
-            .insert((target.port, target.weight));
-    }
+
+    let Some(mut hosts) = first_priority_hosts(targets) else {
+        return Err(Error::other(format!("{name:?} has no service records")));
+    };
+
     let mut answer = DnsAnswer::default();
     let mut lookups = JoinSet::new();
     loop {
@@ -219,30 +205,53 @@ async fn service(
             && let Some((name, ports)) = hosts.pop_first()
         {
             let resolver = host_resolver.clone();
-            let known = additional.remove(&name);
+            let known_ips = additional.remove(&name);
             lookups.spawn(async move {
-                let found = match known {
+                let result = match known_ips {
                     Some(ips) => answer_of(&name, ips),
                     None => host(&name, &resolver).await,
                 };
-                found
-                    .map(|found| (found, ports))
-                    .map_err(|error| Error::other(format!("the host {name:?}: {error}")))
+                match result {
+                    Ok(host_answer) => Ok((host_answer, ports)),
+                    Err(error) => Err(Error::other(format!("the host {name:?}: {error}"))),
+                }
             });
         }
-        let Some(asked) = lookups.join_next().await else {
+
+        let Some(result) = lookups.join_next().await else {
             return Ok(answer);
         };
-        let (of_host, ports) = asked??;
-        answer.v4_fault = answer.v4_fault.or(of_host.v4_fault);
-        for (port, weight) in ports {
-            for address in of_host.found.keys() {
-                let known = answer
-                    .found
-                    .entry(SocketAddr::new(address.ip(), port))
-                    .or_default();
-                *known = weight.max(*known);
-            }
+        let (host_answer, ports) = result??;
+        add_host(&mut answer, host_answer, ports);
+    }
+}
+
+/// The ports and weights of each host of the first priority. `None` if no target is usable.
+fn first_priority_hosts(mut targets: Vec<Target>) -> Option<SmallMap<String, PortsAndWeights>> {
+    targets.retain(|target| !target.host.is_empty() && target.port > 0);
+    let first_priority = targets.iter().map(|target| target.priority).min()?;
+
+    let mut hosts = SmallMap::<String, PortsAndWeights>::new();
+    for target in targets {
+        if target.priority == first_priority {
+            let ports = hosts.entry(target.host).or_default();
+            ports.insert((target.port, target.weight));
+        }
+    }
+    Some(hosts)
+}
+
+/// Adds a host's addresses with each of its ports. A repeated address gets its greatest weight.
+fn add_host(answer: &mut DnsAnswer, host_answer: DnsAnswer, ports: PortsAndWeights) {
+    if answer.v4_fault.is_none() {
+        answer.v4_fault = host_answer.v4_fault;
+    }
+
+    for (port, weight) in ports {
+        for host_address in host_answer.found.keys() {
+            let address = SocketAddr::new(host_address.ip(), port);
+            let max_weight = answer.found.entry(address).or_default();
+            *max_weight = weight.max(*max_weight);
         }
     }
 }

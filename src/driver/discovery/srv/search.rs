@@ -4,7 +4,7 @@ use std::io::{Error, ErrorKind, Result};
 
 use simple_dns::Name;
 
-/// The most search domains. Kubernetes allows as many.
+/// The maximum number of search domains. Kubernetes allows as many.
 const DOMAINS_MAX: usize = 32;
 /// A higher `ndots` counts as this, as in resolv.conf(5).
 const NDOTS_MAX: usize = 15;
@@ -13,7 +13,8 @@ const NDOTS_MAX: usize = 15;
 #[derive(Default)]
 pub(super) struct SearchList {
     domains: Vec<String>,
-    /// A name with this many dots is tried as it is written first, and any other last.
+    /// The number of dots from which a name is first tried as it is written. With fewer, it is
+    /// tried that way last.
     ndots: usize,
 }
 
@@ -24,7 +25,7 @@ pub(super) enum AfterFault {
     /// For seeds, where a wrong answer does no harm. Only a search domain that times out ends the
     /// list, to bound the wait.
     NextDomain,
-    /// For sources, where a namesake in another domain would replace a pool's backends.
+    /// For sources, where the same name in another domain would replace a pool's backends.
     NoFurtherDomain,
 }
 
@@ -44,6 +45,7 @@ impl SearchList {
                 _ => {}
             }
         }
+
         let domains = domains
             .into_iter()
             .map(|domain| domain.trim_matches('.'))
@@ -54,8 +56,8 @@ impl SearchList {
         }
     }
 
-    /// Returns the first answer of `ask` for the full names that `name` may stand for. `ask`
-    /// reports a name without the wanted records as [`absent`].
+    /// Returns the first answer of `query` for the full names that `name` may represent. `query`
+    /// reports a name without the requested records as [`absent`].
     pub(super) async fn find<T, F: Future<Output = Result<T>>>(
         &self,
         name: &str,
@@ -69,22 +71,30 @@ impl SearchList {
             if is_completed && is_list_ended {
                 continue;
             }
+
             let error = match query(candidate.clone()).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };
+
             if error.kind() == ErrorKind::NotFound {
                 reasons.push(error.to_string());
                 continue;
             }
-            is_list_ended |= after_error == AfterFault::NoFurtherDomain;
-            is_list_ended |= is_completed && error.kind() == ErrorKind::TimedOut;
-            reasons.push(if is_completed {
+
+            let domain_timed_out = is_completed && error.kind() == ErrorKind::TimedOut;
+            if after_error == AfterFault::NoFurtherDomain || domain_timed_out {
+                is_list_ended = true;
+            }
+
+            let reason = if is_completed {
                 format!("{candidate:?}: {error}")
             } else {
                 error.to_string()
-            });
+            };
+            reasons.push(reason);
         }
+
         Err(Error::other(reasons.join("; ")))
     }
 
@@ -92,8 +102,10 @@ impl SearchList {
         if name.ends_with('.') {
             return vec![name.into()];
         }
+
         let completed = self.domains.iter().map(|domain| format!("{name}.{domain}"));
         let mut candidates: Vec<_> = completed.filter(|full| Name::new(full).is_ok()).collect();
+
         let index = if name.matches('.').count() >= self.ndots {
             0
         } else {
@@ -138,47 +150,33 @@ mod tests {
             ("domain y\nsearch .\n;search x", "a", "a"),
             (&format!("search {} y", "x".repeat(64)), "a", "a.y a"),
         ] {
-            assert_eq!(
-                SearchList::parse(text).candidates(name).join(" "),
-                candidates,
-                "{text}"
-            );
+            let actual = SearchList::parse(text).candidates(name).join(" ");
+            assert_eq!(actual, candidates, "{text}");
         }
     }
 
     #[tokio::test]
     async fn a_failed_query_leads_a_seed_to_the_next_domain_but_not_a_source() {
+        use AfterFault::{NextDomain, NoFurtherDomain};
+
         for (after_error, kind, name, expected) in [
-            (
-                AfterFault::NoFurtherDomain,
-                ErrorKind::NotFound,
-                "a",
-                "a.x a.y a",
-            ),
-            (AfterFault::NoFurtherDomain, ErrorKind::Other, "a", "a.x a"),
-            (
-                AfterFault::NoFurtherDomain,
-                ErrorKind::TimedOut,
-                "a.b",
-                "a.b",
-            ),
-            (AfterFault::NextDomain, ErrorKind::Other, "a", "a.x a.y a"),
-            (
-                AfterFault::NextDomain,
-                ErrorKind::TimedOut,
-                "a.b",
-                "a.b a.b.x",
-            ),
+            (NoFurtherDomain, ErrorKind::NotFound, "a", "a.x a.y a"),
+            (NoFurtherDomain, ErrorKind::Other, "a", "a.x a"),
+            (NoFurtherDomain, ErrorKind::TimedOut, "a.b", "a.b"),
+            (NextDomain, ErrorKind::Other, "a", "a.x a.y a"),
+            (NextDomain, ErrorKind::TimedOut, "a.b", "a.b a.b.x"),
         ] {
             let queried = RefCell::new(Vec::new());
             let fail = |name| {
                 queried.borrow_mut().push(name);
                 ready(Err::<(), _>(kind.into()))
             };
+
             SearchList::parse("search x y")
                 .find(name, after_error, fail)
                 .await
                 .unwrap_err();
+
             assert_eq!(queried.take().join(" "), expected, "{kind}");
         }
     }

@@ -22,17 +22,17 @@ use crate::{
             token_uses::TokenUses,
         },
     },
-    net::enrolment::port::IssuerPort,
+    net::enrolment::port::{Decide, IssuerPort},
     proto::Protocol,
     types::{error::OneLine, roles::FleetRoles},
     util::{clock, cold::ColdSort as _, log_backoff::Faults, sync::lock},
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
-/// The longest wait for the node's first sync, which brings the revocations that it has missed. An
+/// The maximum wait for the node's first sync, which brings the revocations that it has missed. An
 /// issuer that is cut off must still renew; peers refuse what it wrongly grants to a revoked node.
 const SYNC_WAIT: Duration = Duration::from_secs(3);
-/// The members that a client is told to join through, besides the issuer's own node.
+/// The number of members that a client gets as seeds, besides the issuer's own node.
 const SEEDS: usize = 2;
 
 struct Issuing {
@@ -49,50 +49,46 @@ impl Driver {
     pub(crate) fn serve_issuer(&self, issuer: Issuer, socket: UdpSocket) -> Result<(), Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
         let now = clock::wall_now();
-        let unfit = |fault: String, remedy: &str| Error::Identity {
-            what: format!("issuer {}", issuer.info().name),
-            fault,
-            remedy: remedy.into(),
-            source: None,
-        };
         let Some(dir) = self.setup().config.state_dir.clone() else {
-            return Err(unfit(
-                "it cannot remember which tokens were used".into(),
-                "set state-dir",
-            ));
+            let reason = "it cannot remember which tokens were used".into();
+            return Err(unusable_issuer(&issuer, reason, "set state-dir"));
         };
+
         // From now on the node passes the issuer's empty list to peers that require one.
         self.learn(vec![issuer.certificate().clone()]);
         let current = run.crypto.in_force.clone();
         if current.get().identity.lists().is_empty() {
-            return Err(unfit(
-                "its node has no revocation list".into(),
-                "set tls.crl",
-            ));
+            let reason = "its node has no revocation list".into();
+            return Err(unusable_issuer(&issuer, reason, "set tls.crl"));
         }
         self.add_own_list(&run, &issuer)?;
+
         let credentials = run.crypto.in_force.get();
         let key = issuer.server_key(credentials.identity.roots())?;
         let name = &issuer.info().name;
         let remedy = format!(
             "use the authority's current ca.pem, or run there: phalanx issuer renew {name} --out DIR"
         );
-        issuer
-            .check_usable(&credentials.trust, now)
-            .map_err(|fault| unfit(fault, &remedy))?;
+        if let Err(reason) = issuer.check_usable(&credentials.trust, now) {
+            return Err(unusable_issuer(&issuer, reason, &remedy));
+        }
+
         let uses = TokenUses::open(&dir.join("tokens"), now)?;
         let port = {
             let _context = run.runtime.enter();
             IssuerPort::new(socket, key, current.clone())?
         };
+
         lock(&self.settings).renewals.issuer_end = Some(issuer.info().not_after);
         self.enrolment.doubt(); // it may have been revoked while it was off
+
         let pending_hosts = Arc::<AwaitedHosts>::default();
         run.spawn(notice::announce(
             Arc::downgrade(&run),
             issuer.info().clone(),
             Arc::clone(&pending_hosts),
         ));
+
         let issuing = Issuing {
             issuer,
             uses,
@@ -104,6 +100,7 @@ impl Driver {
         let mut synced = run.synced();
         run.spawn(async move {
             let _ = timeout(SYNC_WAIT, synced.wait_for(Option::is_some)).await;
+
             let info = issuing.issuer.info();
             tracing::info!(
                 target: "phalanx::driver::enrolment::issuing",
@@ -111,26 +108,37 @@ impl Driver {
                 address = info.address,
                 "the issuer serves"
             );
-            port.serve(Arc::new(move |remote, chain, request| {
-                issuing.answer(remote, chain, request)
-            }))
-            .await;
+
+            let decide: Arc<Decide> =
+                Arc::new(move |remote, chain, request| issuing.answer(remote, chain, request));
+            port.serve(decide).await;
         });
+
         Ok(())
     }
 
-    /// Puts the issuer's empty list in force, if `tls.crl` was published without it.
+    /// Activates the issuer's empty list, if `tls.crl` was published without it.
     fn add_own_list(&self, run: &Running, issuer: &Issuer) -> Result<(), Error> {
         let list = issuer.empty_list()?;
         let mut settings = lock(&self.settings);
         let Some(current) = &settings.identity else {
             return Ok(());
         };
+
         if let ListOutcome::News(identity) = current.with_list_of_peer(&list, &[]) {
             run.trust(&identity, settings.policy)?;
             settings.set_identity(*identity);
         }
         Ok(())
+    }
+}
+
+fn unusable_issuer(issuer: &Issuer, reason: String, remedy: &str) -> Error {
+    Error::Identity {
+        what: format!("issuer {}", issuer.info().name),
+        fault: reason,
+        remedy: remedy.into(),
+        source: None,
     }
 }
 
@@ -156,14 +164,13 @@ impl Issuing {
                 };
             }
         };
-        let bytes = |ders: &[CertificateDer<'_>]| {
-            ders.iter().map(|der| Bytes::copy_from_slice(der)).collect()
-        };
+
         let mut answer = EnrolAnswer {
-            chain: bytes(&chain),
+            chain: to_bytes(&chain),
             seeds: self.seeds(remote),
             ..EnrolAnswer::default()
         };
+
         if let Some(token_serial) = token {
             tracing::info!(
                 target: "phalanx::driver::enrolment::issuing",
@@ -172,7 +179,7 @@ impl Issuing {
                 %remote,
                 "a token has enrolled a node"
             );
-            answer.roots = bytes(credentials.identity.roots());
+            answer.roots = to_bytes(credentials.identity.roots());
             answer.lists = credentials.identity.list_ders();
             answer.roles = self.roles();
             self.awaited.add(node, chain);
@@ -187,6 +194,7 @@ impl Issuing {
             );
             answer.lists = lists_by(self.issuer.certificate(), &credentials.identity.list_ders());
         }
+
         answer
     }
 
@@ -196,11 +204,12 @@ impl Issuing {
         chain: &[CertificateDer<'static>],
         request: &EnrolRequest,
     ) -> Result<Granted, Denied> {
-        // A list that revokes this node never comes into force here, so the decision would not
+        // A list that revokes this node never becomes active here, so the decision would not
         // notice it.
         if self.driver().is_some_and(|driver| driver.is_revoked()) {
             return Err(Denied::Failed("that issuer is revoked".into()));
         }
+
         self.issuer
             .decide(trust, &self.uses, (chain, &request.csr), clock::wall_now())
     }
@@ -210,6 +219,7 @@ impl Issuing {
             Denied::Final(reason) => (true, reason.to_string()),
             Denied::Failed(reason) => (false, reason),
         };
+
         let repeats = if request.is_trial {
             None
         } else {
@@ -225,6 +235,7 @@ impl Issuing {
                 "the issuer has refused a token or certificate"
             );
         }
+
         EnrolAnswer {
             reason,
             is_final,
@@ -238,10 +249,13 @@ impl Issuing {
 
     fn roles(&self) -> Option<FleetRoles> {
         let setup = self.driver()?.setup();
-        let guard_types = setup.config.guard_types.iter().cloned().collect();
-        (setup.config.roles != Roles::Off).then_some(FleetRoles {
+        if setup.config.roles == Roles::Off {
+            return None;
+        }
+
+        Some(FleetRoles {
             mode: setup.config.roles,
-            guard_types,
+            guard_types: setup.config.guard_types.iter().cloned().collect(),
         })
     }
 
@@ -249,21 +263,28 @@ impl Issuing {
         let Some(run) = self.run.upgrade() else {
             return Vec::new();
         };
+
         run.prepare_address_for(client);
-        let members = run
-            .read_core(Protocol::nodes)
-            .unwrap_or_default()
-            .into_values();
+
+        let members = run.read_core(Protocol::nodes).unwrap_or_default();
         let mut others: Vec<_> = members
+            .into_values()
             .filter(|member| {
                 member.status == NodeStatus::Alive && member.address != run.advertised()
             })
             .collect();
-        // Those that have run longest are the likeliest to be there at the client's next start.
+        // The members that have run longest are the likeliest to be there at the client's next
+        // start.
         others.cold_sort_by_key(|member| member.epoch);
-        [run.advertised()]
-            .into_iter()
-            .chain(others.iter().take(SEEDS).map(|member| member.address))
-            .collect()
+
+        let other_seeds = others.iter().take(SEEDS).map(|member| member.address);
+        [run.advertised()].into_iter().chain(other_seeds).collect()
     }
+}
+
+fn to_bytes(certificates: &[CertificateDer<'_>]) -> Vec<Bytes> {
+    certificates
+        .iter()
+        .map(|der| Bytes::copy_from_slice(der))
+        .collect()
 }

@@ -1,7 +1,7 @@
 //! Gets a node's first certificate from an issuer, with a token.
 //!
-//! `renewal` gets the later ones, and `trial` asks for `doctor`. `issuing` is the other side, and
-//! `notice` tells the cluster what needs an operator there.
+//! `renewal` gets the later ones, and `trial` queries issuers for `doctor`. `issuing` is the other
+//! side, and `notice` reports to the cluster what needs an operator there.
 
 mod issuing;
 pub(crate) mod notice;
@@ -48,12 +48,13 @@ use crate::{
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
-/// No new attempt begins after this long. It allows two handshakes to time out, and an issuer to
-/// restart.
+/// The time after which no new attempt begins. It allows two handshakes to time out, and an issuer
+/// to restart.
 const PATIENCE: Duration = Duration::from_secs(9);
-/// The mean pause after the first failed attempt. It doubles for each further one.
+/// The mean delay after the first failed attempt. It doubles for each further one.
 const PAUSE: Duration = Duration::from_millis(500);
-/// The most issuers taken from members' tags, so that they leave room for the saved ones.
+/// The maximum number of issuers taken from members' tags, so that they do not displace the saved
+/// ones.
 const TAGGED_MAX: usize = 8;
 
 /// A handle's knowledge of its issuers and their answers.
@@ -67,7 +68,7 @@ pub(in crate::driver) struct EnrolmentState {
     /// The files have a new certificate that only a new handle can use, since it has another id or
     /// zone.
     needs_restart: tokio::sync::watch::Sender<bool>,
-    /// The issuers are to be asked whether the certificate is revoked.
+    /// The issuers must be queried to learn whether the certificate is revoked.
     is_doubted: AtomicBool,
     news: Arc<Notify>,
 }
@@ -79,15 +80,16 @@ impl EnrolmentState {
     }
 
     fn doubt(&self) {
-        if !self.is_doubted.swap(true, SeqCst) {
+        let was_requested = self.is_doubted.swap(true, SeqCst);
+        if !was_requested {
             self.wake();
         }
     }
 }
 
 impl Running {
-    /// Asks the issuers if a close code says that the certificate was refused. A peer's claim alone
-    /// proves no revocation.
+    /// Queries the issuers if a close code says that the certificate was refused. A peer's claim
+    /// alone proves no revocation.
     pub(in crate::driver) fn note_refusal(&self, close_code: u64) {
         if close::is_of_certificate(close_code)
             && let Some(driver) = self.driver()
@@ -116,19 +118,19 @@ impl Token {
     /// # Examples
     /// See [`Cluster::serve_issuer`](crate::Cluster::serve_issuer).
     pub async fn enrol(&self, dir: impl AsRef<Path>) -> Result<Identity, Error> {
-        let [ca, cert, key, crl] =
-            ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.as_ref().join(name));
         let token = self.clone();
         let files = FilePaths {
-            ca,
-            cert,
-            key,
-            crl: Some(crl),
+            ca: dir.as_ref().join("ca.pem"),
+            cert: dir.as_ref().join("cert.pem"),
+            key: dir.as_ref().join("key.pem"),
+            crl: Some(dir.as_ref().join("crl.pem")),
         };
+
         apart(move || async move {
             if let Some(identity) = enrolled_by(&token, &files, clock::wall_now()) {
                 return Ok(identity);
             }
+
             let newcomer = Newcomer::new(token, files, clock::wall_now())?;
             enrol(&newcomer, newcomer.issuers(), Policy::default()).await
         })
@@ -144,12 +146,12 @@ pub fn settings_of_issuer(cert: &Path) -> String {
     let Some(roles) = Contacts::beside(cert).roles else {
         return String::new();
     };
+
     let mut lines = vec![format!("roles = \"{}\"\n", roles.mode)];
     if !roles.guard_types.is_empty() {
-        lines.push(format!(
-            "guard-types = {}\n",
-            toml::Value::from(Vec::from_iter(roles.guard_types))
-        ));
+        let guard_types = Vec::from_iter(roles.guard_types);
+        let line = format!("guard-types = {}\n", toml::Value::from(guard_types));
+        lines.push(line);
     }
     lines.concat()
 }
@@ -160,23 +162,8 @@ async fn enrol(newcomer: &Newcomer, issuers: &[String], policy: Policy) -> Resul
         csr: newcomer.request()?,
         is_trial: false,
     };
-    let complete = |EnrolAnswer {
-                        chain,
-                        roots,
-                        lists,
-                        seeds,
-                        roles,
-                        ..
-                    }: &EnrolAnswer| {
-        let answer = Enrolment {
-            chain,
-            roots,
-            lists,
-            seeds,
-            roles: roles.as_ref(),
-        };
-        newcomer.complete(&answer, policy, clock::wall_now())
-    };
+    let complete = |answer: &EnrolAnswer| complete_enrolment(newcomer, answer, policy);
+
     let stored_key = newcomer.store_key()?;
     let started_at = clock::monotonic();
     let mut may_be_recorded = false;
@@ -186,53 +173,81 @@ async fn enrol(newcomer: &Newcomer, issuers: &[String], policy: Policy) -> Resul
             Ok(identity) => return Ok(identity),
             Err(misses) => misses,
         };
+
         may_be_recorded |= failures
             .iter()
-            .any(|(_, miss)| matches!(miss, Miss::Lost(_) | Miss::Unusable(_)));
-        let is_temporary = failures
-            .iter()
-            .any(|(_, miss)| matches!(miss, Miss::Lost(_) | Miss::Unavailable(_)));
-        let is_final = failures.iter().any(|(_, miss)| {
-            matches!(
-                miss,
-                Miss::Refused(_) | Miss::Revoked(_) | Miss::Unusable(_)
-            )
-        });
-        if is_final || !is_temporary || started_at.elapsed() + delay > PATIENCE {
+            .any(|(_, failure)| may_have_been_granted(failure));
+
+        let can_retry = failures.iter().any(|(_, failure)| is_temporary(failure))
+            && !failures.iter().any(|(_, failure)| is_final(failure));
+        if !can_retry || started_at.elapsed() + delay > PATIENCE {
             if !may_be_recorded {
                 stored_key.undo();
             }
-            return Err(failure(
-                format!("token for {}", newcomer.token().info().name),
-                failures,
-                NEW_TOKEN,
-            ));
+
+            let label = format!("token for {}", newcomer.token().info().name);
+            return Err(failure(label, failures, NEW_TOKEN));
         }
+
         sleep(jittered(delay)).await;
         delay = backoff::doubled(delay, PATIENCE);
     }
 }
 
+fn complete_enrolment(
+    newcomer: &Newcomer,
+    answer: &EnrolAnswer,
+    policy: Policy,
+) -> Result<Identity, Error> {
+    let enrolment = Enrolment {
+        chain: &answer.chain,
+        roots: &answer.roots,
+        lists: &answer.lists,
+        seeds: &answer.seeds,
+        roles: answer.roles.as_ref(),
+    };
+    newcomer.complete(&enrolment, policy, clock::wall_now())
+}
+
+/// Whether the issuer may have recorded the use of the token, although the attempt has failed.
+fn may_have_been_granted(failure: &Miss) -> bool {
+    matches!(failure, Miss::Lost(_) | Miss::Unusable(_))
+}
+
+fn is_temporary(failure: &Miss) -> bool {
+    matches!(failure, Miss::Lost(_) | Miss::Unavailable(_))
+}
+
+fn is_final(failure: &Miss) -> bool {
+    matches!(
+        failure,
+        Miss::Refused(_) | Miss::Revoked(_) | Miss::Unusable(_)
+    )
+}
+
 impl Driver {
-    /// Before a start: enrols if the node has no certificate, and replaces one that is of no use.
+    /// Prepares a start: enrols if the node has no certificate, and replaces an unusable one.
     pub(in crate::driver) async fn get_certificate(self: &Arc<Self>) -> Result<(), Error> {
         let setup = self.setup();
         let policy = lock(&self.settings).policy;
+
         if self.identity().is_none()
             && let Some(pending) = &setup.checked.enrolment
         {
             let newcomer = Arc::clone(&pending.newcomer);
-            let identity =
-                apart(move || async move { enrol(&newcomer, newcomer.issuers(), policy).await })
-                    .await?;
+            let work = move || async move { enrol(&newcomer, newcomer.issuers(), policy).await };
+            let identity = apart(work).await?;
             tracing::info!(target: "phalanx::driver::enrolment", %identity, "the node has enrolled");
+
             let mut settings = lock(&self.settings);
             settings.given = Some(identity.clone());
             settings.set_identity(identity);
         }
+
         let Some(identity) = self.identity() else {
             return Ok(());
         };
+
         if let Some(cert) = setup.config.tls.cert.clone() {
             let saved = spawn_blocking(move || Contacts::beside(&cert))
                 .await
@@ -240,12 +255,14 @@ impl Driver {
             saved.check_roles(setup.config.roles)?;
             *lock(&self.enrolment.contacts) = saved;
         }
+
         if !self.can_replace(&identity) {
             return Ok(());
         }
         if identity.is_revoked(clock::wall_now()) {
             lock(&self.settings).note_revoked(&identity);
         }
+
         if self.why_useless(&identity).is_some() {
             self.replace_certificate().await?;
         }
@@ -259,17 +276,17 @@ impl Driver {
         is_first_run: bool,
     ) {
         let identity = self.identity();
-        if identity
+        let can_replace = identity
             .as_ref()
-            .is_some_and(|identity| self.can_replace(identity))
-        {
-            // It may have been revoked while it was off, or come from a revoked issuer.
+            .is_some_and(|identity| self.can_replace(identity));
+        if can_replace {
+            // The node may have been revoked while it was off, or have a revoked issuer.
             self.enrolment.doubt();
         }
-        run.spawn(renewal::keep_certified(
-            Arc::downgrade(self),
-            Arc::clone(&self.enrolment.news),
-        ));
+
+        let wake_up = Arc::clone(&self.enrolment.news);
+        run.spawn(renewal::keep_certified(Arc::downgrade(self), wake_up));
+
         if is_first_run && identity.is_some_and(|identity| identity.is_enrolled()) {
             run.spawn(warn_of_new_zone(Arc::downgrade(run)));
         }
@@ -309,6 +326,7 @@ impl Driver {
         if !config.seeds.is_empty() || config.seeds_file.is_some() {
             return Vec::new();
         }
+
         let seeds = lock(&self.enrolment.contacts).seeds.clone();
         seeds
             .into_iter()
@@ -319,14 +337,12 @@ impl Driver {
     /// Adds the issuers among the members, and new `seeds`, to the contacts. Saves and returns
     /// them. Blocks on the disk.
     fn learn_contacts(&self, seeds: &[std::net::SocketAddr]) -> Contacts {
-        let mut members: Vec<_> = self
-            .read_core(Protocol::nodes)
-            .unwrap_or_default()
-            .into_values()
-            .collect();
+        let members = self.read_core(Protocol::nodes).unwrap_or_default();
         // To a node that is shut out, all members look dead.
-        members
-            .retain(|member| member.status != NodeStatus::Left && member.node_id != self.node_id);
+        let mut members: Vec<_> = members
+            .into_values()
+            .filter(|member| member.status != NodeStatus::Left && member.node_id != self.node_id)
+            .collect();
         members.cold_sort_by_key(|member| member.status != NodeStatus::Alive);
         let tagged_issuers = members
             .into_iter()
@@ -336,6 +352,7 @@ impl Driver {
             .identity()
             .and_then(|identity| identity.issuer())
             .map(|issuer| issuer.address);
+
         let old_contacts = lock(&self.enrolment.contacts).clone();
         let issuers = own_issuer
             .into_iter()
@@ -347,6 +364,7 @@ impl Driver {
             seeds
         };
         let new_contacts = Contacts::new(issuers, seeds.iter().copied());
+
         if new_contacts != old_contacts {
             lock(&self.enrolment.contacts).clone_from(&new_contacts);
             if let Some(cert) = &self.setup().config.tls.cert
@@ -359,6 +377,7 @@ impl Driver {
                 );
             }
         }
+
         new_contacts
     }
 }
@@ -372,6 +391,7 @@ async fn warn_of_new_zone(run: Weak<Running>) {
     if synced.wait_for(Option::is_some).await.is_err() {
         return;
     }
+
     let Some(driver) = run.upgrade().and_then(|run| run.driver()) else {
         return;
     };
@@ -381,12 +401,14 @@ async fn warn_of_new_zone(run: Weak<Running>) {
     else {
         return;
     };
+
     let mut members = driver.read_core(Protocol::nodes).unwrap_or_default();
     members.remove(&driver.node_id);
     let zones: BTreeSet<_> = members
         .into_values()
         .filter_map(|member| member.zone)
         .collect();
+
     if !zones.is_empty() && !zones.contains(&zone) {
         let others = listed(&zones);
         tracing::warn!(
@@ -399,13 +421,14 @@ async fn warn_of_new_zone(run: Weak<Running>) {
     }
 }
 
-/// Between half and one and a half times a pause, so that nodes that failed together do not return
+/// Between half and one and a half times a delay, so that nodes that failed together do not return
 /// together.
 fn jittered(delay: Duration) -> Duration {
-    delay / 2 + delay.mul_f64(fastrand::Rng::with_seed(clock::entropy()).f64())
+    let fraction = fastrand::Rng::with_seed(clock::entropy()).f64();
+    delay / 2 + delay.mul_f64(fraction)
 }
 
-/// The error for a round in which no issuer gave a certificate. The most telling reason comes
+/// The error for a round in which no issuer gave a certificate. The most informative reason comes
 /// first.
 fn failure(label: String, mut failures: Vec<(String, Miss)>, remedy_if_refused: &str) -> Error {
     failures.cold_sort_by_key(|(_, failure)| match failure {
@@ -415,6 +438,7 @@ fn failure(label: String, mut failures: Vec<(String, Miss)>, remedy_if_refused: 
         Miss::Stranger(_) => 3,
         Miss::Unavailable(_) => 4,
     });
+
     let mut reasons = Vec::new();
     let mut remedy = None;
     for (address, failure) in failures {
@@ -444,6 +468,7 @@ fn failure(label: String, mut failures: Vec<(String, Miss)>, remedy_if_refused: 
         reasons.push(reason);
         remedy.get_or_insert(advice);
     }
+
     Error::Identity {
         what: label,
         fault: reasons.join("; "),
@@ -460,20 +485,23 @@ async fn apart<T: Send + 'static, F: Future<Output = Result<T, Error>>>(
     let caller = runtime::Handle::try_current().map_err(|_| Error::NoRuntime)?;
     let (_caller_alive, abandoned) = oneshot::channel::<()>();
     let task = caller.spawn_blocking(move || {
-        let own = runtime::Builder::new_current_thread().enable_all().build();
-        let own = own.map_err(|source| Error::System {
+        let built = runtime::Builder::new_current_thread().enable_all().build();
+        let own_runtime = built.map_err(|source| Error::System {
             action: "reach an issuer",
             source,
         })?;
-        let result = own.block_on(async {
+
+        let result = own_runtime.block_on(async {
             tokio::select! {
                 biased;
                 result = work() => result,
                 _ = abandoned => Err(Error::NotRunning),
             }
         });
-        own.shutdown_background(); // a name server may never answer
+
+        own_runtime.shutdown_background(); // a name server may never answer
         result
     });
+
     task.await.map_err(|_| Error::NotRunning)?
 }

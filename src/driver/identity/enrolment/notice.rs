@@ -1,7 +1,7 @@
-//! Tells the log and the cluster what needs an operator at an issuer: its end, and hosts that have
-//! enrolled but not joined.
+//! Reports to the log and the cluster what needs an operator at an issuer: its expiry, and hosts
+//! that have enrolled but not joined.
 //!
-//! The record exists only while there is something to tell.
+//! The record exists only while there is something to report.
 
 use std::{
     sync::{Arc, Mutex, Weak},
@@ -28,19 +28,20 @@ const EVERY: Duration = Duration::from_secs(1);
 const LASTS: Duration = Duration::from_secs(3_600);
 /// A host that enrols at its start is a member within this time.
 const JOINS_WITHIN: Duration = Duration::from_secs(10);
-/// The most hosts that are awaited, and named in the record.
+/// The maximum number of hosts that are tracked until they join.
 const AWAITED_MAX: usize = 1_024;
+/// The maximum number of hosts that the record names.
 const NAMED_MAX: usize = 16;
-/// The log repeats the warning of the end, since it stands for 60 days.
+/// The log repeats the expiry warning, since it applies for 60 days.
 const REMINDER: Duration = Duration::from_secs(24 * 3_600);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct IssuerNotice {
-    /// The warning of the issuer's end. Only earlier releases show the text, which any member could
-    /// have written.
+    /// The warning of the issuer's expiry. Only earlier releases show the text, which any member
+    /// could have written.
     pub(crate) ending: Option<String>,
-    /// The time of that end, in milliseconds since 1970, and the issuer's name. Earlier releases
+    /// The time of that expiry, in milliseconds since 1970, and the issuer's name. Earlier releases
     /// omit both.
     pub(crate) ends_at_ms: Option<u64>,
     pub(crate) name: Option<String>,
@@ -49,18 +50,17 @@ pub(crate) struct IssuerNotice {
 }
 
 impl IssuerNotice {
-    /// Says how to renew the issuer. A name that no issuer could have is left out.
+    /// Explains how to renew the issuer. A name that no issuer could have is left out.
     #[cfg_attr(
         not(all(feature = "control", unix)),
         allow(dead_code, reason = "only the summary says it")
     )]
     pub(crate) fn cure(&self) -> String {
-        issuer_cure(
-            self.name
-                .as_deref()
-                .filter(|name| zone_fault(name).is_none())
-                .unwrap_or("NAME"),
-        )
+        let name = self
+            .name
+            .as_deref()
+            .filter(|name| zone_fault(name).is_none());
+        issuer_cure(name.unwrap_or("NAME"))
     }
 }
 
@@ -79,14 +79,12 @@ impl AwaitedHosts {
     pub(super) fn add(&self, node: NodeId, chain: Vec<CertificateDer<'static>>) {
         let mut hosts = lock(&self.0);
         if hosts.len() < AWAITED_MAX {
-            hosts.insert(
-                node,
-                AwaitedHost {
-                    chain,
-                    since: clock::monotonic(),
-                    since_wall: clock::wall_now(),
-                },
-            );
+            let host = AwaitedHost {
+                chain,
+                since: clock::monotonic(),
+                since_wall: clock::wall_now(),
+            };
+            hosts.insert(node, host);
         }
     }
 
@@ -97,21 +95,27 @@ impl AwaitedHosts {
         let hosts = lock(&self.0).clone();
         for (node, host) in hosts {
             let member = run.read_core(|protocol| protocol.node(&node)).flatten();
-            let has_joined = member.is_some_and(|it| {
-                it.status == NodeStatus::Alive || it.epoch >= wall_ms(host.since_wall)
+            let has_joined = member.is_some_and(|member| {
+                member.status == NodeStatus::Alive || member.epoch >= wall_ms(host.since_wall)
             });
             let waited = host.since.elapsed();
-            let is_named = waited >= JOINS_WITHIN && overdue.len() < NAMED_MAX;
             let is_forgotten = waited >= forgotten_after.max(2 * JOINS_WITHIN);
-            if has_joined
-                || is_forgotten
-                || is_named && trust.has_revoked(&host.chain, clock::wall_now())
-            {
+            if has_joined || is_forgotten {
                 lock(&self.0).remove(&node);
-            } else if is_named {
+                continue;
+            }
+
+            if waited < JOINS_WITHIN || overdue.len() >= NAMED_MAX {
+                continue;
+            }
+
+            if trust.has_revoked(&host.chain, clock::wall_now()) {
+                lock(&self.0).remove(&node);
+            } else {
                 overdue.push(node);
             }
         }
+
         overdue
     }
 }
@@ -124,21 +128,24 @@ pub(super) async fn announce(
     let mut last = IssuerNotice::default();
     let mut next_reminder = SystemTime::UNIX_EPOCH;
     let mut was_revoked = false;
+
     loop {
         let Some(run) = run.upgrade() else { return };
         let Some(driver) = run.driver() else { return };
+
         let now = clock::wall_now();
         let credentials = Arc::clone(&run.crypto.in_force.get());
         let absent = pending_hosts.overdue(&run, &credentials.trust, driver.dead_node_reclaim());
-        let expiry_warning = issuer.warning(now);
-        let ends_at_ms = expiry_warning.as_ref().map(|_| wall_ms(issuer.not_after));
-        let name = expiry_warning.as_ref().map(|_| issuer.name.clone());
-        let notice = IssuerNotice {
-            ending: expiry_warning,
-            ends_at_ms,
-            name,
+        let mut notice = IssuerNotice {
             absent,
+            ..IssuerNotice::default()
         };
+        if let Some(warning) = issuer.warning(now) {
+            notice.ending = Some(warning);
+            notice.ends_at_ms = Some(wall_ms(issuer.not_after));
+            notice.name = Some(issuer.name.clone());
+        }
+
         if let Some(reason) = &notice.ending
             && now >= next_reminder
         {
@@ -150,11 +157,12 @@ pub(super) async fn announce(
             );
             next_reminder = now + REMINDER;
         }
-        for node in notice
+
+        let newly_absent = notice
             .absent
             .iter()
-            .filter(|node| !last.absent.contains(node))
-        {
+            .filter(|node| !last.absent.contains(node));
+        for node in newly_absent {
             tracing::warn!(
                 target: "phalanx::driver::enrolment::notice",
                 %node,
@@ -162,6 +170,7 @@ pub(super) async fn announce(
                 "a host has enrolled, but has not joined"
             );
         }
+
         let is_revoked = driver.is_revoked();
         if is_revoked && !was_revoked {
             tracing::warn!(
@@ -171,14 +180,16 @@ pub(super) async fn announce(
             );
         }
         was_revoked = is_revoked;
+
         publish(&driver, &notice);
         last = notice;
+
         drop((run, driver)); // do not keep them alive while waiting
         sleep(EVERY).await;
     }
 }
 
-/// Writes or removes the record, unless it is up to date. A failure is repeated with the next call.
+/// Writes or removes the record, unless it is up to date. The next call retries after a failure.
 fn publish(driver: &Driver, notice: &IssuerNotice) {
     let state_type = BuiltIn::IssuerNotice.state_type();
     let record = driver
@@ -190,6 +201,7 @@ fn publish(driver: &Driver, notice: &IssuerNotice) {
     if stored == *notice {
         return;
     }
+
     if *notice == IssuerNotice::default() {
         driver.command(|protocol, now| protocol.remove(&state_type, KEY, now));
     } else if let Ok(value) = Value::encode(notice) {

@@ -1,8 +1,8 @@
 //! Keeps a running node certified: renews in time, and enrols again with its token once the
-//! certificate is of no use.
+//! certificate is unusable.
 //!
-//! A revoked node hears no list, since its peers refuse it. So it asks the issuers at each start,
-//! and after a refusal.
+//! A revoked node receives no list, since its peers refuse it. So it queries the issuers at each
+//! start, and after a refusal.
 
 use std::{
     cmp::Reverse,
@@ -35,25 +35,25 @@ use crate::{
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
-/// The longest pause between attempts to renew. Shorter certificates get at least six attempts in
+/// The maximum delay between attempts to renew. Shorter certificates get at least six attempts in
 /// their last third.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
-/// The longest pause of a node that is shut out, where somebody may wait for a new token to work.
+/// The maximum delay of a node that is shut out, where somebody may wait for a new token to work.
 const SHUT_OUT_PAUSE_MAX: Duration = Duration::from_secs(8);
-/// The longest time between checks: the wall clock may jump, and a reload changes the certificate.
+/// The maximum time between checks: the wall clock may jump, and a reload changes the certificate.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The shortest time between two trials, which any member can provoke.
+/// The minimum time between two trials, which any member can provoke.
 const TRIAL_GAP: Duration = Duration::from_secs(5);
-/// The longest wait for further issuers, once one has answered.
+/// The maximum wait for further issuers, once one has answered.
 const STRAGGLERS: Duration = Duration::from_secs(2);
 
 /// The times of a run's attempts.
 struct Schedule {
-    /// Picks the time of the next renewal.
+    /// A random number that picks the time of the next renewal.
     chance: u16,
-    /// When the certificate came, if that was in this run.
+    /// The time at which the certificate arrived, if that was in this run.
     received: Option<SystemTime>,
-    /// The pause after the next failure.
+    /// The delay after the next failure.
     pause: Duration,
     next_trial: Instant,
     failures: Repeats,
@@ -62,12 +62,17 @@ struct Schedule {
 pub(super) async fn keep_certified(driver: Weak<Driver>, wake_up: Arc<Notify>) {
     let mut schedule = Schedule::new(None);
     loop {
-        let Some(driver) = driver.upgrade().filter(|driver| !driver.needs_restart()) else {
+        let Some(driver) = driver.upgrade() else {
             return;
         };
+        if driver.needs_restart() {
+            return;
+        }
+
         let wait = schedule.step(&driver).await;
         drop(driver); // do not keep it alive while waiting
-        // News cuts a wait short, but never makes a busy loop.
+
+        // A wake-up cuts a wait short, but never causes a busy loop.
         let min_wait = wait.min(PAUSE / 5);
         sleep(min_wait).await;
         let _ = timeout(wait.saturating_sub(min_wait), wake_up.notified()).await;
@@ -87,38 +92,39 @@ impl Schedule {
         }
     }
 
-    /// Renews, asks or saves if that is due, and returns the time until the next step.
+    /// Renews, checks for a revocation or saves if that is due, and returns the time until the next
+    /// step.
     async fn step(&mut self, driver: &Arc<Driver>) -> Duration {
         let Some(identity) = driver.identity() else {
             return CHECK_INTERVAL;
         };
+
         let can_replace = driver.can_replace(&identity);
         if !can_replace && lock(&driver.settings).renewals.issuer_end.is_none() {
             return CHECK_INTERVAL;
         }
-        let renewal = identity
-            .is_enrolled()
-            .then(|| identity.renewal_time(self.received, self.chance));
-        let left = renewal.map(|at| at.duration_since(clock::wall_now()).unwrap_or_default());
-        if can_replace && (left == Some(Duration::ZERO) || driver.why_useless(&identity).is_some())
-        {
+
+        let until_renewal = self.time_until_renewal(&identity);
+        let is_renewal_due = until_renewal == Some(Duration::ZERO);
+        if can_replace && (is_renewal_due || driver.why_useless(&identity).is_some()) {
             return self.replace(driver, &identity).await;
         }
-        // A claim without proof may be a thief's, so the node asks until it is proved or withdrawn.
-        let is_called_revoked =
-            lock(&driver.settings).renewals.called_revoked.as_deref() == Some(identity.serial());
-        if is_called_revoked || driver.enrolment.is_doubted.load(SeqCst) && !driver.is_revoked() {
+
+        if driver.is_revocation_check_due(&identity) {
             let now = clock::monotonic();
             if now < self.next_trial {
-                return (self.next_trial - now).min(left.unwrap_or(TRIAL_GAP));
+                return (self.next_trial - now).min(until_renewal.unwrap_or(TRIAL_GAP));
             }
+
             self.next_trial = now + TRIAL_GAP;
             driver.try_certificate(identity).await;
             return Duration::ZERO;
         }
+
+        let wait_max = until_renewal.unwrap_or(CHECK_INTERVAL);
         let saving = Arc::clone(driver);
-        if let Ok(Err(error)) = spawn_blocking(move || saving.save_certificate_and_contacts()).await
-        {
+        let saved = spawn_blocking(move || saving.save_certificate_and_contacts()).await;
+        if let Ok(Err(error)) = saved {
             if let Some(times) = self.note_failure(driver, &error) {
                 tracing::warn!(
                     target: "phalanx::driver::enrolment::renewal",
@@ -129,17 +135,25 @@ impl Schedule {
                     "the renewed certificate cannot be saved"
                 );
             }
-            return self
-                .back_off(CHECK_INTERVAL)
-                .min(left.unwrap_or(CHECK_INTERVAL));
+            return self.back_off(CHECK_INTERVAL).min(wait_max);
         }
+
         *lock(&driver.enrolment.fault) = None;
         self.pause = PAUSE;
-        let wait = left
-            .unwrap_or(CHECK_INTERVAL)
-            .min(CHECK_INTERVAL)
-            .min(identity.lifetime() / 4);
+
+        let wait = wait_max.min(CHECK_INTERVAL).min(identity.lifetime() / 4);
         wait.max(Duration::from_millis(10))
+    }
+
+    /// The time until the certificate is due for renewal. `None` unless an issuer renews it.
+    fn time_until_renewal(&self, identity: &Identity) -> Option<Duration> {
+        if !identity.is_enrolled() {
+            return None;
+        }
+
+        let renew_at = identity.renewal_time(self.received, self.chance);
+        let remaining = renew_at.duration_since(clock::wall_now());
+        Some(remaining.unwrap_or_default())
     }
 
     async fn replace(&mut self, driver: &Arc<Driver>, identity: &Identity) -> Duration {
@@ -151,6 +165,7 @@ impl Schedule {
             };
             return PAUSE;
         };
+
         if let Some(times) = self.note_failure(driver, &error) {
             tracing::warn!(
                 target: "phalanx::driver::enrolment::renewal",
@@ -160,6 +175,7 @@ impl Schedule {
                 "no issuer has renewed the certificate"
             );
         }
+
         let max_delay = if driver.why_useless(identity).is_some() {
             SHUT_OUT_PAUSE_MAX
         } else {
@@ -173,6 +189,7 @@ impl Schedule {
     fn note_failure(&mut self, driver: &Driver, error: &Error) -> Option<u64> {
         lock(&driver.settings).renewals.failed += 1;
         *lock(&driver.enrolment.fault) = Some(error.to_string());
+
         let times = self.failures.note(clock::monotonic())?;
         driver.publish_own(
             EventKind::IdentityReloadFailed,
@@ -183,7 +200,7 @@ impl Schedule {
 
     fn back_off(&mut self, max_delay: Duration) -> Duration {
         let delay = self.pause.min(max_delay);
-        // Not limited to `longest`, which may be greater at the next failure.
+        // Not limited to `max_delay`, which may be greater at the next failure.
         self.pause = backoff::doubled(delay, PAUSE_MAX);
         jittered(delay)
     }
@@ -194,89 +211,93 @@ impl Driver {
         if self.is_revoked() {
             return Some(OldCertificate::Revoked);
         }
+
         // With less left, it would expire during a start.
         let has_expired = identity.not_after() < clock::wall_now() + Duration::from_secs(1);
         has_expired.then_some(OldCertificate::Expired)
     }
 
-    /// Asks the issuers whether the certificate is revoked.
+    fn is_revocation_check_due(&self, identity: &Identity) -> bool {
+        // A claim without proof may be a thief's, so the node checks until it is proved or
+        // withdrawn.
+        let is_allegedly_revoked =
+            lock(&self.settings).renewals.called_revoked.as_deref() == Some(identity.serial());
+        if is_allegedly_revoked {
+            return true;
+        }
+
+        self.enrolment.is_doubted.load(SeqCst) && !self.is_revoked()
+    }
+
+    /// Queries the issuers to learn whether the certificate is revoked.
     async fn try_certificate(self: &Arc<Self>, identity: Identity) {
         self.enrolment.is_doubted.store(false, SeqCst);
         let driver = Arc::clone(self);
         let trial = apart(move || async move {
             Ok(driver.ask_issuers(&identity, &EnrolRequest::trial()).await)
         });
-        let _ = trial.await; // the next refusal asks again
+        let _ = trial.await; // the next refusal prompts another check
     }
 
-    /// Asks all known issuers, and takes note of a revocation. Blocks on the disk.
+    /// Queries all known issuers, and records a revocation. Blocks on the disk.
     async fn ask_issuers(&self, identity: &Identity, request: &EnrolRequest) -> Round {
         let issuers = self.learn_contacts(&[]).issuers;
         let straggler_timeout = STRAGGLERS.min(identity.lifetime() / 20);
-        let round = ask_all(
-            &Arc::new(identity.applicant()),
-            &issuers,
-            request,
-            straggler_timeout,
-        )
-        .await;
+        let applicant = Arc::new(identity.applicant());
+        let round = ask_all(&applicant, &issuers, request, straggler_timeout).await;
+
         let mut settings = lock(&self.settings);
         if round.proof.is_some() {
             settings.note_revoked(identity);
             settings.renewals.called_revoked = None;
+        } else if round.says_revoked() {
+            settings.renewals.called_revoked = Some(identity.serial().into());
         } else {
-            settings.renewals.called_revoked =
-                round.says_revoked().then(|| identity.serial().into());
+            settings.renewals.called_revoked = None;
         }
+
         round
     }
 
-    /// Renews the certificate. If that fails and the old one is of no use, enrols again.
+    /// Renews the certificate. If that fails and the old one is unusable, enrols again.
     pub(super) async fn replace_certificate(self: &Arc<Self>) -> Result<(), Error> {
         let Some(identity) = self.identity() else {
             return Ok(());
         };
+
         let driver = Arc::clone(self);
-        apart(move || async move {
-            let mut round = driver
-                .ask_issuers(&identity, &EnrolRequest::default())
-                .await;
-            if !round.says_revoked() && driver.take_best_renewal(&mut round) {
-                return Ok(());
-            }
-            let remedy = driver.setup().config.new_token_remedy();
-            let label = format!("certificate of {}", driver.node_id);
-            let old = match driver.why_useless(&identity) {
-                Some(old) if driver.setup().config.has_token() => old,
-                _ => return Err(failure(label, round.misses, &remedy)),
-            };
-            let enrolled = driver.enrol_again(old, &round).await.map_err(|error| {
-                let state = if old == OldCertificate::Revoked {
-                    "it was revoked"
-                } else {
-                    "it has expired"
-                };
-                let cause = match error {
-                    Error::Identity { what, fault, .. } => format!("{what}: {fault}"),
-                    other => other.to_string(),
-                };
-                fault(
-                    label,
-                    format!("{state}, and the node cannot enrol again ({cause})"),
-                    remedy,
-                )
-            })?;
-            driver.take_enrolment(enrolled)
-        })
-        .await
+        apart(move || async move { driver.renew_or_enrol(&identity).await }).await
     }
 
-    /// Takes the certificate of the issuer that lasts longest. Returns `false` if no answer can be
+    async fn renew_or_enrol(&self, identity: &Identity) -> Result<(), Error> {
+        let mut round = self.ask_issuers(identity, &EnrolRequest::default()).await;
+        if !round.says_revoked() {
+            let was_renewed = self.take_best_renewal(&mut round);
+            if was_renewed {
+                return Ok(());
+            }
+        }
+
+        let remedy = self.setup().config.new_token_remedy();
+        let label = format!("certificate of {}", self.node_id);
+        let old = match self.why_useless(identity) {
+            Some(old) if self.setup().config.has_token() => old,
+            _ => return Err(failure(label, round.misses, &remedy)),
+        };
+
+        match self.enrol_again(old, &round).await {
+            Ok(enrolled) => self.take_enrolment(enrolled),
+            Err(error) => Err(fault(label, describe_failed_enrolment(old, error), remedy)),
+        }
+    }
+
+    /// Applies the certificate of the issuer that expires last. Returns `false` if no answer can be
     /// used.
     fn take_best_renewal(&self, round: &mut Round) -> bool {
         round
             .granted
             .cold_sort_by_key(|(_, answer)| Reverse(issuers_end(&answer.chain)));
+
         for (address, answer) in &round.granted {
             match self.take_renewal(answer) {
                 Ok(()) => return true,
@@ -293,6 +314,7 @@ impl Driver {
             .clone()
             .ok_or(Error::NotRunning)?;
         let policy = lock(&self.settings).policy;
+
         let mut renewed = supplied.with_chain(&answer.chain)?;
         if policy.crl_required {
             // An issuer of 0.1.2 or earlier sends no list, but peers may have sent it.
@@ -300,12 +322,15 @@ impl Driver {
                 .identity()
                 .map(|identity| identity.list_ders())
                 .unwrap_or_default();
-            renewed = renewed.with_issuers_list(&[answer.lists.clone(), current_lists].concat())?;
+            let lists = [answer.lists.clone(), current_lists].concat();
+            renewed = renewed.with_issuers_list(&lists)?;
         }
-        // With the lists in the files alone, as the next start will have them.
+
+        // The check uses only the lists in the files, as the next start will.
         renewed.check_usable(policy, clock::wall_now())?;
         self.apply_identity(renewed.clone())?;
         *lock(&self.enrolment.unsaved) = Some(renewed);
+
         self.learn_contacts(&answer.seeds);
         // The next step tries again, and reports a failure.
         let _ = self.save_certificate_and_contacts();
@@ -318,6 +343,7 @@ impl Driver {
         let unsaved = lock(&self.enrolment.unsaved).clone();
         let in_use = self.identity();
         let tls = &self.setup().config.tls;
+
         if let Some(renewed) = unsaved
             && in_use.is_some_and(|in_use| in_use.serial() == renewed.serial())
             && let Some(cert) = &tls.cert
@@ -329,8 +355,10 @@ impl Driver {
             {
                 renewed.write_issuers_list(crl)?;
             }
-            renewed.write_chain(cert, [&tls.ca, &tls.key, &tls.crl].map(Option::as_deref))?;
+            let other_files = [&tls.ca, &tls.key, &tls.crl].map(Option::as_deref);
+            renewed.write_chain(cert, other_files)?;
         }
+
         *lock(&self.enrolment.unsaved) = None;
         Ok(())
     }
@@ -346,22 +374,25 @@ impl Driver {
         };
         let files = files
             .ok_or_else(|| fault("token", "the node has no files to write", "set tls.cert"))?;
+
         let newcomer = Newcomer::replacing(old, config.read_token()?, files, clock::wall_now())?;
         if let Some(proof) = &round.proof {
             newcomer.check_readmitted(proof)?; // before a use of the token is spent
         }
+
         let mut issuers = newcomer.issuers().to_vec();
         if newcomer.token().info().is_group {
             issuers.extend(lock(&self.enrolment.contacts).issuers.clone());
             issuers = Contacts::new(issuers, []).issuers;
-            // An issuer that accepts a revoked certificate lacks the list, perhaps because it is
-            // revoked itself.
+            // An issuer that accepts a revoked certificate is missing the list, perhaps because it
+            // is revoked itself.
             let is_stale =
                 |issuer: &String| round.granted.iter().any(|(address, _)| address == issuer);
             if !issuers.iter().all(is_stale) {
                 issuers.retain(|issuer| !is_stale(issuer));
             }
         }
+
         let policy = lock(&self.settings).policy;
         enrol(&newcomer, &issuers, policy).await
     }
@@ -374,31 +405,23 @@ impl Driver {
             identity = %enrolled,
             "the node has enrolled"
         );
+
         let config = &self.setup().config;
         let is_same_zone = enrolled.zone().is_none() || enrolled.zone() == config.zone.as_deref();
         if enrolled.node_id().as_ref() != Some(&self.node_id) || !is_same_zone {
             self.enrolment.needs_restart.send_replace(true);
-            let text = format!("it was of no use, and the node has enrolled again as {enrolled}");
-            return Err(fault(
-                format!("certificate of {}", self.node_id),
-                text,
-                "restart the program",
-            ));
+
+            let label = format!("certificate of {}", self.node_id);
+            let reason = format!("it was of no use, and the node has enrolled again as {enrolled}");
+            return Err(fault(label, reason, "restart the program"));
         }
+
         self.apply_identity(enrolled)?;
-        let named = config
-            .tls
-            .cert
-            .as_deref()
-            .map(Contacts::beside)
-            .unwrap_or_default()
-            .seeds;
-        let seeds = self
-            .learn_contacts(&named)
-            .seeds
-            .into_iter()
-            .map(Seed::Address)
-            .collect();
+
+        let saved = config.tls.cert.as_deref().map(Contacts::beside);
+        let contacts = self.learn_contacts(&saved.unwrap_or_default().seeds);
+        let seeds = contacts.seeds.into_iter().map(Seed::Address).collect();
+
         if let Some(run) = self.run() {
             let joining = Arc::clone(&run);
             run.spawn(async move {
@@ -407,4 +430,18 @@ impl Driver {
         }
         Ok(())
     }
+}
+
+fn describe_failed_enrolment(old: OldCertificate, error: Error) -> String {
+    let state = if old == OldCertificate::Revoked {
+        "it was revoked"
+    } else {
+        "it has expired"
+    };
+    let cause = match error {
+        Error::Identity { what, fault, .. } => format!("{what}: {fault}"),
+        other => other.to_string(),
+    };
+
+    format!("{state}, and the node cannot enrol again ({cause})")
 }

@@ -1,4 +1,4 @@
-//! Asks issuers whether they would refuse a node, for `doctor`. No token is spent, and no file is
+//! Checks whether issuers would refuse a node, for `doctor`. No token is spent, and no file is
 //! written.
 
 use std::{path::Path, sync::Arc, thread, time::Duration};
@@ -25,18 +25,19 @@ const STRAGGLERS: Duration = Duration::from_secs(1);
 /// used up.
 pub(crate) fn refusal_of_token(newcomer: &Newcomer) -> Option<Error> {
     let round = ask(newcomer.applicant(), newcomer.issuers())?;
-    if round
+
+    // A trial has an empty certificate request, which an issuer parses only after it has accepted
+    // the token.
+    let is_accepted = round
         .misses
         .iter()
-        .any(|(_, miss)| matches!(miss, Miss::Refused(IssuerRefusal::FaultyRequest(_))))
-    {
+        .any(|(_, failure)| matches!(failure, Miss::Refused(IssuerRefusal::FaultyRequest(_))));
+    if is_accepted {
         return None;
     }
-    Some(failure(
-        format!("token for {}", newcomer.token().info().name),
-        round.misses,
-        NEW_TOKEN,
-    ))
+
+    let label = format!("token for {}", newcomer.token().info().name);
+    Some(failure(label, round.misses, NEW_TOKEN))
 }
 
 /// The reason why an enrolled node could not renew now. `cert` is its certificate's file.
@@ -45,32 +46,35 @@ pub(crate) fn refusal_of_certificate(
     cert: &Path,
     remedy: &str,
 ) -> Option<Error> {
-    let own = identity.issuer().map(|issuer| issuer.address);
-    let issuers = Contacts::new(own.into_iter().chain(Contacts::beside(cert).issuers), []).issuers;
+    let own_issuer = identity.issuer().map(|issuer| issuer.address);
+    let saved_issuers = Contacts::beside(cert).issuers;
+    let issuers = Contacts::new(own_issuer.into_iter().chain(saved_issuers), []).issuers;
+
     let round = ask(identity.applicant(), &issuers)?;
     if !round.granted.is_empty() && !round.says_revoked() {
         return None;
     }
+
     Some(failure("renewal".into(), round.misses, remedy))
 }
 
-/// Asks on a thread of its own, since the caller may be inside a runtime. `None` if there is no
-/// thread to be had.
+/// Queries the issuers on a thread of its own, since the caller may be inside a runtime. `None` if
+/// the thread cannot be started.
 fn ask(applicant: Applicant, issuers: &[String]) -> Option<Round> {
     let issuers = issuers.to_vec();
-    let asking = thread::Builder::new().spawn(move || {
-        let own = runtime::Builder::new_current_thread()
+    let thread = thread::Builder::new().spawn(move || {
+        let runtime = runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .ok()?;
-        let round = own.block_on(ask_all(
-            &Arc::new(applicant),
-            &issuers,
-            &EnrolRequest::trial(),
-            STRAGGLERS,
-        ));
-        own.shutdown_background(); // a name server may never answer
+
+        let applicant = Arc::new(applicant);
+        let request = EnrolRequest::trial();
+        let round = runtime.block_on(ask_all(&applicant, &issuers, &request, STRAGGLERS));
+
+        runtime.shutdown_background(); // a name server may never answer
         Some(round)
     });
-    asking.ok()?.join().ok()?
+
+    thread.ok()?.join().ok()?
 }

@@ -35,9 +35,15 @@ impl SeededAuthority {
         let key = seeded_key();
         let certificate = params.signed_by(&key, &self.0).unwrap();
 
-        let pems = [self.0.pem(), certificate.pem(), key.serialize_pem()];
-        let [ca, certificate, key] = pems.each_ref().map(String::as_bytes);
-        Identity::from_pem(ca, certificate, key).unwrap()
+        let ca_pem = self.0.pem();
+        let certificate_pem = certificate.pem();
+        let key_pem = key.serialize_pem();
+        Identity::from_pem(
+            ca_pem.as_bytes(),
+            certificate_pem.as_bytes(),
+            key_pem.as_bytes(),
+        )
+        .unwrap()
     }
 }
 

@@ -28,7 +28,7 @@ use crate::{
 };
 
 pub(super) const NAME: &str = "lb.example";
-/// The resolution of measured times. That of a young write is finer.
+/// The resolution of measured times. It is finer for a recent write.
 const TICK: Duration = Duration::from_millis(10);
 
 pub(super) struct Bed {
@@ -41,8 +41,9 @@ pub(super) struct Bed {
     /// The node that declared a death, and the dead node, in the order of the events.
     pub(super) deaths: Vec<(usize, usize)>,
     pub(super) suspicions: usize,
-    /// The number and the bytes of all values that were written.
-    pub(super) written: (usize, usize),
+    pub(super) values_written: usize,
+    /// The total length of those values.
+    pub(super) bytes_written: usize,
     /// The nodes for which no write waits, because they are dead or slow.
     pub(super) excused: BTreeSet<usize>,
     writes: Vec<TrackedWrite>,
@@ -57,7 +58,7 @@ pub(super) struct Bed {
 struct TrackedWrite {
     at: Instant,
     of: StateType,
-    /// The keys that have not been seen yet, each with the node that lacks it.
+    /// The keys that have not been seen yet, each with the node that is missing it.
     missing: Vec<(String, usize)>,
     took: Duration,
 }
@@ -85,14 +86,17 @@ impl Bed {
             .enumerate()
             .flat_map(|(zone, size)| vec![zone; *size])
             .collect();
+
         let seeds_file = NamedTempFile::new().unwrap();
         std::fs::write(&seeds_file, seed_name()).unwrap();
+
         let mut nodes = Vec::new();
         for (node, zone) in zones.iter().enumerate() {
             let mut config = Config::with_identity(authority.issue(&format!("n{node}")));
             config.bind_address = at(node).ip();
             config.bind_port = PORT;
             config.zone = Some(format!("z{zone}"));
+
             match case.seeds {
                 SeedForm::Addresses => {
                     config.seeds = (0..zones.len()).map(|peer| at(peer).to_string()).collect();
@@ -105,6 +109,7 @@ impl Bed {
             }
             nodes.push(Cluster::new(config).unwrap());
         }
+
         let mut bed = Self {
             rng,
             case,
@@ -114,7 +119,8 @@ impl Bed {
             zones,
             deaths: Vec::new(),
             suspicions: 0,
-            written: (0, 0),
+            values_written: 0,
+            bytes_written: 0,
             excused: BTreeSet::new(),
             writes: Vec::new(),
             started: BTreeSet::new(),
@@ -122,6 +128,7 @@ impl Bed {
             starts: JoinSet::new(),
             _seeds_file: seeds_file,
         };
+
         bed.lay_routes();
         bed.network.set_bottleneck(bed.zone_links());
         bed.publish_names();
@@ -133,19 +140,19 @@ impl Bed {
         let mut percents = BTreeMap::from([((0, 1), 100)]);
         let mut latencies = BTreeMap::new();
         for (from, from_zone) in self.zones.iter().enumerate() {
-            for (to, there) in self
-                .zones
-                .iter()
-                .enumerate()
-                .filter(|(_, there)| *there != from_zone)
-            {
-                let pair = (*from_zone.min(there), *from_zone.max(there));
+            for (to, to_zone) in self.zones.iter().enumerate() {
+                if to_zone == from_zone {
+                    continue;
+                }
+
+                let pair = (*from_zone.min(to_zone), *from_zone.max(to_zone));
                 let percent = *percents
                     .entry(pair)
                     .or_insert_with(|| self.rng.u32(50..=100));
                 latencies.insert((at(from), at(to)), self.case.round_trip * percent / 200);
             }
         }
+
         self.network.set_latencies(latencies);
     }
 
@@ -161,13 +168,13 @@ impl Bed {
 
     fn publish_names(&self) {
         let by_zone = (0..self.case.zones.len())
-            .map(|zone| self.nodes_in(zone).into_iter().map(at).collect());
-        self.network.set_name(
-            &format!("dns+srv://_phalanx._udp.{NAME}"),
-            by_zone.collect(),
-        );
-        self.network
-            .set_name(&seed_name(), vec![(0..self.nodes.len()).map(at).collect()]);
+            .map(|zone| self.nodes_in(zone).into_iter().map(at).collect())
+            .collect();
+        let service = format!("dns+srv://_phalanx._udp.{NAME}");
+        self.network.set_name(&service, by_zone);
+
+        let all_addresses = (0..self.nodes.len()).map(at).collect();
+        self.network.set_name(&seed_name(), vec![all_addresses]);
     }
 
     pub(super) fn nodes_in(&self, zone: usize) -> Vec<usize> {
@@ -182,13 +189,16 @@ impl Bed {
         let form = self.case.seeds;
         self.started.insert(at(number));
         self.excused.remove(&number);
+
         match form {
-            SeedForm::GrowingName => self
-                .network
-                .set_name(&seed_name(), vec![self.started.clone()]),
+            SeedForm::GrowingName => {
+                let addresses = self.started.clone();
+                self.network.set_name(&seed_name(), vec![addresses]);
+            }
             SeedForm::Source => node.add_seed_source(Arc::new(Registry)),
             _ => {}
         }
+
         self.starts.spawn(async move {
             node.start().await.unwrap();
             if form == SeedForm::Join {
@@ -203,6 +213,7 @@ impl Bed {
         self.nodes[node].driver().crash();
         self.synced.remove(&node);
         self.excused.insert(node);
+
         for write in &mut self.writes {
             write.missing.retain(|(_, reader)| *reader != node);
         }
@@ -222,37 +233,29 @@ impl Bed {
     /// Cuts one zone off from the others, or with `None` ends the cut.
     pub(super) fn cut_off(&self, zone: Option<usize>) {
         for (node, node_zone) in self.zones.iter().enumerate() {
-            self.network
-                .group(at(node), u8::from(Some(*node_zone) == zone));
+            let is_cut_off = Some(*node_zone) == zone;
+            self.network.group(at(node), u8::from(is_cut_off));
         }
     }
 
-    /// Writes `count` values of `len` bytes at once, and returns the number of this write.
+    /// Writes `count` values of `len` bytes together, and returns the number of this write.
     pub(super) fn write(&mut self, writer: usize, (count, len): (usize, usize)) -> usize {
         self.write_with(writer, routes(), (count, len), Options::default())
     }
 
     /// Writes one small record of another type.
     pub(super) fn write_aside(&mut self, writer: usize) -> usize {
-        self.write_with(
-            writer,
-            StateType::shared("notes"),
-            (1, 32),
-            Options::default(),
-        )
+        let state_type = StateType::shared("notes");
+        self.write_with(writer, state_type, (1, 32), Options::default())
     }
 
     /// Writes a record with the size and the urgency of a drain.
     pub(super) fn order(&mut self, writer: usize) -> usize {
-        self.write_with(
-            writer,
-            routes(),
-            (1, 200),
-            Options {
-                urgent: true,
-                ..Options::default()
-            },
-        )
+        let options = Options {
+            urgent: true,
+            ..Options::default()
+        };
+        self.write_with(writer, routes(), (1, 200), options)
     }
 
     fn write_with(
@@ -265,25 +268,26 @@ impl Bed {
         let value = "x".repeat(len);
         let mut missing = Vec::new();
         for _ in 0..count {
-            let key = self.written.0.to_string();
+            let key = self.values_written.to_string();
             self.nodes[writer]
                 .broadcast_with(state_type.clone(), &key, &value, options)
                 .unwrap();
             missing.extend(self.healthy().map(|node| (key.clone(), node)));
-            self.written.0 += 1;
-            self.written.1 += len;
+            self.values_written += 1;
+            self.bytes_written += len;
         }
-        let at = clock::monotonic();
+
         self.writes.push(TrackedWrite {
-            at,
+            at: clock::monotonic(),
             of: state_type,
             missing,
             took: Duration::ZERO,
         });
+
         self.writes.len() - 1
     }
 
-    /// The time until all nodes had a write; its age if one still lacks it.
+    /// The time until all nodes had a write; its age if one is still missing it.
     pub(super) fn latency(&self, write: usize) -> Duration {
         self.writes[write].took
     }
@@ -316,7 +320,7 @@ impl Bed {
         self.run_until(duration, |_| false).await;
     }
 
-    /// Lets time pass until a condition holds, and returns whether it did within the limit.
+    /// Lets time pass until a condition holds, and returns whether it did within the timeout.
     pub(super) async fn run_until(
         &mut self,
         timeout: Duration,
@@ -327,6 +331,7 @@ impl Bed {
             if clock::monotonic() >= deadline {
                 return false;
             }
+
             sleep(self.tick().min(deadline - clock::monotonic())).await;
             self.observe_writes();
             self.observe_events();
@@ -334,7 +339,7 @@ impl Bed {
         true
     }
 
-    /// The pause that measures the latency of the youngest write within 2 %, where speed counts.
+    /// The interval that measures the latency of the latest write within 2 %, where speed counts.
     fn tick(&self) -> Duration {
         let latest = self.writes.iter().rfind(|write| !write.missing.is_empty());
         match latest {
@@ -345,19 +350,21 @@ impl Bed {
 
     fn observe_writes(&mut self) {
         let now = clock::monotonic();
-        for write in self
-            .writes
-            .iter_mut()
-            .filter(|write| !write.missing.is_empty())
-        {
-            if now - write.at < write.took + write.took / 100 {
-                continue; // a long backlog has thousands of writes
+        for write in &mut self.writes {
+            if write.missing.is_empty() {
+                continue;
             }
-            write.took = now - write.at;
-            while write
-                .missing
-                .last()
-                .is_some_and(|(key, n)| self.nodes[*n].get(&write.of, key).is_some())
+
+            // A long backlog has thousands of writes, so each is checked only when its age has
+            // grown by 1 %.
+            let age = now - write.at;
+            if age < write.took + write.took / 100 {
+                continue;
+            }
+
+            write.took = age;
+            while let Some((key, reader)) = write.missing.last()
+                && self.nodes[*reader].get(&write.of, key).is_some()
             {
                 write.missing.pop();
             }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-/// The place where nodes find their seeds. Every form lists all nodes.
+/// The form in which nodes get their seeds. Every form lists all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SeedForm {
     Addresses,
@@ -32,9 +32,18 @@ pub(super) const SEED_FORMS: &[SeedForm] = &[
     SeedForm::Join,
 ];
 
+/// The bursts of random cases: the number of values, and the bytes of each.
+const BURSTS: &[(usize, usize)] = &[
+    (300, 300),
+    (50, 2_000),
+    (1, 100_000),
+    (20, 20_000),
+    (4, 250_000),
+];
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StartOrder {
-    /// The nodes start in a random order, up to this far apart.
+    /// The nodes start in a random order, with at most this delay between two starts.
     Shuffled(Duration),
     /// The first zone runs and has a record. Then all other nodes start together.
     NewSites,
@@ -96,6 +105,7 @@ impl LinkCase {
         } else {
             &orders
         };
+
         Self {
             sim_seed,
             zones: (0..rng.usize(2..=4)).map(|_| rng.usize(1..=3)).collect(),
@@ -105,16 +115,7 @@ impl LinkCase {
             seeds,
             order: one_of(rng, orders),
             value_len: one_of(rng, &[100, 800, 1_300, 2_000, 10_000]),
-            burst: one_of(
-                rng,
-                &[
-                    (300, 300),
-                    (50, 2_000),
-                    (1, 100_000),
-                    (20, 20_000),
-                    (4, 250_000),
-                ],
-            ),
+            burst: one_of(rng, BURSTS),
             cut: Duration::from_secs(one_of(rng, &[0, 0, 1, 4, 12, 40])),
         }
     }
@@ -129,7 +130,7 @@ impl LinkCase {
         Duration::from_micros(bytes as u64 * 8_000 / self.kbit)
     }
 
-    /// The pause between steady writes: ten a second, or as many as use half of the link.
+    /// The interval between steady writes: ten a second, or as many as use half of the link.
     pub(super) fn write_interval(&self) -> Duration {
         (self.time_of(self.value_len) * 2).max(Duration::from_millis(100))
     }

@@ -1,6 +1,6 @@
 //! The known faults of links, which docs/internals/known-faults.md lists with their reasons.
 //!
-//! Each has a test that expects to fail, and a clause that excuses it in drawn cases and scenes.
+//! Each has a test that expects to fail, and a clause that excuses it in random cases and scenes.
 //! Once a fault is fixed, its test fails: delete its `should_panic`, its clause and its row.
 
 use super::{
@@ -18,17 +18,19 @@ use crate::wire::path::FAR;
 /// timing of a run does not look like a fix.
 const TRIES: u64 = 20;
 
-/// Whether a known fault explains a broken promise of a drawn case.
+/// Whether a known fault explains a violation in a random case.
 pub(super) fn explain_breach(case: &LinkCase, violation: &Breach) -> bool {
     matches!(violation, Breach::SyncedWithoutState { .. }) && case.kbit <= 512
 }
 
-/// Whether a known fault explains an excess of a drawn scene. All need a host below 2 Mbit/s.
+/// Whether a known fault explains a violation in a random scene. All need a host below 2 Mbit/s.
 pub(super) fn explain_excess(scene: &Scene, violation: &Excess) -> bool {
     let Some(OddHost::Slow(kbit @ ..2_000)) = scene.odd_host else {
         return false;
     };
-    let has_large_load = scene.links.burst.0 * scene.links.burst.1 >= 1_000_000;
+
+    let (count, len) = scene.links.burst;
+    let has_large_load = count * len >= 1_000_000;
 
     match violation {
         Excess::FalseDeath { of: victim, .. } => {
@@ -56,7 +58,7 @@ fn with_thin_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -> Scene {
     scene
 }
 
-/// Runs the updates of a scene and some loads, and panics with the excesses of the first bad run.
+/// Runs the updates of a scene and some loads, and panics with the violations of the first bad run.
 fn assert_no_excess(mut scene: Scene, loads: usize) {
     for _ in 0..TRIES {
         let score =
@@ -83,6 +85,7 @@ mod slow {
                 order: StartOrder::NewSites,
                 ..LinkCase::plain()
             };
+
             let violations = on_paused_time(async { story::start(&mut Bed::new(case)).await });
             assert!(violations.is_empty(), "{violations:?}");
         }
@@ -95,6 +98,7 @@ mod slow {
         scene.links.kbit = 10_000_000;
         scene.links.value_len = 700;
         scene.dead_zone = 12;
+
         assert_no_excess(scene, 0);
     }
 
@@ -103,6 +107,7 @@ mod slow {
     fn large_values_get_no_thin_host_declared_dead() {
         let mut scene = with_thin_host(&[2, 4, 2], 50, 4_181);
         scene.jitter = ms(25);
+
         assert_no_excess(scene, 4);
     }
 
@@ -113,6 +118,7 @@ mod slow {
         scene.links.kbit = 10_000;
         scene.links.value_len = 2_000;
         scene.loss = 2;
+
         assert_no_excess(scene, 0);
     }
 
@@ -122,6 +128,7 @@ mod slow {
         let mut scene = with_thin_host(&[2, 2], 20, 8_330);
         scene.links.kbit = 100_000;
         scene.loss = 2;
+
         assert_no_excess(scene, 4);
     }
 }

@@ -1,11 +1,11 @@
-//! The test bed of links: whole nodes with the default settings, in zones that far and thin links
-//! connect.
+//! The test bed of links: complete nodes with the default settings, in zones that long-distance and
+//! low-bandwidth links connect.
 //!
-//! A `case` is drawn from a sim seed, `bed` builds it, and `story` runs and judges it by the
-//! promises that hold on every link. A `scene` is an ordinary network, on which speed counts too:
-//! `score` measures it, `ordinary` judges the figures by what the path allows, and `scorecard` by
-//! the recorded ones. `known_faults` has the failures that both judges expect, and the other files
-//! have named cases.
+//! A `case` is drawn from a sim seed, `bed` builds it, and `story` runs it and checks the
+//! guarantees that hold on every link. A `scene` is an ordinary network, on which speed counts too:
+//! `score` measures it, `ordinary` compares the figures with what the path allows, and `scorecard`
+//! with the recorded ones. `known_faults` has the expected failures of cases and scenes, and the
+//! other files have named cases.
 //!
 //! A run follows from its sim seed alone, as `replay` checks.
 
@@ -60,8 +60,10 @@ mod slow {
             ..LinkCase::plain()
         });
         assert!(story::start(&mut bed).await.is_empty());
+
         bed.cut_off(Some(0));
         bed.run(secs(40)).await;
+
         bed.case.kbit = 256;
         bed.network.set_bottleneck(bed.zone_links());
         bed.cut_off(None);
@@ -111,6 +113,7 @@ mod slow {
                 failed_seeds.push(sim_seed);
             }
         }
+
         assert!(
             failed_seeds.is_empty(),
             "repeat a case with PHALANX_SIM_SEED, one of {failed_seeds:?}"

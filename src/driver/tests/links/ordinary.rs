@@ -1,4 +1,4 @@
-//! Judges the figures of an ordinary network by what its path allows.
+//! Compares the figures of an ordinary network with what its path allows.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use crate::dev::sim::band_asked_for;
 /// The bytes of values in a full packet.
 pub(super) const PACKET: usize = 1_200;
 const MTU: usize = 1_500;
-/// A node that hears none of several members doubts itself, and probes slowly. It still detects a
-/// death within the minute of docs/multi-datacenter.md.
+/// A node that gets no answer from several members suspects its own health, and probes slowly. It
+/// still detects a death within the minute of docs/multi-datacenter.md.
 const SOLE_SURVIVOR_TIMEOUT: Duration = secs(60);
 
 /// A figure that is worse than the path explains.
@@ -45,22 +45,17 @@ pub(super) enum Figure {
 
 pub(super) fn excesses(scene: &Scene, score: &Score) -> Vec<Excess> {
     let round_trip = scene.round_trip();
+    let write_beside_load = crossing(scene) + round_trip * 3 + ms(150) + own_queue(scene);
+    // A dial, its handshake, the hello and a push-pull. A lost packet of a handshake costs a
+    // second.
+    let heal_time = secs(2 + u64::from(scene.loss)) + round_trip * 6;
+
     let times = [
         (Figure::Median, score.median, crossing(scene)),
         (Figure::P99, score.p99, slowest_update(scene)),
         (Figure::Load, score.load, load_time(scene)),
-        (
-            Figure::WriteBesideLoad,
-            score.aside,
-            crossing(scene) + round_trip * 3 + ms(150) + own_queue(scene),
-        ),
-        // A dial, its handshake, the hello and a push-pull. A lost packet of a handshake costs a
-        // second.
-        (
-            Figure::Heal,
-            score.heal,
-            secs(2 + u64::from(scene.loss)) + round_trip * 6,
-        ),
+        (Figure::WriteBesideLoad, score.aside, write_beside_load),
+        (Figure::Heal, score.heal, heal_time),
         (Figure::Death, score.death, detection_time(scene)),
     ];
 
@@ -80,10 +75,11 @@ pub(super) fn excesses(scene: &Scene, score: &Score) -> Vec<Excess> {
             of: victim,
         });
     }
+
     violations
 }
 
-/// The way to another zone, and on to its other nodes.
+/// The time that an update needs to reach another zone, and then that zone's other nodes.
 fn crossing(scene: &Scene) -> Duration {
     scene.round_trip() * 55 / 100 + ms(10)
 }
@@ -92,6 +88,7 @@ fn slowest_update(scene: &Scene) -> Duration {
     let round_trip = scene.round_trip();
     let unacknowledged = usize::try_from(round_trip.as_millis() / PAUSE.as_millis()).unwrap() + 1;
     let in_flight = 2 * unacknowledged * (scene.links.value_len + 100);
+
     let is_datagram = scene.links.value_len < PACKET;
     let copies = if is_datagram && in_flight < PACKET {
         2
@@ -99,9 +96,11 @@ fn slowest_update(scene: &Scene) -> Duration {
         1
     };
     let copies_at_risk = u8::from(scene.loss > 0) + u8::from(scene.odd_host.is_some());
+
     let repair_time = crossing(scene) + round_trip * 4 + ms(200);
     if !is_datagram && scene.odd_host == Some(OddHost::Dies) {
-        repair_time + secs(2) // for so long, a stream to a dead relay may look like one on a thin link
+        // For 2 s, a stream to a dead relay may look like one on a low-bandwidth link.
+        repair_time + secs(2)
     } else if copies_at_risk >= copies {
         repair_time
     } else if in_flight > 5 * PACKET {
@@ -123,7 +122,8 @@ fn own_queue(scene: &Scene) -> Duration {
 }
 
 fn load_bytes(scene: &Scene) -> usize {
-    scene.links.burst.0 * (scene.links.burst.1 + 50)
+    let (count, len) = scene.links.burst;
+    count * (len + 50)
 }
 
 /// The time of one QUIC stream: slow start, and then the link's rate or a window for each round
@@ -131,16 +131,17 @@ fn load_bytes(scene: &Scene) -> usize {
 fn load_time(scene: &Scene) -> Duration {
     let bytes = load_bytes(scene);
     let packets = u32::try_from(bytes / PACKET).unwrap();
-    let window = match scene {
-        Scene { loss: 1.., .. } => 5, // TCP averages nine packets at 2 % loss
-        Scene {
-            jitter: Duration::ZERO,
-            ..
-        } => 700,
-        _ => 40, // quinn drops a packet that 128 others have overtaken
+
+    let window = if scene.loss > 0 {
+        5 // TCP averages nine packets at 2 % loss
+    } else if scene.jitter.is_zero() {
+        700
+    } else {
+        40 // quinn drops a packet that 128 others have overtaken
     };
     let round_trips = (scene.round_trip() + ms(5)) * (10 + packets / window);
     let time = scene.links.time_of(bytes) * 3 / 2 + round_trips + ms(300);
+
     match scene.odd_host {
         // From 2 Mbit/s on, its neighbours wait for its share of the load, which it sends to each
         // of them.
@@ -157,9 +158,9 @@ fn detection_time(scene: &Scene) -> Duration {
         return SOLE_SURVIVOR_TIMEOUT;
     }
 
-    // Probes visit the dead hosts too, and each of those takes a turn.
+    // Probes visit the dead hosts too, and each of those uses up a probe interval.
     let dead_hosts = 2 * scene.dead_zone as u64;
-    // A lone writer is probed only by other zones, whose turns are 4 s apart. The first turn may
+    // A lone writer is probed only by other zones, whose probes are 4 s apart. The first probe may
     // miss it.
     let missed_probe = if scene.links.zones[0] == 1 { 4 } else { 0 };
     secs(10 + dead_hosts + missed_probe) + scene.round_trip() * 6
@@ -172,6 +173,7 @@ fn judged(name: &str) -> Score {
         .into_iter()
         .find(|(other, _)| *other == name)
         .unwrap();
+
     let score = Score::of(&scene);
     let violations = excesses(&scene, &score);
     assert!(violations.is_empty(), "{violations:?}");
@@ -193,6 +195,7 @@ mod slow {
                 failed_seeds.push(sim_seed);
             }
         }
+
         assert!(
             failed_seeds.is_empty(),
             "repeat a scene with PHALANX_SIM_SEED, one of {failed_seeds:?}"
@@ -245,7 +248,8 @@ mod slow {
     #[test]
     fn a_writer_fills_a_far_link_and_another_type_passes_its_backlog() {
         let score = judged("large load");
-        assert!(score.load < ms(2_500) && score.aside < ms(500), "{score:?}");
+        assert!(score.load < ms(2_500), "{score:?}");
+        assert!(score.aside < ms(500), "{score:?}");
     }
 
     #[test]
@@ -261,12 +265,11 @@ mod slow {
         };
         let mut bed = scene.bed();
         scene.start(&mut bed).await;
+
         let write = bed.write(0, (1, 8_000));
         bed.run(secs(2)).await;
-        assert!(
-            bed.latency(write) <= crossing(&scene),
-            "{:?}",
-            bed.latency(write)
-        );
+
+        let latency = bed.latency(write);
+        assert!(latency <= crossing(&scene), "{latency:?}");
     }
 }

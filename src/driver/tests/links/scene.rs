@@ -1,4 +1,4 @@
-//! An ordinary network: links of at least 10 Mbit/s, with the troubles of any day.
+//! An ordinary network: links of at least 10 Mbit/s, with everyday impairments.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,17 +11,26 @@ use super::{
 };
 use crate::net::memory::Bottleneck;
 
-/// Links, and the troubles that begin once the cluster has formed.
+/// The loads of random scenes: the number of values, and the bytes of each.
+const LOADS: &[(usize, usize)] = &[
+    (2_000, 200),
+    (125, 8_000),
+    (500, 8_000),
+    (1, 250_000),
+    (8, 250_000),
+];
+
+/// Links, and the impairments that begin once the cluster has formed.
 #[derive(Clone, Debug)]
 pub(super) struct Scene {
     pub(super) links: LinkCase,
     /// The share of all packets that is lost, in percent.
     pub(super) loss: u32,
-    /// Each packet between zones takes up to this much longer, so packets change their order.
+    /// The maximum extra delay of a packet between zones, which reorders packets.
     pub(super) jitter: Duration,
     /// Another program keeps packets for this time in each queue between zones.
     pub(super) foreign_queue: Duration,
-    /// A new route adds this much to the round trip.
+    /// The time that a new route adds to the round trip.
     pub(super) detour: Duration,
     /// The time for which the connections have carried pings, of which 2 % were lost.
     pub(super) age: Duration,
@@ -30,17 +39,17 @@ pub(super) struct Scene {
     pub(super) odd_host: Option<OddHost>,
 }
 
-/// The trouble of the last host in the second zone.
+/// The fault of the last host in the second zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OddHost {
-    /// It loses power among the updates.
+    /// The host loses power during the updates.
     Dies,
-    /// Its own link has this many kbit/s.
+    /// Its own link has this rate, in kbit/s.
     Slow(u64),
 }
 
 impl Scene {
-    /// Zones on links of 1 Gbit/s, without any trouble.
+    /// Zones on links of 1 Gbit/s, without any impairment.
     pub(super) fn of(zones: &[usize], round_trip: Duration) -> Self {
         let links = LinkCase {
             zones: zones.to_vec(),
@@ -63,25 +72,19 @@ impl Scene {
         }
     }
 
-    /// Draws links, and up to two troubles.
+    /// Draws links, and up to two impairments.
     pub(super) fn drawn(sim_seed: u64) -> Self {
         let rng = &mut Rng::with_seed(sim_seed);
         let zones: Vec<_> = (0..rng.usize(2..=3)).map(|_| rng.usize(1..=3)).collect();
-        let mut scene = Self::of(&zones, ms(one_of(rng, &[4, 20, 50, 100, 200, 300])));
+        let round_trip = ms(one_of(rng, &[4, 20, 50, 100, 200, 300]));
+
+        let mut scene = Self::of(&zones, round_trip);
         scene.links.sim_seed = sim_seed;
         scene.links.kbit = one_of(rng, &[10_000, 100_000, 1_000_000, 10_000_000]);
         scene.links.value_len = one_of(rng, &[32, 32, 700, 2_000]);
-        scene.links.burst = one_of(
-            rng,
-            &[
-                (2_000, 200),
-                (125, 8_000),
-                (500, 8_000),
-                (1, 250_000),
-                (8, 250_000),
-            ],
-        );
+        scene.links.burst = one_of(rng, LOADS);
         scene.links.cut = secs(one_of(rng, &[4, 12, 45, 100]));
+
         for _ in 0..2 {
             match rng.u8(..8) {
                 0 => scene.loss = one_of(rng, &[1, 2]),
@@ -94,10 +97,14 @@ impl Scene {
                 _ => scene.odd_host = Some(OddHost::Slow(one_of(rng, &[256, 1_000, 4_000]))),
             }
         }
+
         if scene.loss > 0 && scene.round_trip() > ms(50) {
             scene.links.value_len = 32; // Cubic would not carry larger updates at their pace
         }
-        scene.links.zones[1] += usize::from(scene.odd_host.is_some());
+        if scene.odd_host.is_some() {
+            scene.links.zones[1] += 1;
+        }
+
         scene
     }
 
@@ -106,7 +113,7 @@ impl Scene {
         self
     }
 
-    /// The longest round trip between zones during the troubles.
+    /// The longest round trip between zones during the impairments.
     pub(super) fn round_trip(&self) -> Duration {
         self.links.round_trip + self.detour + (self.jitter + self.foreign_queue) * 2
     }
@@ -132,7 +139,7 @@ impl Scene {
         Bed::new(links)
     }
 
-    /// Forms the cluster, begins the lasting troubles, and lets the nodes meet them.
+    /// Forms the cluster, begins the lasting impairments, and gives the nodes time to adapt.
     pub(super) async fn start(&self, bed: &mut Bed) {
         let violations = story::start(bed).await;
         assert!(violations.is_empty(), "{self:?}: {violations:?}");
@@ -140,21 +147,27 @@ impl Scene {
         let network = Arc::clone(&bed.network);
         network.set_loss(0.02);
         tokio::time::sleep(self.age).await;
+
         network.set_loss(f64::from(self.loss) / 100.0);
         network.set_far_jitter(self.jitter);
         network.set_bottleneck(bed.zone_links().shared_with(self.foreign_queue));
+
         if !self.detour.is_zero() {
             bed.case.round_trip += self.detour;
             bed.lay_routes();
         }
+
         if let Some(OddHost::Slow(kbit)) = self.odd_host {
             let host = [(at(self.odd_node()), 0)].into();
             network.add_bottleneck(Bottleneck::new(host, kbit * 1_000, self.links.queue));
             bed.excused.insert(self.odd_node());
         }
+
+        // The dead zone, if there is one, follows the zones of `links`.
         for node in bed.nodes_in(self.links.zones.len()) {
             bed.crash(node);
         }
+
         bed.run(secs(20)).await;
     }
 }

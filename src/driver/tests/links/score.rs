@@ -1,5 +1,5 @@
-//! Measures a scene: steady updates, a load, a cut and a death, one after the other. The first node
-//! writes.
+//! Measures a scene: steady updates, a load, a partition and a death, one after the other. The
+//! first node writes.
 
 use std::time::Duration;
 
@@ -13,12 +13,13 @@ use super::{
 use crate::util::clock;
 
 const UPDATES: usize = 400;
-/// The pause between updates. It is prime, so that they fall into every phase of the nodes' timers.
+/// The interval between updates. It is prime, so that they fall into every phase of the nodes'
+/// timers.
 pub(super) const PAUSE: Duration = ms(37);
-/// The time for anything that only has to happen in the end.
+/// The time limit for anything that only has to happen eventually.
 const EVENTUALLY: Duration = secs(400);
 
-/// The figures of one run. Each time ends when the last healthy node has the news.
+/// The figures of one run. Each time ends when the last healthy node has seen the change.
 #[derive(Debug, Default)]
 pub(super) struct Score {
     pub(super) median: Duration,
@@ -30,11 +31,11 @@ pub(super) struct Score {
     pub(super) aside: Duration,
     /// The bytes that enter the second zone during the load, as a percentage of its values' bytes.
     pub(super) load_percent: usize,
-    /// From the end of a cut until both sides have the writes of that time.
+    /// The time from the end of a partition until both sides have the writes of that time.
     pub(super) heal: Duration,
-    /// From a loss of power until the node is declared dead.
+    /// The time from a loss of power until the node is declared dead.
     pub(super) death: Duration,
-    /// Each node that declared a running node dead before the cut, with that node.
+    /// Each node that declared a running node dead before the partition, with that node.
     pub(super) false_deaths: Vec<(usize, usize)>,
 }
 
@@ -69,6 +70,7 @@ impl Score {
 
     async fn measure_updates(&mut self, bed: &mut Bed, scene: &Scene) {
         let before = bed.bytes_into_zones()[1];
+
         let mut writes = Vec::new();
         for number in 0..UPDATES {
             if number == UPDATES / 2 && scene.odd_host == Some(OddHost::Dies) {
@@ -78,9 +80,11 @@ impl Score {
             bed.run(PAUSE).await;
         }
         time_until(bed, Bed::has_all_writes).await;
+
         self.median = percentile(bed, &writes, 50);
         self.p99 = percentile(bed, &writes, 99);
         self.update_bytes = (bed.bytes_into_zones()[1] - before) / UPDATES;
+
         catch_up(bed).await;
     }
 
@@ -88,12 +92,15 @@ impl Score {
     async fn measure_load(&mut self, bed: &mut Bed) {
         let before = bed.bytes_into_zones()[1];
         let (count, len) = bed.case.burst;
+
         let load = bed.write(0, (count, len));
         bed.run(PAUSE).await;
         let small_write = bed.write_aside(0);
         time_until(bed, Bed::has_all_writes).await;
+
         self.load = self.load.max(bed.latency(load));
         self.aside = self.aside.max(bed.latency(small_write));
+
         catch_up(bed).await;
         let percent = (bed.bytes_into_zones()[1] - before) * 100 / (count * len);
         self.load_percent = self.load_percent.max(percent);
@@ -117,9 +124,11 @@ async fn time_to_heal(bed: &mut Bed) -> Duration {
     bed.cut_off(Some(1));
     let phase = ms(bed.rng.u64(..1_000));
     bed.run(bed.case.cut / 2 + phase).await;
+
     bed.write_aside(0);
     bed.write_aside(bed.nodes_in(1)[0]);
     bed.run(bed.case.cut / 2).await;
+
     bed.cut_off(None);
     let elapsed = time_until(bed, Bed::has_all_writes).await;
     bed.run(secs(20)).await;
@@ -137,10 +146,7 @@ async fn time_to_death(bed: &mut Bed) -> Duration {
 
 async fn time_until(bed: &mut Bed, condition: impl FnMut(&Bed) -> bool) -> Duration {
     let started_at = clock::monotonic();
-    assert!(
-        bed.run_until(EVENTUALLY, condition).await,
-        "no end in {:?}",
-        bed.case
-    );
+    let is_met = bed.run_until(EVENTUALLY, condition).await;
+    assert!(is_met, "no end in {:?}", bed.case);
     started_at.elapsed()
 }

@@ -10,7 +10,7 @@ use super::{
 };
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/scorecard.md");
-/// Each figure is the median of this many sim seeds, so that no single run's luck decides.
+/// The number of sim seeds whose median is a figure, so that no single run's luck decides.
 const RUNS: u64 = 3;
 /// The columns, each with the noise that a figure may have beyond a quarter of the recorded one.
 const COLUMNS: [(&str, usize); 8] = [
@@ -27,82 +27,74 @@ const COLUMNS: [(&str, usize); 8] = [
 type Figures = [usize; COLUMNS.len()];
 
 pub(super) fn scenes() -> [(&'static str, Scene); 13] {
-    let three = || Scene::of(&[3, 3, 3], ms(50));
-    let pair = |round_trip| Scene::of(&[1, 1], ms(round_trip));
-    let narrow = || Scene::of(&[2, 2], ms(20)).with(|scene| scene.links.kbit = 10_000);
+    let large_load = two_nodes(100).with(|scene| scene.links.burst.0 = 1_500);
+    let narrow_link = narrow_zones().with(|scene| scene.links.burst.0 = 500);
+
+    let loss = Scene {
+        loss: 2,
+        ..three_zones()
+    };
+    let lone_nodes_with_loss = Scene {
+        loss: 2,
+        ..two_nodes(100)
+    };
+    let dying_relay = Scene {
+        odd_host: Some(OddHost::Dies),
+        ..three_zones()
+    };
+    let slow_node = Scene {
+        odd_host: Some(OddHost::Slow(1_000)),
+        ..Scene::of(&[3, 3], ms(40))
+    };
+    let dead_zone = Scene {
+        dead_zone: 8,
+        ..Scene::of(&[2, 2], ms(80))
+    };
+
+    let mut backup = narrow_zones();
+    backup.foreign_queue = ms(250);
+    backup.links.value_len = 2_000;
+
+    let mut new_route = two_nodes(20);
+    new_route.detour = ms(400);
+    new_route.links.value_len = 2_000;
+
+    let mut jitter = two_nodes(100);
+    jitter.jitter = ms(30);
+    jitter.links.burst.0 = 250;
+
+    let mut old_connection = two_nodes(100);
+    old_connection.age = secs(3 * 3_600);
+    old_connection.links.value_len = 2_000;
+
     [
         ("one region", Scene::of(&[3, 3, 3], ms(2))),
         ("two continents", Scene::of(&[3, 3], ms(300))),
-        ("loss", Scene { loss: 2, ..three() }),
-        (
-            "loss, lone nodes",
-            Scene {
-                loss: 2,
-                ..pair(100)
-            },
-        ),
-        (
-            "dying relay",
-            Scene {
-                odd_host: Some(OddHost::Dies),
-                ..three()
-            },
-        ),
-        (
-            "slow node",
-            Scene {
-                odd_host: Some(OddHost::Slow(1_000)),
-                ..Scene::of(&[3, 3], ms(40))
-            },
-        ),
-        (
-            "dead zone",
-            Scene {
-                dead_zone: 8,
-                ..Scene::of(&[2, 2], ms(80))
-            },
-        ),
-        (
-            "large load",
-            pair(100).with(|scene| scene.links.burst.0 = 1_500),
-        ),
-        (
-            "narrow link",
-            narrow().with(|scene| scene.links.burst.0 = 500),
-        ),
-        (
-            "backup",
-            Scene {
-                foreign_queue: ms(250),
-                ..narrow()
-            }
-            .with(|scene| scene.links.value_len = 2_000),
-        ),
-        (
-            "new route",
-            Scene {
-                detour: ms(400),
-                ..pair(20)
-            }
-            .with(|scene| scene.links.value_len = 2_000),
-        ),
-        (
-            "jitter",
-            Scene {
-                jitter: ms(30),
-                ..pair(100)
-            }
-            .with(|scene| scene.links.burst.0 = 250),
-        ),
-        (
-            "old connection",
-            Scene {
-                age: secs(3 * 3_600),
-                ..pair(100)
-            }
-            .with(|scene| scene.links.value_len = 2_000),
-        ),
+        ("loss", loss),
+        ("loss, lone nodes", lone_nodes_with_loss),
+        ("dying relay", dying_relay),
+        ("slow node", slow_node),
+        ("dead zone", dead_zone),
+        ("large load", large_load),
+        ("narrow link", narrow_link),
+        ("backup", backup),
+        ("new route", new_route),
+        ("jitter", jitter),
+        ("old connection", old_connection),
     ]
+}
+
+fn three_zones() -> Scene {
+    Scene::of(&[3, 3, 3], ms(50))
+}
+
+fn two_nodes(round_trip_ms: u64) -> Scene {
+    Scene::of(&[1, 1], ms(round_trip_ms))
+}
+
+/// Two zones on a link of 10 Mbit/s.
+fn narrow_zones() -> Scene {
+    Scene::of(&[2, 2], ms(20)).with(|scene| scene.links.kbit = 10_000)
 }
 
 #[test]
@@ -113,6 +105,7 @@ fn no_row_of_the_scorecard_is_clearly_worse_than_recorded() {
     let (preamble, recorded) = page.split_once(&table).unwrap();
     table += &row("---", COLUMNS.map(|_| "--:"));
     print!("\n{table}");
+
     let mut findings = Vec::new();
     for (name, scene) in scenes() {
         let figures = medians(&scene);
@@ -120,6 +113,7 @@ fn no_row_of_the_scorecard_is_clearly_worse_than_recorded() {
         table += &row(name, figures);
         findings.extend(regressions(recorded, name, figures));
     }
+
     if std::env::var_os("SCORECARD").is_some_and(|mode| mode == "write") {
         std::fs::write(PAGE, [preamble, &table].concat()).unwrap();
     } else {
@@ -133,20 +127,20 @@ fn no_row_of_the_scorecard_is_clearly_worse_than_recorded() {
 #[test]
 fn a_figure_beyond_its_noise_and_a_missing_row_are_regressions() {
     let recorded = row("loss", [100; COLUMNS.len()]);
+
     assert!(regressions(&recorded, "loss", [125; COLUMNS.len()]).is_empty());
-    assert_eq!(
-        regressions(&recorded, "loss", [128, 0, 0, 0, 0, 0, 0, 0]),
-        ["loss: median is 128, and was 100"]
-    );
-    assert_eq!(
-        regressions(&recorded, "jitter", [0; COLUMNS.len()]).len(),
-        1
-    );
+
+    let too_slow = regressions(&recorded, "loss", [128, 0, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(too_slow, ["loss: median is 128, and was 100"]);
+
+    let missing_row = regressions(&recorded, "jitter", [0; COLUMNS.len()]);
+    assert_eq!(missing_row.len(), 1);
 }
 
 fn medians(scene: &Scene) -> Figures {
     let scenes = (0..RUNS).map(|run| scene.clone().with(|scene| scene.links.sim_seed = run));
     let mut runs: Vec<_> = scenes.map(|scene| figures(&Score::of(&scene))).collect();
+
     std::array::from_fn(|column| {
         runs.sort_unstable_by_key(|figures| figures[column]);
         runs[runs.len() / 2][column]
@@ -155,6 +149,7 @@ fn medians(scene: &Scene) -> Figures {
 
 fn figures(score: &Score) -> Figures {
     assert_eq!(score.false_deaths, []);
+
     [
         millis(score.median),
         millis(score.p99),
@@ -172,19 +167,16 @@ fn millis(time: Duration) -> usize {
 }
 
 fn row(name: &str, cells: [impl ToString; COLUMNS.len()]) -> String {
-    format!(
-        "| {name} | {} |\n",
-        cells.map(|cell| cell.to_string()).join(" | ")
-    )
+    let cells = cells.map(|cell| cell.to_string()).join(" | ");
+    format!("| {name} | {cells} |\n")
 }
 
 fn regressions(recorded: &str, name: &str, figures: Figures) -> Vec<String> {
-    let Some(cells) = recorded
-        .lines()
-        .find_map(|line| line.strip_prefix(&format!("| {name} |")))
-    else {
+    let prefix = format!("| {name} |");
+    let Some(cells) = recorded.lines().find_map(|line| line.strip_prefix(&prefix)) else {
         return vec![format!("{name}: no figures are recorded")];
     };
+
     let mut cells = cells.split('|');
     let mut findings = Vec::new();
     for ((column, noise), figure) in COLUMNS.into_iter().zip(figures) {

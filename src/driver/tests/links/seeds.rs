@@ -26,15 +26,16 @@ async fn join_returns_at_the_first_admission_among_silent_addresses() {
         ..LinkCase::plain()
     });
     bed.network.set_name(&seed_name(), Vec::new());
-    bed.network.set_name(
-        "other.example:1",
-        vec![&silent_addresses(5) | &[at(0)].into()],
-    );
+    let mut addresses = silent_addresses(5);
+    addresses.insert(at(0));
+    bed.network.set_name("other.example:1", vec![addresses]);
+
     bed.start(0);
     bed.start(1);
     bed.run(secs(1)).await;
-    let joined =
-        tokio::time::timeout(secs(1), bed.nodes[1].join(&["other.example:1".into()])).await;
+
+    let seeds = ["other.example:1".into()];
+    let joined = tokio::time::timeout(secs(1), bed.nodes[1].join(&seeds)).await;
     assert_eq!(joined.unwrap().unwrap(), 1);
 }
 
@@ -56,9 +57,11 @@ mod slow {
             seeds: SeedForm::Join,
             ..LinkCase::plain()
         });
+
         bed.start(0);
         bed.run(secs(12)).await;
         bed.nodes[0].broadcast(routes(), "old", "site").unwrap();
+
         let answer = vec![
             [at(1), at(2)].into(),
             silent_addresses(1_000),
@@ -66,19 +69,21 @@ mod slow {
         ];
         bed.network.set_name(&seed_name(), answer);
         for node in &bed.nodes[1..] {
-            node.update_config(crate::Config {
+            let config = crate::Config {
                 seeds: vec![seed_name()],
                 ..node.config()
-            })
-            .unwrap();
+            };
+            node.update_config(config).unwrap();
             node.start().await.unwrap();
         }
         assert!(bed.nodes[2].stats().net.dials <= 16);
+
         assert!(bed.run_until(secs(90), |bed| bed.is_synced(2)).await);
         assert!(
             bed.nodes[2].get(&routes(), "old").is_some(),
             "it has founded a cluster"
         );
+
         let before = bed.nodes[2].stats().net.dials;
         bed.run(secs(30)).await;
         assert!(bed.nodes[2].stats().net.dials - before < 200);
@@ -93,12 +98,15 @@ mod slow {
             ..LinkCase::plain()
         });
         bed.network.set_name(&seed_name(), vec![[at(0)].into()]);
+
         bed.start(0);
         bed.run(secs(10)).await;
         bed.write(0, (6, 250_000));
+
         for node in bed.nodes_in(1) {
             bed.start(node);
         }
+
         assert!(bed.run_until(secs(120), |bed| bed.is_synced(1)).await);
         assert_eq!(bed.nodes[1].states(&routes()).len(), 6);
     }
@@ -114,19 +122,23 @@ mod slow {
         bed.network
             .set_name(&seed_name(), vec![[at(0), at(1)].into()]);
         assert!(story::start(&mut bed).await.is_empty());
+
         bed.nodes[6].broadcast(routes(), "old", "site").unwrap();
         for node in 2..6 {
             bed.crash(node);
         }
+
         for downtime in [10, 40, 100] {
             bed.run(secs(10)).await;
             bed.crash(0);
             bed.crash(1);
             bed.run(secs(downtime)).await;
+
             for seed in [0, 1] {
                 bed.reinstall(seed);
                 bed.start(seed);
             }
+
             assert!(bed.run_until(secs(30), |bed| bed.is_synced(0)).await);
             assert!(
                 bed.nodes[0].get(&routes(), "old").is_some(),

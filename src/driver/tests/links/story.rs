@@ -1,4 +1,5 @@
-//! The phases of a case, each with its checks: the start, a burst among steady writes, and a cut.
+//! The phases of a case, each with its checks: the start, a burst among steady writes, and a
+//! partition.
 
 use std::time::Duration;
 
@@ -9,9 +10,9 @@ use super::{
 };
 use crate::util::clock;
 
-/// The time for anything that only has to happen in the end.
+/// The time limit for anything that only has to happen eventually.
 const EVENTUALLY: Duration = secs(90);
-/// The further time in which a thin link must carry a burst and its copies.
+/// The further time in which a low-bandwidth link must carry a burst and its copies.
 const THIN_RECOVERY: Duration = secs(600);
 /// The bytes around one value: its record, its hand-off, and their packet.
 const BYTES_PER_VALUE: usize = 200;
@@ -19,7 +20,7 @@ const BYTES_PER_VALUE: usize = 200;
 /// cluster.
 const BYTES_PER_NODE: usize = 500;
 
-/// A promise that a case has broken.
+/// A guarantee that a case has broken.
 #[derive(Debug)]
 #[expect(dead_code, reason = "a failed test prints the fields")]
 pub(super) enum Breach {
@@ -74,6 +75,7 @@ pub(super) async fn start(bed: &mut Bed) -> Vec<Breach> {
             bed.cut_off(None);
         }
     }
+
     violations.extend(converge(bed).await);
     bed.run(secs(10)).await; // the remaining handshakes are not part of what is measured next
     violations.extend(false_death(bed));
@@ -83,6 +85,7 @@ pub(super) async fn start(bed: &mut Bed) -> Vec<Breach> {
 async fn start_shuffled(bed: &mut Bed, max_delay: Duration) {
     let mut order: Vec<_> = (0..bed.nodes.len()).collect();
     bed.rng.shuffle(&mut order);
+
     for node in order {
         bed.start(node);
         let delay = max_delay * bed.rng.u32(0..=100) / 100;
@@ -97,19 +100,26 @@ async fn start_new_sites(bed: &mut Bed) -> Option<Breach> {
     bed.run(secs(12)).await;
     bed.nodes[0].broadcast(routes(), "old", "site").unwrap();
     bed.run(secs(1)).await;
+
     let newcomers = bed.case.zones[0]..bed.nodes.len();
     for node in newcomers.clone() {
         bed.start(node);
     }
-    let mut empty = None;
-    let is_decided = |bed: &Bed| {
-        empty = newcomers
+
+    let mut synced_without_state = None;
+    bed.run_until(EVENTUALLY, |bed| {
+        synced_without_state = newcomers
             .clone()
-            .find(|n| bed.is_synced(*n) && bed.nodes[*n].get(&routes(), "old").is_none());
-        empty.is_some() || bed.is_one_cluster()
-    };
-    bed.run_until(EVENTUALLY, is_decided).await;
-    empty.map(|node| Breach::SyncedWithoutState { node })
+            .find(|node| is_synced_without_state(bed, *node));
+        synced_without_state.is_some() || bed.is_one_cluster()
+    })
+    .await;
+
+    synced_without_state.map(|node| Breach::SyncedWithoutState { node })
+}
+
+fn is_synced_without_state(bed: &Bed, node: usize) -> bool {
+    bed.is_synced(node) && bed.nodes[node].get(&routes(), "old").is_none()
 }
 
 /// Writes steadily at one node. In between, that node writes a burst, and any node gives an order.
@@ -118,15 +128,20 @@ pub(super) async fn burst(bed: &mut Bed) -> Vec<Breach> {
     let writer = bed.rng.usize(..bed.nodes.len());
     let started_at = clock::monotonic();
     let bytes_before = bed.bytes_into_zones();
+
     write_steadily(bed, writer, secs(3)).await;
+
     let burst = bed.write(writer, case.burst);
-    let backlog = case.time_of(case.burst.0 * (case.burst.1 + BYTES_PER_VALUE));
+    let (burst_count, burst_len) = case.burst;
+    let backlog = case.time_of(burst_count * (burst_len + BYTES_PER_VALUE));
     write_steadily(bed, writer, backlog / 3).await;
+
     let operator = bed.rng.usize(..bed.nodes.len());
     let order = bed.order(operator);
     // The steady writes and the headers leave a third of the link. QUIC needs round trips to find
     // its rate.
     write_steadily(bed, writer, backlog * 3 + case.round_trip * 30).await;
+
     let mut violations = Vec::from_iter(recover(bed, writer, burst).await);
     violations.extend(converge(bed).await);
     if !case.is_thin() {
@@ -135,19 +150,20 @@ pub(super) async fn burst(bed: &mut Bed) -> Vec<Breach> {
         }
         violations.extend(copies(bed, &bytes_before, started_at.elapsed()));
     }
+
     violations.extend(false_death(bed));
     violations
 }
 
-/// Checks that the backlog has ended although the writes go on. A thin link gets more time.
+/// Checks that the backlog has ended although the writes go on. A low-bandwidth link gets more
+/// time.
 async fn recover(bed: &mut Bed, writer: usize, burst: usize) -> Option<Breach> {
     let allowed = bed.case.round_trip + bed.case.time_of(bed.case.value_len) * 2 + ms(50);
-    let deadline = clock::monotonic()
-        + if bed.case.is_thin() {
-            THIN_RECOVERY
-        } else {
-            Duration::ZERO
-        };
+    let mut deadline = clock::monotonic();
+    if bed.case.is_thin() {
+        deadline += THIN_RECOVERY;
+    }
+
     loop {
         let has_passed = bed.has_arrived(burst);
         let recent_writes = write_steadily(bed, writer, secs(3).max(allowed * 4)).await;
@@ -156,6 +172,7 @@ async fn recover(bed: &mut Bed, writer: usize, burst: usize) -> Option<Breach> {
         } else {
             bed.latency(burst)
         };
+
         if latency <= allowed {
             return None;
         }
@@ -173,13 +190,16 @@ async fn cut(bed: &mut Bed) -> Vec<Breach> {
         bed.write(writer, (1, bed.case.value_len));
     }
     bed.run(bed.case.cut).await;
+
     bed.cut_off(None);
     bed.run(secs(5)).await;
+
     let mut violations = Vec::from_iter(converge(bed).await);
     if bed.case.cut > secs(1) {
-        bed.deaths.retain(|(declared_by, victim)| {
-            (bed.zones[*declared_by] == zone) == (bed.zones[*victim] == zone)
-        });
+        // A long partition makes each side declare the other dead, which is no false death.
+        let is_cut_off = |node: usize| bed.zones[node] == zone;
+        bed.deaths
+            .retain(|&(declared_by, victim)| is_cut_off(declared_by) == is_cut_off(victim));
     }
     violations.extend(false_death(bed));
     violations.extend(confirm(bed).await);
@@ -192,21 +212,26 @@ async fn confirm(bed: &Bed) -> Option<Breach> {
         .broadcast_confirmed(routes(), "last", "word", EVENTUALLY)
         .await
         .unwrap();
+
     let is_everywhere = bed
         .nodes
         .iter()
         .all(|node| node.get(&routes(), "last").is_some());
-    (!is_everywhere || spread.reached.len() < bed.nodes.len()).then_some(Breach::LostWrite)
+    if !is_everywhere || spread.reached.len() < bed.nodes.len() {
+        return Some(Breach::LostWrite);
+    }
+
+    None
 }
 
 pub(super) async fn write_steadily(bed: &mut Bed, writer: usize, duration: Duration) -> Vec<usize> {
     let deadline = clock::monotonic() + duration;
-    let mut writes = Vec::new();
+    let mut write_numbers = Vec::new();
     while clock::monotonic() < deadline {
-        writes.push(bed.write(writer, (1, bed.case.value_len)));
+        write_numbers.push(bed.write(writer, (1, bed.case.value_len)));
         bed.run(bed.case.write_interval()).await;
     }
-    writes
+    write_numbers
 }
 
 pub(super) fn percentile(bed: &Bed, writes: &[usize], percent: usize) -> Duration {
@@ -217,7 +242,8 @@ pub(super) fn percentile(bed: &Bed, writes: &[usize], percent: usize) -> Duratio
 
 /// Waits until there is one cluster in which every node has every write.
 pub(super) async fn converge(bed: &mut Bed) -> Option<Breach> {
-    if !bed.run_until(EVENTUALLY, Bed::is_one_cluster).await {
+    let is_one_cluster = bed.run_until(EVENTUALLY, Bed::is_one_cluster).await;
+    if !is_one_cluster {
         let sizes = bed
             .nodes
             .iter()
@@ -225,42 +251,49 @@ pub(super) async fn converge(bed: &mut Bed) -> Option<Breach> {
             .collect();
         return Some(Breach::SeveralClusters { sizes });
     }
-    let has_all = bed.run_until(EVENTUALLY, Bed::has_all_writes).await;
-    (!has_all).then_some(Breach::LostWrite)
+
+    let has_all_writes = bed.run_until(EVENTUALLY, Bed::has_all_writes).await;
+    if !has_all_writes {
+        return Some(Breach::LostWrite);
+    }
+
+    None
 }
 
 fn false_death(bed: &mut Bed) -> Option<Breach> {
-    bed.deaths
-        .drain(..)
-        .next()
-        .map(|(declared_by, victim)| Breach::FalseDeath {
-            by: declared_by,
-            of: victim,
-        })
+    let (declared_by, victim) = bed.deaths.drain(..).next()?;
+    Some(Breach::FalseDeath {
+        by: declared_by,
+        of: victim,
+    })
 }
 
 /// Compares the bytes that have entered each zone with one copy of every value, and two of each
 /// that fits a datagram.
 fn copies(bed: &Bed, bytes_before: &[usize], duration: Duration) -> Option<Breach> {
-    let (count, len) = bed.written;
     let seconds = usize::try_from(duration.as_secs()).unwrap();
     let small_values = if bed.case.value_len <= 1_300 {
-        count - bed.case.burst.0
+        bed.values_written - bed.case.burst.0
     } else {
         0
     };
     let second_copies = small_values * (bed.case.value_len + BYTES_PER_VALUE);
-    let allowed = len * 13 / 10
-        + count * BYTES_PER_VALUE
+    let allowed = bed.bytes_written * 13 / 10
+        + bed.values_written * BYTES_PER_VALUE
         + second_copies
         + seconds * bed.nodes.len() * BYTES_PER_NODE;
+
     let bytes_by_zone = bed
         .bytes_into_zones()
         .into_iter()
         .zip(bytes_before)
         .map(|(after, before)| after - before);
     let (into_zone, bytes) = bytes_by_zone.enumerate().max_by_key(|(_, bytes)| *bytes)?;
-    (bytes > allowed).then_some(Breach::Copies {
+    if bytes <= allowed {
+        return None;
+    }
+
+    Some(Breach::Copies {
         into_zone,
         bytes,
         allowed,

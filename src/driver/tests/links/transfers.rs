@@ -1,4 +1,5 @@
-//! Updates on far and thin links: their bytes, their latency, and the pings and orders beside them.
+//! Updates on long-distance and low-bandwidth links: their bytes, their latency, and the pings and
+//! orders beside them.
 
 use super::{
     bed::{Bed, at},
@@ -17,7 +18,7 @@ async fn started(case: LinkCase) -> Bed {
 /// The bytes that have entered the second zone since `before`, as a percentage of the values'
 /// bytes.
 fn percent_carried(bed: &Bed, before: &[usize]) -> usize {
-    (bed.bytes_into_zones()[1] - before[1]) * 100 / bed.written.1
+    (bed.bytes_into_zones()[1] - before[1]) * 100 / bed.bytes_written
 }
 
 #[tokio::test(start_paused = true)]
@@ -30,10 +31,12 @@ async fn a_connection_that_carries_a_transfer_is_not_replaced_for_a_late_ack() {
     .await;
     let sender = bed.nodes[0].node_id();
     let receiver = bed.nodes[1].driver().run().unwrap().transport().unwrap();
+
     bed.write(0, (1, 250_000));
     receiver.path(&sender).unwrap(); // as for a late ping
     bed.run(ms(200)).await;
     receiver.redial(&sender, at(0));
+
     assert!(bed.run_until(secs(10), Bed::has_all_writes).await);
     assert_eq!(bed.nodes[1].stats().net.dials_anew, 0);
 }
@@ -50,16 +53,18 @@ async fn orders_and_requests_pass_a_bulk_transfer() {
     bed.nodes[1]
         .on_message("floor", |_, _| async { Ok("50%") })
         .unwrap();
+
     let bulk = bed.write(0, (24, 250_000));
     for _ in 0..5 {
         let order = bed.order(0);
         bed.run(secs(3)).await;
         assert!(bed.latency(order) < ms(2_500), "{:?}", bed.latency(order));
-        bed.nodes[0]
-            .request(&bed.nodes[1].node_id(), "floor", "", ms(2_500))
-            .await
-            .unwrap();
+
+        let receiver = bed.nodes[1].node_id();
+        let reply = bed.nodes[0].request(&receiver, "floor", "", ms(2_500));
+        reply.await.unwrap();
     }
+
     assert!(!bed.has_arrived(bulk));
 }
 
@@ -70,20 +75,19 @@ async fn a_backlog_goes_to_another_relay_when_its_relay_falls_silent() {
         ..LinkCase::plain()
     })
     .await;
+
     bed.write(0, (20, 30_000));
     bed.run(secs(1)).await;
+
     let relay = [2, 3]
         .into_iter()
         .max_by_key(|node| bed.nodes[*node].stats().net.stream_messages_sent)
         .unwrap();
     bed.network.group(at(relay), 1);
-    assert!(
-        bed.run_until(secs(15), |bed| bed.nodes[5 - relay]
-            .states(&super::routes())
-            .len()
-            == 20)
-            .await
-    );
+
+    let other_node = if relay == 2 { 3 } else { 2 };
+    let has_all_records = |bed: &Bed| bed.nodes[other_node].states(&super::routes()).len() == 20;
+    assert!(bed.run_until(secs(15), has_all_records).await);
 }
 
 mod slow {
@@ -98,9 +102,11 @@ mod slow {
                     ..LinkCase::plain()
                 })
                 .await;
+
                 let before = bed.bytes_into_zones();
                 let writes = write_steadily(&mut bed, 0, secs(10)).await;
                 bed.run(secs(2)).await;
+
                 let percent = percent_carried(&bed, &before);
                 assert!(
                     (100..=130).contains(&percent),
@@ -119,6 +125,7 @@ mod slow {
             ..LinkCase::plain()
         })
         .await;
+
         let violations = story::burst(&mut bed).await;
         assert!(violations.is_empty(), "{violations:?}");
     }
@@ -131,14 +138,17 @@ mod slow {
             ..LinkCase::plain()
         })
         .await;
+
         let before = bed.bytes_into_zones();
         bed.write(0, (4, 250_000));
         let has_arrived = bed.run_until(secs(45), Bed::has_all_writes).await;
         bed.run(secs(20)).await;
+
         assert_eq!(bed.deaths, []);
         assert!(bed.suspicions <= 10, "{} suspicions", bed.suspicions);
         let percent = percent_carried(&bed, &before);
-        assert!(has_arrived && percent <= 130, "{percent} %");
+        assert!(has_arrived, "{percent} %");
+        assert!(percent <= 130, "{percent} %");
     }
 
     #[tokio::test(start_paused = true)]
@@ -149,11 +159,13 @@ mod slow {
             ..LinkCase::plain()
         })
         .await;
+
         for _ in 0..300 {
             bed.write(0, (1, 700));
             tokio::time::sleep(ms(2)).await;
         }
         let order = bed.order(0);
+
         assert!(bed.run_until(secs(15), Bed::has_all_writes).await);
         assert!(bed.latency(order) < secs(3), "{:?}", bed.latency(order));
     }

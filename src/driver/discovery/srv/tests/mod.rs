@@ -20,7 +20,7 @@ use crate::{Authority, Cluster, Config, NodeId};
 
 const SERVICE: &str = "_phalanx._udp.test";
 
-/// How a question came.
+/// The transport over which a question has arrived.
 #[derive(Clone, Copy, PartialEq)]
 enum By {
     Datagram,
@@ -37,31 +37,37 @@ async fn server(
             break (socket, listener);
         }
     };
-    let (address, answers) = (socket.local_addr().unwrap(), Arc::new(answers));
+    let address = socket.local_addr().unwrap();
+    let answers = Arc::new(answers);
     let over_tcp = Arc::clone(&answers);
+
     tokio::spawn(async move {
         let mut bytes = [0; 512];
         loop {
             let (length, from) = socket.recv_from(&mut bytes).await.unwrap();
-            for answer in answers(&Packet::parse(&bytes[..length]).unwrap(), By::Datagram) {
+            let question = Packet::parse(&bytes[..length]).unwrap();
+            for answer in answers(&question, By::Datagram) {
                 socket.send_to(&answer, from).await.unwrap();
             }
         }
     });
+
     tokio::spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let mut bytes = vec![0; stream.read_u16().await.unwrap().into()];
+            let length = stream.read_u16().await.unwrap();
+            let mut bytes = vec![0; length.into()];
             stream.read_exact(&mut bytes).await.unwrap();
-            for answer in over_tcp(&Packet::parse(&bytes).unwrap(), By::Tcp) {
-                stream
-                    .write_u16(answer.len().try_into().unwrap())
-                    .await
-                    .unwrap();
+
+            let question = Packet::parse(&bytes).unwrap();
+            for answer in over_tcp(&question, By::Tcp) {
+                let length = answer.len().try_into().unwrap();
+                stream.write_u16(length).await.unwrap();
                 stream.write_all(&answer).await.unwrap();
             }
         }
     });
+
     address
 }
 
@@ -69,6 +75,7 @@ fn reply<'a>(question: &Packet<'a>, records: impl IntoIterator<Item = RData<'a>>
     let mut reply = Packet::new_reply(question.id());
     reply.set_flags(PacketFlag::RECURSION_AVAILABLE);
     reply.questions.clone_from(&question.questions);
+
     let name = question.questions[0].qname.clone();
     reply.answers = records
         .into_iter()
@@ -103,6 +110,7 @@ fn honest(question: &Packet<'_>, records: &[RData<'static>]) -> Vec<u8> {
     let host = name
         .strip_prefix('h')
         .and_then(|rest| rest.split('.').next()?.parse::<u16>().ok());
+
     let data = match (kind(question), host) {
         (TYPE::SRV, _) => records.to_vec(),
         (TYPE::A, Some(host)) => {
@@ -135,6 +143,7 @@ async fn a_service_is_found_by_priority() {
         record(10, 0, 7, "h2.test"),
     ];
     let server = server(move |question, _| vec![honest(question, &records)]).await;
+
     assert_eq!(
         found(server).await.unwrap(),
         [addresses(1..=2, 7), addresses(4..=4, 7)]
@@ -156,16 +165,19 @@ async fn an_answer_without_a_service_says_why() {
         let error = found(server).await.unwrap_err();
         assert!(error.contains(reason), "{error}");
     }
+
     for (code, reason) in [
         (RCODE::NameError, "does not exist"),
         (RCODE::Refused, "has no answer: Refused"),
     ] {
-        let refuse = move |question: &Packet<'_>, _| {
+        let server = server(move |question, _| {
             let mut reply = reply(question, []);
             *reply.rcode_mut() = code;
             vec![bytes(&reply)]
-        };
-        let error = found(server(refuse).await).await.unwrap_err();
+        })
+        .await;
+
+        let error = found(server).await.unwrap_err();
         assert!(error.contains(reason), "{error}");
     }
 }
@@ -175,12 +187,16 @@ async fn a_response_to_another_query_is_ignored() {
     let server = server(|question, _| {
         let good = honest(question, &[record(0, 0, 7, "h1.test")]);
         let spoofed = [record(0, 0, 7, "h66.test")];
+
         let mut wrong_id = reply(question, spoofed.clone());
         wrong_id.set_id(question.id().wrapping_add(1));
+
         let mut wrong_name = reply(question, spoofed.clone());
         wrong_name.questions[0].qname = Name::new("elsewhere.test").unwrap();
+
         let mut not_a_response = reply(question, spoofed);
         not_a_response.remove_flags(PacketFlag::RESPONSE);
+
         let truncated = good[..good.len() - 1].to_vec();
         vec![
             vec![],
@@ -193,6 +209,7 @@ async fn a_response_to_another_query_is_ignored() {
         ]
     })
     .await;
+
     assert_eq!(found(server).await.unwrap(), [addresses(1..=1, 7)]);
 }
 
@@ -206,58 +223,58 @@ async fn of_hundreds_of_records_a_few_are_looked_up() {
         if transport == By::Tcp || complete.len() <= 512 {
             return vec![complete];
         }
+
         let mut truncated = reply(question, []);
         truncated.set_flags(PacketFlag::TRUNCATION);
         vec![bytes(&truncated)]
     })
     .await;
+
     let groups = found(server).await.unwrap();
-    assert_eq!(
-        groups.iter().map(BTreeSet::len).collect::<Vec<_>>(),
-        [HOSTS_MAX]
-    );
+    let sizes: Vec<_> = groups.iter().map(BTreeSet::len).collect();
+    assert_eq!(sizes, [HOSTS_MAX]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn silence_ends_within_the_time_for_one_question() {
     let started_at = clock::monotonic();
-    let error = found(server(|_, _| Vec::new()).await).await.unwrap_err();
+    let silent = server(|_, _| Vec::new()).await;
+
+    let error = found(silent).await.unwrap_err();
+
     assert!(error.contains("does not answer"), "{error}");
+    let elapsed = started_at.elapsed();
     assert!(
-        started_at.elapsed() < ASK_MAX + Duration::from_millis(100),
-        "{:?}",
-        started_at.elapsed()
+        elapsed < ASK_MAX + Duration::from_millis(100),
+        "{elapsed:?}"
     );
 }
 
 #[test]
 fn the_first_priority_and_the_greatest_weight_are_chosen_of_many() {
-    let target = |priority, weight, port| Target {
-        priority,
-        weight,
-        port,
-        host: "h".into(),
-    };
-    let many = || (0..1_000).map(|_| target(1, 0, 7));
-    let chosen: Vec<_> = chosen(
-        many()
-            .chain([target(1, u16::MAX, 8), target(0, 0, 9)])
-            .collect(),
-        HOSTS_MAX,
-    )
-    .collect();
+    let mut targets: Vec<_> = (0..1_000).map(|_| new_target(1, 0, 7)).collect();
+    targets.push(new_target(1, u16::MAX, 8));
+    targets.push(new_target(0, 0, 9));
+
+    let chosen: Vec<_> = chosen(targets, HOSTS_MAX).collect();
+
     assert_eq!(chosen.len(), HOSTS_MAX);
     assert_eq!([chosen[0].port, chosen[1].port], [9, 8]);
 }
 
+fn new_target(priority: u16, weight: u16, port: u16) -> Target {
+    Target {
+        priority,
+        weight,
+        port,
+        host: "h".into(),
+    }
+}
+
 #[test]
 fn targets_of_a_later_priority_are_chosen_too() {
-    let targets = (0..1_000).map(|n| Target {
-        priority: u16::from(n >= 16),
-        weight: 0,
-        port: 7,
-        host: "h".into(),
-    });
+    let targets = (0..1_000).map(|index| new_target(u16::from(index >= 16), 0, 7));
+
     assert!(chosen(targets.collect(), HOSTS_MAX).any(|target| target.priority == 1));
 }
 
@@ -288,19 +305,22 @@ fn the_systems_servers_are_read_as_resolvers_do() {
 
 proptest! {
     #[test]
-    fn no_answer_makes_the_reader_panic_or_stand_still(
+    fn no_answer_makes_the_parser_panic_or_hang(
         noise in prop::collection::vec(any::<u8>(), 0..600),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
     ) {
         let query = Query { id: 7, ..Query::new(SERVICE, TYPE::SRV) };
         let _ = query.read(&noise);
+
         let question = query.write().unwrap();
         let question = Packet::parse(&question).unwrap();
-        let mut answer = honest(&question, &[record(0, 0, 7, "h1.test"), record(0, 0, 7, "h2.test")]);
-        for (at, byte) in changes {
-            let at = at.index(answer.len());
-            answer[at] = byte;
+        let records = [record(0, 0, 7, "h1.test"), record(0, 0, 7, "h2.test")];
+        let mut answer = honest(&question, &records);
+        for (position, byte) in changes {
+            let offset = position.index(answer.len());
+            answer[offset] = byte;
         }
+
         if let Ok(packet) = query.read(&answer) {
             let targets = packet.answers.iter().filter_map(|record| target(&record.rdata));
             for target in targets {
@@ -332,11 +352,13 @@ async fn a_node_that_is_not_synced_resolves_every_target_in_one_lookup() {
         .collect();
     let (sender, mut questions) = tokio::sync::mpsc::channel(1_000);
     let server = server(move |question, _| {
-        let _ = sender.try_send((kind(question), question.questions[0].qname.to_string()));
+        let name = question.questions[0].qname.to_string();
+        let _ = sender.try_send((kind(question), name));
         vec![honest(question, &records)]
     })
     .await;
     let node = node(&Authority::generate("edge").unwrap(), "n1", Some(server));
+
     node.start().await.unwrap();
     let mut hosts = BTreeSet::new();
     while let Some((kind, name)) = questions.recv().await {
@@ -346,6 +368,7 @@ async fn a_node_that_is_not_synced_resolves_every_target_in_one_lookup() {
             break; // the next lookup begins
         }
     }
+
     assert_eq!(hosts.len(), 20);
 }
 
@@ -354,6 +377,7 @@ async fn a_node_joins_through_the_service_that_its_seed_names() {
     let authority = Authority::generate("edge").unwrap();
     let first = node(&authority, "n1", None);
     first.start().await.unwrap();
+
     let port = first.local_node().address.port();
     let server = server(move |question, _| {
         let data = match kind(question) {
@@ -364,6 +388,7 @@ async fn a_node_joins_through_the_service_that_its_seed_names() {
         vec![bytes(&reply(question, data))]
     })
     .await;
+
     let second = node(&authority, "n2", Some(server));
     second.start().await.unwrap();
     timeout(Duration::from_secs(30), async {
@@ -373,6 +398,7 @@ async fn a_node_joins_through_the_service_that_its_seed_names() {
     })
     .await
     .expect("both see both");
+
     second.stop().await.unwrap();
     first.stop().await.unwrap();
 }
@@ -388,6 +414,7 @@ mod slow {
         let dead = server(|_, _| Vec::new()).await;
         let good =
             server(|question, _| vec![honest(question, &[record(0, 0, 7, "h1.test")])]).await;
+
         let groups = Resolver::new(&[dead, good])
             .service(SERVICE, HOSTS_MAX)
             .await
@@ -399,11 +426,13 @@ mod slow {
     async fn a_silent_name_server_holds_up_neither_start_nor_stop() {
         let silent = server(|_, _| Vec::new()).await;
         let node = node(&Authority::generate("edge").unwrap(), "n1", Some(silent));
+
         let run = async {
             node.start().await.unwrap();
             assert!(node.is_running());
             node.stop().await.unwrap();
         };
+
         timeout(Duration::from_secs(30), run)
             .await
             .expect("it starts alone, and stops");

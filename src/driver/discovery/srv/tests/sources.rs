@@ -14,11 +14,8 @@ fn a<'a>(host: u8) -> RData<'a> {
 }
 
 async fn count(records: DnsRecords, servers: &[SocketAddr]) -> usize {
-    look_up(SERVICE, records, servers, false, LIMIT)
-        .await
-        .unwrap()
-        .found
-        .len()
+    let answer = look_up(SERVICE, records, servers, false, LIMIT).await;
+    answer.unwrap().found.len()
 }
 
 /// Starts a server without TCP, whose answers come after `delay`.
@@ -33,18 +30,19 @@ async fn datagram_server(delay: Duration, answer: fn(&Packet<'_>) -> Vec<u8>) ->
         }
     };
     let address = socket.local_addr().unwrap();
+
     tokio::spawn(async move {
-        let _closed = reserved_port;
+        let _reserved_port = reserved_port;
         let mut bytes = [0; 512];
         loop {
             let (length, from) = socket.recv_from(&mut bytes).await.unwrap();
             tokio::time::sleep(delay).await;
-            socket
-                .send_to(&answer(&Packet::parse(&bytes[..length]).unwrap()), from)
-                .await
-                .unwrap();
+
+            let question = Packet::parse(&bytes[..length]).unwrap();
+            socket.send_to(&answer(&question), from).await.unwrap();
         }
     });
+
     address
 }
 
@@ -59,9 +57,11 @@ async fn a_name_with_both_families_lists_each_machine_once() {
         vec![bytes(&reply(question, [data]))]
     })
     .await;
+
     let answer = look_up(SERVICE, DnsRecords::Addresses, &[server], false, LIMIT)
         .await
         .unwrap();
+
     assert_eq!(
         answer.found.into_keys().collect::<BTreeSet<_>>(),
         addresses(1..=1, 0)
@@ -75,6 +75,7 @@ async fn a_server_that_shortens_its_datagrams_is_asked_over_tcp() {
         vec![bytes(&reply(question, (1..=last).map(a)))]
     })
     .await;
+
     assert_eq!(count(DnsRecords::Addresses, &[server]).await, 8);
 }
 
@@ -84,17 +85,17 @@ async fn a_long_datagram_of_a_server_without_tcp_is_read_whole() {
         bytes(&reply(question, (1..=200).map(a)))
     })
     .await;
+
     assert_eq!(count(DnsRecords::A, &[server]).await, 200);
-    assert!(
-        look_up(SERVICE, DnsRecords::A, &[server], true, LIMIT)
-            .await
-            .is_err()
-    );
+
+    let over_tcp_only = look_up(SERVICE, DnsRecords::A, &[server], true, LIMIT).await;
+    assert!(over_tcp_only.is_err());
 }
 
 #[tokio::test]
 async fn an_answer_counts_until_the_limit_although_the_question_was_repeated() {
     let server = datagram_server(ASK_MAX, |question| bytes(&reply(question, [a(1)]))).await;
+
     assert_eq!(count(DnsRecords::A, &[server]).await, 1);
 }
 
@@ -103,12 +104,8 @@ async fn a_referral_or_a_bare_refusal_is_followed_by_the_next_server() {
     let referring = server(|question, _| {
         let mut reply = reply(question, []);
         let root = RData::NS(NS(Name::new("a.root-servers.test").unwrap()));
-        reply.name_servers.push(ResourceRecord::new(
-            Name::new("test").unwrap(),
-            CLASS::IN,
-            5,
-            root,
-        ));
+        let referral = ResourceRecord::new(Name::new("test").unwrap(), CLASS::IN, 5, root);
+        reply.name_servers.push(referral);
         vec![bytes(&reply)]
     });
     let refusing = server(|question, _| {
@@ -122,15 +119,13 @@ async fn a_referral_or_a_bare_refusal_is_followed_by_the_next_server() {
         vec![bytes(&reply)]
     });
     let servers = [referring.await, refusing.await, good.await];
+
     assert_eq!(count(DnsRecords::A, &servers).await, 1);
-    let fault = look_up(SERVICE, DnsRecords::A, &servers[..2], false, LIMIT)
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(
-        fault.contains("does not resolve this name") && fault.contains("Refused"),
-        "{fault}"
-    );
+
+    let result = look_up(SERVICE, DnsRecords::A, &servers[..2], false, LIMIT).await;
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains("does not resolve this name"), "{error}");
+    assert!(error.contains("Refused"), "{error}");
 }
 
 #[tokio::test]
@@ -146,20 +141,20 @@ async fn behind_a_silent_server_only_the_hosts_without_an_additional_record_are_
             counter.fetch_add(1, SeqCst);
             return vec![honest(question, &[])];
         }
+
         let mut reply = reply(question, records.clone());
         for host in 1..=599_u32 {
             let name = Name::new(&format!("H{host}.test")).unwrap().into_owned();
             let address = RData::A(Ipv4Addr::from(0x0a00_0000 + host).into());
-            reply
-                .additional_records
-                .push(ResourceRecord::new(name, CLASS::IN, 5, address));
+            let record = ResourceRecord::new(name, CLASS::IN, 5, address);
+            reply.additional_records.push(record);
         }
         vec![bytes(&reply)]
     });
-    assert_eq!(
-        count(DnsRecords::Srv, &[silent.await, good.await]).await,
-        600
-    );
+
+    let servers = [silent.await, good.await];
+
+    assert_eq!(count(DnsRecords::Srv, &servers).await, 600);
     // A loaded machine may delay the one question until it is repeated.
     assert!((1..10).contains(&questions.load(SeqCst)));
 }
