@@ -125,8 +125,8 @@ const ANYTHING: Wanted = Wanted {
 };
 
 /// All certificates in a file that must hold at least one.
-pub(super) fn certificates(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let items = read(pem, what, &CERTIFICATES)?.into_iter();
+pub(super) fn certificates(pem: &[u8], label: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
+    let items = read(pem, label, &CERTIFICATES)?.into_iter();
     Ok(items
         .filter_map(|item| {
             if let Item::X509Certificate(der) = item {
@@ -142,7 +142,7 @@ pub(super) fn certificates(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<
 #[cfg(feature = "authority")]
 pub(super) fn may_hold_certificate(pem: &[u8]) -> bool {
     match blocks::find(pem, is_known) {
-        Ok(found) => found
+        Ok(raw_blocks) => raw_blocks
             .iter()
             .any(|block| CERTIFICATES.kinds.contains(&block.kind())),
         Err(_) => pem.windows(11).any(|part| part == b"CERTIFICATE"),
@@ -150,11 +150,14 @@ pub(super) fn may_hold_certificate(pem: &[u8]) -> bool {
 }
 
 /// The line and description of each block that is not wanted.
-pub(super) fn others(pem: &[u8], wanted: &[&Wanted]) -> Vec<(usize, &'static str)> {
-    let found = blocks::find(pem, is_known).unwrap_or_default().into_iter();
-    let others = found.filter(|block| {
+pub(super) fn others(pem: &[u8], expectations: &[&Wanted]) -> Vec<(usize, &'static str)> {
+    let raw_blocks = blocks::find(pem, is_known).unwrap_or_default().into_iter();
+    let others = raw_blocks.filter(|block| {
         let kind = block.kind();
-        kind != Kind::Parameters && !wanted.iter().any(|wanted| wanted.kinds.contains(&kind))
+        kind != Kind::Parameters
+            && !expectations
+                .iter()
+                .any(|expectations| expectations.kinds.contains(&kind))
     });
     others
         .map(|block| (block.line, block.kind().name()))
@@ -163,22 +166,26 @@ pub(super) fn others(pem: &[u8], wanted: &[&Wanted]) -> Vec<(usize, &'static str
 
 /// The one private key in a file.
 #[cfg(any(test, feature = "authority"))]
-pub(super) fn private_key(pem: &[u8], what: &str) -> Result<PrivateKeyDer<'static>, Error> {
-    match private_keys(pem, what)? {
+pub(super) fn private_key(pem: &[u8], label: &str) -> Result<PrivateKeyDer<'static>, Error> {
+    match private_keys(pem, label)? {
         (key, None) => Ok(key),
-        _ => Err(fault(what, "it holds more than one private key", KEEP_ONE)),
+        _ => Err(fault(label, "it holds more than one private key", KEEP_ONE)),
     }
 }
 
 /// The private key in a file, or the two that are in it while an identity is replaced by another.
 pub(super) fn private_keys(
     pem: &[u8],
-    what: &str,
+    label: &str,
 ) -> Result<(PrivateKeyDer<'static>, Option<PrivateKeyDer<'static>>), Error> {
-    let mut keys = read(pem, what, &KEYS)?.into_iter().filter_map(key);
+    let mut keys = read(pem, label, &KEYS)?.into_iter().filter_map(key);
     match (keys.next(), keys.next(), keys.next()) {
         (Some(key), other, None) => Ok((key, other)),
-        _ => Err(fault(what, "it holds more than two private keys", KEEP_ONE)),
+        _ => Err(fault(
+            label,
+            "it holds more than two private keys",
+            KEEP_ONE,
+        )),
     }
 }
 
@@ -194,9 +201,9 @@ fn key(item: Item) -> Option<PrivateKeyDer<'static>> {
 /// All revocation lists in a file that must hold at least one.
 pub(super) fn revocation_lists(
     pem: &[u8],
-    what: &str,
+    label: &str,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
-    let items = read(pem, what, &LISTS)?.into_iter();
+    let items = read(pem, label, &LISTS)?.into_iter();
     Ok(items
         .filter_map(|item| {
             if let Item::Crl(der) = item {
@@ -210,11 +217,11 @@ pub(super) fn revocation_lists(
 
 /// The one signing request in a file.
 #[cfg(feature = "authority")]
-pub(super) fn signing_request(pem: &[u8], what: &str) -> Result<Vec<u8>, Error> {
-    match read(pem, what, &REQUESTS)?.as_slice() {
+pub(super) fn signing_request(pem: &[u8], label: &str) -> Result<Vec<u8>, Error> {
+    match read(pem, label, &REQUESTS)?.as_slice() {
         [Item::Csr(request)] => Ok(request.to_vec()),
         _ => Err(fault(
-            what,
+            label,
             "it holds more than one signing request",
             "sign one at a time",
         )),
@@ -231,14 +238,14 @@ pub(super) enum Block {
 
 /// All blocks of these kinds in a file that must hold at least one.
 #[cfg(feature = "authority")]
-pub(super) fn blocks(pem: &[u8], what: &str) -> Result<Vec<Block>, Error> {
+pub(super) fn blocks(pem: &[u8], label: &str) -> Result<Vec<Block>, Error> {
     let block = |item| match item {
         Item::X509Certificate(der) => Some(Block::Certificate(der)),
         Item::Crl(der) => Some(Block::List(der)),
         Item::Csr(der) => Some(Block::Request(der.to_vec())),
         item => key(item).map(Block::Key),
     };
-    Ok(read(pem, what, &ANYTHING)?
+    Ok(read(pem, label, &ANYTHING)?
         .into_iter()
         .filter_map(block)
         .collect())
@@ -246,36 +253,36 @@ pub(super) fn blocks(pem: &[u8], what: &str) -> Result<Vec<Block>, Error> {
 
 /// Decodes the wanted blocks. Fails if there is none, or if any block that may be wanted is
 /// unreadable.
-fn read(pem: &[u8], what: &str, wanted: &Wanted) -> Result<Vec<Item>, Error> {
+fn read(pem: &[u8], label: &str, expected: &Wanted) -> Result<Vec<Item>, Error> {
     if pem.iter().all(u8::is_ascii_whitespace) {
-        return Err(fault(what, "it is empty", "name the right file"));
+        return Err(fault(label, "it is empty", "name the right file"));
     }
-    let found = blocks::find(pem, is_known).map_err(|Damage { line, fault: text }| {
+    let raw_blocks = blocks::find(pem, is_known).map_err(|Damage { line, fault: text }| {
         fault(
-            what,
+            label,
             format!("its PEM is damaged in line {line}: {text}"),
             "copy the file again",
         )
     })?;
-    if found.is_empty() {
-        let (text, remedy) = foreign::explain(pem, wanted);
-        return Err(fault(what, text, remedy));
+    if raw_blocks.is_empty() {
+        let (reason, remedy) = foreign::explain(pem, expected);
+        return Err(fault(label, reason, remedy));
     }
-    let unreadable = found
+    let unreadable = raw_blocks
         .iter()
-        .find(|block| wanted.unreadable.contains(&block.kind()));
-    if let Some(block) = unreadable.or_else(|| instead(&found, wanted)) {
-        let (text, remedy) = refusal(block, wanted);
-        return Err(fault(what, text, remedy));
+        .find(|block| expected.unreadable.contains(&block.kind()));
+    if let Some(block) = unreadable.or_else(|| instead(&raw_blocks, expected)) {
+        let (reason, remedy) = refusal(block, expected);
+        return Err(fault(label, reason, remedy));
     }
     let mut items = Vec::new();
-    for block in found
+    for block in raw_blocks
         .iter()
-        .filter(|block| wanted.kinds.contains(&block.kind()))
+        .filter(|block| expected.kinds.contains(&block.kind()))
     {
         let item = decode(block).map_err(|(text, remedy)| {
             fault(
-                what,
+                label,
                 format!(
                     "it cannot be read: {text} in the block of line {}",
                     block.line
@@ -289,15 +296,15 @@ fn read(pem: &[u8], what: &str, wanted: &Wanted) -> Result<Vec<Item>, Error> {
 }
 
 /// The fault and remedy for a block that makes its file unusable.
-fn refusal(block: &RawBlock, wanted: &Wanted) -> (String, &'static str) {
+fn refusal(block: &RawBlock, expected: &Wanted) -> (String, &'static str) {
     let line = block.line;
-    let wants_key = wanted.kinds.contains(&Kind::Key);
+    let expects_key = expected.kinds.contains(&Kind::Key);
     match block.kind() {
-        Kind::LockedKey if wants_key => (
+        Kind::LockedKey if expects_key => (
             "it is encrypted".into(),
             "decrypt it: openssl pkey -in KEY -out key.pem && chmod 600 key.pem",
         ),
-        Kind::SshKey if wants_key => (
+        Kind::SshKey if expects_key => (
             format!("the key in line {line} is in SSH format"),
             "convert it in place: ssh-keygen -p -m PKCS8 -f KEY",
         ),
@@ -305,22 +312,25 @@ fn refusal(block: &RawBlock, wanted: &Wanted) -> (String, &'static str) {
             format!("the block in line {line} is PKCS#7, which is not read"),
             "take the certificates out of it: openssl pkcs7 -print_certs -in FILE -out FILE.pem",
         ),
-        kind => (format!("{} {}", wanted.lacks, kind.name()), wanted.remedy),
+        kind => (
+            format!("{} {}", expected.lacks, kind.name()),
+            expected.remedy,
+        ),
     }
 }
 
 /// The block to name in the error, if the file has no wanted one.
-fn instead<'a>(found: &'a [RawBlock], wanted: &Wanted) -> Option<&'a RawBlock> {
-    if found
+fn instead<'a>(raw_blocks: &'a [RawBlock], expected: &Wanted) -> Option<&'a RawBlock> {
+    if raw_blocks
         .iter()
-        .any(|block| wanted.kinds.contains(&block.kind()))
+        .any(|block| expected.kinds.contains(&block.kind()))
     {
         return None;
     }
-    found
+    raw_blocks
         .iter()
         .find(|block| block.kind() != Kind::Parameters)
-        .or(found.first())
+        .or(raw_blocks.first())
 }
 
 impl Kind {
@@ -341,7 +351,7 @@ impl Kind {
 }
 
 fn is_known(label: &str) -> bool {
-    LABELS.iter().any(|(known, _)| *known == label)
+    LABELS.iter().any(|(known_label, _)| *known_label == label)
 }
 
 impl RawBlock {
@@ -378,20 +388,20 @@ fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
         Item::Csr(der) => der,
         _ => return Ok(item), // a key, which is checked when it is loaded
     };
-    let Some((header, contents)) = foreign::sequence(der) else {
+    let Some((header_len, content_len)) = foreign::sequence(der) else {
         return Ok(item);
     };
-    let Some(rest) = der.get(header + contents..) else {
+    let Some(trailing) = der.get(header_len + content_len..) else {
         return Err(("lines are missing", AGAIN));
     };
-    if rest.is_empty() {
+    if trailing.is_empty() {
         return Ok(item);
     }
     if block.kind() != Kind::Trusted {
         return Err(("extra data follows the first item", AGAIN));
     }
     // Trusted and rejected uses precede the alias and other auxiliary fields.
-    let first = foreign::sequence(rest).and_then(|(header, _)| rest.get(header));
+    let first = foreign::sequence(trailing).and_then(|(header_len, _)| trailing.get(header_len));
     if matches!(first, Some(0x30 | 0xa0)) {
         let remedy = "write the certificate without them: openssl x509 -in FILE -out FILE.pem";
         return Err((
@@ -400,7 +410,7 @@ fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
         ));
     }
     Ok(Item::X509Certificate(
-        der[..header + contents].to_vec().into(),
+        der[..header_len + content_len].to_vec().into(),
     ))
 }
 

@@ -71,30 +71,33 @@ mod tests {
             tempfile::tempdir().unwrap(),
             Authority::generate("edge").unwrap(),
         );
-        let (dir, mark) = (dir.path(), dir.path().join(FILE));
+        let (dir, marker) = (dir.path(), dir.path().join(FILE));
         authority.write_to(dir).unwrap();
-        assert_eq!(fs::read_to_string(&mark).unwrap(), "phalanx authority 1\n");
-        fs::remove_file(&mark).unwrap();
+        assert_eq!(
+            fs::read_to_string(&marker).unwrap(),
+            "phalanx authority 1\n"
+        );
+        fs::remove_file(&marker).unwrap();
         Authority::load(dir).unwrap();
 
         authority
             .revoke(&authority.issue(&NodeId::new("a").unwrap()).unwrap())
             .unwrap();
-        for (text, words) in [
+        for (text, remedy) in [
             ("phalanx authority 2\n", "use the newer phalanx"),
             ("x", "restore it"),
         ] {
-            fs::write(&mark, text).unwrap();
+            fs::write(&marker, text).unwrap();
             for refused in [Authority::load(dir).map(drop), authority.write_to(dir)] {
-                assert!(refused.unwrap_err().to_string().contains(words), "{text}");
+                assert!(refused.unwrap_err().to_string().contains(remedy), "{text}");
             }
             assert!(!dir.join("issued").exists());
         }
 
         let extended = "phalanx authority 1\r\nlater = true\r\n";
-        fs::write(&mark, extended).unwrap();
+        fs::write(&marker, extended).unwrap();
         authority.write_to(dir).unwrap();
         Authority::load(dir).unwrap();
-        assert_eq!(fs::read_to_string(&mark).unwrap(), extended);
+        assert_eq!(fs::read_to_string(&marker).unwrap(), extended);
     }
 }

@@ -149,10 +149,10 @@ impl Authority {
 
     fn grants_of_tokens(
         &self,
-        is_meant: impl Fn(&TokenInfo) -> bool,
+        matches: impl Fn(&TokenInfo) -> bool,
         node: Option<&NodeId>,
     ) -> Grants {
-        let tokens = self.tokens().into_iter().filter(is_meant);
+        let tokens = self.tokens().into_iter().filter(matches);
         tokens
             .filter(|token| !self.has_revoked_enrolled(token, node))
             .map(|token| token.grants)
@@ -183,16 +183,16 @@ fn has_issuer(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
     })
 }
 
-fn refuse_fewer(what: &str, held: &Grants, new: &Grants, command: &str) -> Result<(), Error> {
-    if new.covers(held) {
+fn refuse_fewer(label: &str, current: &Grants, new: &Grants, command: &str) -> Result<(), Error> {
+    if new.covers(current) {
         return Ok(());
     }
-    let text = format!(
-        "its earlier certificates or tokens grant {held}, even after they expire, and the new one would grant {new}"
+    let reason = format!(
+        "its earlier certificates or tokens grant {current}, even after they expire, and the new one would grant {new}"
     );
     Err(fault(
-        what,
-        text,
+        label,
+        reason,
         format!("keep those grants with --grant, or revoke them first: phalanx {command}"),
     ))
 }

@@ -159,17 +159,17 @@ impl Inspected {
     /// See [`Inspected`].
     pub fn read_file(path: impl AsRef<Path>) -> Result<Vec<Self>, Error> {
         let path = path.as_ref();
-        let what = named("file", path);
+        let label = named("file", path);
         let text = file::read(path, "file", CRL_LEN_MAX)?;
         if shown::is_token(&String::from_utf8_lossy(&text)) {
             let found = certificate(Token::read_file(path)?.certificate());
-            let found = found.map_err(|text| fault(&what, text, "copy the file again"))?;
+            let found = found.map_err(|text| fault(&label, text, "copy the file again"))?;
             return Ok(vec![Self::Certificate(InspectedCertificate {
                 fault: None,
                 ..found
             })]);
         }
-        let blocks = pem::blocks(&text, &what)?;
+        let blocks = pem::blocks(&text, &label)?;
         let mut found = Vec::with_capacity(blocks.len());
         for block in blocks {
             let one = match block {
@@ -178,20 +178,20 @@ impl Inspected {
                 Block::Request(der) => request(&der).map(Self::Request),
                 Block::Key(key) => private_key(&key).map(|key| Self::Key(guarded(key, path))),
             };
-            found.push(one.map_err(|text| fault(&what, text, "copy the file again"))?);
+            found.push(one.map_err(|text| fault(&label, text, "copy the file again"))?);
         }
         Ok(found)
     }
 }
 
 fn certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate, String> {
-    let facts = x509::facts(der)?;
+    let parsed = x509::facts(der)?;
     let certificate = x509::parse(der)?;
     let name = SpiffeName::from_certificate(der);
-    let fault = match &name {
-        _ if facts.is_ca => None,
-        Err(text) => Some(format!("{text} (without tls.names)")),
-        Ok(_) => fault_of_leaf(&facts),
+    let defect = match &name {
+        _ if parsed.is_ca => None,
+        Err(reason) => Some(format!("{reason} (without tls.names)")),
+        Ok(_) => fault_of_leaf(&parsed),
     };
     let name = match name {
         Ok(name) => Some(name.to_string()),
@@ -204,27 +204,27 @@ fn certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate, String>
         name: name.map(|name| plain(&name)),
         subject: plain(&certificate.subject().to_string()),
         issuer: plain(&certificate.issuer().to_string()),
-        serial: facts.serial,
-        not_before: facts.not_before,
-        not_after: facts.not_after,
-        is_authority: facts.is_ca,
+        serial: parsed.serial,
+        not_before: parsed.not_before,
+        not_after: parsed.not_after,
+        is_authority: parsed.is_ca,
         key: kind(certificate.public_key()),
         public_key: sha256(certificate.public_key().raw),
         fingerprint: sha256(der),
-        fault,
-        grants: facts.grants,
+        fault: defect,
+        grants: parsed.grants,
     })
 }
 
 /// A defect in the key or the key usages of a node's certificate.
-fn fault_of_leaf(facts: &x509::Facts) -> Option<String> {
-    if let Some(weakness) = &facts.weakness {
+fn fault_of_leaf(parsed: &x509::Facts) -> Option<String> {
+    if let Some(weakness) = &parsed.weakness {
         return Some(format!("its key is {weakness}"));
     }
-    if !facts.has_purposes {
+    if !parsed.has_purposes {
         return Some("it has no extended key usage".into());
     }
-    if !facts.may_sign {
+    if !parsed.may_sign {
         return Some("its key usage lacks digitalSignature".into());
     }
     None
@@ -233,17 +233,17 @@ fn fault_of_leaf(facts: &x509::Facts) -> Option<String> {
 fn list(
     der: &rustls::pki_types::CertificateRevocationListDer<'_>,
 ) -> Result<InspectedList, String> {
-    let facts = x509::list_facts(der)?;
+    let parsed = x509::list_facts(der)?;
     let (_, list) = CertificateRevocationList::from_der(der)
         .map_err(|error| format!("it cannot be read ({error})"))?;
     let next_update = list.next_update().map(|time| moment(time.timestamp()));
     let serial = |raw: &[u8]| x509::hex(raw).trim_start_matches('0').to_owned();
     Ok(InspectedList {
         issuer: plain(&list.issuer().to_string()),
-        number: facts.number(),
+        number: parsed.number(),
         this_update: moment(list.last_update().timestamp()),
         next_update,
-        revoked: facts
+        revoked: parsed
             .revoked
             .iter()
             .map(|(raw, at)| (serial(raw), moment(*at)))
@@ -282,12 +282,12 @@ fn request(der: &[u8]) -> Result<InspectedRequest, String> {
 fn private_key(key: &PrivateKeyDer<'_>) -> Result<InspectedKey, String> {
     let pair =
         KeyPair::try_from(key).map_err(|error| format!("its key cannot be used ({error})"))?;
-    let public = pair.subject_public_key_info();
-    let (_, info) = SubjectPublicKeyInfo::from_der(&public)
+    let public_key = pair.subject_public_key_info();
+    let (_, info) = SubjectPublicKeyInfo::from_der(&public_key)
         .map_err(|error| format!("its key cannot be read ({error})"))?;
     Ok(InspectedKey {
         key: kind(&info),
-        public_key: sha256(&public),
+        public_key: sha256(&public_key),
         fault: None,
     })
 }
@@ -327,15 +327,15 @@ fn kind(info: &SubjectPublicKeyInfo<'_>) -> String {
 
 /// Escapes and truncates text from a file, so that it cannot control the reader's terminal.
 fn plain(text: &str) -> String {
-    let mut shown = String::new();
+    let mut escaped = String::new();
     for c in text.chars().take(SHOWN_MAX) {
         if c == ' ' || c.is_ascii_graphic() {
-            shown.push(c);
+            escaped.push(c);
         } else {
-            shown.extend(c.escape_default());
+            escaped.extend(c.escape_default());
         }
     }
-    shown
+    escaped
 }
 
 fn sha256(bytes: &[u8]) -> String {

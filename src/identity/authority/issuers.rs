@@ -99,19 +99,19 @@ impl Authority {
         validity: Validity,
         grants: &Grants,
     ) -> Result<Issuer, Error> {
-        if let Some(text) = zone_fault(name) {
+        if let Some(reason) = zone_fault(name) {
             return Err(fault(
                 "the issuer's name",
-                text,
+                reason,
                 "use 1 to 64 of A-Z a-z 0-9 . _ -",
             ));
         }
-        if let Some(text) = address_fault(address) {
+        if let Some(reason) = address_fault(address) {
             let remedy =
                 "use the HOST:PORT at which nodes reach the issuer, such as issuer.example:7947";
             return Err(fault(
                 format!("address {}", shown::quoted(address)),
-                text,
+                reason,
                 remedy,
             ));
         }
@@ -165,10 +165,10 @@ impl Authority {
     }
 
     fn describe_issuer(&self, record: &OtherRecord) -> Option<IssuerInfo> {
-        let (info, facts) = IssuerInfo::read(&record.der).ok()?;
-        let under_old_root = self.is_old_root(&facts.issuer);
+        let (info, parsed) = IssuerInfo::read(&record.der).ok()?;
+        let under_old_root = self.is_old_root(&parsed.issuer);
         Some(IssuerInfo {
-            standing: self.standing_of(&facts),
+            standing: self.standing_of(&parsed),
             under_old_root,
             ..info
         })
@@ -315,15 +315,15 @@ impl Authority {
     }
 
     /// The issuers for a new token, never none. A token for one node is valid only at the first.
-    fn issuers_for(&self, terms: &TokenTerms) -> Result<Vec<IssuerInfo>, Error> {
+    fn issuers_for(&self, params: &TokenTerms) -> Result<Vec<IssuerInfo>, Error> {
         let mut issuers = self.issuers();
         issuers.retain(|issuer| issuer.standing == Standing::Valid && !issuer.under_old_root);
         let is_preferred =
-            |issuer: &IssuerInfo| Some(issuer.name.as_str()) == terms.issuer().or(terms.zone());
+            |issuer: &IssuerInfo| Some(issuer.name.as_str()) == params.issuer().or(params.zone());
         issuers.cold_sort_by_key(|issuer| {
             (!is_preferred(issuer), std::cmp::Reverse(issuer.not_after))
         });
-        match (issuers.first(), terms.issuer()) {
+        match (issuers.first(), params.issuer()) {
             (None, _) => Err(fault(
                 "token",
                 "no valid issuer is on record",
@@ -334,7 +334,7 @@ impl Authority {
                 "no valid one has that name",
                 "see phalanx issuer list",
             )),
-            _ => with_grants_of(terms, issuers),
+            _ => with_grants_of(params, issuers),
         }
     }
 
@@ -354,10 +354,10 @@ impl Authority {
     }
 
     fn describe_token(&self, record: &OtherRecord) -> Option<TokenInfo> {
-        let (info, facts) = TokenInfo::read(&record.der).ok()?;
-        let under_old_root = self.is_old_root(&facts.issuer);
+        let (info, parsed) = TokenInfo::read(&record.der).ok()?;
+        let under_old_root = self.is_old_root(&parsed.issuer);
         Some(TokenInfo {
-            standing: self.standing_of(&facts),
+            standing: self.standing_of(&parsed),
             under_old_root,
             ..info
         })
@@ -415,14 +415,14 @@ impl Authority {
     pub fn revoke_id(&self, node: &NodeId) -> Result<(), Error> {
         // A token's date is ahead if it followed a revocation at once, or if the clock was set
         // back.
-        let dates = self
+        let token_dates = self
             .tokens()
             .into_iter()
             .filter(|token| token.may_enrol(node))
             .map(|token| token.since);
-        let at = seconds(dates.fold(clock::wall_now(), SystemTime::max));
+        let revoked_at = seconds(token_dates.fold(clock::wall_now(), SystemTime::max));
         for root in self.roots() {
-            root.revoke_as_of(&entry_of_node(node.as_str()), at)?;
+            root.revoke_as_of(&entry_of_node(node.as_str()), revoked_at)?;
         }
         Ok(())
     }
@@ -434,37 +434,33 @@ impl Authority {
         let mut all = records
             .iter()
             .filter_map(|record| x509::facts(&record.der).ok());
-        let Some(facts) = all.find(|facts| Some(&facts.serial) == wanted.as_ref()) else {
-            let what = format!("serial number {:?}", shown::beginning(serial, 64));
+        let Some(parsed) = all.find(|parsed| Some(&parsed.serial) == wanted.as_ref()) else {
+            let label = format!("serial number {:?}", shown::beginning(serial, 64));
             return Err(fault(
-                what,
+                label,
                 format!("none of this authority's {kind} has it"),
                 remedy,
             ));
         };
-        if let Some(root) = self.root_named(&facts.issuer) {
-            root.revoke(std::slice::from_ref(&facts.serial_number))?;
+        if let Some(root) = self.root_named(&parsed.issuer) {
+            root.revoke(std::slice::from_ref(&parsed.serial_number))?;
         }
-        Ok(facts.serial)
+        Ok(parsed.serial)
     }
 
-    fn standing_of(&self, certificate: &Facts) -> Standing {
-        self.standing_under(
-            &certificate.issuer,
-            &certificate.serial_number,
-            certificate.not_after,
-        )
+    fn standing_of(&self, parsed: &Facts) -> Standing {
+        self.standing_under(&parsed.issuer, &parsed.serial_number, parsed.not_after)
     }
 }
 
 /// Keeps the issuers that have a token's grants. The issuer that the terms name must be among them.
 fn with_grants_of(
-    terms: &TokenTerms,
+    params: &TokenTerms,
     mut issuers: Vec<IssuerInfo>,
 ) -> Result<Vec<IssuerInfo>, Error> {
-    let grants = terms.grants();
+    let grants = params.grants();
     issuers.retain(|issuer| issuer.grants.covers(grants));
-    let text = match (issuers.first(), terms.issuer()) {
+    let reason = match (issuers.first(), params.issuer()) {
         (None, _) => format!("no valid issuer may grant {grants}"),
         (Some(first), Some(name)) if first.name != name => {
             format!("issuer {name} may not grant {grants}")
@@ -472,5 +468,5 @@ fn with_grants_of(
         _ => return Ok(issuers),
     };
     let remedy = "use one from phalanx issuer create --grant, or issue the certificate here: phalanx node issue --grant";
-    Err(fault("token", text, remedy))
+    Err(fault("token", reason, remedy))
 }

@@ -85,9 +85,9 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn pin_zone(&self, node: &NodeId, zone: Option<&str>) -> Result<(), Error> {
-        if let Some(text) = zone.and_then(zone_fault) {
+        if let Some(reason) = zone.and_then(zone_fault) {
             let remedy = "use 1 to 64 of A-Z a-z 0-9 . _ -, or issue certificates that pin no zone";
-            return Err(fault(format!("zone of node {node}"), text, remedy));
+            return Err(fault(format!("zone of node {node}"), reason, remedy));
         }
         self.ledger().pin_zone(node.clone(), zone.map(Into::into));
         Ok(())
@@ -175,11 +175,11 @@ impl Authority {
     fn sign_request(
         &self,
         pem: &[u8],
-        what: &str,
+        label: &str,
         node: &NodeId,
         validity: Validity,
     ) -> Result<Certificate, Error> {
-        let key = request::requested_key(pem, what)?;
+        let key = request::requested_key(pem, label)?;
         let name = self.name(Some(node.clone()));
         let replaced = self.ledger().newest(&name).cloned();
         let grants = self.next_grants(Some(node), replaced.as_ref());
@@ -214,23 +214,23 @@ impl Authority {
         if validity.not_after <= end {
             return Ok(validity);
         }
-        let what = "the authority's certificate";
+        let label = "the authority's certificate";
         if now > end {
             return Err(fault(
-                what,
+                label,
                 format!("it expired at {}", x509::written(end)),
                 "make a new authority",
             ));
         }
         if validity.not_before > end {
             let begin = x509::written(validity.not_before);
-            let text = format!(
+            let reason = format!(
                 "it ends at {}, and what is asked for begins at {begin}",
                 x509::written(end)
             );
             let remedy =
                 "choose an earlier time, or first move to another root: phalanx ca rotate begin";
-            return Err(fault(what, text, remedy));
+            return Err(fault(label, reason, remedy));
         }
         Ok(Validity {
             not_after: end,
@@ -308,10 +308,10 @@ impl Authority {
         params.not_after = moment(self.within_life(validity)?.not_after)?;
         let params = make::of_node(params, name, DistinguishedName::new())?;
         let der = self.current.certify(&params, key, grants)?;
-        let leaf = Leaf::read(der).map_err(|text| {
+        let leaf = Leaf::read(der).map_err(|reason| {
             fault(
                 format!("the certificate of {name}"),
-                text,
+                reason,
                 "choose another name",
             )
         })?;

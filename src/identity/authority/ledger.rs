@@ -108,7 +108,7 @@ pub(super) struct Leaf {
 impl Leaf {
     pub(super) fn read(der: CertificateDer<'static>) -> Result<Self, String> {
         let name = SpiffeName::from_certificate(&der)?;
-        let facts = x509::facts(&der)?;
+        let parsed = x509::facts(&der)?;
         let raw_serial = webpki::EndEntityCert::try_from(&der)
             .map_err(|error| error.to_string())?
             .serial()
@@ -120,7 +120,7 @@ impl Leaf {
             not_after,
             grants,
             ..
-        } = facts;
+        } = parsed;
         Ok(Self {
             der,
             name,
@@ -185,16 +185,16 @@ impl IssueLedger {
     }
 
     fn read(&mut self, kind: &'static str, path: &Path) -> Result<(), Error> {
-        let what = named("issued certificate", path);
+        let label = named("issued certificate", path);
         let pem = file::read(path, "issued certificate", PEM_LEN_MAX)?;
-        let der = pem::certificates(&pem, &what)?.swap_remove(0);
+        let der = pem::certificates(&pem, &label)?.swap_remove(0);
         let remedy = "restore it from a backup, or move it away: it then counts as never issued";
         if kind == DIR {
-            let leaf = Leaf::read(der).map_err(|text| fault(what, text, remedy))?;
+            let leaf = Leaf::read(der).map_err(|reason| fault(label, reason, remedy))?;
             self.add(leaf);
         } else {
-            let facts = x509::facts(&der).map_err(|text| fault(what, text, remedy))?;
-            self.add_other(kind, facts.serial, OtherRecord { der, pem });
+            let parsed = x509::facts(&der).map_err(|reason| fault(label, reason, remedy))?;
+            self.add_other(kind, parsed.serial, OtherRecord { der, pem });
         }
         Ok(())
     }
@@ -206,7 +206,7 @@ impl IssueLedger {
     pub(super) fn others(&self, kind: &str) -> Vec<OtherRecord> {
         self.others
             .iter()
-            .filter(|((of, _), _)| *of == kind)
+            .filter(|((record_kind, _), _)| *record_kind == kind)
             .map(|(_, record)| record.clone())
             .collect()
     }
@@ -279,17 +279,17 @@ impl IssueLedger {
     /// Writes the records that `dir` lacks. Files are only added, so concurrent issuers lose
     /// nothing.
     pub(super) fn write_to(&self, dir: &Path) -> Result<(), Error> {
-        let pem = |leaf: &Leaf| pem::encode("CERTIFICATE", &leaf.der).into_bytes();
+        let to_pem = |leaf: &Leaf| pem::encode("CERTIFICATE", &leaf.der).into_bytes();
         let leaves = self
             .leaves
             .iter()
-            .map(|(serial, leaf)| (DIR, serial, pem(leaf)));
-        let others = self
+            .map(|(serial, leaf)| (DIR, serial, to_pem(leaf)));
+        let enrolment_records = self
             .others
             .iter()
             .map(|((kind, serial), record)| (*kind, serial, record.pem.clone()));
         let mut missing = SmallMap::<_, Vec<_>>::new();
-        for (kind, serial, bytes) in leaves.chain(others) {
+        for (kind, serial, bytes) in leaves.chain(enrolment_records) {
             let name = format!("{serial}.pem");
             if !dir.join(kind).join(&name).exists() {
                 missing.entry(kind).or_default().push((name, bytes));
@@ -312,10 +312,10 @@ impl IssueLedger {
 
 /// Whether a file is a ledger record: named by its serial number, in a directory called `issued`.
 pub(super) fn is_record(path: &Path) -> bool {
-    let Ok(real) = fs::canonicalize(path) else {
+    let Ok(real_path) = fs::canonicalize(path) else {
         return false;
     };
-    if real
+    if real_path
         .parent()
         .and_then(Path::file_name)
         .is_none_or(|name| name != DIR)

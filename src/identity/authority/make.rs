@@ -181,18 +181,18 @@ pub(in crate::identity) fn new_key() -> Result<KeyPair, Error> {
 
 /// Reads the only key of a file that only its owner may read. `kind` labels the file in errors.
 pub(in crate::identity) fn read_key_pair(path: &Path, kind: &str) -> Result<KeyPair, Error> {
-    let what = named(kind, path);
-    let secret = pem::private_key(&file::read_secret(path, kind, PEM_LEN_MAX)?, &what)?;
-    key_pair(&secret, &what)
+    let label = named(kind, path);
+    let secret = pem::private_key(&file::read_secret(path, kind, PEM_LEN_MAX)?, &label)?;
+    key_pair(&secret, &label)
 }
 
 pub(in crate::identity) fn key_pair(
     secret: &PrivateKeyDer<'_>,
-    what: &str,
+    label: &str,
 ) -> Result<KeyPair, Error> {
     KeyPair::try_from(secret).map_err(|error| {
         fault(
-            what,
+            label,
             format!("it cannot be used ({error})"),
             "use a P-256 key, or restore it from a backup",
         )

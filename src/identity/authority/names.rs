@@ -98,18 +98,18 @@ impl NamedSigner<'_> {
         use rcgen::Error::CouldNotParseCertificate;
 
         let parts = elements(der).ok_or(CouldNotParseCertificate)?;
-        let Ok([old, algorithm, _signature]) = <[_; 3]>::try_from(parts) else {
+        let Ok([original, algorithm, _signature]) = <[_; 3]>::try_from(parts) else {
             return Err(CouldNotParseCertificate);
         };
-        let mut fields = elements(&old).ok_or(CouldNotParseCertificate)?;
+        let mut fields = elements(&original).ok_or(CouldNotParseCertificate)?;
         edit(&mut fields).ok_or(CouldNotParseCertificate)?;
-        let new = encode(SEQUENCE, &fields);
-        if new == old {
+        let edited = encode(SEQUENCE, &fields);
+        if edited == original {
             return Ok(der.into());
         }
         // No unused bits.
-        let signature = encode(BIT_STRING, &[vec![0], self.issuer.key().sign(&new)?]);
-        Ok(encode(SEQUENCE, &[new, algorithm, signature]))
+        let signature = encode(BIT_STRING, &[vec![0], self.issuer.key().sign(&edited)?]);
+        Ok(encode(SEQUENCE, &[edited, algorithm, signature]))
     }
 }
 

@@ -76,11 +76,11 @@ impl Authority {
         validity: Validity,
     ) -> Result<Certificate, Error> {
         let leaf = self.renewable(node)?;
-        let what = || format!("certificate {} of {}", leaf.serial, leaf.name);
-        let info =
-            x509::key_info(&leaf.der).map_err(|text| fault(what(), text, "issue a new one"))?;
+        let label = || format!("certificate {} of {}", leaf.serial, leaf.name);
+        let info = x509::key_info(&leaf.der)
+            .map_err(|reason| fault(label(), reason, "issue a new one"))?;
         let key = SubjectPublicKeyInfo::from_der(&info)
-            .map_err(|error| fault(what(), error.to_string(), "renew it with a new key"))?;
+            .map_err(|error| fault(label(), error.to_string(), "renew it with a new key"))?;
         let grants = self.next_grants(Some(node), Some(&leaf));
         self.certify(
             &key,
@@ -93,15 +93,15 @@ impl Authority {
     /// The newest certificate of a node, if it is not revoked.
     fn renewable(&self, node: &NodeId) -> Result<Leaf, Error> {
         let name = self.name(Some(node.clone()));
-        let what = || format!("node {node}");
+        let label = || format!("node {node}");
         let newest = self.ledger().newest(&name).cloned();
         let newest =
-            newest.ok_or_else(|| fault(what(), NO_RECORD, "issue one: phalanx node issue"))?;
+            newest.ok_or_else(|| fault(label(), NO_RECORD, "issue one: phalanx node issue"))?;
         if self.standing(&newest) == Standing::Revoked {
-            let text = format!("its certificate {} was revoked", newest.serial);
+            let reason = format!("its certificate {} was revoked", newest.serial);
             return Err(fault(
-                what(),
-                text,
+                label(),
+                reason,
                 "to readmit the node, issue a new one: phalanx node issue",
             ));
         }

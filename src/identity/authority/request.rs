@@ -130,7 +130,7 @@ impl SigningRequest {
             key: dir.join("key.pem"),
             csr: dir.join("node.csr"),
         };
-        let mut drafts = Vec::new();
+        let mut files = Vec::new();
         if self.is_new {
             // A dangling symbolic link counts too.
             if paths.key.symlink_metadata().is_ok() {
@@ -142,18 +142,18 @@ impl SigningRequest {
                     remedy,
                 ));
             }
-            drafts.push(Draft {
+            files.push(Draft {
                 name: "key.pem",
                 bytes: self.key.serialize_pem().into(),
                 secret: true,
             });
         }
-        drafts.push(Draft {
+        files.push(Draft {
             name: "node.csr",
             bytes: self.csr_pem(),
             secret: false,
         });
-        file::write_all(dir, &drafts)?;
+        file::write_all(dir, &files)?;
         Ok(paths)
     }
 }
@@ -168,16 +168,16 @@ impl std::fmt::Debug for SigningRequest {
 
 /// The public key of a PEM request, after checking proof of possession. Its other fields are
 /// untrusted.
-pub(super) fn requested_key(pem: &[u8], what: &str) -> Result<SubjectPublicKeyInfo, Error> {
+pub(super) fn requested_key(pem: &[u8], label: &str) -> Result<SubjectPublicKeyInfo, Error> {
     const REMEDY: &str = "make it again on the node: phalanx node csr";
     if pem.len() as u64 > PEM_LEN_MAX {
         return Err(fault(
-            what,
+            label,
             format!("it has more than {PEM_LEN_MAX} bytes"),
             REMEDY,
         ));
     }
-    key_of(&pem::signing_request(pem, what)?).map_err(|text| fault(what, text, REMEDY))
+    key_of(&pem::signing_request(pem, label)?).map_err(|text| fault(label, text, REMEDY))
 }
 
 /// Like `requested_key`, for DER.
@@ -216,14 +216,14 @@ pub(crate) fn key_of(der: &[u8]) -> Result<SubjectPublicKeyInfo, String> {
 /// useless certificate.
 fn is_of(key: &[u8], id: &[u8]) -> bool {
     // The outer header: two bytes, and more if the length needs more than seven bits.
-    let header = match key.get(1) {
-        Some(long) if long & 0x80 != 0 => 2 + usize::from(long & 0x7f),
+    let header_len = match key.get(1) {
+        Some(len_byte) if len_byte & 0x80 != 0 => 2 + usize::from(len_byte & 0x7f),
         _ => 2,
     };
-    let Ok(len) = u8::try_from(id.len()) else {
+    let Ok(id_len) = u8::try_from(id.len()) else {
         return false;
     };
-    key.get(header..)
-        .and_then(|rest| rest.strip_prefix(&[0x30, len]))
+    key.get(header_len..)
+        .and_then(|rest| rest.strip_prefix(&[0x30, id_len]))
         .is_some_and(|rest| rest.starts_with(id))
 }

@@ -35,8 +35,8 @@ impl Authority {
     /// # Examples
     /// See [`Identity::with_crl_pem`].
     pub fn revoke(&self, identity: &Identity) -> Result<(), Error> {
-        let what = format!("certificate of {}", identity.own.name);
-        self.revoke_leaf(&identity.chain()[0], &what)?;
+        let label = format!("certificate of {}", identity.own.name);
+        self.revoke_leaf(&identity.chain()[0], &label)?;
         Ok(())
     }
 
@@ -81,36 +81,40 @@ impl Authority {
         self.revoke_first(&pem, &named("certificate", path))
     }
 
-    fn revoke_first(&self, pem: &[u8], what: &str) -> Result<Issued, Error> {
-        let certificates = pem::certificates(pem, what)?;
-        let leaf = self.revoke_leaf(&certificates[0], what)?;
+    fn revoke_first(&self, pem: &[u8], label: &str) -> Result<Issued, Error> {
+        let certificates = pem::certificates(pem, label)?;
+        let leaf = self.revoke_leaf(&certificates[0], label)?;
         Ok(self.describe(&leaf))
     }
 
-    fn revoke_leaf(&self, der: &CertificateDer<'static>, what: &str) -> Result<Leaf, Error> {
+    fn revoke_leaf(&self, der: &CertificateDer<'static>, label: &str) -> Result<Leaf, Error> {
         let leaf = Leaf::read(der.clone())
-            .map_err(|text| fault(what, text, "name a node's certificate"))?;
-        if let Ok(facts) = x509::facts(der)
-            && let Some(enrolled) = facts.marks.enrolled()
+            .map_err(|reason| fault(label, reason, "name a node's certificate"))?;
+        if let Ok(parsed) = x509::facts(der)
+            && let Some(origin) = parsed.marks.enrolled()
         {
             let remedy = format!(
                 "revoke its id: phalanx node revoke {}",
-                shown::bare(enrolled.node)
+                shown::bare(origin.node)
             );
-            return Err(fault(what, "an issuer made it, and would renew it", remedy));
+            return Err(fault(
+                label,
+                "an issuer made it, and would renew it",
+                remedy,
+            ));
         }
-        let mut reason = String::new();
+        let mut last_error = String::new();
         for root in self.roots() {
             match root.check_issued(der) {
                 Ok(()) => {
                     root.revoke(std::slice::from_ref(&leaf.raw_serial))?;
                     return Ok(leaf);
                 }
-                Err(error) => reason = error.to_string(),
+                Err(error) => last_error = error.to_string(),
             }
         }
-        let text = format!("this authority did not issue it ({reason})");
-        Err(fault(what, text, "ask the authority that did"))
+        let reason = format!("this authority did not issue it ({last_error})");
+        Err(fault(label, reason, "ask the authority that did"))
     }
 
     /// Revokes all valid certificates on record for a node, under either root, and returns them. If
@@ -128,7 +132,7 @@ impl Authority {
     /// See [`Authority`].
     pub fn revoke_node(&self, node: &NodeId) -> Result<Vec<Issued>, Error> {
         let name = self.name(Some(node.clone()));
-        let mut known: Vec<Leaf> = self
+        let mut leaves: Vec<Leaf> = self
             .ledger()
             .iter()
             .filter(|leaf| leaf.name.is_same_node(&name))
@@ -136,19 +140,19 @@ impl Authority {
             .collect();
         if self.tokens().iter().any(|token| token.may_enrol(node)) {
             self.revoke_id(node)?;
-        } else if known.is_empty() {
+        } else if leaves.is_empty() {
             let remedy =
                 "check the id, or revoke by its certificate: phalanx node revoke --cert FILE";
             return Err(fault(format!("node {node}"), NO_RECORD, remedy));
         }
         let is_usable =
             |leaf: &Leaf| self.standing(leaf) == Standing::Valid || self.has_grants_in_force(leaf);
-        known.retain(is_usable);
+        leaves.retain(is_usable);
         for root in self.roots() {
-            let own = known.iter().filter(|leaf| root.is_named(&leaf.issuer));
+            let own = leaves.iter().filter(|leaf| root.is_named(&leaf.issuer));
             root.revoke(&own.map(|leaf| leaf.raw_serial.clone()).collect::<Vec<_>>())?;
         }
-        Ok(known.iter().map(|leaf| self.describe(leaf)).collect())
+        Ok(leaves.iter().map(|leaf| self.describe(leaf)).collect())
     }
 
     /// Revokes a certificate on record by its hexadecimal serial number: `4f0a`, `0x4F0A` or
@@ -169,22 +173,22 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn revoke_serial(&self, serial: &str) -> Result<Issued, Error> {
-        let shown = shown::beginning(serial, 64);
-        let what = || format!("serial number {shown:?}");
+        let truncated = shown::beginning(serial, 64);
+        let label = || format!("serial number {truncated:?}");
         let Some(number) = ledger::serial(serial) else {
             return Err(fault(
-                what(),
+                label(),
                 "it is not a serial number",
                 "use the hexadecimal digits that phalanx node list shows",
             ));
         };
         let remedy = "check it with phalanx node list, or revoke by the certificate: phalanx node revoke --cert FILE";
         let Some(leaf) = self.ledger().get(&number).cloned() else {
-            return Err(fault(what(), "this authority has no record of it", remedy));
+            return Err(fault(label(), "this authority has no record of it", remedy));
         };
         let Some(root) = self.root_named(&leaf.issuer) else {
             return Err(fault(
-                what(),
+                label(),
                 "its root was dropped, nobody trusts it any more",
                 remedy,
             ));

@@ -76,28 +76,33 @@ impl Root {
         certificate: CertificateDer<'static>,
         key: KeyPair,
         list: CertificateRevocationListDer<'static>,
-        list_name: &str,
+        list_label: &str,
     ) -> Result<Self, Error> {
-        Self::assemble(certificate, key, |_| Revocations::read(list, list_name))
+        Self::assemble(certificate, key, |_| Revocations::read(list, list_label))
     }
 
     fn assemble(
         certificate: CertificateDer<'static>,
         key: KeyPair,
-        revocations: impl FnOnce(&NamedSigner<'_>) -> Result<Revocations, Error>,
+        make_revocations: impl FnOnce(&NamedSigner<'_>) -> Result<Revocations, Error>,
     ) -> Result<Self, Error> {
-        let facts = x509::facts(&certificate)
-            .map_err(|text| fault("the authority's certificate", text, "make a new authority"))?;
+        let parsed = x509::facts(&certificate).map_err(|reason| {
+            fault(
+                "the authority's certificate",
+                reason,
+                "make a new authority",
+            )
+        })?;
         let issuer =
             Issuer::from_ca_cert_der(&certificate, key).map_err(refused("use the authority"))?;
-        let revocations = Mutex::new(revocations(&NamedSigner {
+        let revocations = Mutex::new(make_revocations(&NamedSigner {
             issuer: &issuer,
-            name: &facts.subject,
+            name: &parsed.subject,
         })?);
         Ok(Self {
             certificate,
-            not_after: facts.not_after,
-            subject: facts.subject,
+            not_after: parsed.not_after,
+            subject: parsed.subject,
             issuer,
             revocations,
         })
@@ -125,12 +130,12 @@ impl Root {
         &self,
         cluster: &str,
     ) -> Result<CertificateDer<'static>, Error> {
-        let foreign = |text: String| {
+        let foreign = |reason: String| {
             let remedy = "sign it again with pathlen:1 by the program that made it, or move to a new root: phalanx ca rotate begin";
-            fault("the authority's certificate", text, remedy)
+            fault("the authority's certificate", reason, remedy)
         };
         let old = x509::parse(&self.certificate).map_err(foreign)?;
-        let facts = x509::facts(&self.certificate).map_err(foreign)?;
+        let parsed = x509::facts(&self.certificate).map_err(foreign)?;
         // Key identifiers, key usage, alternative names and basic constraints.
         let is_kept = |oid: &str| {
             matches!(
@@ -148,12 +153,12 @@ impl Root {
                 "it has the extension {lost}, which would be lost"
             )));
         }
-        let mut params = parameters(Validity::between(facts.not_before, facts.not_after))?;
+        let mut params = parameters(Validity::between(parsed.not_before, parsed.not_after))?;
         params.distinguished_name = copy_of(old.subject()).unwrap_or_default();
         params.subject_alt_names = vec![uri(&format!("spiffe://{cluster}"))?];
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.key_identifier_method = facts
+        params.key_identifier_method = parsed
             .key_id
             .map_or(KeyIdMethod::Sha256, KeyIdMethod::PreSpecified);
         let new = params
@@ -161,7 +166,7 @@ impl Root {
             .map_err(refused("sign its certificate again"))?
             .der()
             .clone();
-        if facts.issuer != facts.subject
+        if parsed.issuer != parsed.subject
             || x509::facts(&new).map_err(foreign)?.subject != self.subject
         {
             return Err(foreign("its name cannot be copied exactly".into()));
@@ -179,7 +184,7 @@ impl Root {
     pub(super) fn check_issued(&self, leaf: &CertificateDer<'_>) -> Result<(), webpki::Error> {
         let end = webpki::EndEntityCert::try_from(leaf)?;
         let anchor = webpki::anchor_from_trusted_cert(&self.certificate)?;
-        let inside = x509::facts(leaf).map_or(UNIX_EPOCH, |facts| facts.not_after);
+        let inside = x509::facts(leaf).map_or(UNIX_EPOCH, |parsed| parsed.not_after);
         let verify = |usage| {
             let algorithms = provider().signature_verification_algorithms.all;
             let anchors = std::slice::from_ref(&anchor);
@@ -231,22 +236,25 @@ impl Root {
             .revoked
             .iter()
             .find(|(revoked, _)| revoked == serial)
-            .map(|(_, at)| *at)
+            .map(|(_, revoked_at)| *revoked_at)
     }
 
     /// Adds an entry whose time matters, or gives it a later one.
-    pub(super) fn revoke_as_of(&self, serial: &[u8], at: i64) -> Result<(), Error> {
+    pub(super) fn revoke_as_of(&self, serial: &[u8], revoked_at: i64) -> Result<(), Error> {
         let mut revocations = self.revocations();
         let old = revocations
             .revoked
             .iter()
             .find(|(other, _)| other == serial);
-        let at = old.map_or(at, |(_, old_at)| at.max(*old_at));
+        let revoked_at = old.map_or(revoked_at, |(_, old_at)| revoked_at.max(*old_at));
         let others = revocations
             .revoked
             .iter()
             .filter(|(other, _)| other != serial);
-        let revoked = others.cloned().chain([(serial.to_vec(), at)]).collect();
+        let revoked = others
+            .cloned()
+            .chain([(serial.to_vec(), revoked_at)])
+            .collect();
         *revocations = Revocations::sign(&self.signer(), revocations.number, revoked)?;
         Ok(())
     }
@@ -283,10 +291,12 @@ impl Revocations {
     ) -> Result<Self, Error> {
         let now = clock::wall_now();
         let mut revoked_certs = Vec::with_capacity(revoked.len());
-        for (serial, at) in &revoked {
+        for (serial, revoked_at) in &revoked {
             revoked_certs.push(RevokedCertParams {
                 serial_number: SerialNumber::from_slice(serial),
-                revocation_time: moment(UNIX_EPOCH + Duration::from_secs(at.unsigned_abs()))?,
+                revocation_time: moment(
+                    UNIX_EPOCH + Duration::from_secs(revoked_at.unsigned_abs()),
+                )?,
                 reason_code: None,
                 invalidity_date: None,
             });
@@ -309,11 +319,12 @@ impl Revocations {
         })
     }
 
-    fn read(list: CertificateRevocationListDer<'static>, what: &str) -> Result<Self, Error> {
-        let facts = x509::list_facts(&list).map_err(|text| fault(what, text, "restore it"))?;
-        let number = facts.count().ok_or_else(|| {
+    fn read(list: CertificateRevocationListDer<'static>, label: &str) -> Result<Self, Error> {
+        let parsed =
+            x509::list_facts(&list).map_err(|reason| fault(label, reason, "restore it"))?;
+        let number = parsed.count().ok_or_else(|| {
             fault(
-                what,
+                label,
                 "its number has more than 64 bits",
                 "restore the authority's own list",
             )
@@ -321,7 +332,7 @@ impl Revocations {
         Ok(Self {
             list,
             number,
-            revoked: facts.revoked,
+            revoked: parsed.revoked,
         })
     }
 
@@ -337,14 +348,14 @@ impl Revocations {
 fn copy_of(name: &X509Name<'_>) -> Option<DistinguishedName> {
     let mut copy = DistinguishedName::new();
     for attribute in name.iter_attributes() {
-        let kind = attribute.attr_type().iter()?.collect::<Vec<_>>();
+        let oid = attribute.attr_type().iter()?.collect::<Vec<_>>();
         let text = attribute.as_str().ok()?;
         let value = match attribute.attr_value().tag() {
             Tag::PrintableString => DnValue::PrintableString(text.try_into().ok()?),
             Tag::Ia5String => DnValue::Ia5String(text.try_into().ok()?),
             _ => text.into(),
         };
-        copy.push(DnType::from_oid(&kind), value);
+        copy.push(DnType::from_oid(&oid), value);
     }
     Some(copy)
 }
@@ -354,44 +365,45 @@ fn copy_of(name: &X509Name<'_>) -> Option<DistinguishedName> {
 pub(super) fn lists_of(
     roots: &[CertificateDer<'static>],
     lists: &[CertificateRevocationListDer<'static>],
-    what: &str,
+    label: &str,
 ) -> Result<Vec<Option<CertificateRevocationListDer<'static>>>, Error> {
-    let mut found = Vec::with_capacity(roots.len());
+    let mut newest_lists = Vec::with_capacity(roots.len());
     for root in roots {
-        let signer = x509::facts(root).map_err(|text| fault("CA file", text, "restore it"))?;
+        let signer = x509::facts(root).map_err(|reason| fault("CA file", reason, "restore it"))?;
         let signers = std::slice::from_ref(&signer);
         let readable = lists
             .iter()
-            .filter_map(|der| RevocationList::read(der, signers, what).ok());
+            .filter_map(|der| RevocationList::read(der, signers, label).ok());
         let own = readable.filter(|list| list.is_by(&signer)).collect();
-        let newest = crl::merge(&[], own, signers, what)?.into_iter().next();
-        found.push(newest.map(|list| CertificateRevocationListDer::from(list.der().to_vec())));
+        let newest = crl::merge(&[], own, signers, label)?.into_iter().next();
+        newest_lists
+            .push(newest.map(|list| CertificateRevocationListDer::from(list.der().to_vec())));
     }
-    Ok(found)
+    Ok(newest_lists)
 }
 
 /// The one cluster that all certificates of a CA file name.
-pub(super) fn cluster_of(roots: &[CertificateDer<'_>], what: &str) -> Result<String, Error> {
+pub(super) fn cluster_of(roots: &[CertificateDer<'_>], label: &str) -> Result<String, Error> {
     let remedy = "an authority's certificate has one URI name: spiffe://<cluster>";
     let mut cluster: Option<String> = None;
     for root in roots {
-        let (uris, _) = x509::uris(root).map_err(|text| fault(what, text, remedy))?;
+        let (uris, _) = x509::uris(root).map_err(|reason| fault(label, reason, remedy))?;
         let named = match uris.as_slice() {
             [uri] => uri
                 .strip_prefix("spiffe://")
                 .filter(|name| check_cluster_name(name).is_ok()),
             _ => None,
         };
-        let named = named.ok_or_else(|| fault(what, "it does not name its cluster", remedy))?;
+        let named = named.ok_or_else(|| fault(label, "it does not name its cluster", remedy))?;
         if cluster.as_ref().is_some_and(|cluster| cluster != named) {
             let remedy = "leave the certificates of one authority";
             return Err(fault(
-                what,
+                label,
                 "its certificates name different clusters",
                 remedy,
             ));
         }
         cluster = Some(named.to_owned());
     }
-    cluster.ok_or_else(|| fault(what, "it does not name its cluster", remedy))
+    cluster.ok_or_else(|| fault(label, "it does not name its cluster", remedy))
 }

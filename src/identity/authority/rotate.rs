@@ -100,17 +100,17 @@ impl Shown {
         self.add(pem, "certificate")
     }
 
-    fn add(&mut self, pem: &[u8], what: &str) -> Result<(), Error> {
-        for certificate in pem::certificates(pem, what)? {
-            self.add_one(certificate, what)?;
+    fn add(&mut self, pem: &[u8], label: &str) -> Result<(), Error> {
+        for certificate in pem::certificates(pem, label)? {
+            self.add_one(certificate, label)?;
         }
         Ok(())
     }
 
-    fn add_one(&mut self, certificate: CertificateDer<'static>, what: &str) -> Result<(), Error> {
-        let facts =
-            x509::facts(&certificate).map_err(|text| fault(what, text, "copy the file again"))?;
-        if !facts.is_ca {
+    fn add_one(&mut self, certificate: CertificateDer<'static>, label: &str) -> Result<(), Error> {
+        let parsed = x509::facts(&certificate)
+            .map_err(|reason| fault(label, reason, "copy the file again"))?;
+        if !parsed.is_ca {
             self.0.push(certificate);
         }
         Ok(())
@@ -262,12 +262,12 @@ impl Authority {
     /// # Examples
     /// See [`Authority::begin_rotation`].
     #[must_use]
-    pub fn rotation(&self, shown: &Shown) -> Option<Rotation> {
+    pub fn rotation(&self, presented: &Shown) -> Option<Rotation> {
         let old = self.previous.as_ref()?;
         let now = clock::wall_now();
         let mut seen_old = Vec::new();
         let mut seen_new = Vec::new();
-        for certificate in &shown.0 {
+        for certificate in &presented.0 {
             let Ok(leaf) = Leaf::read(certificate.clone()) else {
                 continue;
             };
@@ -340,8 +340,8 @@ impl Authority {
     ///
     /// # Examples
     /// See [`Shown`].
-    pub fn finish_rotation(&mut self, shown: &Shown) -> Result<(), Error> {
-        let Some(rotation) = self.rotation(shown) else {
+    pub fn finish_rotation(&mut self, presented: &Shown) -> Result<(), Error> {
+        let Some(rotation) = self.rotation(presented) else {
             let remedy = "nothing is left to finish; begin one with phalanx ca rotate begin";
             return Err(fault("rotation", "none is under way", remedy));
         };
@@ -358,13 +358,13 @@ impl Authority {
             } else {
                 String::new()
             };
-            let text = format!(
+            let reason = format!(
                 "the old root cannot be dropped, nodes may still show {}{more}",
                 named.join(", ")
             );
             let remedy =
                 "renew these nodes, then show what they use, or revoke what is not in use any more";
-            return Err(fault("rotation", text, remedy));
+            return Err(fault("rotation", reason, remedy));
         }
         if let Some(old) = self.previous.take() {
             self.dropped.push(old.certificate);

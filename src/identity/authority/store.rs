@@ -241,11 +241,11 @@ struct Stored {
 
 impl Stored {
     fn read(dir: &Path) -> Self {
-        let bytes = |name: &str| fs::read(dir.join(name)).unwrap_or_default();
+        let contents = |name: &str| fs::read(dir.join(name)).unwrap_or_default();
         Self {
-            roots: pem::certificates(&bytes(CA), "CA file").unwrap_or_default(),
+            roots: pem::certificates(&contents(CA), "CA file").unwrap_or_default(),
             has_key: dir.join(KEY).exists(),
-            lists: pem::revocation_lists(&bytes(LISTS), "revocation list").unwrap_or_default(),
+            lists: pem::revocation_lists(&contents(LISTS), "revocation list").unwrap_or_default(),
         }
     }
 }
@@ -300,12 +300,12 @@ impl Lock {
                 Ok(Self(path))
             }
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
-                let text = format!(
+                let reason = format!(
                     "another process is writing to it, or was killed while writing ({})",
                     path.display()
                 );
                 let remedy = format!("try again; if none runs: rm {}", path.display());
-                Err(fault(named("directory", dir), text, remedy))
+                Err(fault(named("directory", dir), reason, remedy))
             }
             Err(source) => {
                 let remedy =

@@ -69,8 +69,8 @@ impl Contacts {
     }
 
     /// Refuses the first start of a node with roles off, if its issuer enforces them.
-    pub(crate) fn check_roles(&self, own: Roles) -> Result<(), Error> {
-        if own != Roles::Off
+    pub(crate) fn check_roles(&self, local_mode: Roles) -> Result<(), Error> {
+        if local_mode != Roles::Off
             || self
                 .roles
                 .as_ref()
@@ -114,12 +114,12 @@ fn path_beside(cert: &Path) -> PathBuf {
     cert.with_extension("contacts")
 }
 
-fn first_distinct<T: PartialEq>(all: impl Iterator<Item = T>) -> Vec<T> {
-    let mut kept = Vec::new();
-    for item in all {
-        if kept.len() < ADDRESSES_MAX && !kept.contains(&item) {
-            kept.push(item);
+fn first_distinct<T: PartialEq>(items: impl Iterator<Item = T>) -> Vec<T> {
+    let mut distinct = Vec::new();
+    for item in items {
+        if distinct.len() < ADDRESSES_MAX && !distinct.contains(&item) {
+            distinct.push(item);
         }
     }
-    kept
+    distinct
 }

@@ -78,13 +78,13 @@ pub(crate) fn client_name(chain: &[CertificateDer<'_>]) -> String {
     let Some(leaf) = chain.first() else {
         return String::new();
     };
-    let Ok(facts) = x509::facts(leaf) else {
+    let Ok(parsed) = x509::facts(leaf) else {
         return String::new();
     };
-    facts
+    parsed
         .marks
         .enrolled()
-        .map_or(facts.serial.as_str(), |enrolled| enrolled.node)
+        .map_or(parsed.serial.as_str(), |origin| origin.node)
         .into()
 }
 
@@ -94,7 +94,7 @@ impl Issuer {
         let key = new_key().map_err(|error| error.to_string())?;
         let cluster = self.info().cluster.clone();
         let node = NodeId::random();
-        let enrolled = Enrolled {
+        let origin = Enrolled {
             node: node.as_str(),
             token: "0",
             since: seconds(now),
@@ -111,7 +111,7 @@ impl Issuer {
             ));
         }
         let chain = self
-            .certify(&key, &name, enrolled, &Grants::default(), now)
+            .certify(&key, &name, origin, &Grants::default(), now)
             .map_err(|error| error.to_string())?;
         match trust.judge(&chain, Role::Dialler, unix_time(now)) {
             Ok(_) => Ok(()),
@@ -140,8 +140,8 @@ impl Issuer {
                     IssuerRefusal::Other(rejection.reason)
                 })
             })?;
-        if let Ok((token, facts)) = TokenInfo::read(&chain[0]) {
-            self.check_token(trust, &token, &facts, now)
+        if let Ok((token, parsed)) = TokenInfo::read(&chain[0]) {
+            self.check_token(trust, &token, &parsed, now)
                 .map_err(Denied::because)?;
             self.check_grants(&token.grants)?;
             return self.enrol(trust, uses, &token, csr, now);
@@ -154,13 +154,13 @@ impl Issuer {
     }
 
     /// Refuses a client that would lose a grant here, so that it asks another issuer.
-    fn check_grants(&self, wanted: &Grants) -> Result<(), Denied> {
-        let own = &self.info().grants;
-        if own.covers(wanted) {
+    fn check_grants(&self, needed: &Grants) -> Result<(), Denied> {
+        let own_grants = &self.info().grants;
+        if own_grants.covers(needed) {
             return Ok(());
         }
         Err(Denied::because(format!(
-            "it needs an issuer that may grant {wanted}, and this one may grant {own}"
+            "it needs an issuer that may grant {needed}, and this one may grant {own_grants}"
         )))
     }
 
@@ -168,11 +168,11 @@ impl Issuer {
         &self,
         trust: &Trust,
         token: &TokenInfo,
-        facts: &Facts,
+        parsed: &Facts,
         now: SystemTime,
     ) -> Result<(), String> {
         // An issuer's tokens would outlive its revocation.
-        if !trust.authorities.has_root_of(facts) {
+        if !trust.authorities.has_root_of(parsed) {
             return Err("the root did not make it".into());
         }
         if token.cluster != trust.cluster() {
@@ -200,9 +200,10 @@ impl Issuer {
         csr: &[u8],
         now: SystemTime,
     ) -> Result<Granted, Denied> {
-        let key = key_of(csr).map_err(|text| Denied::Final(IssuerRefusal::FaultyRequest(text)))?;
+        let key =
+            key_of(csr).map_err(|reason| Denied::Final(IssuerRefusal::FaultyRequest(reason)))?;
         let node = token.node_for(key.der_bytes());
-        let enrolled = Enrolled {
+        let origin = Enrolled {
             node: node.as_str(),
             token: &token.serial,
             since: seconds(token.since),
@@ -214,7 +215,7 @@ impl Issuer {
         };
         let chain = accepted(
             trust,
-            self.certify(&key, &name, enrolled, &token.grants, now)?,
+            self.certify(&key, &name, origin, &token.grants, now)?,
             now,
         )?;
         match uses.take(token, key.der_bytes()) {
@@ -245,24 +246,24 @@ impl Issuer {
         grants: &Grants,
         now: SystemTime,
     ) -> Result<Granted, Denied> {
-        let refuse = |text: &str| Denied::because(text.into());
+        let refuse = |reason: &str| Denied::because(reason.into());
         let name = trust.name_in(leaf).map_err(Denied::because)?;
         // The root revokes its own certificates by serial number, which a renewal would escape.
-        let (enrolled, node) = match (path.leaf.marks.enrolled(), &name.node) {
-            (Some(enrolled), Some(node))
-                if enrolled.node == node.as_str() && name.cluster == trust.cluster() =>
+        let (origin, node) = match (path.leaf.marks.enrolled(), &name.node) {
+            (Some(origin), Some(node))
+                if origin.node == node.as_str() && name.cluster == trust.cluster() =>
             {
-                (enrolled, node.clone())
+                (origin, node.clone())
             }
             _ => return Err(refuse("it does not come from a token")),
         };
         // A stolen issuer could date a certificate after every future revocation.
-        if enrolled.since > seconds(now + BACKDATED) {
+        if origin.since > seconds(now + BACKDATED) {
             return Err(refuse("its token is dated in the future"));
         }
         if let Ok(late) = now.duration_since(path.end) {
             let expired = format!("it expired at {}", x509::written(path.end));
-            if is_of_group(enrolled.node, &path.leaf.key) {
+            if is_of_group(origin.node, &path.leaf.key) {
                 return Err(refuse(&format!(
                     "{expired}, and the nodes of a group get no grace"
                 )));
@@ -278,11 +279,7 @@ impl Issuer {
             .and_then(|key| SubjectPublicKeyInfo::from_der(&key).ok());
         let key = key.ok_or_else(|| refuse("its key is of a kind that cannot be certified"))?;
         Ok(Granted {
-            chain: accepted(
-                trust,
-                self.certify(&key, &name, enrolled, grants, now)?,
-                now,
-            )?,
+            chain: accepted(trust, self.certify(&key, &name, origin, grants, now)?, now)?,
             node,
             token: None,
         })

@@ -84,18 +84,18 @@ impl Made {
 /// expired.
 pub(crate) fn needs_token(cert: &Path, now: SystemTime) -> bool {
     let Ok(held) = held(cert) else { return false };
-    let Some((_, facts)) = held else { return true };
-    facts.not_after < now
-        && facts
+    let Some((_, parsed)) = held else { return true };
+    parsed.not_after < now
+        && parsed
             .marks
             .enrolled()
-            .is_some_and(|it| is_of_group(it.node, &facts.key))
+            .is_some_and(|origin| is_of_group(origin.node, &parsed.key))
 }
 
 /// The node's identity, if that token has enrolled it already and the certificate is still valid.
 pub(crate) fn enrolled_by(token: &Token, files: &FilePaths, now: SystemTime) -> Option<Identity> {
-    let (_, facts) = held(&files.cert).ok()??;
-    let is_done = facts.marks.enrolled()?.token == token.info().serial && now < facts.not_after;
+    let (_, parsed) = held(&files.cert).ok()??;
+    let is_done = parsed.marks.enrolled()?.token == token.info().serial && now < parsed.not_after;
     if !is_done {
         return None;
     }
@@ -110,11 +110,11 @@ fn held(cert: &Path) -> Result<Option<(CertificateDer<'static>, Facts)>, Error> 
     {
         return Ok(None);
     }
-    let what = named("certificate", cert);
+    let label = named("certificate", cert);
     let der =
-        pem::certificates(&file::read(cert, "certificate", PEM_LEN_MAX)?, &what)?.swap_remove(0);
-    let facts = x509::facts(&der).map_err(|text| fault(what, text, "move it away"))?;
-    Ok(Some((der, facts)))
+        pem::certificates(&file::read(cert, "certificate", PEM_LEN_MAX)?, &label)?.swap_remove(0);
+    let parsed = x509::facts(&der).map_err(|reason| fault(label, reason, "move it away"))?;
+    Ok(Some((der, parsed)))
 }
 
 impl Newcomer {
@@ -132,7 +132,7 @@ impl Newcomer {
         token
             .info()
             .check_unexpired(now)
-            .map_err(|text| fault("token", text, NEW_TOKEN))?;
+            .map_err(|reason| fault("token", reason, NEW_TOKEN))?;
         if !files.are_distinct() {
             let remedy = "name a file each as tls.ca, tls.cert, tls.key and tls.crl";
             return Err(fault(
@@ -143,27 +143,27 @@ impl Newcomer {
         }
         existing_roots(&token, &files.ca)?;
         let held = held(&files.cert)?;
-        let is_same_token = |facts: &Facts| {
-            facts
+        let is_same_token = |parsed: &Facts| {
+            parsed
                 .marks
                 .enrolled()
-                .is_some_and(|it| it.token == token.info().serial)
+                .is_some_and(|origin| origin.token == token.info().serial)
         };
         let key = match &held {
             // The issuer has recorded that key for this token.
-            Some((_, facts)) if is_same_token(facts) => read_key(&files.key)?,
+            Some((_, parsed)) if is_same_token(parsed) => read_key(&files.key)?,
             // A node of a group keeps its id only with its key.
-            Some((_, facts))
-                if old == OldCertificate::Expired && is_of_its_group(&token, facts) =>
+            Some((_, parsed))
+                if old == OldCertificate::Expired && is_of_its_group(&token, parsed) =>
             {
                 read_key(&files.key)?
             }
-            Some((der, facts)) => {
-                if old != OldCertificate::Revoked || !is_of_its_group(&token, facts) {
-                    check_replaceable(&token, der, facts, &files.cert, now)?;
+            Some((der, parsed)) => {
+                if old != OldCertificate::Revoked || !is_of_its_group(&token, parsed) {
+                    check_replaceable(&token, der, parsed, &files.cert, now)?;
                 }
                 // The old key may be the reason why the node was revoked.
-                pending_key(&files.key)?.filter(|key| key.der_bytes() != facts.key)
+                pending_key(&files.key)?.filter(|key| key.der_bytes() != parsed.key)
             }
             // A key without a certificate was made for this purpose, and must not be overwritten.
             None => match pending_key(&files.key)? {
@@ -218,13 +218,13 @@ impl Newcomer {
     /// Refuses a group's token that is no younger than the revocation of the host's present id. An
     /// issuer cannot do that, since a new key has a new id.
     pub(crate) fn check_readmitted(&self, lists: &[Bytes]) -> Result<(), Error> {
-        let Some((_, facts)) = held(&self.files.cert)? else {
+        let Some((_, parsed)) = held(&self.files.cert)? else {
             return Ok(());
         };
-        let Some(old) = facts
+        let Some(old) = parsed
             .marks
             .enrolled()
-            .filter(|_| is_of_its_group(&self.token, &facts))
+            .filter(|_| is_of_its_group(&self.token, &parsed))
         else {
             return Ok(());
         };
@@ -252,11 +252,11 @@ impl Newcomer {
         let missing = path
             .ancestors()
             .take_while(|path| !path.as_os_str().is_empty() && !path.exists());
-        let made = Made(missing.map(Into::into).collect());
+        let created = Made(missing.map(Into::into).collect());
         match file::write(&path, "private key", self.key.serialize_pem().into(), true) {
-            Ok(()) => Ok(made),
+            Ok(()) => Ok(created),
             Err(error) => {
-                made.undo();
+                created.undo();
                 Err(error)
             }
         }
@@ -325,7 +325,7 @@ impl Newcomer {
             ..addresses
         }
         .write_beside(cert)?;
-        if held(cert)?.is_some_and(|(_, facts)| facts.key != self.key.der_bytes()) {
+        if held(cert)?.is_some_and(|(_, parsed)| parsed.key != self.key.der_bytes()) {
             // After a crash, a certificate beside another key would fail every start. Without one,
             // the node enrols.
             files::remove(cert)
@@ -353,9 +353,9 @@ impl Newcomer {
             ..Labels::of_texts()
         };
         let info = self.token.info();
-        let wrong = |text| fault(&labels.cert, text, "check the issuer's log and version");
+        let invalid = |reason| fault(&labels.cert, reason, "check the issuer's log and version");
         if chain.is_empty() || roots.is_empty() {
-            return Err(wrong("it lacks the certificate or the token's root"));
+            return Err(invalid("it lacks the certificate or the token's root"));
         }
         let key = Key::of_bytes(
             PrivateKeyDer::Pkcs8(self.key.serialize_der().into()),
@@ -368,10 +368,10 @@ impl Newcomer {
             node: Some(self.node_id()),
         };
         if identity.own.name != name || !identity.is_enrolled() {
-            return Err(wrong("it certifies another node than the token names"));
+            return Err(invalid("it certifies another node than the token names"));
         }
         if identity.grants() != info.grants {
-            return Err(wrong("it has other grants than the token"));
+            return Err(invalid("it has other grants than the token"));
         }
         Ok(identity)
     }
@@ -390,8 +390,8 @@ fn existing_roots(token: &Token, ca: &Path) -> Result<Option<Vec<CertificateDer<
     if !ca.exists() {
         return Ok(None);
     }
-    let what = named("CA file", ca);
-    let roots = roots(&file::read(ca, "CA file", PEM_LEN_MAX)?, &what)?;
+    let label = named("CA file", ca);
+    let roots = roots(&file::read(ca, "CA file", PEM_LEN_MAX)?, &label)?;
     if roots
         .iter()
         .filter_map(pin_of)
@@ -399,32 +399,32 @@ fn existing_roots(token: &Token, ca: &Path) -> Result<Option<Vec<CertificateDer<
     {
         return Ok(Some(roots));
     }
-    let text = format!(
-        "it is of another cluster: the {what} lacks the root of its cluster {:?}",
+    let reason = format!(
+        "it is of another cluster: the {label} lacks the root of its cluster {:?}",
         token.info().cluster
     );
     Err(fault(
         "token",
-        text,
+        reason,
         "use a token of this host's cluster, or a new directory",
     ))
 }
 
 /// Whether a group token is for the group of a certificate's node.
-fn is_of_its_group(token: &Token, facts: &Facts) -> bool {
-    let node = token.info().node_for(&facts.key);
+fn is_of_its_group(token: &Token, parsed: &Facts) -> bool {
+    let node = token.info().node_for(&parsed.key);
     token.info().is_group
-        && facts
+        && parsed
             .marks
             .enrolled()
-            .is_some_and(|it| it.node == node.as_str())
+            .is_some_and(|origin| origin.node == node.as_str())
 }
 
 /// Refuses to overwrite a valid certificate of another node.
 fn check_replaceable(
     token: &Token,
     der: &CertificateDer<'_>,
-    facts: &Facts,
+    parsed: &Facts,
     cert: &Path,
     now: SystemTime,
 ) -> Result<(), Error> {
@@ -432,14 +432,14 @@ fn check_replaceable(
         .ok()
         .and_then(|name| name.node);
     let info = token.info();
-    if facts.not_after < now || !info.is_group && node.as_ref() == Some(&info.name) {
+    if parsed.not_after < now || !info.is_group && node.as_ref() == Some(&info.name) {
         return Ok(());
     }
     let whose = node.map_or_else(|| "another owner".into(), |node| node.to_string());
-    let text = format!("it is a valid one of {whose}, which the token would replace");
+    let reason = format!("it is a valid one of {whose}, which the token would replace");
     Err(fault(
         named("certificate", cert),
-        text,
+        reason,
         "choose a new directory, or remove the certificate and its key",
     ))
 }

@@ -118,15 +118,15 @@ impl IssuerInfo {
         if now + NOTICE < self.not_after {
             return None;
         }
-        let ends = if now > self.not_after {
+        let verb = if now > self.not_after {
             "ended"
         } else {
             "ends"
         };
         let end = x509::written(self.not_after);
-        let cure = issuer_cure(&self.name);
+        let remedy = issuer_cure(&self.name);
         Some(format!(
-            "the issuer {} {ends} at {end}, and with it every certificate that it made: {cure}",
+            "the issuer {} {verb} at {end}, and with it every certificate that it made: {remedy}",
             self.name
         ))
     }
@@ -135,24 +135,24 @@ impl IssuerInfo {
     pub(in crate::identity) fn read(der: &CertificateDer<'_>) -> Result<(Self, Facts), String> {
         const NO_ISSUER: &str = "it is not the certificate of an issuer";
 
-        let facts = x509::facts(der)?;
-        if !facts.is_ca {
+        let parsed = x509::facts(der)?;
+        if !parsed.is_ca {
             return Err(NO_ISSUER.into());
         }
         let uri = x509::only_uri(der).unwrap_or_default();
         let (cluster, name) = split_name(&uri).ok_or(NO_ISSUER)?;
-        let address = facts.marks.get("address").ok_or(NO_ISSUER)?;
+        let address = parsed.marks.get("address").ok_or(NO_ISSUER)?;
         let info = Self {
             name: name.into(),
             cluster: cluster.into(),
-            serial: facts.serial.clone(),
+            serial: parsed.serial.clone(),
             address: address.into(),
-            not_after: facts.not_after,
+            not_after: parsed.not_after,
             standing: Standing::Valid,
             under_old_root: false,
-            grants: facts.grants.clone(),
+            grants: parsed.grants.clone(),
         };
-        Ok((info, facts))
+        Ok((info, parsed))
     }
 }
 
@@ -188,20 +188,20 @@ impl Issuer {
     pub(in crate::identity) fn new(
         certificate: CertificateDer<'static>,
         key: KeyPair,
-        what: &str,
+        label: &str,
     ) -> Result<Self, Error> {
         let remedy = "name the issuer.pem and issuer.key that phalanx issuer create wrote";
-        let (info, facts) =
-            IssuerInfo::read(&certificate).map_err(|text| fault(what, text, remedy))?;
-        if key.der_bytes() != facts.key {
-            return Err(fault(what, "the key does not belong to it", remedy));
+        let (info, parsed) =
+            IssuerInfo::read(&certificate).map_err(|reason| fault(label, reason, remedy))?;
+        if key.der_bytes() != parsed.key {
+            return Err(fault(label, "the key does not belong to it", remedy));
         }
         let signer = rcgen::Issuer::from_ca_cert_der(&certificate, key)
             .map_err(refused("use the issuer"))?;
         Ok(Self {
             certificate,
             signer: Arc::new(signer),
-            facts,
+            facts: parsed,
             info,
             lifetime: LIFETIME,
             grace: GRACE,
@@ -216,13 +216,13 @@ impl Issuer {
     ///   key.
     pub fn from_pem_files(cert: impl AsRef<Path>, key: impl AsRef<Path>) -> Result<Self, Error> {
         let cert = cert.as_ref();
-        let what = named("issuer", cert);
+        let label = named("issuer", cert);
         let certificate =
-            pem::certificates(&file::read(cert, "issuer", PEM_LEN_MAX)?, &what)?.swap_remove(0);
+            pem::certificates(&file::read(cert, "issuer", PEM_LEN_MAX)?, &label)?.swap_remove(0);
         Self::new(
             certificate,
             read_key_pair(key.as_ref(), "issuer's key")?,
-            &what,
+            &label,
         )
     }
 

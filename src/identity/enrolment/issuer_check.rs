@@ -93,13 +93,13 @@ impl Applicant {
             .iter()
             .flat_map(|root| lists_by(root, offered))
             .collect();
-        let mut informed = identity.clone();
+        let mut updated = identity.clone();
         for list in &lists {
-            if let ListOutcome::News(newer) = informed.with_list_of_peer(list, &[]) {
-                informed = *newer;
+            if let ListOutcome::News(newer) = updated.with_list_of_peer(list, &[]) {
+                updated = *newer;
             }
         }
-        informed.is_revoked(now).then_some(lists)
+        updated.is_revoked(now).then_some(lists)
     }
 }
 

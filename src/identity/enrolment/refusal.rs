@@ -25,7 +25,7 @@ impl IssuerRefusal {
             return Self::Revoked;
         }
         match reason.strip_prefix(FAULTY_REQUEST) {
-            Some(fault) => Self::FaultyRequest(fault.into()),
+            Some(detail) => Self::FaultyRequest(detail.into()),
             None => Self::Other(reason.into()),
         }
     }
@@ -35,7 +35,7 @@ impl fmt::Display for IssuerRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Revoked => f.write_str(REVOKED),
-            Self::FaultyRequest(fault) => write!(f, "{FAULTY_REQUEST}{fault}"),
+            Self::FaultyRequest(detail) => write!(f, "{FAULTY_REQUEST}{detail}"),
             Self::Other(reason) => f.write_str(reason),
         }
     }

@@ -88,13 +88,13 @@ impl Identity {
     /// The time to renew: between half and two thirds of the certificate's validity, as `chance`
     /// picks. A certificate that ends with its issuer is counted from `received`, or it would be
     /// renewed without pause.
-    pub(crate) fn renewal_time(&self, received: Option<SystemTime>, chance: u16) -> SystemTime {
+    pub(crate) fn renewal_time(&self, received_at: Option<SystemTime>, jitter: u16) -> SystemTime {
         let begin = self
             .own
             .not_before
-            .max(received.unwrap_or(self.own.not_before));
+            .max(received_at.unwrap_or(self.own.not_before));
         let life = self.own.not_after.duration_since(begin).unwrap_or_default();
-        begin + life / 2 + life / 6 / u32::from(u16::MAX) * u32::from(chance)
+        begin + life / 2 + life / 6 / u32::from(u16::MAX) * u32::from(jitter)
     }
 
     pub(crate) fn lifetime(&self) -> Duration {
@@ -128,34 +128,38 @@ impl Identity {
             cert: "the issuer's answer".into(),
             ..Labels::of_texts()
         };
-        let wrong = |text| fault(&labels.cert, text, "check the issuer's log and version");
+        let invalid = |reason| fault(&labels.cert, reason, "check the issuer's log and version");
         let chain: Vec<_> = chain
             .iter()
             .map(|der| CertificateDer::from(der.to_vec()))
             .collect();
-        let old = leaf_facts(self.chain()).ok_or_else(|| wrong("it has no certificate"))?;
-        let new = leaf_facts(&chain).ok_or_else(|| wrong("it has no certificate"))?;
-        let own = Own::new(chain, self.own.key.clone(), &self.roots, None, &labels)?;
-        if own.name != self.own.name || new.marks.enrolled() != old.marks.enrolled() {
-            return Err(wrong("it certifies another node"));
+        let old = leaf_facts(self.chain()).ok_or_else(|| invalid("it has no certificate"))?;
+        let new = leaf_facts(&chain).ok_or_else(|| invalid("it has no certificate"))?;
+        let certificate = Own::new(chain, self.own.key.clone(), &self.roots, None, &labels)?;
+        if certificate.name != self.own.name || new.marks.enrolled() != old.marks.enrolled() {
+            return Err(invalid("it certifies another node"));
         }
         let renewed = Self {
-            own: Arc::new(own),
+            own: Arc::new(certificate),
             ..self.clone()
         };
         if renewed.grants() != self.grants() {
-            return Err(wrong("it changes the node's grants"));
+            return Err(invalid("it changes the node's grants"));
         }
         Ok(renewed)
     }
 
     /// Replaces the certificate's file, unless it is one of the `others` too.
-    pub(crate) fn write_chain(&self, cert: &Path, others: [Option<&Path>; 3]) -> Result<(), Error> {
-        if others.contains(&Some(cert)) {
-            let text = "it also holds the key, the roots or the lists";
+    pub(crate) fn write_chain(
+        &self,
+        cert: &Path,
+        other_paths: [Option<&Path>; 3],
+    ) -> Result<(), Error> {
+        if other_paths.contains(&Some(cert)) {
+            let reason = "it also holds the key, the roots or the lists";
             return Err(fault(
                 named("certificate", cert),
-                text,
+                reason,
                 "give the certificate a file of its own",
             ));
         }

@@ -129,13 +129,13 @@ impl Office {
     }
 
     fn enrol(&self, issuer: usize, token: &Token, host: &str) -> Result<Identity, String> {
-        let newcomer = Newcomer::new(token.clone(), files(&self.dir.join(host)), wall_now())
-            .map_err(|it| it.to_string())?;
-        let _kept = newcomer.store_key().unwrap();
+        let enrolling_host = Newcomer::new(token.clone(), files(&self.dir.join(host)), wall_now())
+            .map_err(|error| error.to_string())?;
+        let _kept = enrolling_host.store_key().unwrap();
         let chain = self.ask(
             issuer,
             &token.certified().cert,
-            &newcomer.request().unwrap(),
+            &enrolling_host.request().unwrap(),
             wall_now(),
         )?;
         let member = self.member();
@@ -154,42 +154,42 @@ impl Office {
             seeds: &[],
             roles: None,
         };
-        newcomer
+        enrolling_host
             .complete(&answer, Policy::default(), wall_now())
-            .map_err(|it| it.to_string())
+            .map_err(|error| error.to_string())
     }
 
     fn operator(&self) -> (Token, Identity) {
-        let terms = TokenTerms::for_node(id("ops")).with_grants(Grants::operator());
-        let token = self.authority.create_token(&terms).unwrap();
+        let params = TokenTerms::for_node(id("ops")).with_grants(Grants::operator());
+        let token = self.authority.create_token(&params).unwrap();
         (token.clone(), self.enrol(0, &token, "ops").unwrap())
     }
 
     /// Signs a node's certificate again with any grants, as the holder of an issuer's key can.
     fn recertify(&self, issuer: usize, node: &Identity, grants: &Grants) -> Vec<Bytes> {
-        let (key, facts) = (
+        let (key, parsed) = (
             key_pair(node.key(), "key").unwrap(),
             x509::facts(&node.chain()[0]).unwrap(),
         );
-        let enrolled = facts.marks.enrolled().unwrap();
+        let origin = parsed.marks.enrolled().unwrap();
         bytes(
             &self.issuers[issuer]
-                .certify(&key, &node.own.name, enrolled, grants, wall_now())
+                .certify(&key, &node.own.name, origin, grants, wall_now())
                 .unwrap(),
         )
     }
 
-    fn renew(&self, issuer: usize, node: &Identity, later: Duration) -> Result<Identity, String> {
+    fn renew(&self, issuer: usize, node: &Identity, delay: Duration) -> Result<Identity, String> {
         Ok(node
-            .with_chain(&self.ask(issuer, node.chain(), b"", wall_now() + later)?)
+            .with_chain(&self.ask(issuer, node.chain(), b"", wall_now() + delay)?)
             .unwrap())
     }
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, String>, words: &str) {
+fn refused<T: std::fmt::Debug>(result: Result<T, String>, expected: &str) {
     let reason = result.unwrap_err();
-    assert!(reason.contains(words), "{reason}");
+    assert!(reason.contains(expected), "{reason}");
 }
 
 #[test]
@@ -252,44 +252,44 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
 
 #[test]
 fn a_token_for_one_node_yields_one_key_at_one_issuer() {
-    let office = Office::new();
-    let token = office.token("lb-4");
-    refused(office.enrol(1, &token, "first"), "for another issuer");
-    let node = office.enrol(0, &token, "first").unwrap();
+    let fixture = Office::new();
+    let token = fixture.token("lb-4");
+    refused(fixture.enrol(1, &token, "first"), "for another issuer");
+    let node = fixture.enrol(0, &token, "first").unwrap();
     assert_eq!(
-        (node.node_id(), node.zone(), office.admits(&node)),
+        (node.node_id(), node.zone(), fixture.admits(&node)),
         (Some(id("lb-4")), Some("fra"), true)
     );
-    refused(office.enrol(0, &token, "second"), "used already");
-    let again = office.enrol(0, &token, "first").unwrap();
+    refused(fixture.enrol(0, &token, "second"), "used already");
+    let again = fixture.enrol(0, &token, "first").unwrap();
     assert_eq!(again.key().secret_der(), node.key().secret_der());
     refused(
-        office.ask(0, &token.certified().cert, b"", wall_now() + DAY),
+        fixture.ask(0, &token.certified().cert, b"", wall_now() + DAY),
         "it expired at",
     );
 }
 
 #[test]
 fn each_issuer_counts_the_uses_of_a_group_token_and_ids_follow_from_keys() {
-    let office = Office::new();
-    let token = office.group_token(2);
+    let fixture = Office::new();
+    let token = fixture.group_token(2);
     let [one, two] =
-        ["a", "b"].map(|host| office.enrol(0, &token, host).unwrap().node_id().unwrap());
+        ["a", "b"].map(|host| fixture.enrol(0, &token, host).unwrap().node_id().unwrap());
     assert!(one != two && token.info().may_enrol(&one), "{one}");
-    refused(office.enrol(0, &token, "c"), "used up");
-    assert_eq!(office.enrol(0, &token, "a").unwrap().node_id(), Some(one));
-    office.enrol(1, &token, "c").unwrap();
+    refused(fixture.enrol(0, &token, "c"), "used up");
+    assert_eq!(fixture.enrol(0, &token, "a").unwrap().node_id(), Some(one));
+    fixture.enrol(1, &token, "c").unwrap();
 }
 
 #[test]
 fn a_renewal_keeps_key_name_and_origin_at_any_issuer() {
-    let office = Office::new();
-    let node = office.enrol(0, &office.token("lb-4"), "a").unwrap();
-    let renewed = office.renew(1, &node, Duration::ZERO).unwrap();
+    let fixture = Office::new();
+    let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
+    let renewed = fixture.renew(1, &node, Duration::ZERO).unwrap();
     assert_eq!(renewed.zone(), Some("fra"));
     assert_eq!(renewed.issuer().unwrap().address, "lon.example:7947");
-    assert!(office.admits(&renewed) && renewed.serial() != node.serial());
-    let other = office.enrol(0, &office.token("lb-5"), "b").unwrap();
+    assert!(fixture.admits(&renewed) && renewed.serial() != node.serial());
+    let other = fixture.enrol(0, &fixture.token("lb-5"), "b").unwrap();
     assert!(node.with_chain(&bytes(other.chain())).is_err() && node.with_chain(&[]).is_err());
     let [first, last] = [0, u16::MAX].map(|chance| {
         node.not_after()
@@ -304,93 +304,93 @@ fn a_renewal_keeps_key_name_and_origin_at_any_issuer() {
 
 #[test]
 fn only_a_single_node_is_renewed_after_its_expiry_and_only_within_the_grace() {
-    let office = Office::new();
-    let single = office.enrol(0, &office.token("lb-4"), "a").unwrap();
-    let of_group = office.enrol(0, &office.group_token(1), "b").unwrap();
-    office.renew(1, &single, DAY * 59).unwrap();
+    let fixture = Office::new();
+    let single = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
+    let group_node = fixture.enrol(0, &fixture.group_token(1), "b").unwrap();
+    fixture.renew(1, &single, DAY * 59).unwrap();
     refused(
-        office.renew(1, &single, DAY * 61),
+        fixture.renew(1, &single, DAY * 61),
         "the grace after that is over",
     );
-    office.renew(1, &of_group, DAY * 29).unwrap();
-    refused(office.renew(1, &of_group, DAY * 31), "get no grace");
+    fixture.renew(1, &group_node, DAY * 29).unwrap();
+    refused(fixture.renew(1, &group_node, DAY * 31), "get no grace");
     refused(
-        office.renew(0, &office.member(), Duration::ZERO),
+        fixture.renew(0, &fixture.member(), Duration::ZERO),
         "does not come from a token",
     );
 }
 
 #[test]
 fn a_revoked_id_ends_all_its_certificates_and_tokens_but_not_a_new_one() {
-    let office = Office::new();
+    let fixture = Office::new();
     // All within about a second, which is the resolution of the dates.
     for round in 0..3 {
-        let (token, spare) = (office.token("lb-4"), office.token("lb-4"));
-        let node = office.enrol(0, &token, "a").unwrap();
-        let renewed = office.renew(1, &node, Duration::ZERO).unwrap();
-        assert!(office.admits(&renewed), "round {round}");
-        office.authority.revoke_node(&id("lb-4")).unwrap();
+        let (token, spare) = (fixture.token("lb-4"), fixture.token("lb-4"));
+        let node = fixture.enrol(0, &token, "a").unwrap();
+        let renewed = fixture.renew(1, &node, Duration::ZERO).unwrap();
+        assert!(fixture.admits(&renewed), "round {round}");
+        fixture.authority.revoke_node(&id("lb-4")).unwrap();
         assert!(
-            !office.admits(&node) && !office.admits(&renewed),
+            !fixture.admits(&node) && !fixture.admits(&renewed),
             "round {round}"
         );
-        refused(office.renew(0, &renewed, DAY * 31), "it was revoked");
-        refused(office.enrol(0, &token, "a"), "id was revoked");
-        refused(office.enrol(0, &spare, "b"), "id was revoked");
+        refused(fixture.renew(0, &renewed, DAY * 31), "it was revoked");
+        refused(fixture.enrol(0, &token, "a"), "id was revoked");
+        refused(fixture.enrol(0, &spare, "b"), "id was revoked");
     }
     assert!(
-        office.authority.revoke_node(&id("lb-5")).is_err(),
+        fixture.authority.revoke_node(&id("lb-5")).is_err(),
         "a misspelt id is noticed"
     );
 }
 
 #[test]
 fn a_new_token_for_an_id_replaces_its_key_and_no_token_replaces_another_node() {
-    let office = Office::new();
-    let [old, new] = [(); 2].map(|()| office.enrol(0, &office.token("lb-4"), "a").unwrap());
+    let fixture = Office::new();
+    let [old, new] = [(); 2].map(|()| fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap());
     assert_ne!(old.key().secret_der(), new.key().secret_der());
     refused(
-        office.enrol(0, &office.token("lb-5"), "a"),
+        fixture.enrol(0, &fixture.token("lb-5"), "a"),
         "a valid one of lb-4",
     );
     refused(
-        office.enrol(0, &Office::new().token("lb-4"), "a"),
+        fixture.enrol(0, &Office::new().token("lb-4"), "a"),
         "of another cluster",
     );
 }
 
 #[test]
 fn a_revoked_node_of_a_group_gets_its_id_back_at_no_issuer() {
-    let office = Office::new();
-    let token = office.group_token(5);
-    let [bad, good] = ["a", "b"].map(|host| office.enrol(0, &token, host).unwrap());
-    office
+    let fixture = Office::new();
+    let token = fixture.group_token(5);
+    let [bad, good] = ["a", "b"].map(|host| fixture.enrol(0, &token, host).unwrap());
+    fixture
         .authority
         .revoke_node(&bad.node_id().unwrap())
         .unwrap();
-    refused(office.enrol(1, &token, "a"), "id was revoked");
-    assert!(!office.admits(&bad) && office.admits(&good));
+    refused(fixture.enrol(1, &token, "a"), "id was revoked");
+    assert!(!fixture.admits(&bad) && fixture.admits(&good));
 }
 
 #[test]
 fn a_group_token_readmits_a_host_only_if_it_follows_the_revocation_even_within_a_second() {
-    let office = Office::new();
-    let node = office.enrol(0, &office.group_token(5), "a").unwrap();
-    let earlier = office.group_token(5);
-    office
+    let fixture = Office::new();
+    let node = fixture.enrol(0, &fixture.group_token(5), "a").unwrap();
+    let earlier = fixture.group_token(5);
+    fixture
         .authority
         .revoke_node(&node.node_id().unwrap())
         .unwrap();
-    let later = office.group_token(5);
-    let lists = office.member().list_ders();
+    let later = fixture.group_token(5);
+    let lists = fixture.member().list_ders();
     let check = |token| {
-        let newcomer = Newcomer::replacing(
+        let host = Newcomer::replacing(
             OldCertificate::Revoked,
             token,
-            files(&office.dir.join("a")),
+            files(&fixture.dir.join("a")),
             wall_now(),
         );
-        newcomer.unwrap().check_readmitted(&lists)
+        host.unwrap().check_readmitted(&lists)
     };
     assert!(
         check(earlier)
@@ -403,12 +403,12 @@ fn a_group_token_readmits_a_host_only_if_it_follows_the_revocation_even_within_a
 
 #[test]
 fn only_a_list_of_the_root_that_names_the_node_proves_its_revocation() {
-    let office = Office::new();
-    let [bad, good] = ["a", "b"].map(|name| office.enrol(0, &office.token(name), name).unwrap());
-    office.authority.revoke_node(&id("a")).unwrap();
+    let fixture = Office::new();
+    let [bad, good] = ["a", "b"].map(|name| fixture.enrol(0, &fixture.token(name), name).unwrap());
+    fixture.authority.revoke_node(&id("a")).unwrap();
     let other = Office::new();
     other.authority.revoke_id(&id("b")).unwrap();
-    let lists = [office.member().list_ders(), other.member().list_ders()].concat();
+    let lists = [fixture.member().list_ders(), other.member().list_ders()].concat();
     assert!(
         bad.applicant()
             .proof_of_revocation(&lists, wall_now())
@@ -428,37 +428,40 @@ fn only_a_list_of_the_root_that_names_the_node_proves_its_revocation() {
 
 #[test]
 fn a_revoked_token_enrols_nobody_and_its_nodes_stay_unless_they_are_revoked_with_it() {
-    let office = Office::new();
-    let token = office.group_token(5);
-    let node = office
-        .renew(1, &office.enrol(0, &token, "a").unwrap(), Duration::ZERO)
+    let fixture = Office::new();
+    let token = fixture.group_token(5);
+    let node = fixture
+        .renew(1, &fixture.enrol(0, &token, "a").unwrap(), Duration::ZERO)
         .unwrap();
-    office.authority.revoke_token(&token.info().serial).unwrap();
-    refused(office.enrol(0, &token, "b"), "it was revoked");
-    assert!(office.admits(&office.renew(0, &node, Duration::ZERO).unwrap()));
-    office
+    fixture
+        .authority
+        .revoke_token(&token.info().serial)
+        .unwrap();
+    refused(fixture.enrol(0, &token, "b"), "it was revoked");
+    assert!(fixture.admits(&fixture.renew(0, &node, Duration::ZERO).unwrap()));
+    fixture
         .authority
         .revoke_token_with_nodes(&token.info().serial)
         .unwrap();
-    assert!(!office.admits(&node));
+    assert!(!fixture.admits(&node));
 }
 
 #[test]
 fn a_revoked_issuer_ends_its_nodes_but_not_those_that_renewed_elsewhere() {
-    let office = Office::new();
-    let node = office.enrol(0, &office.token("lb-4"), "a").unwrap();
-    let moved = office.renew(1, &node, Duration::ZERO).unwrap();
-    office
+    let fixture = Office::new();
+    let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
+    let moved = fixture.renew(1, &node, Duration::ZERO).unwrap();
+    fixture
         .authority
-        .revoke_issuer(&office.issuers[0].info().serial)
+        .revoke_issuer(&fixture.issuers[0].info().serial)
         .unwrap();
-    assert!(!office.admits(&node) && office.admits(&moved));
-    refused(office.renew(1, &node, Duration::ZERO), "it was revoked");
+    assert!(!fixture.admits(&node) && fixture.admits(&moved));
+    refused(fixture.renew(1, &node, Duration::ZERO), "it was revoked");
 }
 
 #[test]
 fn an_issuers_key_makes_no_token() {
-    let office = Office::new();
+    let fixture = Office::new();
     let mut params = parameters(Validity::days(1)).unwrap();
     params.serial_number = Some(0x4f0a.into());
     let mut subject = rcgen::DistinguishedName::new();
@@ -472,21 +475,21 @@ fn an_issuers_key_makes_no_token() {
     );
     let purposes = [rcgen::ExtendedKeyUsagePurpose::ClientAuth];
     let params = of_leaf(params, "spiffe://edge/token/4f0a", subject, &purposes).unwrap();
-    let issuer = &office.issuers[0];
+    let issuer = &fixture.issuers[0];
     let token = issuer
         .signer()
         .certify(&params, &new_key().unwrap(), &Grants::default())
         .unwrap();
     refused(
-        office.ask(1, &[token, issuer.certificate().clone()], b"", wall_now()),
+        fixture.ask(1, &[token, issuer.certificate().clone()], b"", wall_now()),
         "the root did not make it",
     );
 }
 
 #[test]
 fn an_issuers_list_revokes_no_id() {
-    let office = Office::new();
-    let node = office.enrol(0, &office.token("lb-4"), "a").unwrap();
+    let fixture = Office::new();
+    let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
     let later = rcgen::date_time_ymd(2120, 1, 1);
     let entry = rcgen::RevokedCertParams {
         serial_number: entry_of_node("lb-4").into(),
@@ -502,7 +505,7 @@ fn an_issuers_list_revokes_no_id() {
         revoked_certs: vec![entry],
         key_identifier_method: rcgen::KeyIdMethod::Sha256,
     };
-    let list = list.signed_by(office.issuers[0].signer().issuer).unwrap();
+    let list = list.signed_by(fixture.issuers[0].signer().issuer).unwrap();
     let node = node.with_lists(&[list.der().clone()], "the list").unwrap();
     assert!(
         node.lists().iter().any(|list| list.entries == 1),
@@ -513,27 +516,27 @@ fn an_issuers_list_revokes_no_id() {
 
 #[test]
 fn neither_a_member_nor_another_clusters_issuer_passes_as_an_issuer() {
-    let (office, other) = (Office::new(), Office::new());
-    let token = office.token("lb-4");
-    let newcomer = Newcomer::new(token.clone(), files(&office.dir.join("a")), wall_now()).unwrap();
-    let server = |office: &Office| {
-        office.issuers[1]
-            .server_key(office.member().roots())
+    let (fixture, other) = (Office::new(), Office::new());
+    let token = fixture.token("lb-4");
+    let host = Newcomer::new(token.clone(), files(&fixture.dir.join("a")), wall_now()).unwrap();
+    let server = |fixture: &Office| {
+        fixture.issuers[1]
+            .server_key(fixture.member().roots())
             .unwrap()
             .cert
             .clone()
     };
-    let member = office.member();
+    let member = fixture.member();
     let posing = [member.chain(), member.roots()].concat();
     let mut with_our_root = server(&other);
     with_our_root.extend_from_slice(member.roots());
     for applicant in [
-        newcomer.applicant(),
-        office.enrol(0, &token, "a").unwrap().applicant(),
+        host.applicant(),
+        fixture.enrol(0, &token, "a").unwrap().applicant(),
     ] {
         let check =
             |chain: &[CertificateDer<'_>]| applicant.check_issuer(chain, unix_time(wall_now()));
-        check(&server(&office)).unwrap();
+        check(&server(&fixture)).unwrap();
         refused(check(&posing), "it is no issuer");
         assert!(
             check(&server(&other)).is_err()
@@ -545,8 +548,8 @@ fn neither_a_member_nor_another_clusters_issuer_passes_as_an_issuer() {
 
 #[test]
 fn no_member_admits_a_token_or_an_issuers_port_as_a_node() {
-    let office = Office::new();
-    let (member, token) = (office.member(), office.token("lb-4"));
+    let fixture = Office::new();
+    let (member, token) = (fixture.member(), fixture.token("lb-4"));
     let trust = Trust::new(
         &member,
         Policy {
@@ -557,7 +560,7 @@ fn no_member_admits_a_token_or_an_issuers_port_as_a_node() {
     .unwrap();
     for shown in [
         token.certified(),
-        office.issuers[0].server_key(member.roots()).unwrap(),
+        fixture.issuers[0].server_key(member.roots()).unwrap(),
     ] {
         for role in [Role::Dialled, Role::Dialler, Role::Signer] {
             assert!(
@@ -571,13 +574,13 @@ fn no_member_admits_a_token_or_an_issuers_port_as_a_node() {
 
 #[test]
 fn issuers_and_tokens_are_stored_and_a_rotation_waits_for_the_old_roots_issuers() {
-    let office = Office::new();
-    let (token, home) = (office.token("lb-4"), office.dir.join("ca"));
-    office.authority.write_to(&home).unwrap();
+    let fixture = Office::new();
+    let (token, home) = (fixture.token("lb-4"), fixture.dir.join("ca"));
+    fixture.authority.write_to(&home).unwrap();
     let mut authority = Authority::load(&home).unwrap();
     assert_eq!(
         (authority.issuers(), authority.tokens()),
-        (office.authority.issuers(), vec![token.info().clone()])
+        (fixture.authority.issuers(), vec![token.info().clone()])
     );
     assert!(
         fs::read_dir(home.join("issued")).is_err(),
@@ -614,13 +617,13 @@ mod slow {
         let issuers = [(); 2].map(|()| {
             Issuer::from_pem_files(dir.join("issuer.pem"), dir.join("issuer.key")).unwrap()
         });
-        let office = Office {
+        let fixture = Office {
             authority: Authority::load(dir.join("ca")).unwrap(),
             issuers,
             dir: dir.into(),
             _kept: None,
         };
-        (office, Token::read_file(dir.join("token")).unwrap())
+        (fixture, Token::read_file(dir.join("token")).unwrap())
     }
 
     /// One process plays both sides, so its death at a step is that of either, with the answer
@@ -632,30 +635,36 @@ mod slow {
             std::env::var_os("TEST_KILLED_DIR"),
             std::env::var("TEST_KILLED_AT"),
         ) {
-            let (office, token) = office_in(Path::new(&dir));
+            let (fixture, token) = office_in(Path::new(&dir));
             die_at(step.parse().unwrap());
-            office.enrol(0, &token, "host").unwrap();
+            fixture.enrol(0, &token, "host").unwrap();
             return;
         }
         for step in 1.. {
-            let made = Office::new();
-            made.token("lb-4").write_to(made.dir.join("token")).unwrap();
-            made.authority.write_to(made.dir.join("ca")).unwrap();
-            made.issuers[0].write_to(&made.dir).unwrap();
+            let original = Office::new();
+            original
+                .token("lb-4")
+                .write_to(original.dir.join("token"))
+                .unwrap();
+            original
+                .authority
+                .write_to(original.dir.join("ca"))
+                .unwrap();
+            original.issuers[0].write_to(&original.dir).unwrap();
             let mut child = Command::new(std::env::current_exe().unwrap());
             child
                 .args(["--exact", NAME])
-                .env("TEST_KILLED_DIR", &made.dir)
+                .env("TEST_KILLED_DIR", &original.dir)
                 .env("TEST_KILLED_AT", step.to_string());
             let status = child.stdout(Stdio::null()).status().unwrap();
             assert!(status.success() || status.code() == Some(CODE), "{status}");
 
-            let (office, token) = office_in(&made.dir);
+            let (fixture, token) = office_in(&original.dir);
             assert!(
-                office.admits(&office.enrol(0, &token, "host").unwrap()),
+                fixture.admits(&fixture.enrol(0, &token, "host").unwrap()),
                 "step {step}"
             );
-            refused(office.enrol(0, &token, "thief"), "used already");
+            refused(fixture.enrol(0, &token, "thief"), "used already");
             if status.success() {
                 return assert!(step > 20, "only {step} steps");
             }
@@ -667,19 +676,19 @@ mod slow {
 fn only_an_issuer_that_has_the_grants_enrols_and_renews_with_them() {
     // The most and the longest that a certificate can have.
     let grants: Grants = (0..32)
-        .map(|at| Grants::writes(&format!("{at:064}")).unwrap())
+        .map(|index| Grants::writes(&format!("{index:064}")).unwrap())
         .collect();
-    let office = Office::granting(&grants);
-    let terms = TokenTerms::for_group(id("ops"), 2).with_grants(grants.clone());
-    let token = office.authority.create_token(&terms).unwrap();
+    let fixture = Office::granting(&grants);
+    let params = TokenTerms::for_group(id("ops"), 2).with_grants(grants.clone());
+    let token = fixture.authority.create_token(&params).unwrap();
     assert_eq!(token.addresses, ["fra.example:7947"]);
-    refused(office.enrol(1, &token, "a"), "this one may grant none");
-    let node = office.enrol(0, &token, "a").unwrap();
-    refused(office.renew(1, &node, DAY), "this one may grant none");
-    assert_eq!(office.renew(0, &node, DAY).unwrap().grants(), grants);
+    refused(fixture.enrol(1, &token, "a"), "this one may grant none");
+    let node = fixture.enrol(0, &token, "a").unwrap();
+    refused(fixture.renew(1, &node, DAY), "this one may grant none");
+    assert_eq!(fixture.renew(0, &node, DAY).unwrap().grants(), grants);
     assert!(
-        office
-            .enrol(0, &office.token("lb-4"), "b")
+        fixture
+            .enrol(0, &fixture.token("lb-4"), "b")
             .unwrap()
             .grants()
             .is_empty()
@@ -689,50 +698,50 @@ fn only_an_issuer_that_has_the_grants_enrols_and_renews_with_them() {
 #[test]
 fn a_token_is_refused_if_its_issuer_lacks_the_grant() {
     let drains = Grants::writes("drain").unwrap();
-    let (office, terms) = (
+    let (fixture, params) = (
         Office::granting(&drains),
         TokenTerms::for_node(id("ops")).with_grants(drains),
     );
-    let make = |terms| {
-        office
+    let make = |params| {
+        fixture
             .authority
-            .create_token(&terms)
+            .create_token(&params)
             .map_err(|error| error.to_string())
     };
     refused(
-        make(terms.clone().with_grants(Grants::operator())),
+        make(params.clone().with_grants(Grants::operator())),
         "no valid issuer may grant operator",
     );
     refused(
-        make(terms.clone().at_issuer("lon")),
+        make(params.clone().at_issuer("lon")),
         "issuer lon may not grant writes:drain",
     );
-    office
-        .enrol(0, &make(terms.in_zone("lon")).unwrap(), "a")
+    fixture
+        .enrol(0, &make(params.in_zone("lon")).unwrap(), "a")
         .unwrap();
 }
 
 #[test]
 fn a_renewal_does_not_make_a_grant_effective_that_an_ungranted_issuer_wrote() {
-    let office = Office::granting(&Grants::operator());
-    let node = office.enrol(0, &office.token("lb-4"), "a").unwrap();
+    let fixture = Office::granting(&Grants::operator());
+    let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
     let forged = node
-        .with_chain(&office.recertify(1, &node, &Grants::operator()))
+        .with_chain(&fixture.recertify(1, &node, &Grants::operator()))
         .unwrap();
-    assert!(office.admits(&forged) && forged.grants().is_empty());
-    assert!(office.renew(0, &forged, DAY).unwrap().grants().is_empty());
+    assert!(fixture.admits(&forged) && forged.grants().is_empty());
+    assert!(fixture.renew(0, &forged, DAY).unwrap().grants().is_empty());
 }
 
 #[test]
 fn a_node_refuses_an_answer_that_drops_its_grants() {
-    let office = Office::granting(&Grants::operator());
-    let (token, node) = office.operator();
-    let chain = office.recertify(0, &node, &Grants::default());
+    let fixture = Office::granting(&Grants::operator());
+    let (token, node) = fixture.operator();
+    let chain = fixture.recertify(0, &node, &Grants::default());
     refused(
         node.with_chain(&chain).map_err(|error| error.to_string()),
         "changes the node's grants",
     );
-    let newcomer = Newcomer::new(token, files(&office.dir.join("ops")), wall_now()).unwrap();
+    let host = Newcomer::new(token, files(&fixture.dir.join("ops")), wall_now()).unwrap();
     let answer = Enrolment {
         chain: &chain,
         roots: &[],
@@ -740,7 +749,7 @@ fn a_node_refuses_an_answer_that_drops_its_grants() {
         seeds: &[],
         roles: None,
     };
-    let completed = newcomer.complete(&answer, Policy::default(), wall_now());
+    let completed = host.complete(&answer, Policy::default(), wall_now());
     refused(
         completed.map_err(|error| error.to_string()),
         "other grants than the token",
@@ -750,34 +759,34 @@ fn a_node_refuses_an_answer_that_drops_its_grants() {
 #[test]
 fn an_enrolled_signer_is_revoked_with_its_id_its_token_or_its_issuer() {
     let revocations: [fn(&Office, &Token) -> _; 3] = [
-        |office, _| office.authority.revoke_id(&id("ops")),
-        |office, token| {
-            office
+        |fixture, _| fixture.authority.revoke_id(&id("ops")),
+        |fixture, token| {
+            fixture
                 .authority
                 .revoke_token_with_nodes(&token.info().serial)
         },
-        |office, _| {
-            office
+        |fixture, _| {
+            fixture
                 .authority
-                .revoke_issuer(&office.issuers[0].info().serial)
+                .revoke_issuer(&fixture.issuers[0].info().serial)
         },
     ];
     for revoke in revocations {
-        let office = Office::granting(&Grants::operator());
-        let (token, node) = office.operator();
+        let fixture = Office::granting(&Grants::operator());
+        let (token, node) = fixture.operator();
         let judged = || {
-            let trust = Trust::new(&office.member(), Policy::default()).unwrap();
+            let trust = Trust::new(&fixture.member(), Policy::default()).unwrap();
             let rights = trust
                 .judge_signer(&id("ops"), &Signer::new(&node).chain())
                 .unwrap();
             (
                 rights.grants,
                 rights.is_revoked,
-                office.authority.operators().len(),
+                fixture.authority.operators().len(),
             )
         };
         assert_eq!(judged(), (Grants::operator(), false, 1));
-        revoke(&office, &token).unwrap();
+        revoke(&fixture, &token).unwrap();
         assert_eq!(judged(), (Grants::operator(), true, 0));
     }
 }

@@ -213,10 +213,10 @@ impl TokenTerms {
 
     /// Checks the terms, and returns them as the marks of a certificate.
     pub(in crate::identity) fn marks(&self) -> Result<Vec<(&'static str, String)>, Error> {
-        if let Some(text) = self.zone().and_then(zone_fault) {
+        if let Some(reason) = self.zone().and_then(zone_fault) {
             return Err(fault(
                 "the token's zone",
-                text,
+                reason,
                 "use 1 to 64 of A-Z a-z 0-9 . _ -",
             ));
         }
@@ -227,7 +227,7 @@ impl TokenTerms {
                 "use a time such as 1h or 90d",
             ));
         }
-        let mut marks = match self.uses {
+        let mut attributes = match self.uses {
             None => vec![("node", self.name.to_string())],
             Some(uses) if !(1..=USES_MAX).contains(&uses) => {
                 return Err(fault(
@@ -246,9 +246,9 @@ impl TokenTerms {
             Some(uses) => vec![("group", self.name.to_string()), ("uses", uses.to_string())],
         };
         if let Some(zone) = &self.zone {
-            marks.push(("zone", zone.clone()));
+            attributes.push(("zone", zone.clone()));
         }
-        Ok(marks)
+        Ok(attributes)
     }
 }
 
@@ -289,30 +289,34 @@ impl TokenInfo {
 
     /// Reads the terms of a certificate, without verifying it.
     pub(in crate::identity) fn read(der: &CertificateDer<'_>) -> Result<(Self, Facts), String> {
-        let facts = x509::facts(der)?;
+        let parsed = x509::facts(der)?;
         let uri = x509::only_uri(der)?;
         let info =
-            Self::of_certificate(&uri, &facts).ok_or("its certificate is not that of a token")?;
-        Ok((info, facts))
+            Self::of_certificate(&uri, &parsed).ok_or("its certificate is not that of a token")?;
+        Ok((info, parsed))
     }
 
-    fn of_certificate(uri: &str, facts: &Facts) -> Option<Self> {
-        let marks = &facts.marks;
+    fn of_certificate(uri: &str, parsed: &Facts) -> Option<Self> {
+        let attributes = &parsed.marks;
         let (cluster, serial) = uri.strip_prefix("spiffe://")?.split_once("/token/")?;
-        let zone = marks.get("zone");
-        if serial != facts.serial
+        let zone = attributes.get("zone");
+        if serial != parsed.serial
             || cluster_fault(cluster).is_some()
             || zone.and_then(zone_fault).is_some()
         {
             return None;
         }
-        let (name, uses, issuer) = match marks.get("group") {
+        let (name, uses, issuer) = match attributes.get("group") {
             // No room in its nodes' ids.
             Some(group) if id_in_group(group, b"").is_none() => return None,
-            Some(group) => (group, marks.get("uses")?.parse::<u32>().ok()?, None),
-            None => (marks.get("node")?, 1, Some(marks.get("issuer")?.to_owned())),
+            Some(group) => (group, attributes.get("uses")?.parse::<u32>().ok()?, None),
+            None => (
+                attributes.get("node")?,
+                1,
+                Some(attributes.get("issuer")?.to_owned()),
+            ),
         };
-        let since = Duration::from_secs(marks.get("since")?.parse().ok()?);
+        let since = Duration::from_secs(attributes.get("since")?.parse().ok()?);
         Some(Self {
             serial: serial.into(),
             cluster: cluster.into(),
@@ -321,9 +325,9 @@ impl TokenInfo {
             zone: zone.map(Into::into),
             uses,
             since: UNIX_EPOCH.checked_add(since)?,
-            not_after: facts.not_after,
+            not_after: parsed.not_after,
             standing: Standing::Valid,
-            grants: facts.grants.clone(),
+            grants: parsed.grants.clone(),
             issuer,
             under_old_root: false,
         })
@@ -371,7 +375,7 @@ impl Token {
     ) -> Result<Self, Error> {
         let key = Key::of_bytes(PrivateKeyDer::Pkcs8(key.into()), "the token's key")?;
         let (info, _) =
-            TokenInfo::read(&certificate).map_err(|text| fault("token", text, COPY_AGAIN))?;
+            TokenInfo::read(&certificate).map_err(|reason| fault("token", reason, COPY_AGAIN))?;
         if addresses.is_empty() {
             return Err(fault("token", "it names no issuer", COPY_AGAIN));
         }
@@ -416,20 +420,20 @@ impl Token {
         )
     }
 
-    pub(crate) fn parse(bytes: &[u8], what: &str) -> Result<Self, Error> {
-        let payload = payload_of(bytes).map_err(|(text, remedy)| fault(what, text, remedy))?;
+    pub(crate) fn parse(bytes: &[u8], label: &str) -> Result<Self, Error> {
+        let payload = payload_of(bytes).map_err(|(reason, remedy)| fault(label, reason, remedy))?;
         // Invalid base64 passes only with a forged checksum. `decode` then refuses the empty
         // payload.
         Self::decode(
             &Zeroizing::new(URL_SAFE_NO_PAD.decode(payload).unwrap_or_default()),
-            what,
+            label,
         )
     }
 
-    pub(crate) fn decode(payload: &[u8], what: &str) -> Result<Self, Error> {
+    pub(crate) fn decode(payload: &[u8], label: &str) -> Result<Self, Error> {
         let (certificate, key, pins, addresses): (&[u8], &[u8], _, _) =
             rmp_serde::from_slice(payload)
-                .map_err(|_| fault(what, "its contents cannot be read", COPY_AGAIN))?;
+                .map_err(|_| fault(label, "its contents cannot be read", COPY_AGAIN))?;
         Self::new(certificate.to_vec().into(), key.into(), pins, addresses)
     }
 
@@ -482,22 +486,22 @@ impl Token {
 
 /// The encoded part of a token's text, or the fault and its remedy.
 fn payload_of(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
-    let again = |text| Err((text, COPY_AGAIN));
+    let damaged = |reason| Err((reason, COPY_AGAIN));
     if bytes.len() as u64 > LEN_MAX {
-        return again("it is far too long");
+        return damaged("it is far too long");
     }
     if bytes.contains(&0) || matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
         return Err(("it is UTF-16 or binary", "save it as UTF-8"));
     }
     let Ok(text) = str::from_utf8(bytes) else {
-        return again("it is not text");
+        return damaged("it is not text");
     };
     let text = text.trim_start_matches('\u{feff}').trim();
     let Some((before, rest)) = text.split_once(TOKEN_PREFIX) else {
         return match text {
-            "" => again("it is empty"),
-            _ if shown::is_pem(text) => again("it is a key or a certificate, not a token"),
-            _ => again(
+            "" => damaged("it is empty"),
+            _ if shown::is_pem(text) => damaged("it is a key or a certificate, not a token"),
+            _ => damaged(
                 "it does not begin with \"phalanx-token\", so it is no token or its beginning is cut off",
             ),
         };
@@ -507,10 +511,10 @@ fn payload_of(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
         return Err(("it is in quotes", "remove the quotes"));
     }
     if !before.is_empty() {
-        return again("other text comes before it");
+        return damaged("other text comes before it");
     }
     if rest.contains(TOKEN_PREFIX) {
-        return again("it has several tokens");
+        return damaged("it has several tokens");
     }
     let (line, more) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
     let mut parts = line.splitn(3, '.');
@@ -518,7 +522,7 @@ fn payload_of(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
     let payload = parts.next().unwrap_or_default();
     let sum = parts.next().unwrap_or_default();
     match version {
-        _ if sum.len() < CHECKSUM_LEN && more.is_empty() => again("it is cut short"),
+        _ if sum.len() < CHECKSUM_LEN && more.is_empty() => damaged("it is cut short"),
         _ if sum.len() < CHECKSUM_LEN => Err((
             "it is wrapped over lines, or has spaces in it",
             "join it into one line",
@@ -527,8 +531,8 @@ fn payload_of(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
             "a newer version of phalanx made it",
             "use that version here",
         )),
-        _ if sum.len() > CHECKSUM_LEN || !more.is_empty() => again("other text follows it"),
-        _ if sum != checksum(payload) => again("a part of it is missing or was changed"),
+        _ if sum.len() > CHECKSUM_LEN || !more.is_empty() => damaged("other text follows it"),
+        _ if sum != checksum(payload) => damaged("a part of it is missing or was changed"),
         _ => Ok(payload),
     }
 }

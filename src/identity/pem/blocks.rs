@@ -27,7 +27,7 @@ pub(super) struct Damage {
 }
 
 /// Finds all blocks that are not commented out. `is_known` recognises the labels that matter.
-pub(super) fn find(text: &[u8], is_known: fn(&str) -> bool) -> Result<Vec<RawBlock>, Damage> {
+pub(super) fn find(text: &[u8], is_known_label: fn(&str) -> bool) -> Result<Vec<RawBlock>, Damage> {
     // All or part of the text is UTF-16, as Windows shells append it. Only ASCII matters here.
     let ascii: Zeroizing<Vec<u8>>;
     let text = if text.contains(&0) {
@@ -41,11 +41,11 @@ pub(super) fn find(text: &[u8], is_known: fn(&str) -> bool) -> Result<Vec<RawBlo
         at: 0,
         line: 1,
     };
-    let mut boundaries = boundaries(text, is_known).into_iter().peekable();
+    let mut boundaries = boundaries(text, is_known_label).into_iter().peekable();
     if boundaries.peek().is_none() {
         return Ok(Vec::new()); // no PEM at all
     }
-    let mut found = Vec::new();
+    let mut blocks = Vec::new();
     let mut looked_at = 0;
     while let Some(begin) = boundaries.next() {
         let line = lines.of(begin.start);
@@ -58,7 +58,7 @@ pub(super) fn find(text: &[u8], is_known: fn(&str) -> bool) -> Result<Vec<RawBlo
                 (Form::Cut, _) => "that line is cut",
                 // A heading, or a block that is of no use here.
                 (Form::Loose, _) => continue,
-                _ if !is_known(&begin.label) => continue,
+                _ if !is_known_label(&begin.label) => continue,
                 (Form::Exact, true) => "the block that begins there has no END line of its kind",
                 (Form::Exact, false) => "the block that ends there has no BEGIN line",
             };
@@ -77,11 +77,11 @@ pub(super) fn find(text: &[u8], is_known: fn(&str) -> bool) -> Result<Vec<RawBlo
             continue;
         }
         let (base64, is_encrypted) =
-            contents(&text[begin.end..end.start]).map_err(|at| Damage {
-                line: lines.of(begin.end + at),
+            contents(&text[begin.end..end.start]).map_err(|offset| Damage {
+                line: lines.of(begin.end + offset),
                 fault: "it has a character that is not base64",
             })?;
-        found.push(RawBlock {
+        blocks.push(RawBlock {
             label: begin.label,
             line,
             base64,
@@ -99,7 +99,7 @@ pub(super) fn find(text: &[u8], is_known: fn(&str) -> bool) -> Result<Vec<RawBlo
             fault: "that line is cut",
         });
     }
-    Ok(found)
+    Ok(blocks)
 }
 
 struct Lines<'a> {
@@ -110,14 +110,14 @@ struct Lines<'a> {
 
 impl Lines<'_> {
     /// The line of an offset. Offsets must not decrease between calls.
-    fn of(&mut self, at: usize) -> usize {
-        let is_end = |at: &usize| match self.text[*at] {
+    fn of(&mut self, offset: usize) -> usize {
+        let is_end = |offset: &usize| match self.text[*offset] {
             b'\n' => true,
-            b'\r' => self.text.get(at + 1) != Some(&b'\n'),
+            b'\r' => self.text.get(offset + 1) != Some(&b'\n'),
             _ => false,
         };
-        self.line += (self.at..at).filter(is_end).count();
-        self.at = at;
+        self.line += (self.at..offset).filter(is_end).count();
+        self.at = offset;
         self.line
     }
 }
@@ -142,16 +142,16 @@ enum Form {
 }
 
 /// Finds all boundaries, at any position in a line.
-fn boundaries(text: &[u8], is_known: fn(&str) -> bool) -> Vec<Boundary> {
-    let mut found = Vec::new();
-    let mut at = 0;
-    while let Some(next) = text[at..]
+fn boundaries(text: &[u8], is_known_label: fn(&str) -> bool) -> Vec<Boundary> {
+    let mut boundaries = Vec::new();
+    let mut offset = 0;
+    while let Some(next) = text[offset..]
         .iter()
         .position(|byte| matches!(byte, b'-' | 0xe2))
     {
-        let start = at + next;
+        let start = offset + next;
         let (count, len) = dashes(&text[start..], usize::MAX);
-        at = start + len.max(1);
+        offset = start + len.max(1);
         let Some(mut boundary) = boundary(text, start, len) else {
             continue;
         };
@@ -160,12 +160,12 @@ fn boundaries(text: &[u8], is_known: fn(&str) -> bool) -> Vec<Boundary> {
         }
         // A loose boundary may be a heading or a list item, unless it has a known label and more
         // than a hyphen.
-        if boundary.form != Form::Loose || len > 1 && is_known(&boundary.label) {
-            at = boundary.end;
-            found.push(boundary);
+        if boundary.form != Form::Loose || len > 1 && is_known_label(&boundary.label) {
+            offset = boundary.end;
+            boundaries.push(boundary);
         }
     }
-    found
+    boundaries
 }
 
 /// Parses a boundary that starts with `len` bytes of dashes.
@@ -228,8 +228,8 @@ fn dashes(text: &[u8], max: usize) -> (usize, usize) {
 }
 
 /// Whether the line containing `at` starts with a comment character.
-fn is_commented(text: &[u8], at: usize) -> bool {
-    let line = text[..at]
+fn is_commented(text: &[u8], offset: usize) -> bool {
+    let line = text[..offset]
         .rsplit(|byte| is_line_end(*byte))
         .next()
         .unwrap_or_default();
@@ -244,10 +244,10 @@ fn is_commented(text: &[u8], at: usize) -> bool {
 fn contents(body: &[u8]) -> Result<(Zeroizing<Vec<u8>>, bool), usize> {
     // Allocated at once: a growing buffer would leave copies of a secret behind.
     let mut base64 = Zeroizing::new(Vec::with_capacity(body.len()));
-    let mut at = 0;
+    let mut offset = 0;
     let mut is_encrypted = false;
-    while at < body.len() {
-        let rest = &body[at..];
+    while offset < body.len() {
+        let rest = &body[offset..];
         let line = &rest[..rest
             .iter()
             .position(|byte| is_line_end(*byte))
@@ -256,17 +256,17 @@ fn contents(body: &[u8]) -> Result<(Zeroizing<Vec<u8>>, bool), usize> {
         if line.contains(&b':') {
             is_encrypted |= line.windows(9).any(|part| part == b"ENCRYPTED");
         } else {
-            add_line(line, &mut base64).map_err(|wrong| at + wrong)?;
+            add_line(line, &mut base64).map_err(|column| offset + column)?;
         }
-        at += line.len();
+        offset += line.len();
     }
     Ok((base64, is_encrypted))
 }
 
 fn add_line(line: &[u8], base64: &mut Vec<u8>) -> Result<(), usize> {
-    let mut at = 0;
-    while let Some(byte) = line.get(at) {
-        at += match &line[at..] {
+    let mut offset = 0;
+    while let Some(byte) = line.get(offset) {
+        offset += match &line[offset..] {
             _ if byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/' | b'=') => {
                 base64.push(*byte);
                 1
@@ -280,7 +280,7 @@ fn add_line(line: &[u8], base64: &mut Vec<u8>) -> Result<(), usize> {
             | [0xff, 0xfe, ..]
             | [0xfe, 0xff, ..] => 2,
             [0xe2, 0x80, 0x8b..=0x8d, ..] | [0xef, 0xbb, 0xbf, ..] => 3,
-            _ => return Err(at),
+            _ => return Err(offset),
         };
     }
     Ok(())
@@ -292,7 +292,7 @@ const fn is_line_end(byte: u8) -> bool {
 
 /// Refuses encoded data between blocks.
 fn refuse_loose(text: &[u8], range: std::ops::Range<usize>) -> Result<(), Damage> {
-    let mut at = range.start;
+    let mut offset = range.start;
     for line in text[range].split(|byte| is_line_end(*byte)) {
         let base64 = line.trim_ascii();
         let base64 = base64.strip_suffix(b"=").unwrap_or(base64);
@@ -305,7 +305,7 @@ fn refuse_loose(text: &[u8], range: std::ops::Range<usize>) -> Result<(), Damage
                     at: 0,
                     line: 1,
                 }
-                .of(at),
+                .of(offset),
                 fault,
             })
         };
@@ -318,7 +318,7 @@ fn refuse_loose(text: &[u8], range: std::ops::Range<usize>) -> Result<(), Damage
         if line.windows(3).any(|part| part == [6, 3, 0x55]) {
             return damage("there is DER next to the blocks, which must be converted to PEM first");
         }
-        at += line.len() + 1;
+        offset += line.len() + 1;
     }
     Ok(())
 }

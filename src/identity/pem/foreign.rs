@@ -3,17 +3,17 @@
 use super::Wanted;
 
 /// The fault and remedy for a file without PEM blocks. Quotes nothing from it.
-pub(super) fn explain(bytes: &[u8], wanted: &Wanted) -> (String, String) {
+pub(super) fn explain(bytes: &[u8], expected: &Wanted) -> (String, String) {
     let Wanted {
         command, of_pkcs12, ..
-    } = wanted;
+    } = expected;
     let starts = |start: &[u8]| bytes.trim_ascii_start().starts_with(start);
     let has = |part: &[u8]| {
         bytes[..bytes.len().min(64)]
             .windows(part.len())
             .any(|some| some == part)
     };
-    let (is, remedy) = if bytes[0] == 0x30 && has(&[2, 1, 3, 0x30]) {
+    let (format, remedy) = if bytes[0] == 0x30 && has(&[2, 1, 3, 0x30]) {
         (
             "PKCS#12, not PEM",
             format!("convert it: openssl pkcs12 -in FILE {of_pkcs12} -out FILE.pem"),
@@ -53,7 +53,7 @@ pub(super) fn explain(bytes: &[u8], wanted: &Wanted) -> (String, String) {
     } else {
         ("not PEM", "name a file that has a BEGIN line".into())
     };
-    (format!("it is {is}"), remedy)
+    (format!("it is {format}"), remedy)
 }
 
 fn is_base64(bytes: &[u8]) -> bool {

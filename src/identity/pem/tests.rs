@@ -40,8 +40,9 @@ fn what_is_encoded_decodes_to_itself() {
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table")]
 fn a_block_is_read_however_it_was_saved() {
-    let (one, two) = (armour("CERTIFICATE", 1), armour("CERTIFICATE", 2));
-    let each_line = |change: &dyn Fn(&str) -> String| two.lines().map(change).collect::<String>();
+    let (first, second_pem) = (armour("CERTIFICATE", 1), armour("CERTIFICATE", 2));
+    let each_line =
+        |change: &dyn Fn(&str) -> String| second_pem.lines().map(change).collect::<String>();
     let utf16 = |text: &str, mark: &str| -> Vec<u8> {
         format!("{mark}{text}")
             .encode_utf16()
@@ -49,87 +50,95 @@ fn a_block_is_read_however_it_was_saved() {
             .collect()
     };
     for (how, text) in [
-        ("as it should be", one.clone() + &two),
-        ("joined", one.trim_end().to_owned() + &two),
+        ("as it should be", first.clone() + &second_pem),
+        ("joined", first.trim_end().to_owned() + &second_pem),
         (
             "a second byte order mark",
-            format!("\u{feff}{one}\u{feff}{two}"),
+            format!("\u{feff}{first}\u{feff}{second_pem}"),
         ),
         (
             "indented",
-            one.clone() + &each_line(&|line| format!("    {line}\n")),
+            first.clone() + &each_line(&|line| format!("    {line}\n")),
         ),
         (
             "indented with tabs, trailing blanks",
-            one.clone() + &each_line(&|line| format!("\t{line} \t\n")),
+            first.clone() + &each_line(&|line| format!("\t{line} \t\n")),
         ),
         (
             "blanks that are none in ASCII",
-            one.clone() + &each_line(&|line| format!("\u{a0}{line}\u{200b}\n")),
+            first.clone() + &each_line(&|line| format!("\u{a0}{line}\u{200b}\n")),
         ),
-        ("blank lines", one.clone() + &two.replace('\n', "\n\n")),
+        (
+            "blank lines",
+            first.clone() + &second_pem.replace('\n', "\n\n"),
+        ),
         (
             "line ends of Windows",
-            (one.clone() + &two).replace('\n', "\r\n"),
+            (first.clone() + &second_pem).replace('\n', "\r\n"),
         ),
         (
             "line ends of old Macs",
-            (one.clone() + &two).replace('\n', "\r"),
+            (first.clone() + &second_pem).replace('\n', "\r"),
         ),
-        ("on one line", one.clone() + &two.replace('\n', " ")),
+        (
+            "on one line",
+            first.clone() + &second_pem.replace('\n', " "),
+        ),
         (
             "line ends written out",
-            format!("{one}cert = \"{}\"", two.replace('\n', "\\n")),
+            format!("{first}cert = \"{}\"", second_pem.replace('\n', "\\n")),
         ),
         (
             "line ends written out twice",
-            one.clone() + &two.replace('\n', "\\\\n"),
+            first.clone() + &second_pem.replace('\n', "\\\\n"),
         ),
         (
             "as JSON of PHP",
-            one.clone() + &two.replace('/', "\\/").replace('\n', "\\n"),
+            first.clone() + &second_pem.replace('/', "\\/").replace('\n', "\\n"),
         ),
         (
             "text around",
-            format!("# roots\nsubject=CN = a\n{one}\n======\n  Serial: 5f:00\n{two}trailing\n"),
+            format!(
+                "# roots\nsubject=CN = a\n{first}\n======\n  Serial: 5f:00\n{second_pem}trailing\n"
+            ),
         ),
         (
             "headers",
-            one.clone() + &two.replace("-----\nM", "-----\nComment: of the old site\n\nM"),
+            first.clone() + &second_pem.replace("-----\nM", "-----\nComment: of the old site\n\nM"),
         ),
         (
             "other labels",
-            one.clone() + &two.replace("CERTIFICATE", "X509 CERTIFICATE"),
+            first.clone() + &second_pem.replace("CERTIFICATE", "X509 CERTIFICATE"),
         ),
         (
             "trusted by OpenSSL",
-            one.clone() + &two.replace("CERTIFICATE", "TRUSTED CERTIFICATE"),
+            first.clone() + &second_pem.replace("CERTIFICATE", "TRUSTED CERTIFICATE"),
         ),
         (
             "small letters",
-            one.clone() + &two.replace("BEGIN CERTIFICATE", "Begin Certificate"),
+            first.clone() + &second_pem.replace("BEGIN CERTIFICATE", "Begin Certificate"),
         ),
         (
             "dashes of a text program",
-            one.clone() + &two.replace("-----", "\u{2014}\u{2013}"),
+            first.clone() + &second_pem.replace("-----", "\u{2014}\u{2013}"),
         ),
         (
             "a dash too few",
-            one.clone() + &two.replacen("-----", "----", 1),
+            first.clone() + &second_pem.replacen("-----", "----", 1),
         ),
         (
             "a heading that looks like a block",
-            format!("--- Begin certificate ---\n{one}{two}"),
+            format!("--- Begin certificate ---\n{first}{second_pem}"),
         ),
         (
             "the end without its dashes",
-            (one.clone() + &two)
+            (first.clone() + &second_pem)
                 .trim_end_matches(['-', '\n'])
                 .to_owned(),
         ),
         (
             "no last line end",
-            (one.clone() + &two).trim_end().to_owned(),
+            (first.clone() + &second_pem).trim_end().to_owned(),
         ),
     ] {
         assert_eq!(second(&text), Ok(2), "{how}:\n{text}");
@@ -139,19 +148,22 @@ fn a_block_is_read_however_it_was_saved() {
             .collect::<Vec<_>>()
             .concat();
         assert_eq!(
-            second(format!("{one}{commented}")),
+            second(format!("{first}{commented}")),
             Ok(1),
             "{how}, commented out"
         );
     }
     for mark in ["\u{feff}", ""] {
         assert_eq!(
-            second(utf16(&(one.clone() + &two).replace('\n', "\r\n"), mark)),
+            second(utf16(
+                &(first.clone() + &second_pem).replace('\n', "\r\n"),
+                mark
+            )),
             Ok(2),
             "UTF-16"
         );
         assert_eq!(
-            second([one.as_bytes(), &utf16(&two, mark)].concat()),
+            second([first.as_bytes(), &utf16(&second_pem, mark)].concat()),
             Ok(2),
             "UTF-16 appended by a shell"
         );
@@ -205,26 +217,26 @@ fn a_file_that_was_cut_is_refused_or_has_lost_nothing() {
 
 #[test]
 fn an_unreadable_block_is_refused_with_its_line() {
-    let one = armour("CERTIFICATE", 1);
-    let line = one.lines().count() + 1;
-    let two = armour("CERTIFICATE", 2);
-    let body = two.lines().nth(3).unwrap();
+    let first = armour("CERTIFICATE", 1);
+    let line = first.lines().count() + 1;
+    let second_pem = armour("CERTIFICATE", 2);
+    let body = second_pem.lines().nth(3).unwrap();
     let trusted = |aux: &[u8]| encode("TRUSTED CERTIFICATE", &[&der(2, 400), aux].concat());
     for (second, at, says) in [
         (
-            two.replace(body, &format!("{}*{}", &body[..9], &body[10..])),
+            second_pem.replace(body, &format!("{}*{}", &body[..9], &body[10..])),
             3,
             "not base64",
         ),
-        (two.replace(body, &body[1..]), 0, "missing"),
-        (two.replace(body, ""), 0, "lines are missing"),
+        (second_pem.replace(body, &body[1..]), 0, "missing"),
+        (second_pem.replace(body, ""), 0, "lines are missing"),
         (
-            two.replacen("CERTIFICATE", "X509 CRL", 1),
+            second_pem.replacen("CERTIFICATE", "X509 CRL", 1),
             0,
             "no END line of its kind",
         ),
         (
-            two.split_once('\n').unwrap().1.to_owned(),
+            second_pem.split_once('\n').unwrap().1.to_owned(),
             line - 3,
             "no BEGIN line",
         ),
@@ -240,14 +252,18 @@ fn an_unreadable_block_is_refused_with_its_line() {
         ),
         (encode("PKCS7", &der(2, 40)), 0, "PKCS#7"),
         (
-            format!("# the end of the first file{two}"),
+            format!("# the end of the first file{second_pem}"),
             0,
             "a comment hides the BEGIN line",
         ),
         ("0\x09\x06\x03U\x04\x03\x0c\x02ca".into(), 0, "there is DER"),
-        (format!("> {}", two.replace('\n', "\n> ")), 1, "not base64"),
+        (
+            format!("> {}", second_pem.replace('\n', "\n> ")),
+            1,
+            "not base64",
+        ),
     ] {
-        let error = certificates(format!("{one}{second}").as_bytes(), "CA file")
+        let error = certificates(format!("{first}{second}").as_bytes(), "CA file")
             .unwrap_err()
             .to_string();
         assert!(
@@ -257,7 +273,7 @@ fn an_unreadable_block_is_refused_with_its_line() {
     }
     let named = trusted(&[0x30, 3, 0x0c, 1, b'x']);
     assert_eq!(
-        self::second(format!("{one}{named}")),
+        self::second(format!("{first}{named}")),
         Ok(2),
         "a name alone limits nothing"
     );
