@@ -61,12 +61,12 @@ const LABELS: [(&str, Kind); 24] = [
     ("DSA PARAMETERS", Kind::Parameters),
 ];
 
-/// The blocks expected in a file, and the texts of its errors.
+/// The blocks expected in a file, and the wording of its errors.
 pub(super) struct Wanted {
     /// The start of the error for a file that has only other blocks.
     lacks: &'static str,
     kinds: &'static [Kind],
-    /// Unsupported kinds that may contain a wanted item, and so must not be skipped.
+    /// Unsupported kinds that may contain an expected item, and so must not be skipped.
     unreadable: &'static [Kind],
     remedy: &'static str,
     /// The openssl command that reads such an item in DER.
@@ -124,42 +124,41 @@ const ANYTHING: Wanted = Wanted {
     of_pkcs12: "-nodes",
 };
 
+impl Wanted {
+    fn includes(&self, block: &RawBlock) -> bool {
+        self.kinds.contains(&block.kind())
+    }
+}
+
 /// All certificates in a file that must hold at least one.
 pub(super) fn certificates(pem: &[u8], label: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let items = read(pem, label, &CERTIFICATES)?.into_iter();
-    Ok(items
-        .filter_map(|item| {
-            if let Item::X509Certificate(der) = item {
-                Some(der)
-            } else {
-                None
-            }
-        })
-        .collect())
+    let items = read(pem, label, &CERTIFICATES)?;
+    Ok(items.into_iter().filter_map(into_certificate).collect())
+}
+
+fn into_certificate(item: Item) -> Option<CertificateDer<'static>> {
+    match item {
+        Item::X509Certificate(der) => Some(der),
+        _ => None,
+    }
 }
 
 /// Whether a file contains a certificate, even a damaged one.
 #[cfg(feature = "authority")]
 pub(super) fn may_hold_certificate(pem: &[u8]) -> bool {
     match blocks::find(pem, is_known) {
-        Ok(raw_blocks) => raw_blocks
-            .iter()
-            .any(|block| CERTIFICATES.kinds.contains(&block.kind())),
+        Ok(raw_blocks) => raw_blocks.iter().any(|block| CERTIFICATES.includes(block)),
         Err(_) => pem.windows(11).any(|part| part == b"CERTIFICATE"),
     }
 }
 
-/// The line and description of each block that is not wanted.
+/// The line and description of each block that is not expected.
 pub(super) fn others(pem: &[u8], expectations: &[&Wanted]) -> Vec<(usize, &'static str)> {
-    let raw_blocks = blocks::find(pem, is_known).unwrap_or_default().into_iter();
-    let others = raw_blocks.filter(|block| {
-        let kind = block.kind();
-        kind != Kind::Parameters
-            && !expectations
-                .iter()
-                .any(|expectations| expectations.kinds.contains(&kind))
-    });
-    others
+    let raw_blocks = blocks::find(pem, is_known).unwrap_or_default();
+    raw_blocks
+        .iter()
+        .filter(|block| block.kind() != Kind::Parameters)
+        .filter(|block| !expectations.iter().any(|expected| expected.includes(block)))
         .map(|block| (block.line, block.kind().name()))
         .collect()
 }
@@ -179,8 +178,12 @@ pub(super) fn private_keys(
     label: &str,
 ) -> Result<(PrivateKeyDer<'static>, Option<PrivateKeyDer<'static>>), Error> {
     let mut keys = read(pem, label, &KEYS)?.into_iter().filter_map(key);
-    match (keys.next(), keys.next(), keys.next()) {
-        (Some(key), other, None) => Ok((key, other)),
+    let first = keys.next();
+    let second = keys.next();
+    let third = keys.next();
+
+    match (first, third) {
+        (Some(first), None) => Ok((first, second)),
         _ => Err(fault(
             label,
             "it holds more than two private keys",
@@ -203,29 +206,27 @@ pub(super) fn revocation_lists(
     pem: &[u8],
     label: &str,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
-    let items = read(pem, label, &LISTS)?.into_iter();
-    Ok(items
-        .filter_map(|item| {
-            if let Item::Crl(der) = item {
-                Some(der)
-            } else {
-                None
-            }
-        })
-        .collect())
+    let items = read(pem, label, &LISTS)?;
+    Ok(items.into_iter().filter_map(into_list).collect())
+}
+
+fn into_list(item: Item) -> Option<CertificateRevocationListDer<'static>> {
+    match item {
+        Item::Crl(der) => Some(der),
+        _ => None,
+    }
 }
 
 /// The one signing request in a file.
 #[cfg(feature = "authority")]
 pub(super) fn signing_request(pem: &[u8], label: &str) -> Result<Vec<u8>, Error> {
-    match read(pem, label, &REQUESTS)?.as_slice() {
-        [Item::Csr(request)] => Ok(request.to_vec()),
-        _ => Err(fault(
-            label,
-            "it holds more than one signing request",
-            "sign one at a time",
-        )),
-    }
+    let items = read(pem, label, &REQUESTS)?;
+    let [Item::Csr(request)] = items.as_slice() else {
+        let reason = "it holds more than one signing request";
+        return Err(fault(label, reason, "sign one at a time"));
+    };
+
+    Ok(request.to_vec())
 }
 
 #[cfg(feature = "authority")]
@@ -239,35 +240,39 @@ pub(super) enum Block {
 /// All blocks of these kinds in a file that must hold at least one.
 #[cfg(feature = "authority")]
 pub(super) fn blocks(pem: &[u8], label: &str) -> Result<Vec<Block>, Error> {
-    let block = |item| match item {
+    let items = read(pem, label, &ANYTHING)?;
+    Ok(items.into_iter().filter_map(into_block).collect())
+}
+
+#[cfg(feature = "authority")]
+fn into_block(item: Item) -> Option<Block> {
+    match item {
         Item::X509Certificate(der) => Some(Block::Certificate(der)),
         Item::Crl(der) => Some(Block::List(der)),
         Item::Csr(der) => Some(Block::Request(der.to_vec())),
         item => key(item).map(Block::Key),
-    };
-    Ok(read(pem, label, &ANYTHING)?
-        .into_iter()
-        .filter_map(block)
-        .collect())
+    }
 }
 
-/// Decodes the wanted blocks. Fails if there is none, or if any block that may be wanted is
-/// unreadable.
+/// Decodes the expected blocks. Fails if there is none, or if a block that may contain an expected
+/// item is unreadable.
 fn read(pem: &[u8], label: &str, expected: &Wanted) -> Result<Vec<Item>, Error> {
     if pem.iter().all(u8::is_ascii_whitespace) {
         return Err(fault(label, "it is empty", "name the right file"));
     }
-    let raw_blocks = blocks::find(pem, is_known).map_err(|Damage { line, fault: text }| {
-        fault(
-            label,
-            format!("its PEM is damaged in line {line}: {text}"),
-            "copy the file again",
-        )
+
+    let raw_blocks = blocks::find(pem, is_known).map_err(|damage: Damage| {
+        let reason = format!(
+            "its PEM is damaged in line {}: {}",
+            damage.line, damage.fault
+        );
+        fault(label, reason, "copy the file again")
     })?;
     if raw_blocks.is_empty() {
         let (reason, remedy) = foreign::explain(pem, expected);
         return Err(fault(label, reason, remedy));
     }
+
     let unreadable = raw_blocks
         .iter()
         .find(|block| expected.unreadable.contains(&block.kind()));
@@ -275,30 +280,24 @@ fn read(pem: &[u8], label: &str, expected: &Wanted) -> Result<Vec<Item>, Error> 
         let (reason, remedy) = refusal(block, expected);
         return Err(fault(label, reason, remedy));
     }
+
     let mut items = Vec::new();
-    for block in raw_blocks
-        .iter()
-        .filter(|block| expected.kinds.contains(&block.kind()))
-    {
-        let item = decode(block).map_err(|(text, remedy)| {
-            fault(
-                label,
-                format!(
-                    "it cannot be read: {text} in the block of line {}",
-                    block.line
-                ),
-                remedy,
-            )
+    for block in raw_blocks.iter().filter(|block| expected.includes(block)) {
+        let item = decode(block).map_err(|(cause, remedy)| {
+            let line = block.line;
+            let reason = format!("it cannot be read: {cause} in the block of line {line}");
+            fault(label, reason, remedy)
         })?;
         items.push(item);
     }
     Ok(items)
 }
 
-/// The fault and remedy for a block that makes its file unusable.
+/// The reason and remedy for a block that makes its file unusable.
 fn refusal(block: &RawBlock, expected: &Wanted) -> (String, &'static str) {
     let line = block.line;
     let expects_key = expected.kinds.contains(&Kind::Key);
+
     match block.kind() {
         Kind::LockedKey if expects_key => (
             "it is encrypted".into(),
@@ -319,14 +318,12 @@ fn refusal(block: &RawBlock, expected: &Wanted) -> (String, &'static str) {
     }
 }
 
-/// The block to name in the error, if the file has no wanted one.
+/// The block to name in the error, if the file has no expected one.
 fn instead<'a>(raw_blocks: &'a [RawBlock], expected: &Wanted) -> Option<&'a RawBlock> {
-    if raw_blocks
-        .iter()
-        .any(|block| expected.kinds.contains(&block.kind()))
-    {
+    if raw_blocks.iter().any(|block| expected.includes(block)) {
         return None;
     }
+
     raw_blocks
         .iter()
         .find(|block| block.kind() != Kind::Parameters)
@@ -364,10 +361,10 @@ impl RawBlock {
     }
 }
 
-/// Decodes a block, or returns a fault and remedy. The decoder's own errors are dropped: they may
+/// Decodes a block, or returns a reason and remedy. The decoder's own errors are dropped: they may
 /// quote a key.
 fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
-    const AGAIN: &str = "copy the file again";
+    const COPY_AGAIN: &str = "copy the file again";
 
     let label = match block.kind() {
         Kind::Certificate | Kind::Trusted => "CERTIFICATE",
@@ -376,42 +373,54 @@ fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
         _ if matches!(block.label.as_str(), "RSA PRIVATE KEY" | "EC PRIVATE KEY") => &block.label,
         _ => "PRIVATE KEY",
     };
+
     let begin = format!("-----BEGIN {label}-----\n");
     let end = format!("\n-----END {label}-----\n");
     let text = Zeroizing::new([begin.as_bytes(), &block.base64, end.as_bytes()].concat());
     let Ok(Some((item, _))) = rustls_pemfile::read_one_from_slice(&text) else {
-        return Err(("characters are missing", AGAIN));
+        return Err(("characters are missing", COPY_AGAIN));
     };
+
     let der = match &item {
         Item::X509Certificate(der) => &der[..],
         Item::Crl(der) => der,
         Item::Csr(der) => der,
         _ => return Ok(item), // a key, which is checked when it is loaded
     };
+
     let Some((header_len, content_len)) = foreign::sequence(der) else {
         return Ok(item);
     };
     let Some(trailing) = der.get(header_len + content_len..) else {
-        return Err(("lines are missing", AGAIN));
+        return Err(("lines are missing", COPY_AGAIN));
     };
     if trailing.is_empty() {
         return Ok(item);
     }
+
     if block.kind() != Kind::Trusted {
-        return Err(("extra data follows the first item", AGAIN));
+        return Err(("extra data follows the first item", COPY_AGAIN));
     }
-    // Trusted and rejected uses precede the alias and other auxiliary fields.
-    let first = foreign::sequence(trailing).and_then(|(header_len, _)| trailing.get(header_len));
-    if matches!(first, Some(0x30 | 0xa0)) {
+
+    if has_trust_limits(trailing) {
+        let reason =
+            "OpenSSL limits what the certificate is trusted for, and such limits are not followed";
         let remedy = "write the certificate without them: openssl x509 -in FILE -out FILE.pem";
-        return Err((
-            "OpenSSL limits what the certificate is trusted for, and such limits are not followed",
-            remedy,
-        ));
+        return Err((reason, remedy));
     }
-    Ok(Item::X509Certificate(
-        der[..header_len + content_len].to_vec().into(),
-    ))
+
+    let certificate = der[..header_len + content_len].to_vec();
+    Ok(Item::X509Certificate(certificate.into()))
+}
+
+/// Whether OpenSSL's auxiliary data after a certificate lists trusted or rejected uses.
+fn has_trust_limits(auxiliary: &[u8]) -> bool {
+    let Some((header_len, _)) = foreign::sequence(auxiliary) else {
+        return false;
+    };
+
+    // Trusted and rejected uses precede the alias and other auxiliary fields.
+    matches!(auxiliary.get(header_len), Some(0x30 | 0xa0))
 }
 
 /// Encodes a private key in the format in which it was read. The caller wipes the result.
@@ -442,35 +451,47 @@ pub(super) fn certificates_pem<'a>(
 
 /// One PEM block (RFC 7468).
 pub(crate) fn encode(label: &str, der: &[u8]) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    // Allocated at once: a growing buffer would leave copies of a secret behind.
-    let mut text = String::with_capacity(
-        2 * (label.len() + 20) + der.len().div_ceil(3) * 4 + der.len() / 48 + 1,
-    );
-    let room = text.capacity();
+    // The buffer is allocated in full: a growing one would leave copies of a secret behind.
+    let boundaries_len = 2 * (label.len() + 20);
+    let base64_len = der.len().div_ceil(3) * 4;
+    let line_count = der.len() / 48 + 1;
+    let mut text = String::with_capacity(boundaries_len + base64_len + line_count);
+    let capacity = text.capacity();
+
     text += "-----BEGIN ";
     text += label;
     text += "-----\n";
+
     for line in der.chunks(48) {
         for group in line.chunks(3) {
-            let byte = |at: usize| u32::from(group.get(at).copied().unwrap_or(0));
-            let bits = byte(0) << 16 | byte(1) << 8 | byte(2);
-            for digit in 0..4 {
-                let symbol = ALPHABET[(bits >> (18 - 6 * digit) & 63) as usize];
-                text.push(if digit > group.len() {
-                    '='
-                } else {
-                    char::from(symbol)
-                });
-            }
+            push_base64(&mut text, group);
         }
         text.push('\n');
     }
+
     text += "-----END ";
     text += label;
     text += "-----\n";
-    debug_assert_eq!(text.capacity(), room, "it was moved");
+
+    debug_assert_eq!(text.capacity(), capacity, "it was moved");
     text
+}
+
+/// Appends the four base64 characters for a group of one to three bytes.
+fn push_base64(text: &mut String, group: &[u8]) {
+    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+
+    let byte = |index: usize| u32::from(group.get(index).copied().unwrap_or(0));
+    let bits = byte(0) << 16 | byte(1) << 8 | byte(2);
+
+    for digit in 0..4 {
+        if digit > group.len() {
+            text.push('=');
+        } else {
+            let value = bits >> (18 - 6 * digit) & 63;
+            text.push(char::from(ALPHABET[value as usize]));
+        }
+    }
 }
 
 #[cfg(test)]

@@ -2,14 +2,10 @@
 
 use std::{fmt, path::Path, time::SystemTime};
 
-use super::ledger::Leaf;
+use super::{ledger::Leaf, make::public_file};
 use crate::{
     Error, NodeId,
-    identity::{
-        Paths,
-        file::{self, Draft},
-        pem, x509,
-    },
+    identity::{Paths, file, pem, x509},
 };
 
 /// A node's certificate without its key, together with the trust roots and revocation lists.
@@ -22,7 +18,7 @@ use crate::{
 pub struct Certificate {
     pub(super) leaf: Leaf,
     pub(super) ca_pem: Vec<u8>,
-    /// Empty: nothing is revoked.
+    /// Empty if nothing is revoked.
     pub(super) crl_pem: Vec<u8>,
 }
 
@@ -86,18 +82,16 @@ impl Certificate {
     /// See [`SigningRequest`](crate::SigningRequest).
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<Paths, Error> {
         let dir = dir.as_ref();
-        let draft = |name, bytes| Draft {
-            name,
-            bytes,
-            secret: false,
-        };
-        let mut drafts = vec![draft("ca.pem", self.ca_pem.clone())];
-        if !self.crl_pem.is_empty() {
-            drafts.push(draft("crl.pem", self.crl_pem.clone()));
+        let has_crl = !self.crl_pem.is_empty();
+
+        let mut files = vec![public_file("ca.pem", self.ca_pem.clone())];
+        if has_crl {
+            files.push(public_file("crl.pem", self.crl_pem.clone()));
         }
-        drafts.push(draft("cert.pem", self.pem()));
-        file::write_all(dir, &drafts)?;
-        let crl = (!self.crl_pem.is_empty()).then(|| dir.join("crl.pem"));
+        files.push(public_file("cert.pem", self.pem()));
+        file::write_all(dir, &files)?;
+
+        let crl = has_crl.then(|| dir.join("crl.pem"));
         Ok(Paths {
             ca: dir.join("ca.pem"),
             cert: dir.join("cert.pem"),
@@ -109,13 +103,12 @@ impl Certificate {
 
 impl fmt::Debug for Certificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let not_after = x509::written(self.leaf.not_after);
+
         f.debug_struct("Certificate")
             .field("name", &format_args!("{}", self.leaf.name))
             .field("serial", &format_args!("{}", self.leaf.serial))
-            .field(
-                "not_after",
-                &format_args!("{}", x509::written(self.leaf.not_after)),
-            )
+            .field("not_after", &format_args!("{not_after}"))
             .finish_non_exhaustive()
     }
 }

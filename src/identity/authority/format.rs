@@ -1,16 +1,17 @@
-//! The format mark of an authority's directory. It keeps this version from issuing or revoking in a
-//! directory whose rules it does not know. A directory without a mark has format 1.
+//! The format marker of an authority's directory. The marker keeps this version from issuing or
+//! revoking in a directory whose rules it does not know. A directory without a marker has format 1.
 
 use std::path::Path;
 
+use super::make::public_file;
 use crate::{
     Error,
-    identity::file::{self, Draft, PEM_LEN_MAX, fault, named},
+    identity::file::{self, PEM_LEN_MAX, fault, named},
 };
 
 const FILE: &str = "ca.format";
-/// The first line is this and the oldest format whose readers may use the directory. Further lines
-/// are skipped.
+/// The first line is this prefix, followed by the oldest format whose readers may use the
+/// directory. Further lines are skipped.
 const PREFIX: &str = "phalanx authority ";
 const FORMAT: u32 = 1;
 
@@ -20,12 +21,11 @@ pub(super) fn check(dir: &Path) -> Result<(), Error> {
     if !path.exists() {
         return Ok(());
     }
+
     let bytes = file::read(&path, "format mark", PEM_LEN_MAX)?;
     let text = String::from_utf8_lossy(&bytes);
-    let (text, remedy) = match text
-        .strip_prefix(PREFIX)
-        .and_then(|rest| rest.lines().next()?.parse().ok())
-    {
+
+    let (reason, remedy) = match parse_format(&text) {
         Some(FORMAT) => return Ok(()),
         Some(later) if later > FORMAT => (
             format!(
@@ -38,24 +38,24 @@ pub(super) fn check(dir: &Path) -> Result<(), Error> {
             "restore it from a backup",
         ),
     };
-    Err(fault(named("format mark", &path), text, remedy))
+    let label = named("format mark", &path);
+    Err(fault(label, reason, remedy))
 }
 
-/// Writes the mark unless there is one, which may have lines of a later version.
+fn parse_format(text: &str) -> Option<u32> {
+    let number = text.strip_prefix(PREFIX)?.lines().next()?;
+    number.parse().ok()
+}
+
+/// Writes the marker. An existing one is left alone, since it may have lines of a later version.
 pub(super) fn mark(dir: &Path) -> Result<(), Error> {
     if dir.join(FILE).exists() {
         return Ok(());
     }
+
     let bytes = format!("{PREFIX}{FORMAT}\n").into_bytes();
-    file::write_all(
-        dir,
-        &[Draft {
-            name: FILE,
-            bytes,
-            secret: false,
-        }],
-    )
-    .map(drop)
+    file::write_all(dir, &[public_file(FILE, bytes)])?;
+    Ok(())
 }
 
 #[cfg(test)]
@@ -67,29 +67,32 @@ mod tests {
 
     #[test]
     fn an_authority_is_used_without_a_mark_or_with_unknown_lines_but_not_in_a_later_format() {
-        let (dir, authority) = (
-            tempfile::tempdir().unwrap(),
-            Authority::generate("edge").unwrap(),
-        );
-        let (dir, marker) = (dir.path(), dir.path().join(FILE));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let authority = Authority::generate("edge").unwrap();
+        let dir = temp_dir.path();
+        let marker = dir.join(FILE);
+
         authority.write_to(dir).unwrap();
         assert_eq!(
             fs::read_to_string(&marker).unwrap(),
             "phalanx authority 1\n"
         );
+
         fs::remove_file(&marker).unwrap();
         Authority::load(dir).unwrap();
 
-        authority
-            .revoke(&authority.issue(&NodeId::new("a").unwrap()).unwrap())
-            .unwrap();
+        let identity = authority.issue(&NodeId::new("a").unwrap()).unwrap();
+        authority.revoke(&identity).unwrap();
         for (text, remedy) in [
             ("phalanx authority 2\n", "use the newer phalanx"),
             ("x", "restore it"),
         ] {
             fs::write(&marker, text).unwrap();
-            for refused in [Authority::load(dir).map(drop), authority.write_to(dir)] {
-                assert!(refused.unwrap_err().to_string().contains(remedy), "{text}");
+            let loaded = Authority::load(dir).map(drop);
+            let written = authority.write_to(dir);
+
+            for result in [loaded, written] {
+                assert!(result.unwrap_err().to_string().contains(remedy), "{text}");
             }
             assert!(!dir.join("issued").exists());
         }

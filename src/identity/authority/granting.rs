@@ -38,11 +38,9 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn issue_granted(&self, node: &NodeId, grants: &Grants) -> Result<Identity, Error> {
-        self.issue_with(
-            &self.name(Some(node.clone())),
-            self.validity(LIFE_DAYS)?,
-            grants,
-        )
+        let name = self.name(Some(node.clone()));
+        let validity = self.validity(LIFE_DAYS)?;
+        self.issue_with(&name, validity, grants)
     }
 
     /// Sets the grants of the node's next certificate, whether that is issued, renewed or signed
@@ -80,16 +78,19 @@ impl Authority {
                 operators.insert(node);
             }
         }
+
         let issuers = self.issuers();
         for token in self.tokens() {
+            if !token.grants.is_operator() {
+                continue;
+            }
+
             let node = (!token.is_group).then_some(&token.name);
-            if token.grants.is_operator()
-                && !self.has_revoked_enrolled(&token, node)
-                && has_issuer(&token, &issuers)
-            {
+            if !self.has_revoked_enrolled(&token, node) && has_issuer(&token, &issuers) {
                 operators.insert(token.name);
             }
         }
+
         operators
     }
 
@@ -101,6 +102,7 @@ impl Authority {
         {
             return grants;
         }
+
         // The list of a dropped root is gone, so its certificates may have been revoked.
         match renewed {
             Some(leaf) if self.has_grants_in_force(leaf) => leaf.grants.clone(),
@@ -113,47 +115,46 @@ impl Authority {
             && matches!(self.standing(leaf), Standing::Valid | Standing::Expired)
     }
 
-    /// Refuses grants that lack one which the node has by an unrevoked certificate or token.
+    /// Refuses `grants` if they omit one that the node has through an unrevoked certificate or
+    /// token.
     pub(super) fn refuse_demotion(&self, node: &NodeId, grants: &Grants) -> Result<(), Error> {
-        let is_held =
-            |leaf: &&Leaf| leaf.name.node.as_ref() == Some(node) && self.has_grants_in_force(leaf);
-        let issued: Grants = self
+        let from_certificates: Grants = self
             .ledger()
             .iter()
-            .filter(is_held)
+            .filter(|leaf| leaf.name.node.as_ref() == Some(node))
+            .filter(|leaf| self.has_grants_in_force(leaf))
             .map(|leaf| leaf.grants.clone())
             .collect();
-        let enrolled = self.grants_of_tokens(|token| token.may_enrol(node), Some(node));
-        refuse_fewer(
-            &format!("node {node}"),
-            &issued.union(&enrolled),
-            grants,
-            &format!("node revoke {node}"),
-        )
+        let from_tokens = self.grants_of_tokens(|token| token.may_enrol(node), Some(node));
+        let current = from_certificates.union(&from_tokens);
+
+        let label = format!("node {node}");
+        let command = format!("node revoke {node}");
+        refuse_fewer(&label, &current, grants, &command)
     }
 
-    /// Refuses grants that lack one which the nodes of the group have by an earlier token.
+    /// Refuses `grants` if they omit one that the group's nodes have through an earlier token.
     pub(super) fn refuse_group_demotion(
         &self,
         group: &NodeId,
         grants: &Grants,
     ) -> Result<(), Error> {
-        let held = self.grants_of_tokens(|token| token.is_group && token.name == *group, None);
-        refuse_fewer(
-            &format!("group {group}"),
-            &held,
-            grants,
-            &format!("token revoke {group} --with-nodes"),
-        )
+        let current = self.grants_of_tokens(|token| token.is_group && token.name == *group, None);
+
+        let label = format!("group {group}");
+        let command = format!("token revoke {group} --with-nodes");
+        refuse_fewer(&label, &current, grants, &command)
     }
 
+    /// The combined grants of the matching tokens whose nodes are not revoked.
     fn grants_of_tokens(
         &self,
         matches: impl Fn(&TokenInfo) -> bool,
         node: Option<&NodeId>,
     ) -> Grants {
-        let tokens = self.tokens().into_iter().filter(matches);
-        tokens
+        self.tokens()
+            .into_iter()
+            .filter(matches)
             .filter(|token| !self.has_revoked_enrolled(token, node))
             .map(|token| token.grants)
             .collect()
@@ -163,9 +164,10 @@ impl Authority {
     /// not affect its nodes.
     fn has_revoked_enrolled(&self, token: &TokenInfo, node: Option<&NodeId>) -> bool {
         self.roots().any(|root| {
-            let by_id = node.and_then(|node| root.revoked_at(&entry_of_node(node.as_str())));
-            root.is_revoked(&entry_of_nodes_of(&token.serial))
-                || by_id >= Some(seconds(token.since))
+            let node_revoked_at =
+                node.and_then(|node| root.revoked_at(&entry_of_node(node.as_str())));
+            let are_all_revoked = root.is_revoked(&entry_of_nodes_of(&token.serial));
+            are_all_revoked || node_revoked_at >= Some(seconds(token.since))
         })
     }
 }
@@ -173,26 +175,26 @@ impl Authority {
 /// Whether a valid issuer can have certified a token's nodes. A node renews at its issuer's address
 /// first, so it is assumed to end with that issuer, unless that has a successor of its name.
 fn has_issuer(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
-    let own = issuers
+    let token_issuer = issuers
         .iter()
         .find(|issuer| Some(&issuer.serial) == token.issuer.as_ref());
-    issuers.iter().any(|issuer| {
-        issuer.standing == Standing::Valid
-            && issuer.grants.covers(&token.grants)
-            && own.is_none_or(|own| own.standing != Standing::Revoked || own.name == issuer.name)
-    })
+    let revoked_issuer = token_issuer.filter(|issuer| issuer.standing == Standing::Revoked);
+
+    issuers
+        .iter()
+        .filter(|issuer| issuer.standing == Standing::Valid)
+        .filter(|issuer| issuer.grants.covers(&token.grants))
+        .any(|issuer| revoked_issuer.is_none_or(|revoked| revoked.name == issuer.name))
 }
 
 fn refuse_fewer(label: &str, current: &Grants, new: &Grants, command: &str) -> Result<(), Error> {
     if new.covers(current) {
         return Ok(());
     }
+
     let reason = format!(
         "its earlier certificates or tokens grant {current}, even after they expire, and the new one would grant {new}"
     );
-    Err(fault(
-        label,
-        reason,
-        format!("keep those grants with --grant, or revoke them first: phalanx {command}"),
-    ))
+    let remedy = format!("keep those grants with --grant, or revoke them first: phalanx {command}");
+    Err(fault(label, reason, remedy))
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use rcgen::{KeyPair, PublicKeyData};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use x509_parser::{
     certification_request::X509CertificationRequest,
     extensions::{GeneralName, ParsedExtension},
@@ -30,7 +30,7 @@ use crate::{
     util::shown,
 };
 
-/// The most characters shown of a text from a file.
+/// The maximum number of characters that are displayed of a string from a file.
 const SHOWN_MAX: usize = 200;
 
 /// One item of a PEM file.
@@ -71,7 +71,8 @@ pub enum Inspected {
 pub struct InspectedCertificate {
     /// The URI that identifies its owner, if any.
     pub name: Option<String>,
-    /// The subject. For a token, an issuer or an enrolled node, it includes the terms of enrolment.
+    /// The subject. For a token, an issuer or an enrolled node, it includes the enrolment
+    /// parameters.
     pub subject: String,
     /// The issuer's name.
     pub issuer: String,
@@ -161,26 +162,35 @@ impl Inspected {
         let path = path.as_ref();
         let label = named("file", path);
         let text = file::read(path, "file", CRL_LEN_MAX)?;
+        let damaged = |reason| fault(&label, reason, "copy the file again");
+
         if shown::is_token(&String::from_utf8_lossy(&text)) {
-            let found = certificate(Token::read_file(path)?.certificate());
-            let found = found.map_err(|text| fault(&label, text, "copy the file again"))?;
-            return Ok(vec![Self::Certificate(InspectedCertificate {
-                fault: None,
-                ..found
-            })]);
+            let token = Token::read_file(path)?;
+            let mut description = certificate(token.certificate()).map_err(damaged)?;
+            // A token is not expected to pass the checks for a node's certificate.
+            description.fault = None;
+            return Ok(vec![Self::Certificate(description)]);
         }
+
         let blocks = pem::blocks(&text, &label)?;
-        let mut found = Vec::with_capacity(blocks.len());
+        let mut items = Vec::with_capacity(blocks.len());
         for block in blocks {
-            let one = match block {
-                Block::Certificate(der) => certificate(&der).map(Self::Certificate),
-                Block::List(der) => list(&der).map(Self::List),
-                Block::Request(der) => request(&der).map(Self::Request),
-                Block::Key(key) => private_key(&key).map(|key| Self::Key(guarded(key, path))),
-            };
-            found.push(one.map_err(|text| fault(&label, text, "copy the file again"))?);
+            items.push(Self::from_block(block, path).map_err(damaged)?);
         }
-        Ok(found)
+        Ok(items)
+    }
+
+    fn from_block(block: Block, path: &Path) -> Result<Self, String> {
+        match block {
+            Block::Certificate(der) => certificate(&der).map(Self::Certificate),
+            Block::List(der) => list(&der).map(Self::List),
+            Block::Request(der) => request(&der).map(Self::Request),
+            Block::Key(key) => {
+                let mut description = private_key(&key)?;
+                description.fault = permissions_problem(path);
+                Ok(Self::Key(description))
+            }
+        }
     }
 }
 
@@ -188,6 +198,7 @@ fn certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate, String>
     let parsed = x509::facts(der)?;
     let certificate = x509::parse(der)?;
     let name = SpiffeName::from_certificate(der);
+
     let defect = match &name {
         _ if parsed.is_ca => None,
         Err(reason) => Some(format!("{reason} (without tls.names)")),
@@ -200,6 +211,7 @@ fn certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate, String>
             .ok()
             .and_then(|(uris, _)| uris.into_iter().next()),
     };
+
     Ok(InspectedCertificate {
         name: name.map(|name| plain(&name)),
         subject: plain(&certificate.subject().to_string()),
@@ -230,45 +242,47 @@ fn fault_of_leaf(parsed: &x509::Facts) -> Option<String> {
     None
 }
 
-fn list(
-    der: &rustls::pki_types::CertificateRevocationListDer<'_>,
-) -> Result<InspectedList, String> {
+fn list(der: &CertificateRevocationListDer<'_>) -> Result<InspectedList, String> {
     let parsed = x509::list_facts(der)?;
     let (_, list) = CertificateRevocationList::from_der(der)
         .map_err(|error| format!("it cannot be read ({error})"))?;
     let next_update = list.next_update().map(|time| moment(time.timestamp()));
-    let serial = |raw: &[u8]| x509::hex(raw).trim_start_matches('0').to_owned();
+    let revoked = parsed
+        .revoked
+        .iter()
+        .map(|(serial, revoked_at)| (serial_hex(serial), moment(*revoked_at)))
+        .collect();
+
     Ok(InspectedList {
         issuer: plain(&list.issuer().to_string()),
         number: parsed.number(),
         this_update: moment(list.last_update().timestamp()),
         next_update,
-        revoked: parsed
-            .revoked
-            .iter()
-            .map(|(raw, at)| (serial(raw), moment(*at)))
-            .collect(),
+        revoked,
     })
+}
+
+fn serial_hex(raw_serial: &[u8]) -> String {
+    x509::hex(raw_serial).trim_start_matches('0').to_owned()
 }
 
 fn request(der: &[u8]) -> Result<InspectedRequest, String> {
     let (_, request) = X509CertificationRequest::from_der(der)
         .map_err(|error| format!("it cannot be read ({error})"))?;
     let info = &request.certification_request_info;
+
     let mut asks_for = Vec::new();
     let mut asks_for_authority = false;
     for extension in request.requested_extensions().into_iter().flatten() {
         match extension {
             ParsedExtension::SubjectAlternativeName(names) => {
-                asks_for.extend(names.general_names.iter().map(|name| match name {
-                    GeneralName::URI(uri) => plain(uri),
-                    other => plain(&other.to_string()),
-                }));
+                asks_for.extend(names.general_names.iter().map(describe_name));
             }
             ParsedExtension::BasicConstraints(constraints) => asks_for_authority |= constraints.ca,
             _ => {}
         }
     }
+
     Ok(InspectedRequest {
         subject: plain(&info.subject.to_string()),
         asks_for,
@@ -279,12 +293,20 @@ fn request(der: &[u8]) -> Result<InspectedRequest, String> {
     })
 }
 
+fn describe_name(name: &GeneralName<'_>) -> String {
+    match name {
+        GeneralName::URI(uri) => plain(uri),
+        other => plain(&other.to_string()),
+    }
+}
+
 fn private_key(key: &PrivateKeyDer<'_>) -> Result<InspectedKey, String> {
     let pair =
         KeyPair::try_from(key).map_err(|error| format!("its key cannot be used ({error})"))?;
     let public_key = pair.subject_public_key_info();
     let (_, info) = SubjectPublicKeyInfo::from_der(&public_key)
         .map_err(|error| format!("its key cannot be read ({error})"))?;
+
     Ok(InspectedKey {
         key: kind(&info),
         public_key: sha256(&public_key),
@@ -292,27 +314,27 @@ fn private_key(key: &PrivateKeyDer<'_>) -> Result<InspectedKey, String> {
     })
 }
 
-/// Adds the fault in the permissions of the key's file, if any.
-fn guarded(key: InspectedKey, path: &Path) -> InspectedKey {
-    let fault = match file::read_secret(path, "private key", CRL_LEN_MAX) {
-        Err(Error::Identity { fault, remedy, .. }) => Some(format!("{fault}; {remedy}")),
+/// The problem with the permissions of a key's file and its remedy, if there is one.
+fn permissions_problem(path: &Path) -> Option<String> {
+    match file::read_secret(path, "private key", CRL_LEN_MAX) {
+        Err(Error::Identity {
+            fault: reason,
+            remedy,
+            ..
+        }) => Some(format!("{reason}; {remedy}")),
         _ => None,
-    };
-    InspectedKey { fault, ..key }
+    }
 }
 
 fn kind(info: &SubjectPublicKeyInfo<'_>) -> String {
-    let curve = info
-        .algorithm
-        .parameters
-        .as_ref()
-        .and_then(|curve| curve.as_oid().ok());
-    let curve = curve.map(|oid| oid.to_id_string()).unwrap_or_default();
-    match (
-        info.parsed(),
-        info.algorithm.algorithm.to_id_string().as_str(),
-        curve.as_str(),
-    ) {
+    let algorithm = info.algorithm.algorithm.to_id_string();
+    let params = info.algorithm.parameters.as_ref();
+    let curve = params
+        .and_then(|params| params.as_oid().ok())
+        .map(|oid| oid.to_id_string())
+        .unwrap_or_default();
+
+    match (info.parsed(), algorithm.as_str(), curve.as_str()) {
         (Ok(PublicKey::RSA(key)), ..) => {
             let bits = key.modulus.iter().skip_while(|byte| **byte == 0).count() * 8;
             format!("RSA of {bits} bits")

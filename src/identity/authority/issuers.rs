@@ -1,9 +1,12 @@
 //! The authority's part in enrolment: it makes and revokes issuers and tokens, and revokes enrolled
 //! nodes by id.
 
-use std::{path::Path, time::SystemTime};
+use std::{cmp::Reverse, path::Path, time::SystemTime};
 
-use rcgen::{BasicConstraints, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose};
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, IsCa,
+    KeyUsagePurpose,
+};
 
 use super::{
     Authority,
@@ -50,6 +53,7 @@ impl Authority {
         if self.allows_issuers() {
             return Ok(false);
         }
+
         let certificate = self.current.with_room_for_issuers(&self.cluster)?;
         let old = std::mem::replace(&mut self.current.certificate, certificate);
         self.dropped.push(old);
@@ -100,53 +104,60 @@ impl Authority {
         grants: &Grants,
     ) -> Result<Issuer, Error> {
         if let Some(reason) = zone_fault(name) {
-            return Err(fault(
-                "the issuer's name",
-                reason,
-                "use 1 to 64 of A-Z a-z 0-9 . _ -",
-            ));
+            let remedy = "use 1 to 64 of A-Z a-z 0-9 . _ -";
+            return Err(fault("the issuer's name", reason, remedy));
         }
+
         if let Some(reason) = address_fault(address) {
             let remedy =
                 "use the HOST:PORT at which nodes reach the issuer, such as issuer.example:7947";
-            return Err(fault(
-                format!("address {}", shown::quoted(address)),
-                reason,
-                remedy,
-            ));
+            let label = format!("address {}", shown::quoted(address));
+            return Err(fault(label, reason, remedy));
         }
+
         if !self.allows_issuers() {
-            return Err(fault(
-                "the authority's certificate",
-                "it allows no issuer below it (pathlen:0)",
-                ALLOW_ISSUERS,
-            ));
+            let label = "the authority's certificate";
+            let reason = "it allows no issuer below it (pathlen:0)";
+            return Err(fault(label, reason, ALLOW_ISSUERS));
         }
+
+        let params = self.issuer_params(name, address, validity)?;
+        let key = new_key()?;
+        let certificate = self.current.certify(&params, &key, grants)?;
+        let issuer = Issuer::new(certificate, key, "the new issuer")?;
+
+        // The root revokes its nodes, so this list stays empty. It satisfies `tls.crl-required`.
+        let list = Revocations::sign(&issuer.signer(), 0, Vec::new())?.list;
+
+        let der = issuer.certificate().clone();
+        let pem = [pem::certificates_pem([&der]), pem::lists_pem([&list[..]])].concat();
+        let record = OtherRecord { der, pem };
+        self.ledger().add_other(ISSUERS, serial_of(&params), record);
+
+        Ok(issuer)
+    }
+
+    fn issuer_params(
+        &self,
+        name: &str,
+        address: &str,
+        validity: Validity,
+    ) -> Result<CertificateParams, Error> {
         let mut params = parameters(self.within_life(validity)?)?;
+
+        // The subject is unique, because lists are matched to their issuers by name.
         let serial = serial_of(&params);
-        // Unique, because lists are matched to their issuers by name.
-        params.distinguished_name = common_name(format!("phalanx issuer {serial}"));
-        SubjectMarks::put(
-            &mut params.distinguished_name,
-            &[("address", address.into())],
-        );
-        params.subject_alt_names = vec![uri(&format!("spiffe://{}/issuer/{name}", self.cluster))?];
+        let mut subject = common_name(format!("phalanx issuer {serial}"));
+        SubjectMarks::put(&mut subject, &[("address", address.into())]);
+        params.distinguished_name = subject;
+
+        let spiffe_id = format!("spiffe://{}/issuer/{name}", self.cluster);
+        params.subject_alt_names = vec![uri(&spiffe_id)?];
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.use_authority_key_identifier_extension = true; // RFC 5280 §4.2.1.1
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = new_key()?;
-        let issuer = Issuer::new(
-            self.current.certify(&params, &key, grants)?,
-            key,
-            "the new issuer",
-        )?;
-        // The root revokes its nodes, so this list stays empty. It satisfies `tls.crl-required`.
-        let list = Revocations::sign(&issuer.signer(), 0, Vec::new())?.list;
-        let der = issuer.certificate().clone();
-        let pem = [pem::certificates_pem([&der]), pem::lists_pem([&list[..]])].concat();
-        self.ledger()
-            .add_other(ISSUERS, serial, OtherRecord { der, pem });
-        Ok(issuer)
+
+        Ok(params)
     }
 
     /// Returns the issuers on record, sorted by name and then by age.
@@ -160,12 +171,14 @@ impl Authority {
             .iter()
             .filter_map(|record| self.describe_issuer(record))
             .collect();
+
         issuers.cold_sort_by(|a, b| (&a.name, a.not_after).cmp(&(&b.name, b.not_after)));
         issuers
     }
 
     fn describe_issuer(&self, record: &OtherRecord) -> Option<IssuerInfo> {
         let (info, parsed) = IssuerInfo::read(&record.der).ok()?;
+
         let under_old_root = self.is_old_root(&parsed.issuer);
         Some(IssuerInfo {
             standing: self.standing_of(&parsed),
@@ -207,18 +220,18 @@ impl Authority {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn write_crl_with_issuers(&self, path: impl AsRef<Path>) -> Result<(), Error> {
-        let mut all = self.crl_pem();
+        let mut crl_pem = self.crl_pem();
+
         let records = self.ledger().others(ISSUERS);
         for record in records {
-            if self
-                .describe_issuer(&record)
-                .is_some_and(|issuer| issuer.standing == Standing::Valid)
-            {
+            let issuer = self.describe_issuer(&record);
+            if issuer.is_some_and(|issuer| issuer.standing == Standing::Valid) {
                 let lists = pem::revocation_lists(&record.pem, "the record of an issuer")?;
-                all.extend(pem::lists_pem(lists.iter().map(AsRef::as_ref)));
+                crl_pem.extend(pem::lists_pem(lists.iter().map(AsRef::as_ref)));
             }
         }
-        file::write(path.as_ref(), "revocation list", all, false)
+
+        file::write(path.as_ref(), "revocation list", crl_pem, false)
     }
 }
 
@@ -226,9 +239,8 @@ impl Issuer {
     /// Signs an empty revocation list, in DER. It has the lowest number, so the list on record at
     /// the authority replaces it.
     pub(crate) fn empty_list(&self) -> Result<Vec<u8>, Error> {
-        Ok(Revocations::sign_numbered(&self.signer(), 1, Vec::new())?
-            .list
-            .to_vec())
+        let revocations = Revocations::sign_numbered(&self.signer(), 1, Vec::new())?;
+        Ok(revocations.list.to_vec())
     }
 }
 
@@ -237,105 +249,120 @@ impl Authority {
     /// Makes a token, with which a host gets its first certificate from an issuer.
     ///
     /// # Errors
-    /// Returns [`Error::Identity`] if the terms are invalid, or no valid issuer on record has the
-    /// grants. Like [`Authority::issue`], it refuses to give a node or a group fewer grants than it
-    /// has.
+    /// Returns [`Error::Identity`] if the parameters are invalid, or no valid issuer on record has
+    /// the grants. Like [`Authority::issue`], it refuses to give a node or a group fewer grants
+    /// than it has.
     ///
     /// # Examples
     /// See [`Token`].
-    pub fn create_token(&self, terms: &TokenTerms) -> Result<Token, Error> {
+    pub fn create_token(&self, params: &TokenTerms) -> Result<Token, Error> {
         let now = clock::wall_now();
-        let mut marks = terms.marks()?;
-        let issuers = self.issuers_for(terms)?;
-        let mut since = seconds(now);
-        if let Some(node) = terms.node_id() {
-            self.refuse_demotion(node, terms.grants())?;
-            // A revocation in this very second must not end the new token.
-            let revoked = self
-                .roots()
-                .filter_map(|root| root.revoked_at(&entry_of_node(node.as_str())));
-            since = revoked.map(|at| at + 1).fold(since, i64::max);
-            marks.push(("issuer", issuers[0].serial.clone()));
+        let mut attributes = params.marks()?;
+        let issuers = self.issuers_for(params)?;
+
+        let created_at = if let Some(node) = params.node_id() {
+            self.refuse_demotion(node, params.grants())?;
+            attributes.push(("issuer", issuers[0].serial.clone()));
+            self.after_node_revocation(node, seconds(now))
         } else {
-            self.refuse_group_demotion(terms.name(), terms.grants())?;
-            since = self.after_recent_revocations(since);
-        }
-        marks.push(("since", since.to_string()));
+            self.refuse_group_demotion(params.name(), params.grants())?;
+            self.after_recent_revocations(seconds(now))
+        };
+        attributes.push(("since", created_at.to_string()));
+
         let end = now
-            .checked_add(terms.lifetime())
+            .checked_add(params.lifetime())
             .unwrap_or(self.current.not_after);
-        let params = parameters(self.within_life(Validity::between(now - BACKDATED, end))?)?;
-        let serial = serial_of(&params);
-        let mut subject = rcgen::DistinguishedName::new();
-        SubjectMarks::put(&mut subject, &marks);
-        let name = format!("spiffe://{}/token/{serial}", self.cluster);
-        let params = of_leaf(
-            params,
-            &name,
-            subject,
-            &[ExtendedKeyUsagePurpose::ClientAuth],
-        )?;
+        let validity = Validity::between(now - BACKDATED, end);
+        let certificate_params = self.token_params(validity, &attributes)?;
         let key = new_key()?;
-        let der = self.current.certify(&params, &key, terms.grants())?;
+        let der = self
+            .current
+            .certify(&certificate_params, &key, params.grants())?;
+
         let pins = self
             .roots()
             .filter_map(|root| pin_of(&root.certificate))
             .collect();
         let addresses = issuers.into_iter().map(|issuer| issuer.address).collect();
         let token = Token::new(der.clone(), key.serialize_der(), pins, addresses)?;
-        self.ledger().add_other(
-            TOKENS,
-            serial,
-            OtherRecord {
-                pem: pem::certificates_pem([&der]),
-                der,
-            },
-        );
+
+        let serial = serial_of(&certificate_params);
+        let pem = pem::certificates_pem([&der]);
+        let record = OtherRecord { der, pem };
+        self.ledger().add_other(TOKENS, serial, record);
+
         Ok(token)
     }
 
-    /// Dates a group's token after the revocations of this very second, so that it readmits their
-    /// hosts. The lists name nodes by hashes, so the entries of one group cannot be told from the
-    /// others.
+    fn token_params(
+        &self,
+        validity: Validity,
+        attributes: &[(&'static str, String)],
+    ) -> Result<CertificateParams, Error> {
+        let params = parameters(self.within_life(validity)?)?;
+
+        let mut subject = DistinguishedName::new();
+        SubjectMarks::put(&mut subject, attributes);
+
+        let serial = serial_of(&params);
+        let name = format!("spiffe://{}/token/{serial}", self.cluster);
+        let purposes = [ExtendedKeyUsagePurpose::ClientAuth];
+        of_leaf(params, &name, subject, &purposes)
+    }
+
+    /// Dates a node's token after the revocation of its id, so that a revocation in the current
+    /// second does not invalidate the new token.
+    fn after_node_revocation(&self, node: &NodeId, now: i64) -> i64 {
+        self.roots()
+            .filter_map(|root| root.revoked_at(&entry_of_node(node.as_str())))
+            .map(|revoked_at| revoked_at + 1)
+            .fold(now, i64::max)
+    }
+
+    /// Dates a group's token after the revocations of the current second, so that it readmits their
+    /// hosts. The lists name nodes by hashes, so the entries of one group cannot be distinguished
+    /// from the others.
     fn after_recent_revocations(&self, now: i64) -> i64 {
         // A revocation is ahead of the clock if it followed such a token. One that is far ahead had
         // a wrong clock.
         let recent = now..now + 60;
-        let mut since = now;
+
+        let mut created_at = now;
         for root in self.roots() {
-            let revocations = root.revocations();
-            let dates = revocations
-                .revoked
-                .iter()
-                .map(|(_, at)| *at)
-                .filter(|at| recent.contains(at));
-            since = dates.map(|at| at + 1).fold(since, i64::max);
+            for (_, revoked_at) in &root.revocations().revoked {
+                if recent.contains(revoked_at) {
+                    created_at = created_at.max(revoked_at + 1);
+                }
+            }
         }
-        since
+        created_at
     }
 
-    /// The issuers for a new token, never none. A token for one node is valid only at the first.
+    /// The issuers for a new token, at least one. A token for one node is valid only at the first.
     fn issuers_for(&self, params: &TokenTerms) -> Result<Vec<IssuerInfo>, Error> {
         let mut issuers = self.issuers();
         issuers.retain(|issuer| issuer.standing == Standing::Valid && !issuer.under_old_root);
-        let is_preferred =
-            |issuer: &IssuerInfo| Some(issuer.name.as_str()) == params.issuer().or(params.zone());
+
+        let preferred_name = params.issuer().or(params.zone());
         issuers.cold_sort_by_key(|issuer| {
-            (!is_preferred(issuer), std::cmp::Reverse(issuer.not_after))
+            let is_preferred = Some(issuer.name.as_str()) == preferred_name;
+            (!is_preferred, Reverse(issuer.not_after))
         });
-        match (issuers.first(), params.issuer()) {
-            (None, _) => Err(fault(
-                "token",
-                "no valid issuer is on record",
-                "make one: phalanx issuer create",
-            )),
-            (Some(first), Some(name)) if first.name != name => Err(fault(
-                format!("issuer {}", shown::quoted(name)),
-                "no valid one has that name",
-                "see phalanx issuer list",
-            )),
-            _ => with_grants_of(params, issuers),
+
+        let Some(first) = issuers.first() else {
+            let reason = "no valid issuer is on record";
+            return Err(fault("token", reason, "make one: phalanx issuer create"));
+        };
+        if let Some(name) = params.issuer()
+            && first.name != name
+        {
+            let label = format!("issuer {}", shown::quoted(name));
+            let reason = "no valid one has that name";
+            return Err(fault(label, reason, "see phalanx issuer list"));
         }
+
+        with_grants_of(params, issuers)
     }
 
     /// Returns the tokens on record, oldest first. The authority does not know which were used.
@@ -349,12 +376,14 @@ impl Authority {
             .iter()
             .filter_map(|record| self.describe_token(record))
             .collect();
+
         tokens.cold_sort_by_key(|token| token.since);
         tokens
     }
 
     fn describe_token(&self, record: &OtherRecord) -> Option<TokenInfo> {
         let (info, parsed) = TokenInfo::read(&record.der).ok()?;
+
         let under_old_root = self.is_old_root(&parsed.issuer);
         Some(TokenInfo {
             standing: self.standing_of(&parsed),
@@ -389,6 +418,7 @@ impl Authority {
     pub fn revoke_token_with_nodes(&self, serial: &str) -> Result<(), Error> {
         let serial = self.revoke_other(TOKENS, serial, "see phalanx token list")?;
         let entries = [entry_of_nodes_of(&serial)];
+
         // Its nodes may have renewed under the other root since.
         for root in self.roots() {
             root.revoke(&entries)?;
@@ -413,14 +443,15 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn revoke_id(&self, node: &NodeId) -> Result<(), Error> {
-        // A token's date is ahead if it followed a revocation at once, or if the clock was set
-        // back.
+        // A token's date is ahead of the clock if the token immediately followed a revocation, or
+        // if the clock was set back.
         let token_dates = self
             .tokens()
             .into_iter()
             .filter(|token| token.may_enrol(node))
             .map(|token| token.since);
         let revoked_at = seconds(token_dates.fold(clock::wall_now(), SystemTime::max));
+
         for root in self.roots() {
             root.revoke_as_of(&entry_of_node(node.as_str()), revoked_at)?;
         }
@@ -429,19 +460,19 @@ impl Authority {
 
     /// Revokes an issuer or a token, and returns its serial number in normal form.
     fn revoke_other(&self, kind: &str, serial: &str, remedy: &str) -> Result<String, Error> {
-        let wanted = ledger::serial(serial);
+        let normalised = ledger::serial(serial);
         let records = self.ledger().others(kind);
-        let mut all = records
+        let certificate = records
             .iter()
-            .filter_map(|record| x509::facts(&record.der).ok());
-        let Some(parsed) = all.find(|parsed| Some(&parsed.serial) == wanted.as_ref()) else {
+            .filter_map(|record| x509::facts(&record.der).ok())
+            .find(|parsed| Some(&parsed.serial) == normalised.as_ref());
+
+        let Some(parsed) = certificate else {
             let label = format!("serial number {:?}", shown::beginning(serial, 64));
-            return Err(fault(
-                label,
-                format!("none of this authority's {kind} has it"),
-                remedy,
-            ));
+            let reason = format!("none of this authority's {kind} has it");
+            return Err(fault(label, reason, remedy));
         };
+
         if let Some(root) = self.root_named(&parsed.issuer) {
             root.revoke(std::slice::from_ref(&parsed.serial_number))?;
         }
@@ -453,13 +484,14 @@ impl Authority {
     }
 }
 
-/// Keeps the issuers that have a token's grants. The issuer that the terms name must be among them.
+/// Keeps the issuers that have a token's grants. An issuer that `params` names must be among them.
 fn with_grants_of(
     params: &TokenTerms,
     mut issuers: Vec<IssuerInfo>,
 ) -> Result<Vec<IssuerInfo>, Error> {
     let grants = params.grants();
     issuers.retain(|issuer| issuer.grants.covers(grants));
+
     let reason = match (issuers.first(), params.issuer()) {
         (None, _) => format!("no valid issuer may grant {grants}"),
         (Some(first), Some(name)) if first.name != name => {

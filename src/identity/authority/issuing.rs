@@ -89,6 +89,7 @@ impl Authority {
             let remedy = "use 1 to 64 of A-Z a-z 0-9 . _ -, or issue certificates that pin no zone";
             return Err(fault(format!("zone of node {node}"), reason, remedy));
         }
+
         self.ledger().pin_zone(node.clone(), zone.map(Into::into));
         Ok(())
     }
@@ -183,7 +184,11 @@ impl Authority {
         let name = self.name(Some(node.clone()));
         let replaced = self.ledger().newest(&name).cloned();
         let grants = self.next_grants(Some(node), replaced.as_ref());
-        let validity = replaced.map_or(validity, |leaf| self.after(&leaf, validity));
+        let validity = match &replaced {
+            Some(leaf) => self.after(leaf, validity),
+            None => validity,
+        };
+
         self.certify(&key, &name, validity, &grants)
     }
 
@@ -214,14 +219,13 @@ impl Authority {
         if validity.not_after <= end {
             return Ok(validity);
         }
+
         let label = "the authority's certificate";
         if now > end {
-            return Err(fault(
-                label,
-                format!("it expired at {}", x509::written(end)),
-                "make a new authority",
-            ));
+            let reason = format!("it expired at {}", x509::written(end));
+            return Err(fault(label, reason, "make a new authority"));
         }
+
         if validity.not_before > end {
             let begin = x509::written(validity.not_before);
             let reason = format!(
@@ -232,6 +236,7 @@ impl Authority {
                 "choose an earlier time, or first move to another root: phalanx ca rotate begin";
             return Err(fault(label, reason, remedy));
         }
+
         Ok(Validity {
             not_after: end,
             ..validity
@@ -245,12 +250,14 @@ impl Authority {
         if self.standing(leaf) != Standing::Valid {
             return validity;
         }
+
         Validity {
             not_after: validity.not_after.max(leaf.not_after + SECOND),
             ..validity
         }
     }
 
+    /// The name for a node's next certificate, or for one that nodes share.
     pub(super) fn name(&self, node: Option<NodeId>) -> SpiffeName {
         self.ledger().next_name(&self.cluster, node)
     }
@@ -265,7 +272,8 @@ impl Authority {
         name: &SpiffeName,
         validity: Validity,
     ) -> Result<Identity, Error> {
-        self.issue_with(name, validity, &self.next_grants(name.node.as_ref(), None))
+        let grants = self.next_grants(name.node.as_ref(), None);
+        self.issue_with(name, validity, &grants)
     }
 
     pub(super) fn issue_with(
@@ -276,6 +284,7 @@ impl Authority {
     ) -> Result<Identity, Error> {
         let key = new_key()?;
         let certificate = self.certify(&key, name, validity, grants)?;
+
         let secret = PrivateKeyDer::Pkcs8(key.serialize_der().into());
         let labels = Labels {
             ca: "the authority's certificate".into(),
@@ -283,13 +292,10 @@ impl Authority {
             key: format!("the key of {name}"),
         };
         let roots = self.roots().map(|root| root.certificate.clone()).collect();
-        let identity = Identity::from_key(
-            roots,
-            vec![certificate.leaf.der],
-            Key::of_bytes(secret, &labels.key)?,
-            None,
-            &labels,
-        )?;
+        let chain = vec![certificate.leaf.der];
+        let key = Key::of_bytes(secret, &labels.key)?;
+        let identity = Identity::from_key(roots, chain, key, None, &labels)?;
+
         identity.with_lists(&self.lists_in_use(), "the authority's revocation list")
     }
 
@@ -303,19 +309,20 @@ impl Authority {
         if let Some(node) = &name.node {
             self.refuse_demotion(node, grants)?;
         }
+
         let validity = self.ledger().with_unique_start(name, validity);
         let mut params = parameters(validity)?;
-        params.not_after = moment(self.within_life(validity)?.not_after)?;
+        let capped = self.within_life(validity)?;
+        params.not_after = moment(capped.not_after)?;
         let params = make::of_node(params, name, DistinguishedName::new())?;
+
         let der = self.current.certify(&params, key, grants)?;
         let leaf = Leaf::read(der).map_err(|reason| {
-            fault(
-                format!("the certificate of {name}"),
-                reason,
-                "choose another name",
-            )
+            let label = format!("the certificate of {name}");
+            fault(label, reason, "choose another name")
         })?;
         self.ledger().add(leaf.clone());
+
         let crl_pem = lists_pem(self.lists_in_use().iter().map(AsRef::as_ref));
         Ok(Certificate {
             leaf,
@@ -326,10 +333,10 @@ impl Authority {
 
     /// The lists that revoke anything.
     fn lists_in_use(&self) -> Vec<CertificateRevocationListDer<'static>> {
-        let lists = self.roots().map(Root::revocations);
-        lists
-            .filter(|list| !list.revoked.is_empty())
-            .map(|list| list.list.clone())
+        self.roots()
+            .map(Root::revocations)
+            .filter(|revocations| !revocations.revoked.is_empty())
+            .map(|revocations| revocations.list.clone())
             .collect()
     }
 }

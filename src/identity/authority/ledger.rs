@@ -1,22 +1,22 @@
-//! An authority's record of issued certificates: one public file each, named by serial number.
-//! Those of nodes are in `issued/`. Issuers and tokens have directories of their own, which older
-//! versions do not read.
+//! An authority's record of issued certificates: one public file each, named by serial number. The
+//! certificates of nodes are in `issued/`. Issuers and tokens have directories of their own, which
+//! older versions do not read.
 
 use std::{
     collections::BTreeMap,
-    fmt, fs,
+    fmt, fs, io,
     path::Path,
     time::{Duration, SystemTime},
 };
 
 use rustls::pki_types::CertificateDer;
 
-use super::make::{Validity, seconds};
+use super::make::{Validity, public_file, seconds};
 use crate::{
     Error, Grants, NodeId,
     identity::{
         SpiffeName,
-        file::{self, Draft, PEM_LEN_MAX, fault, named},
+        file::{self, PEM_LEN_MAX, fault, named},
         pem, x509,
     },
     util::small_map::SmallMap,
@@ -109,10 +109,10 @@ impl Leaf {
     pub(super) fn read(der: CertificateDer<'static>) -> Result<Self, String> {
         let name = SpiffeName::from_certificate(&der)?;
         let parsed = x509::facts(&der)?;
-        let raw_serial = webpki::EndEntityCert::try_from(&der)
-            .map_err(|error| error.to_string())?
-            .serial()
-            .to_vec();
+        let end_entity =
+            webpki::EndEntityCert::try_from(&der).map_err(|error| error.to_string())?;
+        let raw_serial = end_entity.serial().to_vec();
+
         let x509::Facts {
             serial,
             issuer,
@@ -137,7 +137,7 @@ impl Leaf {
 /// The certificates issued so far.
 #[derive(Clone, Default)]
 pub(super) struct IssueLedger {
-    /// By serial number.
+    /// The certificates of nodes, by serial number.
     leaves: BTreeMap<String, Leaf>,
     /// Zones for nodes' next certificates, overriding those of their newest ones.
     zones: BTreeMap<NodeId, Option<String>>,
@@ -160,34 +160,34 @@ impl IssueLedger {
     pub(super) fn load(dir: &Path) -> Result<Self, Error> {
         let mut ledger = Self::default();
         for kind in [DIR, ISSUERS, TOKENS] {
-            let dir = dir.join(kind);
-            let unreadable = |source| {
-                Error::file(
-                    "read",
-                    &dir,
-                    source,
-                    "let the user this process runs as read it",
-                )
-            };
-            let entries = match fs::read_dir(&dir) {
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-                entries => entries.map_err(unreadable)?,
-            };
-            for entry in entries {
-                let path = entry.map_err(unreadable)?.path();
-                // Skips the `.tmp` files of interrupted writes.
-                if path.extension().is_some_and(|extension| extension == "pem") {
-                    ledger.read(kind, &path)?;
-                }
-            }
+            ledger.read_dir(kind, &dir.join(kind))?;
         }
         Ok(ledger)
+    }
+
+    fn read_dir(&mut self, kind: &'static str, dir: &Path) -> Result<(), Error> {
+        let entries = match fs::read_dir(dir) {
+            Ok(entries) => entries,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(unreadable_dir(dir, error)),
+        };
+
+        for entry in entries {
+            let path = entry.map_err(|error| unreadable_dir(dir, error))?.path();
+
+            // Skips the `.tmp` files of interrupted writes.
+            if path.extension().is_some_and(|extension| extension == "pem") {
+                self.read(kind, &path)?;
+            }
+        }
+        Ok(())
     }
 
     fn read(&mut self, kind: &'static str, path: &Path) -> Result<(), Error> {
         let label = named("issued certificate", path);
         let pem = file::read(path, "issued certificate", PEM_LEN_MAX)?;
         let der = pem::certificates(&pem, &label)?.swap_remove(0);
+
         let remedy = "restore it from a backup, or move it away: it then counts as never issued";
         if kind == DIR {
             let leaf = Leaf::read(der).map_err(|reason| fault(label, reason, remedy))?;
@@ -196,6 +196,7 @@ impl IssueLedger {
             let parsed = x509::facts(&der).map_err(|reason| fault(label, reason, remedy))?;
             self.add_other(kind, parsed.serial, OtherRecord { der, pem });
         }
+
         Ok(())
     }
 
@@ -215,6 +216,7 @@ impl IssueLedger {
         if let Some(node) = &leaf.name.node {
             self.grants.remove(node);
         }
+
         self.leaves.insert(leaf.serial.clone(), leaf);
     }
 
@@ -228,17 +230,18 @@ impl IssueLedger {
 
     /// The name for a node's next certificate, or for one that nodes share.
     pub(super) fn next_name(&self, cluster: &str, node: Option<NodeId>) -> SpiffeName {
-        let name = SpiffeName {
+        let mut name = SpiffeName {
             cluster: cluster.into(),
             zone: None,
             node,
         };
-        let pinned = name.node.as_ref().and_then(|node| self.zones.get(node));
-        let last = || self.newest(&name).and_then(|leaf| leaf.name.zone.clone());
-        SpiffeName {
-            zone: pinned.cloned().unwrap_or_else(last),
-            ..name
-        }
+
+        let pinned_zone = name.node.as_ref().and_then(|node| self.zones.get(node));
+        name.zone = match pinned_zone {
+            Some(zone) => zone.clone(),
+            None => self.newest(&name).and_then(|leaf| leaf.name.zone.clone()),
+        };
+        name
     }
 
     pub(super) fn pin_zone(&mut self, node: NodeId, zone: Option<String>) {
@@ -264,20 +267,25 @@ impl IssueLedger {
     /// shares it. Certificates have no finer resolution, and the newest must be identifiable.
     pub(super) fn with_unique_start(&self, name: &SpiffeName, validity: Validity) -> Validity {
         const SECOND: Duration = Duration::from_secs(1);
-        let mut later = validity;
-        while later.not_before + SECOND <= later.not_after
-            && self.iter().any(|leaf| {
-                leaf.name.is_same_node(name)
-                    && seconds(leaf.not_before) == seconds(later.not_before)
-            })
+
+        let mut delayed = validity;
+        while delayed.not_before + SECOND <= delayed.not_after
+            && self.has_start(name, delayed.not_before)
         {
-            later.not_before += SECOND;
+            delayed.not_before += SECOND;
         }
-        later
+        delayed
     }
 
-    /// Writes the records that `dir` lacks. Files are only added, so concurrent issuers lose
-    /// nothing.
+    /// Whether a certificate of the node begins in the same second as `start`.
+    fn has_start(&self, name: &SpiffeName, start: SystemTime) -> bool {
+        self.iter()
+            .filter(|leaf| leaf.name.is_same_node(name))
+            .any(|leaf| seconds(leaf.not_before) == seconds(start))
+    }
+
+    /// Writes the records that are missing from `dir`. Files are only added, so concurrent issuers
+    /// lose nothing.
     pub(super) fn write_to(&self, dir: &Path) -> Result<(), Error> {
         let to_pem = |leaf: &Leaf| pem::encode("CERTIFICATE", &leaf.der).into_bytes();
         let leaves = self
@@ -288,6 +296,7 @@ impl IssueLedger {
             .others
             .iter()
             .map(|((kind, serial), record)| (*kind, serial, record.pem.clone()));
+
         let mut missing = SmallMap::<_, Vec<_>>::new();
         for (kind, serial, bytes) in leaves.chain(enrolment_records) {
             let name = format!("{serial}.pem");
@@ -295,19 +304,22 @@ impl IssueLedger {
                 missing.entry(kind).or_default().push((name, bytes));
             }
         }
+
         for (kind, files) in &missing {
-            let drafts: Vec<_> = files
+            let pending_files: Vec<_> = files
                 .iter()
-                .map(|(name, bytes)| Draft {
-                    name,
-                    bytes: bytes.clone(),
-                    secret: false,
-                })
+                .map(|(name, bytes)| public_file(name, bytes.clone()))
                 .collect();
-            file::write_all(&dir.join(kind), &drafts)?;
+            file::write_all(&dir.join(kind), &pending_files)?;
         }
+
         Ok(())
     }
+}
+
+pub(super) fn unreadable_dir(dir: &Path, source: io::Error) -> Error {
+    let remedy = "let the user this process runs as read it";
+    Error::file("read", dir, source, remedy)
 }
 
 /// Whether a file is a ledger record: named by its serial number, in a directory called `issued`.
@@ -315,13 +327,11 @@ pub(super) fn is_record(path: &Path) -> bool {
     let Ok(real_path) = fs::canonicalize(path) else {
         return false;
     };
-    if real_path
-        .parent()
-        .and_then(Path::file_name)
-        .is_none_or(|name| name != DIR)
-    {
+    let parent_name = real_path.parent().and_then(Path::file_name);
+    if parent_name.is_none_or(|name| name != DIR) {
         return false;
     }
+
     let Some(name) = path.file_stem() else {
         return false;
     };
@@ -332,7 +342,8 @@ pub(super) fn is_record(path: &Path) -> bool {
 fn serial_in(path: &Path) -> Option<String> {
     let text = file::read(path, "certificate", PEM_LEN_MAX).ok()?;
     let certificates = pem::certificates(&text, "").ok()?;
-    Some(x509::facts(certificates.first()?).ok()?.serial)
+    let parsed = x509::facts(certificates.first()?).ok()?;
+    Some(parsed.serial)
 }
 
 /// Normalises a serial number: `4F:0A` and `0x4f0a` become `4f0a`.
@@ -342,7 +353,8 @@ pub(super) fn serial(text: &str) -> Option<String> {
         .strip_prefix("0x")
         .unwrap_or(&text)
         .trim_start_matches('0');
-    let is_serial =
-        !digits.is_empty() && digits.len() <= 40 && digits.bytes().all(|c| c.is_ascii_hexdigit());
+
+    let has_valid_len = (1..=40).contains(&digits.len());
+    let is_serial = has_valid_len && digits.bytes().all(|c| c.is_ascii_hexdigit());
     is_serial.then(|| digits.to_owned())
 }

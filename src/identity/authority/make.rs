@@ -1,5 +1,5 @@
-//! Building blocks of an authority's certificates and lists: validity, serial numbers, names and
-//! keys.
+//! Building blocks of an authority's certificates and lists: validity, serial numbers, names, keys
+//! and files.
 
 use std::{
     path::Path,
@@ -17,7 +17,7 @@ use crate::{
     Error,
     identity::{
         crypto::provider,
-        file::{self, PEM_LEN_MAX, fault, named},
+        file::{self, Draft, PEM_LEN_MAX, fault, named},
         pem,
         spiffe::SpiffeName,
         x509,
@@ -34,8 +34,8 @@ pub(super) const LIFE_DAYS: u32 = 90;
 const DAYS_MAX: u32 = 3_000_000;
 /// How far back validity begins, for hosts whose clocks run behind.
 pub(in crate::identity) const BACKDATED: Duration = Duration::from_secs(300);
-/// A lifetime is shortened by up to this fraction, so that a fleet issued together does not expire
-/// together.
+/// A lifetime is shortened by up to itself divided by this number, so that a fleet issued together
+/// does not expire together.
 const JITTER_PART: u32 = 10;
 
 /// The validity period of a certificate.
@@ -96,6 +96,7 @@ impl Validity {
         let validity = Self::days(days);
         let jitter_max = (DAY * days.min(DAYS_MAX) / JITTER_PART).as_secs();
         let jitter = Duration::from_secs(clock::entropy() % (jitter_max + 1));
+
         Self {
             not_after: validity.not_after - jitter,
             ..validity
@@ -107,19 +108,19 @@ impl Validity {
 /// public key.
 pub(in crate::identity) fn parameters(validity: Validity) -> Result<CertificateParams, Error> {
     if validity.not_after < validity.not_before {
-        return Err(fault(
-            "validity",
-            "it ends before it begins",
-            "swap its start and end",
-        ));
+        let reason = "it ends before it begins";
+        return Err(fault("validity", reason, "swap its start and end"));
     }
+
     let mut params = CertificateParams::default();
     params.not_before = moment(validity.not_before)?;
     params.not_after = moment(validity.not_after)?;
-    // Positive and of fixed length: the highest bit is clear, the next is set.
+
+    // The serial number is positive and of fixed length: the highest bit is clear, the next is set.
     let mut serial = random::<16>()?;
     serial[0] = serial[0] & 0x7f | 0x40;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
+
     Ok(params)
 }
 
@@ -163,10 +164,8 @@ pub(in crate::identity) fn serial_of(params: &CertificateParams) -> String {
 /// A unique name for a root. Issuers are found by name, so equal names would be confused during a
 /// rotation.
 pub(in crate::identity) fn distinguished_name() -> Result<DistinguishedName, Error> {
-    Ok(common_name(format!(
-        "phalanx CA {}",
-        x509::hex(&random::<8>()?)
-    )))
+    let suffix = x509::hex(&random::<8>()?);
+    Ok(common_name(format!("phalanx CA {suffix}")))
 }
 
 pub(in crate::identity) fn common_name(text: String) -> DistinguishedName {
@@ -182,7 +181,10 @@ pub(in crate::identity) fn new_key() -> Result<KeyPair, Error> {
 /// Reads the only key of a file that only its owner may read. `kind` labels the file in errors.
 pub(in crate::identity) fn read_key_pair(path: &Path, kind: &str) -> Result<KeyPair, Error> {
     let label = named(kind, path);
-    let secret = pem::private_key(&file::read_secret(path, kind, PEM_LEN_MAX)?, &label)?;
+    let text = file::read_secret(path, kind, PEM_LEN_MAX)?;
+    let secret = pem::private_key(&text, &label)?;
+    drop(text);
+
     key_pair(&secret, &label)
 }
 
@@ -191,22 +193,35 @@ pub(in crate::identity) fn key_pair(
     label: &str,
 ) -> Result<KeyPair, Error> {
     KeyPair::try_from(secret).map_err(|error| {
-        fault(
-            label,
-            format!("it cannot be used ({error})"),
-            "use a P-256 key, or restore it from a backup",
-        )
+        let reason = format!("it cannot be used ({error})");
+        let remedy = "use a P-256 key, or restore it from a backup";
+        fault(label, reason, remedy)
     })
+}
+
+/// A file that other users may read.
+pub(in crate::identity) fn public_file(name: &str, bytes: Vec<u8>) -> Draft<'_> {
+    Draft {
+        name,
+        bytes,
+        secret: false,
+    }
+}
+
+/// A file that only its owner may read.
+pub(in crate::identity) fn secret_file(name: &str, bytes: Vec<u8>) -> Draft<'_> {
+    Draft {
+        name,
+        bytes,
+        secret: true,
+    }
 }
 
 fn random<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
     provider().secure_random.fill(&mut bytes).map_err(|_| {
-        fault(
-            "random number",
-            "the system gives none",
-            "check the system's random source",
-        )
+        let remedy = "check the system's random source";
+        fault("random number", "the system gives none", remedy)
     })?;
     Ok(bytes)
 }
@@ -219,26 +234,25 @@ pub(in crate::identity) fn uri(name: &str) -> Result<SanType, Error> {
 
 /// Converts a time for rcgen, truncated to seconds.
 pub(in crate::identity) fn moment(time: SystemTime) -> Result<OffsetDateTime, Error> {
-    let out_of_range = || {
-        fault(
-            "validity",
-            "it leaves the years 1970 to 9999",
-            "choose a time in between",
-        )
+    let Ok(since_epoch) = time.duration_since(UNIX_EPOCH) else {
+        return Err(out_of_range());
     };
-    let since = time
-        .duration_since(UNIX_EPOCH)
-        .map_err(|_| out_of_range())?;
-    let seconds = i64::try_from(since.as_secs()).map_err(|_| out_of_range())?;
+
+    let seconds = i64::try_from(since_epoch.as_secs()).map_err(|_| out_of_range())?;
     OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| out_of_range())
 }
 
-pub(in crate::identity) fn seconds(time: SystemTime) -> i64 {
-    time.duration_since(UNIX_EPOCH).map_or(0, |since| {
-        i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
-    })
+fn out_of_range() -> Error {
+    let reason = "it leaves the years 1970 to 9999";
+    fault("validity", reason, "choose a time in between")
 }
 
+pub(in crate::identity) fn seconds(time: SystemTime) -> i64 {
+    let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX)
+}
+
+/// Returns a function that wraps the cause of a failed `action` in an `Error`.
 pub(in crate::identity) fn refused<E: std::error::Error + Send + Sync + 'static>(
     action: &'static str,
 ) -> impl Fn(E) -> Error {

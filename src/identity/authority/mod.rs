@@ -104,6 +104,7 @@ impl Authority {
         let cluster = cluster_name.into();
         check_cluster_name(&cluster)?;
         let current = Root::generate(&cluster)?;
+
         Ok(Self {
             cluster,
             current,
@@ -184,8 +185,11 @@ impl Authority {
             .iter()
             .map(|leaf| self.describe(leaf))
             .collect();
+
         issued.cold_sort_by(|a, b| {
-            (&a.node_id, a.not_before, &a.serial).cmp(&(&b.node_id, b.not_before, &b.serial))
+            let a_key = (&a.node_id, a.not_before, &a.serial);
+            let b_key = (&b.node_id, b.not_before, &b.serial);
+            a_key.cmp(&b_key)
         });
         issued
     }
@@ -231,12 +235,11 @@ impl Authority {
 impl fmt::Debug for Authority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let revocations = self.current.revocations();
+        let not_after = x509::written(self.current.not_after);
+
         f.debug_struct("Authority")
             .field("cluster", &self.cluster)
-            .field(
-                "not_after",
-                &format_args!("{}", x509::written(self.current.not_after)),
-            )
+            .field("not_after", &format_args!("{not_after}"))
             .field("crl_number", &revocations.number)
             .field("revoked", &revocations.revoked.len())
             .field("rotating", &self.previous.is_some())

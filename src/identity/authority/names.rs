@@ -39,53 +39,60 @@ impl NamedSigner<'_> {
     ) -> Result<CertificateDer<'static>, Error> {
         let units: Vec<_> = grants.words().iter().map(|word| unit(word)).collect();
         if units.len() > GRANTS_MAX {
+            let reason = format!("there are {}", units.len());
             let remedy = format!("use at most {GRANTS_MAX}, or the grant operator");
-            return Err(fault(
-                "grants",
-                format!("there are {}", units.len()),
-                remedy,
-            ));
+            return Err(fault("grants", reason, remedy));
         }
-        let edit = |fields: &mut [Vec<u8>]| {
-            let [
-                _version,
-                _serial,
-                _algorithm,
-                issuer,
-                _validity,
-                subject,
-                ..,
-            ] = fields
-            else {
-                return None;
-            };
-            *issuer = self.name.into();
-            *subject = encode(SEQUENCE, &[elements(subject)?, units].concat());
-            Some(())
-        };
-        let signed = params
+
+        let draft = params
             .signed_by(key, self.issuer)
-            .and_then(|draft| self.edited(draft.der(), edit));
-        signed
+            .map_err(refused("issue a certificate"))?;
+
+        let set_names = |fields: &mut _| self.set_certificate_names(fields, units);
+        self.edited(draft.der(), set_names)
             .map(Into::into)
             .map_err(refused("issue a certificate"))
     }
 
-    /// Gives a list of this authority its exact name.
+    /// Sets a certificate's issuer to the exact name, and appends `units` to its subject.
+    fn set_certificate_names(&self, fields: &mut [Vec<u8>], units: Vec<Vec<u8>>) -> Option<()> {
+        let [
+            _version,
+            _serial,
+            _algorithm,
+            issuer,
+            _validity,
+            subject,
+            ..,
+        ] = fields
+        else {
+            return None;
+        };
+
+        *issuer = self.name.into();
+
+        let attributes = [elements(subject)?, units].concat();
+        *subject = encode(SEQUENCE, &attributes);
+        Some(())
+    }
+
+    /// Returns a revocation list of this authority, with the exact name as its issuer.
     pub(super) fn name_list(
         &self,
         list: &[u8],
     ) -> Result<CertificateRevocationListDer<'static>, Error> {
-        let edit = |fields: &mut [Vec<u8>]| {
-            let [_version, _algorithm, issuer, ..] = fields else {
-                return None;
-            };
-            *issuer = self.name.into();
-            Some(())
-        };
-        self.edited(list, edit)
+        self.edited(list, |fields| self.set_list_issuer(fields))
             .map(Into::into)
             .map_err(refused("sign the revocation list"))
+    }
+
+    fn set_list_issuer(&self, fields: &mut [Vec<u8>]) -> Option<()> {
+        let [_version, _algorithm, issuer, ..] = fields else {
+            return None;
+        };
+
+        *issuer = self.name.into();
+        Some(())
     }
 
     /// Edits the fields of the signed part (RFC 5280 §4.1, §5.1), and signs again if that changes
@@ -101,14 +108,17 @@ impl NamedSigner<'_> {
         let Ok([original, algorithm, _signature]) = <[_; 3]>::try_from(parts) else {
             return Err(CouldNotParseCertificate);
         };
+
         let mut fields = elements(&original).ok_or(CouldNotParseCertificate)?;
         edit(&mut fields).ok_or(CouldNotParseCertificate)?;
         let edited = encode(SEQUENCE, &fields);
         if edited == original {
             return Ok(der.into());
         }
-        // No unused bits.
-        let signature = encode(BIT_STRING, &[vec![0], self.issuer.key().sign(&edited)?]);
+
+        // A bit string begins with its number of unused bits.
+        let signature = self.issuer.key().sign(&edited)?;
+        let signature = encode(BIT_STRING, &[vec![0], signature]);
         Ok(encode(SEQUENCE, &[edited, algorithm, signature]))
     }
 }
@@ -116,19 +126,20 @@ impl NamedSigner<'_> {
 /// The relative name `OU=phalanx:<word>`.
 fn unit(word: &str) -> Vec<u8> {
     let value = encode(UTF8_STRING, &[PREFIX.into(), word.into()]);
-    encode(
-        SET,
-        &[encode(SEQUENCE, &[ORGANISATIONAL_UNIT.into(), value])],
-    )
+    let attribute = encode(SEQUENCE, &[ORGANISATIONAL_UNIT.into(), value]);
+    encode(SET, &[attribute])
 }
 
 /// The elements of a sequence, each with its header.
 fn elements(sequence: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let mut rest = Any::from_der(sequence).ok()?.1.data;
+    let (_, sequence) = Any::from_der(sequence).ok()?;
+    let mut rest = sequence.data;
+
     let mut elements = Vec::new();
     while !rest.is_empty() {
         let (after, _) = Any::from_der(rest).ok()?;
-        elements.push(rest[..rest.len() - after.len()].into());
+        let element_len = rest.len() - after.len();
+        elements.push(rest[..element_len].into());
         rest = after;
     }
     Some(elements)

@@ -48,11 +48,10 @@ impl Authority {
     pub fn renew_for(&self, node: &NodeId, validity: Validity) -> Result<Identity, Error> {
         let leaf = self.renewable(node)?;
         let grants = self.next_grants(Some(node), Some(&leaf));
-        self.issue_with(
-            &self.name(Some(node.clone())),
-            self.after(&leaf, validity),
-            &grants,
-        )
+        let name = self.name(Some(node.clone()));
+        let validity = self.after(&leaf, validity);
+
+        self.issue_with(&name, validity, &grants)
     }
 
     /// Renews a certificate as [`Authority::renew_for`] does, but keeps the node's key. Prefer a
@@ -76,35 +75,34 @@ impl Authority {
         validity: Validity,
     ) -> Result<Certificate, Error> {
         let leaf = self.renewable(node)?;
+
         let label = || format!("certificate {} of {}", leaf.serial, leaf.name);
         let info = x509::key_info(&leaf.der)
             .map_err(|reason| fault(label(), reason, "issue a new one"))?;
         let key = SubjectPublicKeyInfo::from_der(&info)
             .map_err(|error| fault(label(), error.to_string(), "renew it with a new key"))?;
+
         let grants = self.next_grants(Some(node), Some(&leaf));
-        self.certify(
-            &key,
-            &self.name(Some(node.clone())),
-            self.after(&leaf, validity),
-            &grants,
-        )
+        let name = self.name(Some(node.clone()));
+        let validity = self.after(&leaf, validity);
+
+        self.certify(&key, &name, validity, &grants)
     }
 
     /// The newest certificate of a node, if it is not revoked.
     fn renewable(&self, node: &NodeId) -> Result<Leaf, Error> {
         let name = self.name(Some(node.clone()));
         let label = || format!("node {node}");
-        let newest = self.ledger().newest(&name).cloned();
-        let newest =
-            newest.ok_or_else(|| fault(label(), NO_RECORD, "issue one: phalanx node issue"))?;
+
+        let Some(newest) = self.ledger().newest(&name).cloned() else {
+            return Err(fault(label(), NO_RECORD, "issue one: phalanx node issue"));
+        };
         if self.standing(&newest) == Standing::Revoked {
             let reason = format!("its certificate {} was revoked", newest.serial);
-            return Err(fault(
-                label(),
-                reason,
-                "to readmit the node, issue a new one: phalanx node issue",
-            ));
+            let remedy = "to readmit the node, issue a new one: phalanx node issue";
+            return Err(fault(label(), reason, remedy));
         }
+
         Ok(newest)
     }
 }

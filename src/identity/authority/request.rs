@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use rcgen::{CertificateParams, KeyPair, SubjectPublicKeyInfo};
 use x509_parser::{certification_request::X509CertificationRequest, prelude::FromDer};
 
-use super::make::{common_name, new_key, read_key_pair, refused};
+use super::make::{common_name, new_key, public_file, read_key_pair, refused, secret_file};
 use crate::{
     Error, NodeId,
     identity::{
         crypto::provider,
-        file::{self, Draft, PEM_LEN_MAX, fault, named},
+        file::{self, PEM_LEN_MAX, fault, named},
         pem, x509,
     },
 };
@@ -89,7 +89,8 @@ impl SigningRequest {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn with_key_file(node: &NodeId, key: impl AsRef<Path>) -> Result<Self, Error> {
-        Self::of(node, read_key_pair(key.as_ref(), "private key")?, false)
+        let key = read_key_pair(key.as_ref(), "private key")?;
+        Self::of(node, key, false)
     }
 
     fn of(node: &NodeId, key: KeyPair, is_new: bool) -> Result<Self, Error> {
@@ -98,6 +99,7 @@ impl SigningRequest {
         let request = params
             .serialize_request(&key)
             .map_err(refused("make the request"))?;
+
         Ok(Self {
             key,
             is_new,
@@ -130,29 +132,21 @@ impl SigningRequest {
             key: dir.join("key.pem"),
             csr: dir.join("node.csr"),
         };
+
         let mut files = Vec::new();
         if self.is_new {
             // A dangling symbolic link counts too.
             if paths.key.symlink_metadata().is_ok() {
                 let remedy = "name a fresh directory and swap the files once the certificate is there, or \
                               keep that key";
-                return Err(fault(
-                    named("private key", &paths.key),
-                    "it is there already",
-                    remedy,
-                ));
+                let label = named("private key", &paths.key);
+                return Err(fault(label, "it is there already", remedy));
             }
-            files.push(Draft {
-                name: "key.pem",
-                bytes: self.key.serialize_pem().into(),
-                secret: true,
-            });
+
+            files.push(secret_file("key.pem", self.key.serialize_pem().into()));
         }
-        files.push(Draft {
-            name: "node.csr",
-            bytes: self.csr_pem(),
-            secret: false,
-        });
+        files.push(public_file("node.csr", self.csr_pem()));
+
         file::write_all(dir, &files)?;
         Ok(paths)
     }
@@ -170,46 +164,51 @@ impl std::fmt::Debug for SigningRequest {
 /// untrusted.
 pub(super) fn requested_key(pem: &[u8], label: &str) -> Result<SubjectPublicKeyInfo, Error> {
     const REMEDY: &str = "make it again on the node: phalanx node csr";
+
     if pem.len() as u64 > PEM_LEN_MAX {
-        return Err(fault(
-            label,
-            format!("it has more than {PEM_LEN_MAX} bytes"),
-            REMEDY,
-        ));
+        let reason = format!("it has more than {PEM_LEN_MAX} bytes");
+        return Err(fault(label, reason, REMEDY));
     }
-    key_of(&pem::signing_request(pem, label)?).map_err(|text| fault(label, text, REMEDY))
+
+    let der = pem::signing_request(pem, label)?;
+    key_of(&der).map_err(|reason| fault(label, reason, REMEDY))
 }
 
-/// Like `requested_key`, for DER.
+/// The public key of a DER request, after checking proof of possession.
 pub(crate) fn key_of(der: &[u8]) -> Result<SubjectPublicKeyInfo, String> {
     let request = match X509CertificationRequest::from_der(der) {
         Ok(([], request)) => request,
         Ok(_) => return Err("more bytes follow the request".into()),
         Err(error) => return Err(format!("it cannot be read ({error})")),
     };
+
     let info = &request.certification_request_info;
     if let Some(weakness) = x509::key_weakness(&info.subject_pki) {
         return Err(format!("its key is {weakness}"));
     }
-    let key = &info.subject_pki.subject_public_key.data;
-    // The handshake's algorithms, so that only keys that work in a handshake are certified.
-    let proves = provider()
-        .signature_verification_algorithms
-        .all
-        .iter()
-        .any(|algorithm| {
-            is_of(info.subject_pki.raw, algorithm.public_key_alg_id().as_ref())
-                && algorithm
-                    .verify_signature(key, info.raw, &request.signature_value.data)
-                    .is_ok()
-        });
-    if !proves {
+
+    if !is_signed_by_own_key(&request) {
         return Err(
             "its signature does not match its key; whoever made it may not have that key".into(),
         );
     }
+
     SubjectPublicKeyInfo::from_der(info.subject_pki.raw)
         .map_err(|error| format!("its key is of a kind that cannot be certified ({error})"))
+}
+
+fn is_signed_by_own_key(request: &X509CertificationRequest<'_>) -> bool {
+    let info = &request.certification_request_info;
+    let key = &info.subject_pki.subject_public_key.data;
+    let signature = &request.signature_value.data;
+
+    // The handshake's algorithms are used, so that only keys that work in a handshake are
+    // certified.
+    let algorithms = provider().signature_verification_algorithms.all;
+    algorithms
+        .iter()
+        .filter(|algorithm| is_of(info.subject_pki.raw, algorithm.public_key_alg_id().as_ref()))
+        .any(|algorithm| algorithm.verify_signature(key, info.raw, signature).is_ok())
 }
 
 /// Whether a DER public key has the algorithm `id`. A mislabelled key would verify, but make a
@@ -223,6 +222,7 @@ fn is_of(key: &[u8], id: &[u8]) -> bool {
     let Ok(id_len) = u8::try_from(id.len()) else {
         return false;
     };
+
     key.get(header_len..)
         .and_then(|rest| rest.strip_prefix(&[0x30, id_len]))
         .is_some_and(|rest| rest.starts_with(id))

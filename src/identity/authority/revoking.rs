@@ -1,4 +1,4 @@
-//! Revokes node certificates, and gives out the revocation lists. Issuers and tokens are revoked in
+//! Revokes node certificates, and exports the revocation lists. Issuers and tokens are revoked in
 //! `issuers`.
 
 use std::path::Path;
@@ -40,7 +40,7 @@ impl Authority {
         Ok(())
     }
 
-    /// Revokes the first certificate of a PEM text. It must be signed by this authority, but need
+    /// Revokes the first certificate of a PEM string. It must be signed by this authority, but need
     /// not be on record.
     ///
     /// # Errors
@@ -90,19 +90,16 @@ impl Authority {
     fn revoke_leaf(&self, der: &CertificateDer<'static>, label: &str) -> Result<Leaf, Error> {
         let leaf = Leaf::read(der.clone())
             .map_err(|reason| fault(label, reason, "name a node's certificate"))?;
+
         if let Ok(parsed) = x509::facts(der)
             && let Some(origin) = parsed.marks.enrolled()
         {
-            let remedy = format!(
-                "revoke its id: phalanx node revoke {}",
-                shown::bare(origin.node)
-            );
-            return Err(fault(
-                label,
-                "an issuer made it, and would renew it",
-                remedy,
-            ));
+            let reason = "an issuer made it, and would renew it";
+            let node = shown::bare(origin.node);
+            let remedy = format!("revoke its id: phalanx node revoke {node}");
+            return Err(fault(label, reason, remedy));
         }
+
         let mut last_error = String::new();
         for root in self.roots() {
             match root.check_issued(der) {
@@ -113,6 +110,7 @@ impl Authority {
                 Err(error) => last_error = error.to_string(),
             }
         }
+
         let reason = format!("this authority did not issue it ({last_error})");
         Err(fault(label, reason, "ask the authority that did"))
     }
@@ -138,6 +136,7 @@ impl Authority {
             .filter(|leaf| leaf.name.is_same_node(&name))
             .cloned()
             .collect();
+
         if self.tokens().iter().any(|token| token.may_enrol(node)) {
             self.revoke_id(node)?;
         } else if leaves.is_empty() {
@@ -145,13 +144,19 @@ impl Authority {
                 "check the id, or revoke by its certificate: phalanx node revoke --cert FILE";
             return Err(fault(format!("node {node}"), NO_RECORD, remedy));
         }
-        let is_usable =
-            |leaf: &Leaf| self.standing(leaf) == Standing::Valid || self.has_grants_in_force(leaf);
-        leaves.retain(is_usable);
+
+        leaves.retain(|leaf| {
+            self.standing(leaf) == Standing::Valid || self.has_grants_in_force(leaf)
+        });
         for root in self.roots() {
-            let own = leaves.iter().filter(|leaf| root.is_named(&leaf.issuer));
-            root.revoke(&own.map(|leaf| leaf.raw_serial.clone()).collect::<Vec<_>>())?;
+            let serials: Vec<_> = leaves
+                .iter()
+                .filter(|leaf| root.is_named(&leaf.issuer))
+                .map(|leaf| leaf.raw_serial.clone())
+                .collect();
+            root.revoke(&serials)?;
         }
+
         Ok(leaves.iter().map(|leaf| self.describe(leaf)).collect())
     }
 
@@ -175,24 +180,22 @@ impl Authority {
     pub fn revoke_serial(&self, serial: &str) -> Result<Issued, Error> {
         let truncated = shown::beginning(serial, 64);
         let label = || format!("serial number {truncated:?}");
+
         let Some(number) = ledger::serial(serial) else {
-            return Err(fault(
-                label(),
-                "it is not a serial number",
-                "use the hexadecimal digits that phalanx node list shows",
-            ));
+            let remedy = "use the hexadecimal digits that phalanx node list shows";
+            return Err(fault(label(), "it is not a serial number", remedy));
         };
+
         let remedy = "check it with phalanx node list, or revoke by the certificate: phalanx node revoke --cert FILE";
         let Some(leaf) = self.ledger().get(&number).cloned() else {
-            return Err(fault(label(), "this authority has no record of it", remedy));
+            let reason = "this authority has no record of it";
+            return Err(fault(label(), reason, remedy));
         };
         let Some(root) = self.root_named(&leaf.issuer) else {
-            return Err(fault(
-                label(),
-                "its root was dropped, nobody trusts it any more",
-                remedy,
-            ));
+            let reason = "its root was dropped, nobody trusts it any more";
+            return Err(fault(label(), reason, remedy));
         };
+
         root.revoke(std::slice::from_ref(&leaf.raw_serial))?;
         Ok(self.describe(&leaf))
     }

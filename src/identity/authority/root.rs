@@ -60,12 +60,14 @@ impl Root {
         // An authority's own name is the trust domain (SPIFFE X.509-SVID §2); `load` finds the
         // cluster there.
         params.subject_alt_names = vec![uri(&format!("spiffe://{cluster}"))?];
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1)); // room for issuers
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1)); // allows issuers below it
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+
         let key = new_key()?;
         let certificate = params
             .self_signed(&key)
             .map_err(refused("make the authority's certificate"))?;
+
         Self::assemble(certificate.der().clone(), key, |issuer| {
             Revocations::sign(issuer, 0, Vec::new())
         })
@@ -86,19 +88,18 @@ impl Root {
         key: KeyPair,
         make_revocations: impl FnOnce(&NamedSigner<'_>) -> Result<Revocations, Error>,
     ) -> Result<Self, Error> {
-        let parsed = x509::facts(&certificate).map_err(|reason| {
-            fault(
-                "the authority's certificate",
-                reason,
-                "make a new authority",
-            )
-        })?;
+        let label = "the authority's certificate";
+        let parsed = x509::facts(&certificate)
+            .map_err(|reason| fault(label, reason, "make a new authority"))?;
         let issuer =
             Issuer::from_ca_cert_der(&certificate, key).map_err(refused("use the authority"))?;
-        let revocations = Mutex::new(make_revocations(&NamedSigner {
+
+        let signer = NamedSigner {
             issuer: &issuer,
             name: &parsed.subject,
-        })?);
+        };
+        let revocations = Mutex::new(make_revocations(&signer)?);
+
         Ok(Self {
             certificate,
             not_after: parsed.not_after,
@@ -124,35 +125,25 @@ impl Root {
         }
     }
 
-    /// Signs the root's certificate again, with the same key, name and validity, and with room for
-    /// issuers below it.
+    /// Signs the root's certificate again, with the same key, name and validity, and with a path
+    /// length that allows issuers below it.
     pub(super) fn with_room_for_issuers(
         &self,
         cluster: &str,
     ) -> Result<CertificateDer<'static>, Error> {
-        let foreign = |reason: String| {
-            let remedy = "sign it again with pathlen:1 by the program that made it, or move to a new root: phalanx ca rotate begin";
-            fault("the authority's certificate", reason, remedy)
-        };
-        let old = x509::parse(&self.certificate).map_err(foreign)?;
-        let parsed = x509::facts(&self.certificate).map_err(foreign)?;
-        // Key identifiers, key usage, alternative names and basic constraints.
-        let is_kept = |oid: &str| {
-            matches!(
-                oid,
-                "2.5.29.14" | "2.5.29.35" | "2.5.29.15" | "2.5.29.17" | "2.5.29.19"
-            )
-        };
-        if let Some(lost) = old
+        let old = x509::parse(&self.certificate).map_err(foreign_root_error)?;
+        let parsed = x509::facts(&self.certificate).map_err(foreign_root_error)?;
+
+        let lost_extension = old
             .extensions()
             .iter()
-            .map(|it| it.oid.to_id_string())
-            .find(|oid| !is_kept(oid))
-        {
-            return Err(foreign(format!(
-                "it has the extension {lost}, which would be lost"
-            )));
+            .map(|extension| extension.oid.to_id_string())
+            .find(|oid| !is_reproduced_extension(oid));
+        if let Some(oid) = lost_extension {
+            let reason = format!("it has the extension {oid}, which would be lost");
+            return Err(foreign_root_error(reason));
         }
+
         let mut params = parameters(Validity::between(parsed.not_before, parsed.not_after))?;
         params.distinguished_name = copy_of(old.subject()).unwrap_or_default();
         params.subject_alt_names = vec![uri(&format!("spiffe://{cluster}"))?];
@@ -161,17 +152,21 @@ impl Root {
         params.key_identifier_method = parsed
             .key_id
             .map_or(KeyIdMethod::Sha256, KeyIdMethod::PreSpecified);
-        let new = params
+
+        let signed = params
             .self_signed(self.issuer.key())
-            .map_err(refused("sign its certificate again"))?
-            .der()
-            .clone();
-        if parsed.issuer != parsed.subject
-            || x509::facts(&new).map_err(foreign)?.subject != self.subject
-        {
-            return Err(foreign("its name cannot be copied exactly".into()));
+            .map_err(refused("sign its certificate again"))?;
+        let new = signed.der().clone();
+
+        if parsed.issuer == parsed.subject {
+            let new_subject = x509::facts(&new).map_err(foreign_root_error)?.subject;
+            if new_subject == self.subject {
+                return Ok(new);
+            }
         }
-        Ok(new)
+
+        let reason = "its name cannot be copied exactly";
+        Err(foreign_root_error(reason.into()))
     }
 
     /// Whether this root has the name `issuer`. Names are unique among an authority's own roots.
@@ -182,24 +177,20 @@ impl Root {
     /// Whether this root signed `leaf` for use in a cluster, by its signature. The time does not
     /// matter.
     pub(super) fn check_issued(&self, leaf: &CertificateDer<'_>) -> Result<(), webpki::Error> {
-        let end = webpki::EndEntityCert::try_from(leaf)?;
-        let anchor = webpki::anchor_from_trusted_cert(&self.certificate)?;
-        let inside = x509::facts(leaf).map_or(UNIX_EPOCH, |parsed| parsed.not_after);
-        let verify = |usage| {
-            let algorithms = provider().signature_verification_algorithms.all;
-            let anchors = std::slice::from_ref(&anchor);
-            end.verify_for_usage(
-                algorithms,
-                anchors,
-                &[],
-                unix_time(inside),
-                usage,
-                None,
-                None,
-            )
-            .map(|_| ())
-        };
-        verify(webpki::KeyUsage::server_auth()).or_else(|_| verify(webpki::KeyUsage::client_auth()))
+        let end_entity = webpki::EndEntityCert::try_from(leaf)?;
+        let anchors = [webpki::anchor_from_trusted_cert(&self.certificate)?];
+        let algorithms = provider().signature_verification_algorithms.all;
+
+        // Verified as of the leaf's own expiry, so that an expired one passes.
+        let not_after = x509::facts(leaf).map_or(UNIX_EPOCH, |parsed| parsed.not_after);
+        let time = unix_time(not_after);
+        let verify =
+            |usage| end_entity.verify_for_usage(algorithms, &anchors, &[], time, usage, None, None);
+
+        if verify(webpki::KeyUsage::server_auth()).is_err() {
+            verify(webpki::KeyUsage::client_auth())?;
+        }
+        Ok(())
     }
 
     pub(super) fn key_pem(&self) -> Vec<u8> {
@@ -219,42 +210,37 @@ impl Root {
         let mut revocations = self.revocations();
         let mut revoked = revocations.revoked.clone();
         let now = seconds(clock::wall_now());
+
         for serial in serials {
             if revoked.iter().all(|(other, _)| other != serial) {
                 revoked.push((serial.clone(), now));
             }
         }
+
         if revoked.len() > revocations.revoked.len() {
             *revocations = Revocations::sign(&self.signer(), revocations.number, revoked)?;
         }
         Ok(())
     }
 
-    /// The time of an entry, in seconds since 1970.
+    /// The time at which a serial number was revoked, in seconds since 1970.
     pub(super) fn revoked_at(&self, serial: &[u8]) -> Option<i64> {
-        self.revocations()
-            .revoked
-            .iter()
-            .find(|(revoked, _)| revoked == serial)
-            .map(|(_, revoked_at)| *revoked_at)
+        self.revocations().revoked_at(serial)
     }
 
     /// Adds an entry whose time matters, or gives it a later one.
     pub(super) fn revoke_as_of(&self, serial: &[u8], revoked_at: i64) -> Result<(), Error> {
         let mut revocations = self.revocations();
-        let old = revocations
-            .revoked
-            .iter()
-            .find(|(other, _)| other == serial);
-        let revoked_at = old.map_or(revoked_at, |(_, old_at)| revoked_at.max(*old_at));
-        let others = revocations
-            .revoked
-            .iter()
-            .filter(|(other, _)| other != serial);
-        let revoked = others
-            .cloned()
-            .chain([(serial.to_vec(), revoked_at)])
-            .collect();
+
+        let revoked_at = match revocations.revoked_at(serial) {
+            Some(previous) => revoked_at.max(previous),
+            None => revoked_at,
+        };
+
+        let mut revoked = revocations.revoked.clone();
+        revoked.retain(|(other, _)| other != serial);
+        revoked.push((serial.to_vec(), revoked_at));
+
         *revocations = Revocations::sign(&self.signer(), revocations.number, revoked)?;
         Ok(())
     }
@@ -262,11 +248,8 @@ impl Root {
     /// Signs the same list again with a greater number.
     pub(super) fn refresh(&self) -> Result<(), Error> {
         let mut revocations = self.revocations();
-        *revocations = Revocations::sign(
-            &self.signer(),
-            revocations.number,
-            revocations.revoked.clone(),
-        )?;
+        let revoked = revocations.revoked.clone();
+        *revocations = Revocations::sign(&self.signer(), revocations.number, revoked)?;
         Ok(())
     }
 }
@@ -278,9 +261,8 @@ impl Revocations {
         previous: u64,
         revoked: Vec<(Vec<u8>, i64)>,
     ) -> Result<Self, Error> {
-        let number = previous
-            .saturating_add(1)
-            .max(seconds(clock::wall_now()).unsigned_abs());
+        let now = seconds(clock::wall_now()).unsigned_abs();
+        let number = previous.saturating_add(1).max(now);
         Self::sign_numbered(signer, number, revoked)
     }
 
@@ -290,28 +272,31 @@ impl Revocations {
         revoked: Vec<(Vec<u8>, i64)>,
     ) -> Result<Self, Error> {
         let now = clock::wall_now();
+
         let mut revoked_certs = Vec::with_capacity(revoked.len());
         for (serial, revoked_at) in &revoked {
+            let time = UNIX_EPOCH + Duration::from_secs(revoked_at.unsigned_abs());
             revoked_certs.push(RevokedCertParams {
                 serial_number: SerialNumber::from_slice(serial),
-                revocation_time: moment(
-                    UNIX_EPOCH + Duration::from_secs(revoked_at.unsigned_abs()),
-                )?,
+                revocation_time: moment(time)?,
                 reason_code: None,
                 invalidity_date: None,
             });
         }
-        let list = CertificateRevocationListParams {
+
+        let params = CertificateRevocationListParams {
             this_update: moment(now)?,
-            // Not enforced by this library; others want one.
+            // This library does not enforce the date, but others require one.
             next_update: moment(now + AUTHORITY_LIFE)?,
             crl_number: SerialNumber::from_slice(&number.to_be_bytes()),
             issuing_distribution_point: None,
             revoked_certs,
             key_identifier_method: KeyIdMethod::Sha256,
-        }
-        .signed_by(signer.issuer)
-        .map_err(refused("sign the revocation list"))?;
+        };
+        let list = params
+            .signed_by(signer.issuer)
+            .map_err(refused("sign the revocation list"))?;
+
         Ok(Self {
             list: signer.name_list(list.der())?,
             number,
@@ -322,13 +307,11 @@ impl Revocations {
     fn read(list: CertificateRevocationListDer<'static>, label: &str) -> Result<Self, Error> {
         let parsed =
             x509::list_facts(&list).map_err(|reason| fault(label, reason, "restore it"))?;
-        let number = parsed.count().ok_or_else(|| {
-            fault(
-                label,
-                "its number has more than 64 bits",
-                "restore the authority's own list",
-            )
-        })?;
+        let Some(number) = parsed.count() else {
+            let reason = "its number has more than 64 bits";
+            return Err(fault(label, reason, "restore the authority's own list"));
+        };
+
         Ok(Self {
             list,
             number,
@@ -336,15 +319,43 @@ impl Revocations {
         })
     }
 
-    /// Whether another list of the same root has a greater number, or entries that this one lacks.
+    fn revoked_at(&self, serial: &[u8]) -> Option<i64> {
+        self.revoked
+            .iter()
+            .find(|(other, _)| other == serial)
+            .map(|(_, revoked_at)| *revoked_at)
+    }
+
+    /// Whether another list of the same root has a greater number, or entries that are missing from
+    /// this one.
     pub(super) fn is_behind(&self, other: &x509::ListFacts) -> bool {
-        let knows = |serial: &Vec<u8>| self.revoked.iter().any(|(mine, _)| mine == serial);
-        other.count().is_none_or(|number| number > self.number)
-            || other.revoked.iter().any(|(serial, _)| !knows(serial))
+        if other.count().is_none_or(|number| number > self.number) {
+            return true;
+        }
+
+        other
+            .revoked
+            .iter()
+            .any(|(serial, _)| self.revoked_at(serial).is_none())
     }
 }
 
-/// A name in rcgen's form, if that has its kinds of strings.
+/// The error for a root that another program made, and that cannot be signed again here.
+fn foreign_root_error(reason: String) -> Error {
+    let remedy = "sign it again with pathlen:1 by the program that made it, or move to a new root: phalanx ca rotate begin";
+    fault("the authority's certificate", reason, remedy)
+}
+
+/// Whether an extension is written again when a root is signed again: key identifiers, key usage,
+/// alternative names and basic constraints.
+fn is_reproduced_extension(oid: &str) -> bool {
+    matches!(
+        oid,
+        "2.5.29.14" | "2.5.29.35" | "2.5.29.15" | "2.5.29.17" | "2.5.29.19"
+    )
+}
+
+/// Converts a name to rcgen's form, if that supports the name's string types.
 fn copy_of(name: &X509Name<'_>) -> Option<DistinguishedName> {
     let mut copy = DistinguishedName::new();
     for attribute in name.iter_attributes() {
@@ -371,13 +382,16 @@ pub(super) fn lists_of(
     for root in roots {
         let signer = x509::facts(root).map_err(|reason| fault("CA file", reason, "restore it"))?;
         let signers = std::slice::from_ref(&signer);
-        let readable = lists
+
+        let own_lists = lists
             .iter()
-            .filter_map(|der| RevocationList::read(der, signers, label).ok());
-        let own = readable.filter(|list| list.is_by(&signer)).collect();
-        let newest = crl::merge(&[], own, signers, label)?.into_iter().next();
-        newest_lists
-            .push(newest.map(|list| CertificateRevocationListDer::from(list.der().to_vec())));
+            .filter_map(|der| RevocationList::read(der, signers, label).ok())
+            .filter(|list| list.is_by(&signer))
+            .collect();
+        let merged = crl::merge(&[], own_lists, signers, label)?;
+
+        let newest = merged.first().map(|list| list.der().to_vec());
+        newest_lists.push(newest.map(CertificateRevocationListDer::from));
     }
     Ok(newest_lists)
 }
@@ -385,25 +399,31 @@ pub(super) fn lists_of(
 /// The one cluster that all certificates of a CA file name.
 pub(super) fn cluster_of(roots: &[CertificateDer<'_>], label: &str) -> Result<String, Error> {
     let remedy = "an authority's certificate has one URI name: spiffe://<cluster>";
+
     let mut cluster: Option<String> = None;
     for root in roots {
         let (uris, _) = x509::uris(root).map_err(|reason| fault(label, reason, remedy))?;
-        let named = match uris.as_slice() {
-            [uri] => uri
-                .strip_prefix("spiffe://")
-                .filter(|name| check_cluster_name(name).is_ok()),
-            _ => None,
+        let Some(name) = trust_domain(&uris) else {
+            return Err(fault(label, "it does not name its cluster", remedy));
         };
-        let named = named.ok_or_else(|| fault(label, "it does not name its cluster", remedy))?;
-        if cluster.as_ref().is_some_and(|cluster| cluster != named) {
+
+        if cluster.as_ref().is_some_and(|cluster| cluster != name) {
+            let reason = "its certificates name different clusters";
             let remedy = "leave the certificates of one authority";
-            return Err(fault(
-                label,
-                "its certificates name different clusters",
-                remedy,
-            ));
+            return Err(fault(label, reason, remedy));
         }
-        cluster = Some(named.to_owned());
+        cluster = Some(name.to_owned());
     }
+
     cluster.ok_or_else(|| fault(label, "it does not name its cluster", remedy))
+}
+
+/// The cluster in a root's only URI, `spiffe://<cluster>`.
+fn trust_domain(uris: &[String]) -> Option<&str> {
+    let [uri] = uris else {
+        return None;
+    };
+
+    uri.strip_prefix("spiffe://")
+        .filter(|name| check_cluster_name(name).is_ok())
 }

@@ -7,7 +7,7 @@ use rustls::pki_types::CertificateDer;
 
 use super::{
     Authority,
-    ledger::{self, IssueLedger, Leaf, Standing},
+    ledger::{self, IssueLedger, Leaf, Standing, unreadable_dir},
     root::Root,
 };
 use crate::{
@@ -19,9 +19,9 @@ use crate::{
     util::{clock, cold::ColdSort as _},
 };
 
-/// How many certificates an error names.
+/// The maximum number of certificates that an error lists.
 const NAMED_MAX: usize = 8;
-/// How deep below a directory certificates are looked for.
+/// The maximum depth of the search for certificates below a directory.
 const DEPTH_MAX: usize = 8;
 
 /// The progress of a root rotation.
@@ -87,7 +87,7 @@ pub struct Waiting {
 pub struct Shown(Vec<CertificateDer<'static>>);
 
 impl Shown {
-    /// Adds the certificates of a PEM text, except CA certificates.
+    /// Adds the certificates of a PEM string, except CA certificates.
     ///
     /// # Errors
     /// Returns [`Error::Identity`] if the text holds no certificate, or one that cannot be read.
@@ -116,7 +116,7 @@ impl Shown {
         Ok(())
     }
 
-    /// Adds a certificate in DER, as a node shows it in a handshake.
+    /// Adds a certificate in DER, as a node presents it in a handshake.
     ///
     /// # Errors
     /// Returns [`Error::Identity`] if the certificate cannot be read.
@@ -147,35 +147,21 @@ impl Shown {
     }
 
     fn add_file(&mut self, path: &Path) -> Result<(), Error> {
-        self.add(
-            &file::read(path, "certificate", PEM_LEN_MAX)?,
-            &named("certificate", path),
-        )
+        let pem = file::read(path, "certificate", PEM_LEN_MAX)?;
+        self.add(&pem, &named("certificate", path))
     }
 
     fn add_directory(&mut self, dir: &Path, depth: usize) -> Result<(), Error> {
-        let unreadable = |source| {
-            Error::file(
-                "read",
-                dir,
-                source,
-                "let the user this process runs as read it",
-            )
-        };
+        let unreadable = |source| unreadable_dir(dir, source);
+
         for entry in fs::read_dir(dir).map_err(unreadable)? {
             let entry = entry.map_err(unreadable)?;
             let path = entry.path();
-            let kind = entry.file_type().map_err(unreadable)?;
-            let is_pem = path
-                .extension()
-                .is_some_and(|end| end == "pem" || end == "crt");
-            if kind.is_dir() && depth > 0 {
+            let file_type = entry.file_type().map_err(unreadable)?;
+
+            if file_type.is_dir() && depth > 0 {
                 self.add_directory(&path, depth - 1)?;
-            } else if kind.is_file()
-                && is_pem
-                && holds_certificate(&path)?
-                && !ledger::is_record(&path)
-            {
+            } else if file_type.is_file() && is_node_certificate_file(&path)? {
                 self.add_file(&path)?;
             }
         }
@@ -205,13 +191,17 @@ impl Shown {
     }
 }
 
-/// Filters out the keys and lists in the same directories.
-fn holds_certificate(path: &Path) -> Result<bool, Error> {
-    Ok(pem::may_hold_certificate(&file::read(
-        path,
-        "certificate",
-        file::CRL_LEN_MAX,
-    )?))
+/// Filters out the keys, lists and ledger records in the same directories.
+fn is_node_certificate_file(path: &Path) -> Result<bool, Error> {
+    let is_pem = path
+        .extension()
+        .is_some_and(|extension| extension == "pem" || extension == "crt");
+    if !is_pem {
+        return Ok(false);
+    }
+
+    let text = file::read(path, "certificate", file::CRL_LEN_MAX)?;
+    Ok(pem::may_hold_certificate(&text) && !ledger::is_record(path))
 }
 
 /// # Replacing the root
@@ -225,7 +215,7 @@ impl Authority {
     /// 3. [`Authority::finish_rotation`], and give every node the CA file with the new root alone.
     ///
     /// # Errors
-    /// Returns [`Error::Identity`] if a rotation is under way already.
+    /// Returns [`Error::Identity`] if a rotation is in progress already.
     ///
     /// # Examples
     /// ```
@@ -244,6 +234,7 @@ impl Authority {
                 "finish it before the next: phalanx ca rotate status shows what it waits for";
             return Err(fault("rotation", "one is under way already", remedy));
         }
+
         let next = Root::generate(&self.cluster)?;
         let old = std::mem::replace(&mut self.current, next);
         self.previous = Some(old);
@@ -252,25 +243,46 @@ impl Authority {
 
     /// Returns the rotation in progress, if any.
     ///
-    /// The rotation waits for each valid certificate of the old root that is in `shown`. It also
-    /// waits for each such certificate on record, until `shown` proves that its node has moved to
-    /// the new root.
+    /// The rotation waits for each valid certificate of the old root that is in `presented`. It
+    /// also waits for each such certificate on record, until `presented` proves that its node has
+    /// moved to the new root.
     ///
-    /// A shared certificate is awaited until it is revoked or expires, since any node may still use
-    /// it.
+    /// The rotation waits for a shared certificate until it is revoked or expires, since any node
+    /// may still use it.
     ///
     /// # Examples
     /// See [`Authority::begin_rotation`].
     #[must_use]
     pub fn rotation(&self, presented: &Shown) -> Option<Rotation> {
         let old = self.previous.as_ref()?;
+
+        let mut waiting = self.waiting_nodes(old, presented);
+        waiting.extend(self.waiting_issuers());
+
+        let moved = self
+            .issued()
+            .iter()
+            .filter(|leaf| leaf.standing == Standing::Valid && !leaf.under_old_root)
+            .count();
+
+        Some(Rotation {
+            waiting,
+            moved,
+            old_root_not_after: old.not_after,
+        })
+    }
+
+    /// The valid node certificates of the `old` root that may still be in use.
+    fn waiting_nodes(&self, old: &Root, presented: &Shown) -> Vec<Waiting> {
         let now = clock::wall_now();
+
         let mut seen_old = Vec::new();
         let mut seen_new = Vec::new();
         for certificate in &presented.0 {
             let Ok(leaf) = Leaf::read(certificate.clone()) else {
                 continue;
             };
+
             // These come from outside, so check the signature and not only the issuer's name.
             if self.current.check_issued(certificate).is_ok() {
                 seen_new.push(leaf);
@@ -278,23 +290,23 @@ impl Authority {
                 seen_old.push(leaf);
             }
         }
+
         let ledger = self.ledger();
-        let mut waiting = Vec::new();
+        let mut waiting: Vec<Waiting> = Vec::new();
         for leaf in ledger.iter().chain(&seen_old) {
             let is_valid = old.is_named(&leaf.issuer)
                 && leaf.not_after > now
                 && !old.is_revoked(&leaf.raw_serial);
-            if !is_valid
-                || waiting
-                    .iter()
-                    .any(|other: &Waiting| other.serial == leaf.serial)
-            {
+            if !is_valid || waiting.iter().any(|other| other.serial == leaf.serial) {
                 continue;
             }
-            let has = |seen: &[Leaf]| seen.iter().any(|other| other.name.is_same_node(&leaf.name));
-            if leaf.name.node.is_some() && has(&seen_new) && !has(&seen_old) {
+
+            let is_shared = leaf.name.node.is_none();
+            let has_moved = !is_shared && has_node(&seen_new, leaf) && !has_node(&seen_old, leaf);
+            if has_moved {
                 continue;
             }
+
             waiting.push(Waiting {
                 serial: leaf.serial.clone(),
                 node_id: leaf.name.node.clone(),
@@ -304,39 +316,33 @@ impl Authority {
                 issuer: None,
             });
         }
+
         waiting.cold_sort_by(|a, b| (&a.node_id, a.not_after).cmp(&(&b.node_id, b.not_after)));
-        drop(ledger);
-        for issuer in self.issuers() {
-            if issuer.under_old_root && issuer.standing == Standing::Valid {
-                waiting.push(Waiting {
-                    serial: issuer.serial,
-                    node_id: None,
-                    not_after: issuer.not_after,
-                    renewed_as: None,
-                    seen: false,
-                    issuer: Some(issuer.name),
-                });
-            }
-        }
-        let moved = self
-            .issued()
-            .iter()
-            .filter(|leaf| leaf.standing == Standing::Valid && !leaf.under_old_root)
-            .count();
-        Some(Rotation {
-            waiting,
-            moved,
-            old_root_not_after: old.not_after,
-        })
+        waiting
+    }
+
+    /// The valid issuers of the old root.
+    fn waiting_issuers(&self) -> impl Iterator<Item = Waiting> {
+        self.issuers()
+            .into_iter()
+            .filter(|issuer| issuer.under_old_root && issuer.standing == Standing::Valid)
+            .map(|issuer| Waiting {
+                serial: issuer.serial,
+                node_id: None,
+                not_after: issuer.not_after,
+                renewed_as: None,
+                seen: false,
+                issuer: Some(issuer.name),
+            })
     }
 
     /// Drops the old root. Write the authority afterwards, then give every node the CA file with
     /// the new root alone.
     ///
     /// # Errors
-    /// Returns [`Error::Identity`] if no rotation is under way, or if it still waits for something
-    /// ([`Authority::rotation`]): a node that shows a certificate of the old root would be cut off.
-    /// Nothing was changed then.
+    /// Returns [`Error::Identity`] if no rotation is in progress, or if it still waits for
+    /// something ([`Authority::rotation`]): a node that presents a certificate of the old root
+    /// would be cut off. Nothing was changed then.
     ///
     /// # Examples
     /// See [`Shown`].
@@ -346,26 +352,9 @@ impl Authority {
             return Err(fault("rotation", "none is under way", remedy));
         };
         if !rotation.waiting.is_empty() {
-            let named: Vec<_> = rotation
-                .waiting
-                .iter()
-                .take(NAMED_MAX)
-                .map(ToString::to_string)
-                .collect();
-            let more = rotation.waiting.len().saturating_sub(NAMED_MAX);
-            let more = if more > 0 {
-                format!(", and {more} more")
-            } else {
-                String::new()
-            };
-            let reason = format!(
-                "the old root cannot be dropped, nodes may still show {}{more}",
-                named.join(", ")
-            );
-            let remedy =
-                "renew these nodes, then show what they use, or revoke what is not in use any more";
-            return Err(fault("rotation", reason, remedy));
+            return Err(still_waiting_error(&rotation.waiting));
         }
+
         if let Some(old) = self.previous.take() {
             self.dropped.push(old.certificate);
         }
@@ -373,13 +362,40 @@ impl Authority {
     }
 }
 
+/// Whether one of `leaves` names the same node as `leaf`.
+fn has_node(leaves: &[Leaf], leaf: &Leaf) -> bool {
+    leaves
+        .iter()
+        .any(|other| other.name.is_same_node(&leaf.name))
+}
+
+fn still_waiting_error(waiting: &[Waiting]) -> Error {
+    let listed: Vec<_> = waiting
+        .iter()
+        .take(NAMED_MAX)
+        .map(ToString::to_string)
+        .collect();
+    let more = match waiting.len().saturating_sub(NAMED_MAX) {
+        0 => String::new(),
+        more => format!(", and {more} more"),
+    };
+
+    let reason = format!(
+        "the old root cannot be dropped, nodes may still show {}{more}",
+        listed.join(", ")
+    );
+    let remedy =
+        "renew these nodes, then show what they use, or revoke what is not in use any more";
+    fault("rotation", reason, remedy)
+}
+
 /// The serial number of the newest unexpired certificate that `root` has issued to the node of
 /// `leaf`.
 fn renewal_of(leaf: &Leaf, ledger: &IssueLedger, root: &Root, now: SystemTime) -> Option<String> {
-    let renewals = ledger.iter().filter(|other| {
-        other.name.is_same_node(&leaf.name) && root.is_named(&other.issuer) && other.not_after > now
-    });
-    renewals
+    ledger
+        .iter()
+        .filter(|other| other.name.is_same_node(&leaf.name))
+        .filter(|other| root.is_named(&other.issuer) && other.not_after > now)
         .max_by_key(|other| other.not_before)
         .map(|other| other.serial.clone())
 }

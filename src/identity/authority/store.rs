@@ -4,7 +4,7 @@
 //! `ca.pem` decides which roots are in use, the issuing one first. `ca.key` is the root's key;
 //! during a rotation it is the old root's, and `next.key` the new one's. Keys are matched to roots
 //! by public key, so an interrupted rename is harmless. `crl.pem` has each root's list, `issued/`
-//! the ledger, `ca.format` the format mark.
+//! the ledger, `ca.format` the format marker.
 
 use std::{
     fs,
@@ -14,12 +14,12 @@ use std::{
 };
 
 use rcgen::{KeyPair, PublicKeyData};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivatePkcs8KeyDer};
 
 use super::{
     Authority, format,
     ledger::IssueLedger,
-    make::{key_pair, read_key_pair},
+    make::{key_pair, public_file, read_key_pair, secret_file},
     root::{Root, cluster_of, lists_of},
 };
 use crate::{
@@ -53,45 +53,51 @@ impl Authority {
     pub fn load(dir: impl AsRef<Path>) -> Result<Self, Error> {
         let dir = dir.as_ref();
         format::check(dir)?;
-        let ca = dir.join(CA);
-        let list = dir.join(LISTS);
-        let ca_name = named("CA file", &ca);
-        let list_name = named("revocation list", &list);
-        let certificates = roots(&file::read(&ca, "CA file", PEM_LEN_MAX)?, &ca_name)?;
+
+        let ca_path = dir.join(CA);
+        let ca_label = named("CA file", &ca_path);
+        let ca_pem = file::read(&ca_path, "CA file", PEM_LEN_MAX)?;
+        let certificates = roots(&ca_pem, &ca_label)?;
         if certificates.len() > 2 {
-            let text = format!("it holds {} certificates", certificates.len());
+            let reason = format!("it holds {} certificates", certificates.len());
             let remedy =
                 "leave the authority's own, and in a rotation the new root before the old one";
-            return Err(fault(ca_name, text, remedy));
+            return Err(fault(ca_label, reason, remedy));
         }
-        let cluster = cluster_of(&certificates, &ca_name)?;
+
+        let cluster = cluster_of(&certificates, &ca_label)?;
         let keys = Keys::read(dir)?;
-        let lists = pem::revocation_lists(
-            &file::read(&list, "revocation list", CRL_LEN_MAX)?,
-            &list_name,
-        )?;
-        let lists = lists_of(&certificates, &lists, &list_name)?;
+
+        let crl_path = dir.join(LISTS);
+        let crl_label = named("revocation list", &crl_path);
+        let crl_pem = file::read(&crl_path, "revocation list", CRL_LEN_MAX)?;
+        let all_lists = pem::revocation_lists(&crl_pem, &crl_label)?;
+        let lists = lists_of(&certificates, &all_lists, &crl_label)?;
+
         let mut loaded = Vec::new();
         for (certificate, list) in certificates.into_iter().zip(lists) {
-            let key = keys.of(&certificate, &ca_name)?;
+            let key = keys.of(&certificate, &ca_label)?;
+
             // Without the list, revoked certificates would become valid again.
-            let list = list.ok_or_else(|| {
-                let text = "one of the authority's roots has signed none of the lists in it";
-                fault(&list_name, text, "restore it from a backup")
-            })?;
-            loaded.push(Root::restore(certificate, key, list, &list_name)?);
+            let Some(list) = list else {
+                let reason = "one of the authority's roots has signed none of the lists in it";
+                return Err(fault(&crl_label, reason, "restore it from a backup"));
+            };
+            loaded.push(Root::restore(certificate, key, list, &crl_label)?);
         }
+
         let previous = if loaded.len() > 1 { loaded.pop() } else { None };
-        let current = loaded
-            .pop()
-            .ok_or_else(|| fault(ca_name, "it is empty", "restore it"))?;
-        let issued = Mutex::new(IssueLedger::load(dir)?);
+        let Some(current) = loaded.pop() else {
+            return Err(fault(ca_label, "it is empty", "restore it"));
+        };
+
+        let ledger = IssueLedger::load(dir)?;
         Ok(Self {
             cluster,
             current,
             previous,
             dropped: Vec::new(),
-            issued,
+            issued: Mutex::new(ledger),
         })
     }
 
@@ -111,45 +117,51 @@ impl Authority {
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<(), Error> {
         let dir = dir.as_ref();
         format::check(dir)?;
+
         let ledger = self.ledger().clone();
         if self.is_in(dir) {
             return ledger.write_to(dir);
         }
+
         file::write_all(dir, &[])?; // the lock needs the directory
         let _lock = Lock::take(dir)?;
         file::step();
+
         let stored = Stored::read(dir);
         self.refuse_to_destroy(dir, &stored)?;
+
         format::mark(dir)?;
         // A certificate is on record before anybody can have it.
         ledger.write_to(dir)?;
-        let draft = |name, bytes, secret| Draft {
-            name,
-            bytes,
-            secret,
-        };
-        let ca = draft(CA, self.ca_pem(), false);
-        let lists = draft(LISTS, self.crl_pem(), false);
-        let issuing = self.current.key_pem();
-        let old = self.previous.as_ref().map(Root::key_pem);
-        let drafts = match old {
+
+        let files = self.files_in_write_order(&stored);
+        file::write_all(dir, &files)?;
+        if self.previous.is_none() {
+            remove(&dir.join(NEXT_KEY))?;
+        }
+
+        Ok(())
+    }
+
+    /// The files of the roots, in an order in which the directory loads after each of them.
+    fn files_in_write_order(&self, stored: &Stored) -> Vec<Draft<'static>> {
+        let ca = public_file(CA, self.ca_pem());
+        let lists = public_file(LISTS, self.crl_pem());
+        let issuing_key = self.current.key_pem();
+
+        match &self.previous {
             // Adding a root: its key and list go first, since a root without its key cannot be
             // loaded.
             Some(old) => vec![
-                draft(NEXT_KEY, issuing, true),
-                draft(KEY, old, true),
+                secret_file(NEXT_KEY, issuing_key),
+                secret_file(KEY, old.key_pem()),
                 lists,
                 ca,
             ],
             // Dropping a root: `ca.pem` goes first, after which the old key is not needed.
-            None if stored.roots.len() > 1 => vec![ca, draft(KEY, issuing, true), lists],
-            None => vec![draft(KEY, issuing, true), lists, ca],
-        };
-        file::write_all(dir, &drafts)?;
-        if self.previous.is_none() {
-            remove(&dir.join(NEXT_KEY))?;
+            None if stored.roots.len() > 1 => vec![ca, secret_file(KEY, issuing_key), lists],
+            None => vec![secret_file(KEY, issuing_key), lists, ca],
         }
-        Ok(())
     }
 
     /// Writes [`Authority::crl_pem`] to a file atomically, for the nodes' `tls.crl`. Write the
@@ -169,67 +181,82 @@ impl Authority {
         file::write(path.as_ref(), "revocation list", self.crl_pem(), false)
     }
 
-    /// Whether `dir` has these very roots, keys and lists.
+    /// Whether `dir` has exactly this authority's roots, keys and lists.
     fn is_in(&self, dir: &Path) -> bool {
-        let same =
-            |name: &str, mine: &[u8]| fs::read(dir.join(name)).is_ok_and(|stored| stored == mine);
-        same(CA, &self.ca_pem())
-            && same(LISTS, &self.crl_pem())
-            && match &self.previous {
-                None => same(KEY, &self.current.key_pem()) && !dir.join(NEXT_KEY).exists(),
-                Some(old) => same(KEY, &old.key_pem()) && same(NEXT_KEY, &self.current.key_pem()),
+        if !file_equals(dir, CA, &self.ca_pem()) || !file_equals(dir, LISTS, &self.crl_pem()) {
+            return false;
+        }
+
+        match &self.previous {
+            None => file_equals(dir, KEY, &self.current.key_pem()) && !dir.join(NEXT_KEY).exists(),
+            Some(old) => {
+                file_equals(dir, KEY, &old.key_pem())
+                    && file_equals(dir, NEXT_KEY, &self.current.key_pem())
             }
+        }
     }
 
     /// Refuses a write that would undo a revocation or a rotation, or overwrite another authority's
     /// key.
     fn refuse_to_destroy(&self, dir: &Path, stored: &Stored) -> Result<(), Error> {
-        let refuse = |text: &str, remedy: &str| Err(fault(named("directory", dir), text, remedy));
-        let own: Vec<_> = self.roots().map(|root| &root.certificate).collect();
+        let refuse =
+            |reason: &str, remedy: &str| Err(fault(named("directory", dir), reason, remedy));
+
+        // Without a key, the directory has nothing that could be lost permanently.
         if !stored.has_key {
-            return Ok(()); // nothing there that could be lost for good
+            return Ok(());
         }
-        if stored.roots.is_empty() {
+
+        let Some(newest_stored) = stored.roots.first() else {
+            let reason = "it holds the key of an authority, but not its certificate";
             let remedy = "restore its ca.pem; if its making was interrupted, nothing was issued: remove ca.key";
-            return refuse(
-                "it holds the key of an authority, but not its certificate",
-                remedy,
-            );
-        }
-        let knows =
-            |root: &CertificateDer<'static>| own.contains(&root) || self.dropped.contains(root);
-        if stored.roots.first().is_some_and(|newest| !knows(newest)) {
-            if stored.roots.iter().any(knows) {
-                return refuse(
-                    "a rotation of this authority was begun in it",
-                    "load it from there",
-                );
+            return refuse(reason, remedy);
+        };
+
+        if !self.is_own_root(newest_stored) {
+            if stored.roots.iter().any(|root| self.is_own_root(root)) {
+                let reason = "a rotation of this authority was begun in it";
+                return refuse(reason, "load it from there");
             }
+
             let remedy = "choose another directory, or load that authority";
             return refuse("it holds the key of another authority", remedy);
         }
-        let was_finished =
-            stored.roots.first() == own.first().copied() && stored.roots.len() < own.len();
-        if was_finished {
-            return refuse(
-                "the rotation of this authority was finished in it",
-                "load it from there",
-            );
+
+        let has_fewer_roots = stored.roots.len() < self.roots().count();
+        if has_fewer_roots && *newest_stored == self.current.certificate {
+            let reason = "the rotation of this authority was finished in it";
+            return refuse(reason, "load it from there");
         }
-        for list in &stored.lists {
-            let Ok(list) = x509::list_facts(list) else {
-                continue;
-            };
-            if self
-                .roots()
-                .any(|root| root.is_named(&list.issuer) && root.revocations().is_behind(&list))
-            {
-                let text = "it holds a newer revocation list of this authority";
-                return refuse(text, "load the authority from there and revoke again");
-            }
+
+        if stored.lists.iter().any(|list| self.is_behind_list(list)) {
+            let reason = "it holds a newer revocation list of this authority";
+            return refuse(reason, "load the authority from there and revoke again");
         }
+
         Ok(())
     }
+
+    /// Whether this authority uses a root, or has dropped it since loading.
+    fn is_own_root(&self, certificate: &CertificateDer<'static>) -> bool {
+        let is_in_use = self.roots().any(|root| root.certificate == *certificate);
+        is_in_use || self.dropped.contains(certificate)
+    }
+
+    /// Whether `list` belongs to a root in use, and is newer than that root's own list.
+    fn is_behind_list(&self, list: &CertificateRevocationListDer<'_>) -> bool {
+        let Ok(parsed) = x509::list_facts(list) else {
+            return false;
+        };
+
+        self.roots()
+            .filter(|root| root.is_named(&parsed.issuer))
+            .any(|root| root.revocations().is_behind(&parsed))
+    }
+}
+
+fn file_equals(dir: &Path, name: &str, expected: &[u8]) -> bool {
+    fs::read(dir.join(name)).is_ok_and(|stored| stored == expected)
 }
 
 /// The readable contents of a directory before it is written.
@@ -261,6 +288,7 @@ impl Keys {
             if file == NEXT_KEY && !path.exists() {
                 continue;
             }
+
             let pair = read_key_pair(&path, "CA key")?;
             keys.push((named("CA key", &path), pair));
         }
@@ -268,22 +296,20 @@ impl Keys {
     }
 
     /// The key of a root. It is parsed again, because `KeyPair` cannot be cloned.
-    fn of(&self, certificate: &CertificateDer<'_>, ca_name: &str) -> Result<KeyPair, Error> {
-        let facts = x509::facts(certificate).map_err(|text| fault(ca_name, text, "restore it"))?;
-        let found = self.0.iter().find(|(_, key)| key.der_bytes() == facts.key);
-        let Some((name, key)) = found else {
-            let name = self.0.first().map_or("CA key", |(name, _)| name);
-            let text = format!("it does not belong to the {ca_name}");
-            return Err(fault(
-                name,
-                text,
-                "restore the key and the certificate of one authority",
-            ));
+    fn of(&self, certificate: &CertificateDer<'_>, ca_label: &str) -> Result<KeyPair, Error> {
+        let parsed =
+            x509::facts(certificate).map_err(|reason| fault(ca_label, reason, "restore it"))?;
+
+        let matching_key = self.0.iter().find(|(_, key)| key.der_bytes() == parsed.key);
+        let Some((label, key)) = matching_key else {
+            let label = self.0.first().map_or("CA key", |(label, _)| label);
+            let reason = format!("it does not belong to the {ca_label}");
+            let remedy = "restore the key and the certificate of one authority";
+            return Err(fault(label, reason, remedy));
         };
-        key_pair(
-            &rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der()).into(),
-            name,
-        )
+
+        let secret = PrivatePkcs8KeyDer::from(key.serialize_der());
+        key_pair(&secret.into(), label)
     }
 }
 
@@ -295,7 +321,7 @@ impl Lock {
         let path = dir.join(LOCK);
         match files::create_new(&path, 0o666) {
             Ok(mut file) => {
-                // For people; the file alone is the lock.
+                // The process id is only for people to read: the file's existence is the lock.
                 let _ = write!(file, "{}", std::process::id());
                 Ok(Self(path))
             }
@@ -324,12 +350,10 @@ impl Drop for Lock {
 
 fn remove(path: &Path) -> Result<(), Error> {
     match files::remove(path) {
-        Err(source) if source.kind() != std::io::ErrorKind::NotFound => Err(Error::file(
-            "remove",
-            path,
-            source,
-            "remove it by hand; the key in it is in ca.key too",
-        )),
+        Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
+            let remedy = "remove it by hand; the key in it is in ca.key too";
+            Err(Error::file("remove", path, source, remedy))
+        }
         _ => Ok(()),
     }
 }

@@ -15,8 +15,8 @@ use crate::{
     types::roles::FleetRoles,
 };
 
-/// The most addresses of each kind. Members can advertise any, and each costs a dial while no
-/// issuer answers.
+/// The maximum number of addresses of each kind. Members can advertise any address, and each costs
+/// a dial while no issuer answers.
 const ADDRESSES_MAX: usize = 16;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,6 +39,7 @@ impl Contacts {
         let seeds = seeds
             .into_iter()
             .filter(|seed| !seed.ip().is_unspecified() && seed.port() != 0);
+
         Self {
             issuers: first_distinct(issuers),
             seeds: first_distinct(seeds),
@@ -51,17 +52,13 @@ impl Contacts {
     pub(crate) fn beside(cert: &Path) -> Self {
         let bytes = file::read(&path_beside(cert), "contacts", PEM_LEN_MAX).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);
-        let of = |kind| {
-            text.lines()
-                .filter_map(move |line| line.trim().strip_prefix(kind))
-                .map(str::trim)
-        };
-        let addresses = Self::new(
-            of("issuer ").map(Into::into),
-            of("seed ").filter_map(|seed| seed.parse().ok()),
-        );
-        let mode = of("roles ").find_map(Roles::named);
-        let guard_types = of("guard-type ").map(Into::into).collect();
+
+        let issuers = values(&text, "issuer ").map(Into::into);
+        let seeds = values(&text, "seed ").filter_map(|seed| seed.parse().ok());
+        let addresses = Self::new(issuers, seeds);
+
+        let mode = values(&text, "roles ").find_map(Roles::named);
+        let guard_types = values(&text, "guard-type ").map(Into::into).collect();
         Self {
             roles: mode.map(|mode| FleetRoles { mode, guard_types }),
             ..addresses
@@ -70,26 +67,21 @@ impl Contacts {
 
     /// Refuses the first start of a node with roles off, if its issuer enforces them.
     pub(crate) fn check_roles(&self, local_mode: Roles) -> Result<(), Error> {
-        if local_mode != Roles::Off
-            || self
-                .roles
-                .as_ref()
-                .is_none_or(|fleet| fleet.mode != Roles::Enforce)
-        {
+        let fleet_mode = self.roles.as_ref().map(|fleet| fleet.mode);
+        if local_mode != Roles::Off || fleet_mode != Some(Roles::Enforce) {
             return Ok(());
         }
-        let text = "its cluster enforces roles, and this node would obey any member";
-        Err(fault(
-            "new node",
-            text,
-            "set roles = \"enforce\" under [cluster], and start it again",
-        ))
+
+        let reason = "its cluster enforces roles, and this node would obey any member";
+        let remedy = "set roles = \"enforce\" under [cluster], and start it again";
+        Err(fault("new node", reason, remedy))
     }
 
     pub(crate) fn write_beside(&self, cert: &Path) -> Result<(), Error> {
         let mut text =
             "# phalanx writes this file: where the node renews, and where it joins if it has no seeds.\n"
                 .to_owned();
+
         let mut lines: Vec<_> = self
             .issuers
             .iter()
@@ -103,15 +95,24 @@ impl Contacts {
                 .filter(|name| !name.contains(char::is_control));
             lines.extend(names.map(|name| format!("guard-type {name}")));
         }
+
         for line in lines {
             let _ = writeln!(text, "{line}"); // writing to a `String` cannot fail
         }
+
         file::write(&path_beside(cert), "contacts", text.into(), false)
     }
 }
 
 fn path_beside(cert: &Path) -> PathBuf {
     cert.with_extension("contacts")
+}
+
+/// The values of the lines that begin with `prefix`.
+fn values<'a>(text: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
+    text.lines()
+        .filter_map(move |line| line.trim().strip_prefix(prefix))
+        .map(str::trim)
 }
 
 fn first_distinct<T: PartialEq>(items: impl Iterator<Item = T>) -> Vec<T> {

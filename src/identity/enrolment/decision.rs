@@ -38,9 +38,9 @@ pub(crate) struct Granted {
 /// The reason for a refusal, as a clause about the client's token or certificate.
 #[derive(Debug)]
 pub(crate) enum Denied {
-    /// Asking again changes nothing.
+    /// Repeating the request changes nothing.
     Final(IssuerRefusal),
-    /// The issuer is at fault, and may recover.
+    /// The failure is the issuer's, and it may recover.
     Failed(String),
 }
 
@@ -50,7 +50,16 @@ impl Denied {
         matches!(self, Self::Final(IssuerRefusal::Revoked))
     }
 
-    /// A final refusal whose reason the client only shows.
+    /// A final refusal of a client whose chain is not valid.
+    fn from_rejection(rejection: Rejection) -> Self {
+        if rejection.kind == RejectionKind::Revoked {
+            return Self::Final(IssuerRefusal::Revoked);
+        }
+
+        Self::because(rejection.reason)
+    }
+
+    /// A final refusal whose reason the client only displays.
     fn because(reason: String) -> Self {
         Self::Final(IssuerRefusal::Other(reason))
     }
@@ -62,8 +71,8 @@ impl From<Error> for Denied {
     }
 }
 
-/// Whether a root has ever certified the client. Expired and revoked ones pass, so that they are
-/// told the reason.
+/// Checks that a root has ever certified the client. Expired and revoked certificates pass, so that
+/// their owners can be sent the reason.
 pub(crate) fn check_client(
     trust: &Trust,
     chain: &[CertificateDer<'_>],
@@ -81,11 +90,11 @@ pub(crate) fn client_name(chain: &[CertificateDer<'_>]) -> String {
     let Ok(parsed) = x509::facts(leaf) else {
         return String::new();
     };
-    parsed
-        .marks
-        .enrolled()
-        .map_or(parsed.serial.as_str(), |origin| origin.node)
-        .into()
+
+    match parsed.marks.enrolled() {
+        Some(origin) => origin.node.into(),
+        None => parsed.serial,
+    }
 }
 
 impl Issuer {
@@ -104,21 +113,20 @@ impl Issuer {
             zone: None,
             node: Some(node.clone()),
         };
+
         if self.info().not_after < now {
-            return Err(format!(
-                "it expired at {}",
-                x509::written(self.info().not_after)
-            ));
+            let expiry = x509::written(self.info().not_after);
+            return Err(format!("it expired at {expiry}"));
         }
+
         let chain = self
             .certify(&key, &name, origin, &Grants::default(), now)
             .map_err(|error| error.to_string())?;
         match trust.judge(&chain, Role::Dialler, unix_time(now)) {
             Ok(_) => Ok(()),
-            Err(rejection) => Err(format!(
-                "peers would refuse its certificates: {}",
-                rejection.reason
-            )),
+            Err(Rejection { reason, .. }) => {
+                Err(format!("peers would refuse its certificates: {reason}"))
+            }
         }
     }
 
@@ -133,19 +141,15 @@ impl Issuer {
     ) -> Result<Granted, Denied> {
         let path = trust
             .validate(chain, Role::Signer, unix_time(now), None)
-            .map_err(|rejection| {
-                Denied::Final(if rejection.kind == RejectionKind::Revoked {
-                    IssuerRefusal::Revoked
-                } else {
-                    IssuerRefusal::Other(rejection.reason)
-                })
-            })?;
+            .map_err(Denied::from_rejection)?;
+
         if let Ok((token, parsed)) = TokenInfo::read(&chain[0]) {
             self.check_token(trust, &token, &parsed, now)
                 .map_err(Denied::because)?;
             self.check_grants(&token.grants)?;
             return self.enrol(trust, uses, &token, csr, now);
         }
+
         // The leaf's own grants would let an issuer without them make an operator, by a renewal
         // here.
         let grants = trust.grants_of(chain).unrevoked.unwrap_or_default();
@@ -159,9 +163,11 @@ impl Issuer {
         if own_grants.covers(needed) {
             return Ok(());
         }
-        Err(Denied::because(format!(
+
+        let reason = format!(
             "it needs an issuer that may grant {needed}, and this one may grant {own_grants}"
-        )))
+        );
+        Err(Denied::because(reason))
     }
 
     fn check_token(
@@ -175,6 +181,7 @@ impl Issuer {
         if !trust.authorities.has_root_of(parsed) {
             return Err("the root did not make it".into());
         }
+
         if token.cluster != trust.cluster() {
             return Err(format!(
                 "it is of cluster {:?}, and the issuer of {:?}",
@@ -182,13 +189,12 @@ impl Issuer {
                 trust.cluster()
             ));
         }
-        if token
-            .issuer
-            .as_ref()
-            .is_some_and(|only| *only != self.info().serial)
-        {
+
+        let required_issuer = token.issuer.as_ref();
+        if required_issuer.is_some_and(|serial| *serial != self.info().serial) {
             return Err("it is for another issuer, which this one may have replaced".into());
         }
+
         token.check_unexpired(now)
     }
 
@@ -202,6 +208,7 @@ impl Issuer {
     ) -> Result<Granted, Denied> {
         let key =
             key_of(csr).map_err(|reason| Denied::Final(IssuerRefusal::FaultyRequest(reason)))?;
+
         let node = token.node_for(key.der_bytes());
         let origin = Enrolled {
             node: node.as_str(),
@@ -213,28 +220,27 @@ impl Issuer {
             zone: token.zone.clone(),
             node: Some(node.clone()),
         };
-        let chain = accepted(
-            trust,
-            self.certify(&key, &name, origin, &token.grants, now)?,
-            now,
-        )?;
-        match uses.take(token, key.der_bytes()) {
-            Ok(true) => Ok(Granted {
-                chain,
-                node,
-                token: Some(token.serial.clone()),
-            }),
-            Ok(false) if token.is_group => Err(Denied::because(format!(
-                "it is used up: it has enrolled {} nodes",
-                token.uses
-            ))),
-            Ok(false) => Err(Denied::because(format!(
-                "it was used already: it has enrolled {node} with another key"
-            ))),
-            Err(error) => Err(Denied::Failed(format!(
-                "it cannot record the token's use in its state-dir ({error})"
-            ))),
+        let chain = self.certify(&key, &name, origin, &token.grants, now)?;
+        accepted(trust, &chain, now)?;
+
+        let is_recorded = uses.take(token, key.der_bytes()).map_err(|error| {
+            let reason = format!("it cannot record the token's use in its state-dir ({error})");
+            Denied::Failed(reason)
+        })?;
+        if !is_recorded {
+            let reason = if token.is_group {
+                format!("it is used up: it has enrolled {} nodes", token.uses)
+            } else {
+                format!("it was used already: it has enrolled {node} with another key")
+            };
+            return Err(Denied::because(reason));
         }
+
+        Ok(Granted {
+            chain,
+            node,
+            token: Some(token.serial.clone()),
+        })
     }
 
     /// Certifies the key of `leaf` again. Its validated `path` may have expired.
@@ -248,8 +254,10 @@ impl Issuer {
     ) -> Result<Granted, Denied> {
         let refuse = |reason: &str| Denied::because(reason.into());
         let name = trust.name_in(leaf).map_err(Denied::because)?;
+
         // The root revokes its own certificates by serial number, which a renewal would escape.
-        let (origin, node) = match (path.leaf.marks.enrolled(), &name.node) {
+        let origin = path.leaf.marks.enrolled();
+        let (origin, node) = match (origin, &name.node) {
             (Some(origin), Some(node))
                 if origin.node == node.as_str() && name.cluster == trust.cluster() =>
             {
@@ -257,46 +265,63 @@ impl Issuer {
             }
             _ => return Err(refuse("it does not come from a token")),
         };
+
         // A stolen issuer could date a certificate after every future revocation.
         if origin.since > seconds(now + BACKDATED) {
             return Err(refuse("its token is dated in the future"));
         }
-        if let Ok(late) = now.duration_since(path.end) {
-            let expired = format!("it expired at {}", x509::written(path.end));
-            if is_of_group(origin.node, &path.leaf.key) {
-                return Err(refuse(&format!(
-                    "{expired}, and the nodes of a group get no grace"
-                )));
-            }
-            if late > self.grace {
-                return Err(refuse(&format!(
-                    "{expired}, and the grace after that is over"
-                )));
-            }
-        }
-        let key = x509::key_info(leaf)
-            .ok()
-            .and_then(|key| SubjectPublicKeyInfo::from_der(&key).ok());
-        let key = key.ok_or_else(|| refuse("its key is of a kind that cannot be certified"))?;
+
+        self.check_grace(path, origin.node, now)
+            .map_err(Denied::because)?;
+
+        let Some(key) = public_key(leaf) else {
+            return Err(refuse("its key is of a kind that cannot be certified"));
+        };
+        let chain = self.certify(&key, &name, origin, grants, now)?;
+        accepted(trust, &chain, now)?;
+
         Ok(Granted {
-            chain: accepted(trust, self.certify(&key, &name, origin, grants, now)?, now)?,
+            chain,
             node,
             token: None,
         })
     }
+
+    /// Refuses an expired `path` after the grace period. The nodes of a group have none.
+    fn check_grace(&self, path: &ValidPath, node: &str, now: SystemTime) -> Result<(), String> {
+        let Ok(since_expiry) = now.duration_since(path.end) else {
+            return Ok(());
+        };
+
+        let expired = format!("it expired at {}", x509::written(path.end));
+        if is_of_group(node, &path.leaf.key) {
+            return Err(format!("{expired}, and the nodes of a group get no grace"));
+        }
+        if since_expiry > self.grace {
+            return Err(format!("{expired}, and the grace after that is over"));
+        }
+
+        Ok(())
+    }
 }
 
-/// Returns a new chain if peers would accept it. This check refuses a valid token for a revoked id.
+fn public_key(certificate: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfo> {
+    let key_info = x509::key_info(certificate).ok()?;
+    SubjectPublicKeyInfo::from_der(&key_info).ok()
+}
+
+/// Checks that peers would accept a new chain. This check refuses a valid token for a revoked id.
 fn accepted(
     trust: &Trust,
-    chain: Vec<CertificateDer<'static>>,
+    chain: &[CertificateDer<'static>],
     now: SystemTime,
-) -> Result<Vec<CertificateDer<'static>>, Denied> {
-    match trust.judge(&chain, Role::Dialler, unix_time(now)) {
-        Ok(_) => Ok(chain),
-        Err(rejection) if rejection.kind == RejectionKind::Revoked => Err(Denied::because(
-            "its node id was revoked after the token was made, or the issuer was".into(),
-        )),
+) -> Result<(), Denied> {
+    match trust.judge(chain, Role::Dialler, unix_time(now)) {
+        Ok(_) => Ok(()),
+        Err(rejection) if rejection.kind == RejectionKind::Revoked => {
+            let reason = "its node id was revoked after the token was made, or the issuer was";
+            Err(Denied::because(reason.into()))
+        }
         Err(rejection) => Err(Denied::Failed(rejection.reason)),
     }
 }

@@ -1,6 +1,6 @@
-//! A host's files during its enrolment. The new key is on disk before an issuer hears of it, as
-//! `<key>.new`, so that a retry asks for the same key. The certificate comes last: a host that has
-//! it has everything.
+//! A host's files during its enrolment. The new key is written to `<key>.new` before an issuer sees
+//! it, so that a retry asks for the same key. The certificate is written last: a host that has it
+//! has all its files.
 
 use std::{
     fmt,
@@ -39,14 +39,14 @@ use crate::{
 
 pub(crate) const NEW_TOKEN: &str = "make a new token: phalanx token";
 
-/// A host that is about to enrol. Making one writes nothing.
+/// A host that is about to enrol. Creating one writes nothing.
 pub(crate) struct Newcomer {
     token: Token,
     files: FilePaths,
     key: KeyPair,
 }
 
-/// An issuer's answer to a newcomer, not yet checked.
+/// An issuer's answer to an enrolling host, not yet checked.
 pub(crate) struct Enrolment<'a> {
     pub(crate) chain: &'a [Bytes],
     pub(crate) roots: &'a [Bytes],
@@ -58,22 +58,23 @@ pub(crate) struct Enrolment<'a> {
 /// The state of the certificate that a host has already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OldCertificate {
-    /// It may be in use.
+    /// The certificate may be in use.
     Unjudged,
     /// The running node has let it expire.
     Expired,
     Revoked,
 }
 
-/// The files and directories that `store_key` has made, innermost first.
+/// The files and directories that `store_key` has created, innermost first.
 #[must_use]
 pub(crate) struct Made(Vec<PathBuf>);
 
 impl Made {
-    /// Removes them. Only for a key that no issuer can have recorded.
+    /// Removes the paths. Call this only for a key that no issuer can have recorded.
     pub(crate) fn undo(self) {
         for path in self.0 {
-            if files::remove(&path).is_err() {
+            let removed = files::remove(&path);
+            if removed.is_err() {
                 let _ = files::remove_dir(&path); // the caller reports the error that led here
             }
         }
@@ -83,36 +84,39 @@ impl Made {
 /// Whether a node needs its token at the start: it has no certificate, or one of a group that has
 /// expired.
 pub(crate) fn needs_token(cert: &Path, now: SystemTime) -> bool {
-    let Ok(held) = held(cert) else { return false };
-    let Some((_, parsed)) = held else { return true };
-    parsed.not_after < now
-        && parsed
-            .marks
-            .enrolled()
-            .is_some_and(|origin| is_of_group(origin.node, &parsed.key))
+    let parsed = match held(cert) {
+        Ok(Some((_, parsed))) => parsed,
+        Ok(None) => return true,
+        Err(_) => return false,
+    };
+    if parsed.not_after >= now {
+        return false;
+    }
+
+    let origin = parsed.marks.enrolled();
+    origin.is_some_and(|origin| is_of_group(origin.node, &parsed.key))
 }
 
 /// The node's identity, if that token has enrolled it already and the certificate is still valid.
 pub(crate) fn enrolled_by(token: &Token, files: &FilePaths, now: SystemTime) -> Option<Identity> {
     let (_, parsed) = held(&files.cert).ok()??;
-    let is_done = parsed.marks.enrolled()?.token == token.info().serial && now < parsed.not_after;
-    if !is_done {
+    if !is_enrolled_by(token, &parsed) || now >= parsed.not_after {
         return None;
     }
+
     Files::read(files).ok()?.load(None).ok()
 }
 
 /// The certificate in a file, if there is such a file.
 fn held(cert: &Path) -> Result<Option<(CertificateDer<'static>, Facts)>, Error> {
-    if cert
-        .symlink_metadata()
-        .is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
-    {
+    let metadata = cert.symlink_metadata();
+    if metadata.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
         return Ok(None);
     }
+
     let label = named("certificate", cert);
-    let der =
-        pem::certificates(&file::read(cert, "certificate", PEM_LEN_MAX)?, &label)?.swap_remove(0);
+    let pem = file::read(cert, "certificate", PEM_LEN_MAX)?;
+    let der = pem::certificates(&pem, &label)?.swap_remove(0);
     let parsed = x509::facts(&der).map_err(|reason| fault(label, reason, "move it away"))?;
     Ok(Some((der, parsed)))
 }
@@ -134,48 +138,55 @@ impl Newcomer {
             .check_unexpired(now)
             .map_err(|reason| fault("token", reason, NEW_TOKEN))?;
         if !files.are_distinct() {
+            let reason = "the files that it fills share a name";
             let remedy = "name a file each as tls.ca, tls.cert, tls.key and tls.crl";
-            return Err(fault(
-                "token",
-                "the files that it fills share a name",
-                remedy,
-            ));
+            return Err(fault("token", reason, remedy));
         }
+        // Refuses a CA file of another cluster.
         existing_roots(&token, &files.ca)?;
-        let held = held(&files.cert)?;
-        let is_same_token = |parsed: &Facts| {
-            parsed
-                .marks
-                .enrolled()
-                .is_some_and(|origin| origin.token == token.info().serial)
-        };
-        let key = match &held {
-            // The issuer has recorded that key for this token.
-            Some((_, parsed)) if is_same_token(parsed) => read_key(&files.key)?,
-            // A node of a group keeps its id only with its key.
-            Some((_, parsed))
-                if old == OldCertificate::Expired && is_of_its_group(&token, parsed) =>
-            {
-                read_key(&files.key)?
-            }
-            Some((der, parsed)) => {
-                if old != OldCertificate::Revoked || !is_of_its_group(&token, parsed) {
-                    check_replaceable(&token, der, parsed, &files.cert, now)?;
-                }
-                // The old key may be the reason why the node was revoked.
-                pending_key(&files.key)?.filter(|key| key.der_bytes() != parsed.key)
-            }
-            // A key without a certificate was made for this purpose, and must not be overwritten.
-            None => match pending_key(&files.key)? {
-                None => read_key(&files.key)?,
-                pending => pending,
-            },
-        };
-        let key = match key {
+
+        let key = match Self::reusable_key(old, &token, &files, now)? {
             Some(key) => key,
             None => new_key()?,
         };
         Ok(Self { token, files, key })
+    }
+
+    /// The key on disk with which the host must enrol, if any. Refuses a certificate that the token
+    /// may not replace.
+    fn reusable_key(
+        old: OldCertificate,
+        token: &Token,
+        files: &FilePaths,
+        now: SystemTime,
+    ) -> Result<Option<KeyPair>, Error> {
+        let Some((der, parsed)) = held(&files.cert)? else {
+            // A key without a certificate was made for this purpose, and must not be overwritten.
+            return match pending_key(&files.key)? {
+                Some(key) => Ok(Some(key)),
+                None => read_key(&files.key),
+            };
+        };
+
+        // The issuer has recorded that key for this token.
+        if is_enrolled_by(token, &parsed) {
+            return read_key(&files.key);
+        }
+
+        // A node of a group keeps its id only with its key.
+        if old == OldCertificate::Expired && is_of_its_group(token, &parsed) {
+            return read_key(&files.key);
+        }
+
+        let is_revoked_group_node =
+            old == OldCertificate::Revoked && is_of_its_group(token, &parsed);
+        if !is_revoked_group_node {
+            check_replaceable(token, &der, &parsed, &files.cert, now)?;
+        }
+
+        // The old key may be the reason why the node was revoked.
+        let pending = pending_key(&files.key)?;
+        Ok(pending.filter(|key| key.der_bytes() != parsed.key))
     }
 
     pub(crate) fn node_id(&self) -> NodeId {
@@ -186,7 +197,7 @@ impl Newcomer {
         &self.token
     }
 
-    /// The issuers that take the token.
+    /// The addresses of the issuers that accept the token.
     pub(crate) fn issuers(&self) -> &[String] {
         if self.token.info().is_group {
             &self.token.addresses
@@ -207,43 +218,40 @@ impl Newcomer {
 
     /// The signing request, in DER.
     pub(crate) fn request(&self) -> Result<Bytes, Error> {
-        let request = CertificateParams::default().serialize_request(&self.key);
-        Ok(request
-            .map_err(refused("make the request"))?
-            .der()
-            .to_vec()
-            .into())
+        let request = CertificateParams::default()
+            .serialize_request(&self.key)
+            .map_err(refused("make the request"))?;
+        Ok(request.der().to_vec().into())
     }
 
-    /// Refuses a group's token that is no younger than the revocation of the host's present id. An
+    /// Refuses a group's token that is no younger than the revocation of the host's current id. An
     /// issuer cannot do that, since a new key has a new id.
     pub(crate) fn check_readmitted(&self, lists: &[Bytes]) -> Result<(), Error> {
         let Some((_, parsed)) = held(&self.files.cert)? else {
             return Ok(());
         };
-        let Some(old) = parsed
-            .marks
-            .enrolled()
-            .filter(|_| is_of_its_group(&self.token, &parsed))
-        else {
+        let Some(old_origin) = parsed.marks.enrolled() else {
             return Ok(());
         };
+        if !is_of_its_group(&self.token, &parsed) {
+            return Ok(());
+        }
+
         let info = self.token.info();
-        let again = Enrolled {
-            node: old.node,
+        let new_origin = Enrolled {
+            node: old_origin.node,
             token: &info.serial,
             since: seconds(info.since),
         };
-        let mut lists = lists
+        let is_revoked = lists
             .iter()
-            .filter_map(|der| RevocationList::read(&der[..].into(), &[], "").ok());
-        if lists.any(|list| list.revokes_enrolled(again)) {
-            return Err(fault(
-                "token",
-                format!("{} was revoked after it was made", old.node),
-                NEW_TOKEN,
-            ));
+            .filter_map(|der| RevocationList::read(&der[..].into(), &[], "").ok())
+            .any(|list| list.revokes_enrolled(new_origin));
+        if is_revoked {
+            let reason = format!("{} was revoked after it was made", old_origin.node);
+            return Err(fault("token", reason, NEW_TOKEN));
         }
+
         Ok(())
     }
 
@@ -253,6 +261,7 @@ impl Newcomer {
             .ancestors()
             .take_while(|path| !path.as_os_str().is_empty() && !path.exists());
         let created = Made(missing.map(Into::into).collect());
+
         match file::write(&path, "private key", self.key.serialize_pem().into(), true) {
             Ok(()) => Ok(created),
             Err(error) => {
@@ -270,79 +279,59 @@ impl Newcomer {
         policy: Policy,
         now: SystemTime,
     ) -> Result<Identity, Error> {
-        let FilePaths { ca, cert, key, crl } = &self.files;
-        let ders = |all: &[Bytes]| {
-            all.iter()
-                .map(|der| CertificateDer::from(der.to_vec()))
-                .collect::<Vec<_>>()
-        };
+        let FilePaths { ca, cert, crl, .. } = &self.files;
+
         let existing = existing_roots(&self.token, ca)?;
-        let roots = existing
-            .clone()
-            .unwrap_or_else(|| pinned(&self.token.pins, &ders(answer.roots)));
-        let identity = self.identity_of(roots, ders(answer.chain))?;
+        let has_ca_file = existing.is_some();
+        let roots = match existing {
+            Some(roots) => roots,
+            None => pinned(&self.token.pins, &to_certificates(answer.roots)),
+        };
+        let identity = self.identity_of(roots, to_certificates(answer.chain))?;
+
         let lists: Vec<_> = answer.lists.iter().map(|der| der.to_vec().into()).collect();
         let with_lists = identity
             .clone()
             .with_lists(&lists, "the issuer's revocation lists")?;
         with_lists.check_usable(policy, now)?;
         self.check_readmitted(&with_lists.list_ders())?;
-        if existing.is_none() {
-            file::write(
-                ca,
-                "CA file",
-                pem::certificates_pem(identity.roots()),
-                false,
-            )?;
+
+        if !has_ca_file {
+            let ca_pem = pem::certificates_pem(identity.roots());
+            file::write(ca, "CA file", ca_pem, false)?;
         }
-        if let Some(crl) = crl
-            && !crl.exists()
-        {
-            // Only lists that were verified: any other would fail the next start.
-            let lists = with_lists.lists();
-            if lists.is_empty() {
-                return Err(fault(
-                    "the issuer's answer",
-                    "it has no revocation list",
-                    "set tls.crl at the issuer",
-                ));
-            }
-            file::write(
-                crl,
-                "revocation list",
-                pem::lists_pem(lists.iter().map(|list| &list.der[..])),
-                false,
-            )?;
+        if let Some(crl) = crl {
+            write_lists(crl, &with_lists, policy)?;
         }
-        if let Some(crl) = crl
-            && policy.crl_required
-        {
-            with_lists.write_issuers_list(crl)?;
-        }
-        let addresses = Contacts::new(self.token.addresses.clone(), answer.seeds.iter().copied());
-        Contacts {
-            roles: answer.roles.cloned(),
-            ..addresses
-        }
-        .write_beside(cert)?;
-        if held(cert)?.is_some_and(|(_, parsed)| parsed.key != self.key.der_bytes()) {
-            // After a crash, a certificate beside another key would fail every start. Without one,
-            // the node enrols.
-            files::remove(cert)
-                .map_err(|source| Error::file("remove", cert, source, "check its directory"))?;
-        }
-        file::write(key, "private key", self.key.serialize_pem().into(), true)?;
-        file::write(
-            cert,
-            "certificate",
-            pem::certificates_pem(identity.chain()),
-            false,
-        )?;
-        let _ = files::remove(&pending_path(key)); // a copy that is left is ignored
+
+        let mut contacts =
+            Contacts::new(self.token.addresses.clone(), answer.seeds.iter().copied());
+        contacts.roles = answer.roles.cloned();
+        contacts.write_beside(cert)?;
+
+        self.write_key_and_chain(identity.chain())?;
         Files::read(&self.files)?.load(None)
     }
 
-    /// Checks that a chain is the one that was asked for.
+    fn write_key_and_chain(&self, chain: &[CertificateDer<'static>]) -> Result<(), Error> {
+        let FilePaths { cert, key, .. } = &self.files;
+
+        // After a crash, a certificate beside another key would fail every start. Without one, the
+        // node enrols.
+        let old = held(cert)?;
+        if old.is_some_and(|(_, parsed)| parsed.key != self.key.der_bytes()) {
+            files::remove(cert)
+                .map_err(|source| Error::file("remove", cert, source, "check its directory"))?;
+        }
+
+        file::write(key, "private key", self.key.serialize_pem().into(), true)?;
+        file::write(cert, "certificate", pem::certificates_pem(chain), false)?;
+
+        let _ = files::remove(&pending_path(key)); // a copy that remains is ignored
+        Ok(())
+    }
+
+    /// Builds the node's identity, after checking that the chain is the one that was requested.
     fn identity_of(
         &self,
         roots: Vec<CertificateDer<'static>>,
@@ -354,14 +343,15 @@ impl Newcomer {
         };
         let info = self.token.info();
         let invalid = |reason| fault(&labels.cert, reason, "check the issuer's log and version");
+
         if chain.is_empty() || roots.is_empty() {
             return Err(invalid("it lacks the certificate or the token's root"));
         }
-        let key = Key::of_bytes(
-            PrivateKeyDer::Pkcs8(self.key.serialize_der().into()),
-            &labels.key,
-        )?;
+
+        let secret = PrivateKeyDer::Pkcs8(self.key.serialize_der().into());
+        let key = Key::of_bytes(secret, &labels.key)?;
         let identity = Identity::from_key(roots, chain, key, None, &labels)?;
+
         let name = SpiffeName {
             cluster: info.cluster.clone(),
             zone: info.zone.clone(),
@@ -373,6 +363,7 @@ impl Newcomer {
         if identity.grants() != info.grants {
             return Err(invalid("it has other grants than the token"));
         }
+
         Ok(identity)
     }
 }
@@ -385,39 +376,75 @@ impl fmt::Debug for Newcomer {
     }
 }
 
+pub(super) fn to_certificates(ders: &[Bytes]) -> Vec<CertificateDer<'static>> {
+    ders.iter()
+        .map(|der| CertificateDer::from(der.to_vec()))
+        .collect()
+}
+
+/// Writes the identity's revocation lists to `crl`, unless that exists. Adds the issuer's own list
+/// if the policy requires one.
+fn write_lists(crl: &Path, identity: &Identity, policy: Policy) -> Result<(), Error> {
+    if !crl.exists() {
+        // Only verified lists are written: any other would fail the next start.
+        let lists = identity.lists();
+        if lists.is_empty() {
+            let reason = "it has no revocation list";
+            let remedy = "set tls.crl at the issuer";
+            return Err(fault("the issuer's answer", reason, remedy));
+        }
+
+        let crl_pem = pem::lists_pem(lists.iter().map(|list| &list.der[..]));
+        file::write(crl, "revocation list", crl_pem, false)?;
+    }
+
+    if policy.crl_required {
+        identity.write_issuers_list(crl)?;
+    }
+    Ok(())
+}
+
 /// The roots in a CA file that exists already. One of them must be the token's.
 fn existing_roots(token: &Token, ca: &Path) -> Result<Option<Vec<CertificateDer<'static>>>, Error> {
     if !ca.exists() {
         return Ok(None);
     }
+
     let label = named("CA file", ca);
-    let roots = roots(&file::read(ca, "CA file", PEM_LEN_MAX)?, &label)?;
-    if roots
+    let ca_pem = file::read(ca, "CA file", PEM_LEN_MAX)?;
+    let roots = roots(&ca_pem, &label)?;
+
+    let has_token_root = roots
         .iter()
         .filter_map(pin_of)
-        .any(|pin| token.pins.first() == Some(&pin))
-    {
+        .any(|pin| token.pins.first() == Some(&pin));
+    if has_token_root {
         return Ok(Some(roots));
     }
+
     let reason = format!(
         "it is of another cluster: the {label} lacks the root of its cluster {:?}",
         token.info().cluster
     );
-    Err(fault(
-        "token",
-        reason,
-        "use a token of this host's cluster, or a new directory",
-    ))
+    let remedy = "use a token of this host's cluster, or a new directory";
+    Err(fault("token", reason, remedy))
+}
+
+/// Whether a certificate comes from this token.
+fn is_enrolled_by(token: &Token, parsed: &Facts) -> bool {
+    let origin = parsed.marks.enrolled();
+    origin.is_some_and(|origin| origin.token == token.info().serial)
 }
 
 /// Whether a group token is for the group of a certificate's node.
 fn is_of_its_group(token: &Token, parsed: &Facts) -> bool {
+    if !token.info().is_group {
+        return false;
+    }
+
     let node = token.info().node_for(&parsed.key);
-    token.info().is_group
-        && parsed
-            .marks
-            .enrolled()
-            .is_some_and(|origin| origin.node == node.as_str())
+    let origin = parsed.marks.enrolled();
+    origin.is_some_and(|origin| origin.node == node.as_str())
 }
 
 /// Refuses to overwrite a valid certificate of another node.
@@ -432,16 +459,18 @@ fn check_replaceable(
         .ok()
         .and_then(|name| name.node);
     let info = token.info();
-    if parsed.not_after < now || !info.is_group && node.as_ref() == Some(&info.name) {
+    let is_same_node = !info.is_group && node.as_ref() == Some(&info.name);
+    if parsed.not_after < now || is_same_node {
         return Ok(());
     }
-    let whose = node.map_or_else(|| "another owner".into(), |node| node.to_string());
-    let reason = format!("it is a valid one of {whose}, which the token would replace");
-    Err(fault(
-        named("certificate", cert),
-        reason,
-        "choose a new directory, or remove the certificate and its key",
-    ))
+
+    let owner = match node {
+        Some(node) => node.to_string(),
+        None => "another owner".into(),
+    };
+    let reason = format!("it is a valid one of {owner}, which the token would replace");
+    let remedy = "choose a new directory, or remove the certificate and its key";
+    Err(fault(named("certificate", cert), reason, remedy))
 }
 
 fn pending_path(key: &Path) -> PathBuf {

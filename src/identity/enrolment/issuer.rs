@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     path::Path,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -21,10 +21,13 @@ use crate::{
     identity::{
         authorities::has_issued,
         authority::{
-            make::{BACKDATED, DAY, new_key, of_leaf, of_node, parameters, read_key_pair, refused},
+            make::{
+                BACKDATED, DAY, new_key, of_leaf, of_node, parameters, public_file, read_key_pair,
+                refused, secret_file,
+            },
             names::NamedSigner,
         },
-        file::{self, Draft, PEM_LEN_MAX, fault, named},
+        file::{self, PEM_LEN_MAX, fault, named},
         key::Key,
         pem,
         spiffe::SpiffeName,
@@ -37,13 +40,13 @@ use crate::{
 
 /// The tag under which members learn an issuer's address.
 pub(crate) const TAG: &str = "phalanx-issuer";
-/// Nodes renew after 15 to 20 days, so issuers may be down for ten.
+/// Nodes renew after 15 to 20 days, so issuers may be down for ten days.
 const LIFETIME: Duration = DAY.saturating_mul(30);
 /// Certificates count in seconds, and a renewal has a third of the lifetime for its retries.
 const LIFETIME_MIN: Duration = Duration::from_secs(6);
 const GRACE: Duration = DAY.saturating_mul(30);
-/// An issuer's end is announced for this long: 30 days to replace it, and 30 in which its nodes
-/// renew at the successor.
+/// The period before an issuer's expiry in which a warning is given: 30 days to replace it, and 30
+/// in which its nodes renew at the successor.
 const NOTICE: Duration = DAY.saturating_mul(60);
 
 /// An intermediate authority, with which a running node enrols other nodes and renews their
@@ -118,6 +121,7 @@ impl IssuerInfo {
         if now + NOTICE < self.not_after {
             return None;
         }
+
         let verb = if now > self.not_after {
             "ended"
         } else {
@@ -139,9 +143,11 @@ impl IssuerInfo {
         if !parsed.is_ca {
             return Err(NO_ISSUER.into());
         }
+
         let uri = x509::only_uri(der).unwrap_or_default();
         let (cluster, name) = split_name(&uri).ok_or(NO_ISSUER)?;
         let address = parsed.marks.get("address").ok_or(NO_ISSUER)?;
+
         let info = Self {
             name: name.into(),
             cluster: cluster.into(),
@@ -162,26 +168,29 @@ pub(super) fn split_name(uri: &str) -> Option<(&str, &str)> {
     Some((cluster, path.strip_prefix("issuer/")?))
 }
 
-/// Checks that a text is `HOST:PORT`, and could be dialled.
+/// The reason why a string is not a `HOST:PORT` that could be dialled, if there is one.
 pub(in crate::identity) fn address_fault(address: &str) -> Option<&'static str> {
-    let Some((host, Ok(1..))) = address
-        .rsplit_once(':')
-        .map(|(host, port)| (host, port.parse::<u16>()))
-    else {
-        return Some("it has no port from 1 to 65535");
+    const NO_PORT: &str = "it has no port from 1 to 65535";
+
+    let Some((host, port)) = address.rsplit_once(':') else {
+        return Some(NO_PORT);
     };
-    let is_name = (1..=253).contains(&host.len())
-        && host
-            .bytes()
-            .all(|c| c.is_ascii_alphanumeric() || matches!(c, b'.' | b'-' | b'_'))
-        && !is_mistyped_ip(address);
-    match address.parse::<SocketAddr>().as_ref().map(SocketAddr::ip) {
-        Ok(ip) if ip.is_unspecified() || IpAddr::is_multicast(&ip) => {
-            Some("it names no single host")
-        }
+    if !matches!(port.parse::<u16>(), Ok(1..)) {
+        return Some(NO_PORT);
+    }
+
+    let is_name = is_host_name(host) && !is_mistyped_ip(address);
+    let ip = address.parse::<SocketAddr>().map(|address| address.ip());
+    match ip {
+        Ok(ip) if ip.is_unspecified() || ip.is_multicast() => Some("it names no single host"),
         Err(_) if !is_name => Some("its host is neither a name nor an IP address"),
         _ => None,
     }
+}
+
+fn is_host_name(host: &str) -> bool {
+    let is_allowed = |c: u8| c.is_ascii_alphanumeric() || matches!(c, b'.' | b'-' | b'_');
+    (1..=253).contains(&host.len()) && host.bytes().all(is_allowed)
 }
 
 impl Issuer {
@@ -196,8 +205,10 @@ impl Issuer {
         if key.der_bytes() != parsed.key {
             return Err(fault(label, "the key does not belong to it", remedy));
         }
+
         let signer = rcgen::Issuer::from_ca_cert_der(&certificate, key)
             .map_err(refused("use the issuer"))?;
+
         Ok(Self {
             certificate,
             signer: Arc::new(signer),
@@ -217,13 +228,11 @@ impl Issuer {
     pub fn from_pem_files(cert: impl AsRef<Path>, key: impl AsRef<Path>) -> Result<Self, Error> {
         let cert = cert.as_ref();
         let label = named("issuer", cert);
-        let certificate =
-            pem::certificates(&file::read(cert, "issuer", PEM_LEN_MAX)?, &label)?.swap_remove(0);
-        Self::new(
-            certificate,
-            read_key_pair(key.as_ref(), "issuer's key")?,
-            &label,
-        )
+        let pem = file::read(cert, "issuer", PEM_LEN_MAX)?;
+        let certificate = pem::certificates(&pem, &label)?.swap_remove(0);
+        let key = read_key_pair(key.as_ref(), "issuer's key")?;
+
+        Self::new(certificate, key, &label)
     }
 
     /// Writes `issuer.pem`, and `issuer.key`, which only the owner may read, into `dir`.
@@ -231,16 +240,8 @@ impl Issuer {
     /// # Errors
     /// Returns [`Error::File`] or [`Error::Identity`] if the directory cannot be written.
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<(), Error> {
-        let key = Draft {
-            name: "issuer.key",
-            bytes: self.signer.key().serialize_pem().into(),
-            secret: true,
-        };
-        let cert = Draft {
-            name: "issuer.pem",
-            bytes: pem::certificates_pem([&self.certificate]),
-            secret: false,
-        };
+        let key = secret_file("issuer.key", self.signer.key().serialize_pem().into());
+        let cert = public_file("issuer.pem", pem::certificates_pem([&self.certificate]));
         file::write_all(dir.as_ref(), &[key, cert]).map(drop)
     }
 
@@ -252,12 +253,11 @@ impl Issuer {
     /// Returns [`Error::Identity`] if the lifetime is under six seconds.
     pub fn with_lifetime(self, lifetime: Duration) -> Result<Self, Error> {
         if lifetime < LIFETIME_MIN {
-            return Err(fault(
-                "the lifetime of certificates",
-                "it is under six seconds",
-                "use a time such as 30d",
-            ));
+            let label = "the lifetime of certificates";
+            let reason = "it is under six seconds";
+            return Err(fault(label, reason, "use a time such as 30d"));
         }
+
         Ok(Self { lifetime, ..self })
     }
 
@@ -292,45 +292,37 @@ impl Issuer {
         }
     }
 
-    /// A new key for the issuer's port, because TLS takes no authority's certificate as a server's.
-    /// Its chain ends in the root, of which a new host knows only the hash.
+    /// A new key for the issuer's port, because TLS does not accept an authority's certificate as a
+    /// server's. Its chain ends in the root, of which a new host knows only the hash.
     pub(crate) fn server_key(
         &self,
         roots: &[CertificateDer<'static>],
     ) -> Result<Arc<CertifiedKey>, Error> {
         let IssuerInfo { name, cluster, .. } = &self.info;
-        let is_root = |root: &&CertificateDer<'_>| {
-            x509::facts(root).is_ok_and(|root| has_issued(&root, &self.facts))
+        let Some(root) = roots.iter().find(|root| self.is_issued_by(root)) else {
+            let reason = "no root in tls.ca has signed it";
+            let remedy = "use the ca.pem that was written with it";
+            return Err(fault(format!("issuer {name}"), reason, remedy));
         };
-        let root = roots.iter().find(is_root).ok_or_else(|| {
-            fault(
-                format!("issuer {name}"),
-                "no root in tls.ca has signed it",
-                "use the ca.pem that was written with it",
-            )
-        })?;
-        let params = parameters(Validity::between(
-            self.facts.not_before,
-            self.facts.not_after,
-        ))?;
+
+        let validity = Validity::between(self.facts.not_before, self.facts.not_after);
+        let params = parameters(validity)?;
         let key = new_key()?;
         let uri = format!("spiffe://{cluster}/issuer/{name}");
-        let params = of_leaf(
-            params,
-            &uri,
-            DistinguishedName::new(),
-            &[ExtendedKeyUsagePurpose::ServerAuth],
-        )?;
+        let purposes = [ExtendedKeyUsagePurpose::ServerAuth];
+        let params = of_leaf(params, &uri, DistinguishedName::new(), &purposes)?;
+
         let mut chain = self.sign(&params, &key, &Grants::default())?;
         chain.push(root.clone());
-        let key = Key::of_bytes(
-            PrivateKeyDer::Pkcs8(key.serialize_der().into()),
-            "the issuer's key",
-        )?;
-        Ok(Arc::new(CertifiedKey::new(
-            chain,
-            Arc::clone(key.signing()),
-        )))
+
+        let secret = PrivateKeyDer::Pkcs8(key.serialize_der().into());
+        let key = Key::of_bytes(secret, "the issuer's key")?;
+        let signing_key = Arc::clone(key.signing());
+        Ok(Arc::new(CertifiedKey::new(chain, signing_key)))
+    }
+
+    fn is_issued_by(&self, root: &CertificateDer<'_>) -> bool {
+        x509::facts(root).is_ok_and(|root| has_issued(&root, &self.facts))
     }
 
     /// Signs a node's certificate, and returns its chain.
@@ -338,30 +330,29 @@ impl Issuer {
         &self,
         key: &impl PublicKeyData,
         name: &SpiffeName,
-        Enrolled { node, token, since }: Enrolled<'_>,
+        origin: Enrolled<'_>,
         grants: &Grants,
         now: SystemTime,
     ) -> Result<Vec<CertificateDer<'static>>, Error> {
         // Nodes plan their renewal by the whole period, so only a small part of it may lie in the
         // past.
         let begin = now - BACKDATED.min(self.lifetime / 10);
-        let end = now
-            .checked_add(self.lifetime)
-            .map_or(self.facts.not_after, |end| end.min(self.facts.not_after));
+        let end = match now.checked_add(self.lifetime) {
+            Some(end) => end.min(self.facts.not_after),
+            None => self.facts.not_after,
+        };
+
+        let attributes = [
+            ("node", origin.node.into()),
+            ("token", origin.token.into()),
+            ("since", origin.since.to_string()),
+        ];
         let mut subject = DistinguishedName::new();
-        SubjectMarks::put(
-            &mut subject,
-            &[
-                ("node", node.into()),
-                ("token", token.into()),
-                ("since", since.to_string()),
-            ],
-        );
-        self.sign(
-            &of_node(parameters(Validity::between(begin, end))?, name, subject)?,
-            key,
-            grants,
-        )
+        SubjectMarks::put(&mut subject, &attributes);
+
+        let params = parameters(Validity::between(begin, end))?;
+        let params = of_node(params, name, subject)?;
+        self.sign(&params, key, grants)
     }
 
     fn sign(
@@ -370,25 +361,17 @@ impl Issuer {
         key: &impl PublicKeyData,
         grants: &Grants,
     ) -> Result<Vec<CertificateDer<'static>>, Error> {
-        Ok(vec![
-            self.signer().certify(params, key, grants)?,
-            self.certificate.clone(),
-        ])
+        let leaf = self.signer().certify(params, key, grants)?;
+        Ok(vec![leaf, self.certificate.clone()])
     }
 }
 
 impl fmt::Debug for Issuer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            info,
-            lifetime,
-            grace,
-            ..
-        } = self;
         f.debug_struct("Issuer")
-            .field("info", info)
-            .field("lifetime", lifetime)
-            .field("grace", grace)
+            .field("info", &self.info)
+            .field("lifetime", &self.lifetime)
+            .field("grace", &self.grace)
             .finish_non_exhaustive()
     }
 }

@@ -1,5 +1,5 @@
-//! Recognises an issuer of this cluster by its chain. TLS runs this before the client shows its own
-//! certificate.
+//! Recognises an issuer of this cluster by its chain. TLS runs this before the client presents its
+//! own certificate.
 
 use std::{sync::Arc, time::SystemTime};
 
@@ -21,7 +21,7 @@ use crate::{
     util::shown,
 };
 
-/// A client of issuers: the certificate that it shows, and the roots that it expects.
+/// A client of issuers: the certificate that it presents, and the roots that it expects.
 pub(crate) struct Applicant {
     pub(crate) certified: Arc<CertifiedKey>,
     pub(super) cluster: String,
@@ -29,14 +29,14 @@ pub(crate) struct Applicant {
 }
 
 pub(super) enum ExpectedRoots {
-    /// The hashes of their keys, from a token.
+    /// The hashes of the roots' keys, from a token.
     Pinned(Vec<Bytes>),
     /// The roots and revocation lists of a node.
     Of(Identity),
 }
 
 impl Applicant {
-    /// Checks a server's chain. `Err` says what the server is instead.
+    /// Checks that a server's chain is an issuer's. `Err` describes what the server is instead.
     pub(crate) fn check_issuer(
         &self,
         chain: &[CertificateDer<'_>],
@@ -54,28 +54,38 @@ impl Applicant {
                 self.cluster
             ));
         }
+
+        let trust = self.trust_for(chain)?;
+        match trust.validate(chain, Role::Dialled, now, None) {
+            Ok(_) => Ok(()),
+            Err(rejection) => {
+                let reason = match rejection.reason.split_once(": ") {
+                    Some((_, reason)) => reason,
+                    None => &rejection.reason,
+                };
+                Err(format!("its certificate is refused: {reason}"))
+            }
+        }
+    }
+
+    /// The trust with which a server's chain is validated. Pinned roots are taken from the chain
+    /// itself.
+    fn trust_for(&self, chain: &[CertificateDer<'_>]) -> Result<Trust, String> {
+        let cluster = self.cluster.as_str();
         let trust = match &self.roots {
             ExpectedRoots::Of(identity) => Trust::new(identity, Policy::default()),
-            ExpectedRoots::Pinned(pins) => match pinned(pins, chain).as_slice() {
-                [] => {
+            ExpectedRoots::Pinned(pins) => {
+                let roots = pinned(pins, chain);
+                if roots.is_empty() {
                     return Err(format!(
                         "it serves another cluster that is also named {cluster:?}, with another root"
                     ));
                 }
-                roots => Trust::of_roots(roots, cluster),
-            },
+                Trust::of_roots(&roots, cluster)
+            }
         };
-        let path =
-            trust
-                .map_err(|error| error.to_string())?
-                .validate(chain, Role::Dialled, now, None);
-        path.map(drop).map_err(|rejection| {
-            let reason = rejection
-                .reason
-                .split_once(": ")
-                .map_or(&*rejection.reason, |(_, reason)| reason);
-            format!("its certificate is refused: {reason}")
-        })
+
+        trust.map_err(|error| error.to_string())
     }
 
     /// Returns the lists among `offered` that a root has signed, if they revoke the node. A token
@@ -88,17 +98,20 @@ impl Applicant {
         let ExpectedRoots::Of(identity) = &self.roots else {
             return None;
         };
+
         let lists: Vec<_> = identity
             .roots()
             .iter()
             .flat_map(|root| lists_by(root, offered))
             .collect();
+
         let mut updated = identity.clone();
         for list in &lists {
             if let ListOutcome::News(newer) = updated.with_list_of_peer(list, &[]) {
                 updated = *newer;
             }
         }
+
         updated.is_revoked(now).then_some(lists)
     }
 }
@@ -108,11 +121,17 @@ pub(crate) fn lists_by(authority: &CertificateDer<'_>, lists: &[Bytes]) -> Vec<B
     let Ok(authority) = x509::facts(authority) else {
         return Vec::new();
     };
-    let is_by_it = |der: &&Bytes| {
-        RevocationList::read(&der[..].into(), &[], "revocation list")
-            .is_ok_and(|list| list.is_by(&authority))
-    };
-    lists.iter().filter(is_by_it).cloned().collect()
+
+    lists
+        .iter()
+        .filter(|der| is_list_signed_by(der, &authority))
+        .cloned()
+        .collect()
+}
+
+fn is_list_signed_by(der: &[u8], authority: &x509::Facts) -> bool {
+    let list = RevocationList::read(&der.into(), &[], "revocation list");
+    list.is_ok_and(|list| list.is_by(authority))
 }
 
 /// The roots among `offered` whose keys are pinned. Each must be signed by that key, or an issuer
@@ -121,13 +140,14 @@ pub(super) fn pinned(
     pins: &[Bytes],
     offered: &[CertificateDer<'_>],
 ) -> Vec<CertificateDer<'static>> {
-    let is_pinned = |root: &&CertificateDer<'_>| {
-        pin_of(root).is_some_and(|pin| pins.contains(&pin))
-            && x509::facts(root).is_ok_and(|root| root.is_ca && has_issued(&root, &root))
-    };
     offered
         .iter()
-        .filter(is_pinned)
+        .filter(|root| pin_of(root).is_some_and(|pin| pins.contains(&pin)))
+        .filter(|root| is_self_signed_ca(root))
         .map(|root| root.clone().into_owned())
         .collect()
+}
+
+fn is_self_signed_ca(certificate: &CertificateDer<'_>) -> bool {
+    x509::facts(certificate).is_ok_and(|parsed| parsed.is_ca && has_issued(&parsed, &parsed))
 }

@@ -1,11 +1,11 @@
-//! Enrolment and renewal, without the network: a host shows a `token` to an `issuer`, and gets a
+//! Enrolment and renewal, without the network: a host presents a `token` to an `issuer`, and gets a
 //! certificate.
 //!
-//! - The issuer's side: `decision` says who gets which certificate, and `token_uses` records the
-//!   keys of each token.
-//! - The node's side: `host_files` keeps a host's files whole during its enrolment, `renewal` does
-//!   so afterwards, `contacts` saves the addresses of issuers, and `issuer_check` recognises an
-//!   issuer.
+//! - The issuer's side: `decision` decides which certificate a client gets, and `token_uses`
+//!   records the keys of each token.
+//! - The node's side: `host_files` keeps a host's files consistent during its enrolment, `renewal`
+//!   does so afterwards, `contacts` saves the addresses of issuers, and `issuer_check` recognises
+//!   an issuer.
 //! - Both sides share the reasons for a `refusal`.
 
 pub(crate) mod contacts;

@@ -1,5 +1,5 @@
-//! An issuer's final refusal. The wire carries it as a text, and clients of all releases act on two
-//! of those texts.
+//! An issuer's final refusal. The wire carries it as a string, and clients of all releases act on
+//! two of those strings.
 
 use std::fmt;
 
@@ -11,10 +11,10 @@ const FAULTY_REQUEST: &str = "its signing request is faulty: ";
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum IssuerRefusal {
     Revoked,
-    /// The signing request has this fault. An issuer checks the request last, so the token itself
-    /// is good.
+    /// The signing request is invalid for this reason. An issuer checks the request last, so the
+    /// token itself is good.
     FaultyRequest(String),
-    /// A reason that is only shown.
+    /// A reason that is only displayed.
     Other(String),
 }
 
@@ -24,6 +24,7 @@ impl IssuerRefusal {
         if reason == REVOKED {
             return Self::Revoked;
         }
+
         match reason.strip_prefix(FAULTY_REQUEST) {
             Some(detail) => Self::FaultyRequest(detail.into()),
             None => Self::Other(reason.into()),

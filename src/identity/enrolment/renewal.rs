@@ -1,6 +1,6 @@
-//! Renews an enrolled node's identity. It keeps its key and its roots, so only the certificate's
-//! file changes. A node with `tls.crl-required` also saves the revocation list of an issuer that is
-//! new to it.
+//! Renews an enrolled node's identity. The node keeps its key and its roots, so only the
+//! certificate's file changes. A node with `tls.crl-required` also saves the revocation list of an
+//! issuer that is new to it.
 
 use std::{
     path::Path,
@@ -12,6 +12,7 @@ use bytes::Bytes;
 use rustls::{pki_types::CertificateDer, sign::CertifiedKey};
 
 use super::{
+    host_files::to_certificates,
     issuer::IssuerInfo,
     issuer_check::{Applicant, ExpectedRoots, lists_by},
 };
@@ -25,13 +26,11 @@ use crate::{
     util::files,
 };
 
-/// The end of the issuer that has signed a chain, without verifying it.
+/// The expiry of the issuer that has signed a chain, without verifying it.
 pub(crate) fn issuers_end(chain: &[Bytes]) -> Option<SystemTime> {
-    Some(
-        x509::facts(&CertificateDer::from(&chain.get(1)?[..]))
-            .ok()?
-            .not_after,
-    )
+    let issuer = CertificateDer::from(&chain.get(1)?[..]);
+    let parsed = x509::facts(&issuer).ok()?;
+    Some(parsed.not_after)
 }
 
 impl Identity {
@@ -54,6 +53,7 @@ impl Identity {
         if !self.issuers_lists(&self.list_ders()).is_empty() {
             return Ok(self);
         }
+
         let lists: Vec<_> = self
             .issuers_lists(offered)
             .iter()
@@ -64,37 +64,35 @@ impl Identity {
 
     /// Adds the revocation list of the certificate's issuer to a file, unless that has one.
     pub(crate) fn write_issuers_list(&self, crl: &Path) -> Result<(), Error> {
-        const WHAT: &str = "revocation list";
+        const LABEL: &str = "revocation list";
 
         let text =
             files::read(crl).map_err(|source| Error::file("read", crl, source, "check tls.crl"))?;
-        let saved = pem::revocation_lists(&text, &named(WHAT, crl))?;
+        let saved = pem::revocation_lists(&text, &named(LABEL, crl))?;
         let saved: Vec<_> = saved
             .iter()
             .map(|der| Bytes::copy_from_slice(der))
             .collect();
+
         if !self.issuers_lists(&saved).is_empty() {
             return Ok(());
         }
+
         let added = self.issuers_lists(&self.list_ders());
-        file::write(
-            crl,
-            WHAT,
-            pem::lists_pem(saved.iter().chain(&added).map(|der| &der[..])),
-            false,
-        )
+        let lists = saved.iter().chain(&added).map(|der| &der[..]);
+        file::write(crl, LABEL, pem::lists_pem(lists), false)
     }
 
-    /// The time to renew: between half and two thirds of the certificate's validity, as `chance`
-    /// picks. A certificate that ends with its issuer is counted from `received`, or it would be
-    /// renewed without pause.
+    /// The time to renew: between half and two thirds of the certificate's validity, as the random
+    /// `jitter` picks. A certificate that ends with its issuer is counted from `received_at`, or it
+    /// would be renewed continuously.
     pub(crate) fn renewal_time(&self, received_at: Option<SystemTime>, jitter: u16) -> SystemTime {
-        let begin = self
-            .own
-            .not_before
-            .max(received_at.unwrap_or(self.own.not_before));
-        let life = self.own.not_after.duration_since(begin).unwrap_or_default();
-        begin + life / 2 + life / 6 / u32::from(u16::MAX) * u32::from(jitter)
+        let not_before = self.own.not_before;
+        let start = not_before.max(received_at.unwrap_or(not_before));
+        let lifetime = self.own.not_after.duration_since(start).unwrap_or_default();
+
+        let jitter_step = lifetime / 6 / u32::from(u16::MAX);
+        start + lifetime / 2 + jitter_step * u32::from(jitter)
     }
 
     pub(crate) fn lifetime(&self) -> Duration {
@@ -106,16 +104,14 @@ impl Identity {
 
     /// The issuer that signed the certificate.
     pub(crate) fn issuer(&self) -> Option<IssuerInfo> {
-        Some(IssuerInfo::read(self.chain().get(1)?).ok()?.0)
+        let (info, _) = IssuerInfo::read(self.chain().get(1)?).ok()?;
+        Some(info)
     }
 
     pub(crate) fn applicant(&self) -> Applicant {
-        let certified = Arc::new(CertifiedKey::new(
-            self.chain().to_vec(),
-            Arc::clone(self.signing()),
-        ));
+        let certified = CertifiedKey::new(self.chain().to_vec(), Arc::clone(self.signing()));
         Applicant {
-            certified,
+            certified: Arc::new(certified),
             cluster: self.cluster_name().into(),
             roots: ExpectedRoots::Of(self.clone()),
         }
@@ -129,16 +125,15 @@ impl Identity {
             ..Labels::of_texts()
         };
         let invalid = |reason| fault(&labels.cert, reason, "check the issuer's log and version");
-        let chain: Vec<_> = chain
-            .iter()
-            .map(|der| CertificateDer::from(der.to_vec()))
-            .collect();
+
+        let chain = to_certificates(chain);
         let old = leaf_facts(self.chain()).ok_or_else(|| invalid("it has no certificate"))?;
         let new = leaf_facts(&chain).ok_or_else(|| invalid("it has no certificate"))?;
         let certificate = Own::new(chain, self.own.key.clone(), &self.roots, None, &labels)?;
         if certificate.name != self.own.name || new.marks.enrolled() != old.marks.enrolled() {
             return Err(invalid("it certifies another node"));
         }
+
         let renewed = Self {
             own: Arc::new(certificate),
             ..self.clone()
@@ -146,10 +141,11 @@ impl Identity {
         if renewed.grants() != self.grants() {
             return Err(invalid("it changes the node's grants"));
         }
+
         Ok(renewed)
     }
 
-    /// Replaces the certificate's file, unless it is one of the `others` too.
+    /// Replaces the certificate's file, unless it is one of the `other_paths` too.
     pub(crate) fn write_chain(
         &self,
         cert: &Path,
@@ -157,18 +153,12 @@ impl Identity {
     ) -> Result<(), Error> {
         if other_paths.contains(&Some(cert)) {
             let reason = "it also holds the key, the roots or the lists";
-            return Err(fault(
-                named("certificate", cert),
-                reason,
-                "give the certificate a file of its own",
-            ));
+            let remedy = "give the certificate a file of its own";
+            return Err(fault(named("certificate", cert), reason, remedy));
         }
-        file::write(
-            cert,
-            "certificate",
-            pem::certificates_pem(self.chain()),
-            false,
-        )
+
+        let chain_pem = pem::certificates_pem(self.chain());
+        file::write(cert, "certificate", chain_pem, false)
     }
 }
 

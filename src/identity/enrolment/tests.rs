@@ -1,5 +1,5 @@
-//! Tests of tokens, decisions and a newcomer's files. The two sides meet without a network, at any
-//! time of day.
+//! Tests of tokens, decisions and an enrolling host's files. The two sides meet without a network,
+//! at any wall-clock time.
 
 use std::{
     fs,
@@ -61,20 +61,13 @@ impl Office {
 
     /// Only the first issuer has the grants.
     fn granting(grants: &Grants) -> Self {
-        let (authority, dir) = (
-            Authority::generate("edge").unwrap(),
-            tempfile::tempdir().unwrap(),
-        );
-        let issuers = [("fra", grants), ("lon", &Grants::default())].map(|(name, grants)| {
-            authority
-                .create_issuer_granted(
-                    name,
-                    &format!("{name}.example:7947"),
-                    Validity::days(400),
-                    grants,
-                )
-                .unwrap()
-        });
+        let authority = Authority::generate("edge").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let issuers = [
+            create_issuer(&authority, "fra", grants),
+            create_issuer(&authority, "lon", &Grants::default()),
+        ];
+
         Self {
             authority,
             issuers,
@@ -84,24 +77,25 @@ impl Office {
     }
 
     fn token(&self, node: &str) -> Token {
-        self.authority
-            .create_token(&TokenTerms::for_node(id(node)).in_zone("fra"))
-            .unwrap()
+        let params = TokenTerms::for_node(id(node)).in_zone("fra");
+        self.authority.create_token(&params).unwrap()
     }
 
     fn group_token(&self, uses: u32) -> Token {
+        let params = TokenTerms::for_group(id("edge"), uses);
+        self.authority.create_token(&params).unwrap()
+    }
+
+    fn try_token(&self, params: &TokenTerms) -> Result<Token, String> {
         self.authority
-            .create_token(&TokenTerms::for_group(id("edge"), uses))
-            .unwrap()
+            .create_token(params)
+            .map_err(|error| error.to_string())
     }
 
     /// A member that has the newest revocation list.
     fn member(&self) -> Identity {
-        self.authority
-            .issue(&id("member"))
-            .unwrap()
-            .with_crl_pem(&self.authority.crl_pem())
-            .unwrap()
+        let identity = self.authority.issue(&id("member")).unwrap();
+        identity.with_crl_pem(&self.authority.crl_pem()).unwrap()
     }
 
     fn admits(&self, node: &Identity) -> bool {
@@ -111,7 +105,7 @@ impl Office {
             .is_ok()
     }
 
-    /// Each call opens the record of uses anew, as after a restart.
+    /// Sends a request to an issuer. Each call opens the record of uses again, as after a restart.
     fn ask(
         &self,
         issuer: usize,
@@ -121,6 +115,7 @@ impl Office {
     ) -> Result<Vec<Bytes>, String> {
         let trust = Trust::new(&self.member(), Policy::default()).unwrap();
         let uses = TokenUses::open(&self.dir.join(format!("uses-{issuer}")), now).unwrap();
+
         match self.issuers[issuer].decide(&trust, &uses, (chain, csr), now) {
             Ok(granted) => Ok(bytes(&granted.chain)),
             Err(Denied::Final(reason)) => Err(reason.to_string()),
@@ -129,24 +124,17 @@ impl Office {
     }
 
     fn enrol(&self, issuer: usize, token: &Token, host: &str) -> Result<Identity, String> {
-        let enrolling_host = Newcomer::new(token.clone(), files(&self.dir.join(host)), wall_now())
-            .map_err(|error| error.to_string())?;
-        let _kept = enrolling_host.store_key().unwrap();
-        let chain = self.ask(
-            issuer,
-            &token.certified().cert,
-            &enrolling_host.request().unwrap(),
-            wall_now(),
-        )?;
+        let paths = files(&self.dir.join(host));
+        let enrolling_host =
+            Newcomer::new(token.clone(), paths, wall_now()).map_err(|error| error.to_string())?;
+        let _created = enrolling_host.store_key().unwrap();
+
+        let csr = enrolling_host.request().unwrap();
+        let chain = self.ask(issuer, &token.certified().cert, &csr, wall_now())?;
+
         let member = self.member();
-        let (roots, lists) = (
-            bytes(member.roots()),
-            member
-                .lists()
-                .into_iter()
-                .map(|list| list.der)
-                .collect::<Vec<_>>(),
-        );
+        let roots = bytes(member.roots());
+        let lists = member.list_ders();
         let answer = Enrolment {
             chain: &chain,
             roots: &roots,
@@ -154,6 +142,7 @@ impl Office {
             seeds: &[],
             roles: None,
         };
+
         enrolling_host
             .complete(&answer, Policy::default(), wall_now())
             .map_err(|error| error.to_string())
@@ -162,28 +151,33 @@ impl Office {
     fn operator(&self) -> (Token, Identity) {
         let params = TokenTerms::for_node(id("ops")).with_grants(Grants::operator());
         let token = self.authority.create_token(&params).unwrap();
-        (token.clone(), self.enrol(0, &token, "ops").unwrap())
+        let node = self.enrol(0, &token, "ops").unwrap();
+        (token, node)
     }
 
     /// Signs a node's certificate again with any grants, as the holder of an issuer's key can.
     fn recertify(&self, issuer: usize, node: &Identity, grants: &Grants) -> Vec<Bytes> {
-        let (key, parsed) = (
-            key_pair(node.key(), "key").unwrap(),
-            x509::facts(&node.chain()[0]).unwrap(),
-        );
+        let key = key_pair(node.key(), "key").unwrap();
+        let parsed = x509::facts(&node.chain()[0]).unwrap();
         let origin = parsed.marks.enrolled().unwrap();
-        bytes(
-            &self.issuers[issuer]
-                .certify(&key, &node.own.name, origin, grants, wall_now())
-                .unwrap(),
-        )
+
+        let chain = self.issuers[issuer]
+            .certify(&key, &node.own.name, origin, grants, wall_now())
+            .unwrap();
+        bytes(&chain)
     }
 
     fn renew(&self, issuer: usize, node: &Identity, delay: Duration) -> Result<Identity, String> {
-        Ok(node
-            .with_chain(&self.ask(issuer, node.chain(), b"", wall_now() + delay)?)
-            .unwrap())
+        let chain = self.ask(issuer, node.chain(), b"", wall_now() + delay)?;
+        Ok(node.with_chain(&chain).unwrap())
     }
+}
+
+fn create_issuer(authority: &Authority, name: &str, grants: &Grants) -> Issuer {
+    let address = format!("{name}.example:7947");
+    authority
+        .create_issuer_granted(name, &address, Validity::days(400), grants)
+        .unwrap()
 }
 
 #[track_caller]
@@ -204,6 +198,7 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
         .chunks(76)
         .collect::<Vec<_>>()
         .join(&b"\r\n"[..]);
+
     for (text, cause) in [
         (Vec::from(&line[..line.len() - 1]), "cut short"),
         (line[..300].into(), "cut short"),
@@ -232,22 +227,18 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
         (vec![b'x'; 70_000], "too long"),
     ] {
         let error = Token::parse(&text, "token").unwrap_err().to_string();
-        assert!(
-            error.contains(cause) && error.len() < 200,
-            "{cause}: {error}"
-        );
+        assert!(error.contains(cause), "{cause}: {error}");
+        assert!(error.len() < 200, "{cause}: {error}");
     }
+
     for text in [line.clone(), format!("\u{feff}  {line}\r\n\r\n")] {
         assert_eq!(text.parse::<Token>().unwrap().reveal(), line);
     }
-    assert!(!format!("{:?}", line.parse::<Token>().unwrap()).contains(&line[100..120]));
-    assert_eq!(
-        (
-            shown::quoted(&line[..60]),
-            shown::is_token("phalanx-token-1.txt")
-        ),
-        (shown::HIDDEN.into(), false)
-    );
+
+    let token: Token = line.parse().unwrap();
+    assert!(!format!("{token:?}").contains(&line[100..120]));
+    assert_eq!(shown::quoted(&line[..60]), shown::HIDDEN);
+    assert!(!shown::is_token("phalanx-token-1.txt"));
 }
 
 #[test]
@@ -255,29 +246,36 @@ fn a_token_for_one_node_yields_one_key_at_one_issuer() {
     let fixture = Office::new();
     let token = fixture.token("lb-4");
     refused(fixture.enrol(1, &token, "first"), "for another issuer");
+
     let node = fixture.enrol(0, &token, "first").unwrap();
-    assert_eq!(
-        (node.node_id(), node.zone(), fixture.admits(&node)),
-        (Some(id("lb-4")), Some("fra"), true)
-    );
+    assert_eq!(node.node_id(), Some(id("lb-4")));
+    assert_eq!(node.zone(), Some("fra"));
+    assert!(fixture.admits(&node));
+
     refused(fixture.enrol(0, &token, "second"), "used already");
     let again = fixture.enrol(0, &token, "first").unwrap();
     assert_eq!(again.key().secret_der(), node.key().secret_der());
-    refused(
-        fixture.ask(0, &token.certified().cert, b"", wall_now() + DAY),
-        "it expired at",
-    );
+
+    let next_day = fixture.ask(0, &token.certified().cert, b"", wall_now() + DAY);
+    refused(next_day, "it expired at");
 }
 
 #[test]
 fn each_issuer_counts_the_uses_of_a_group_token_and_ids_follow_from_keys() {
     let fixture = Office::new();
     let token = fixture.group_token(2);
-    let [one, two] =
-        ["a", "b"].map(|host| fixture.enrol(0, &token, host).unwrap().node_id().unwrap());
-    assert!(one != two && token.info().may_enrol(&one), "{one}");
+
+    let first = fixture.enrol(0, &token, "a").unwrap().node_id().unwrap();
+    let second = fixture.enrol(0, &token, "b").unwrap().node_id().unwrap();
+    assert_ne!(first, second);
+    assert!(token.info().may_enrol(&first), "{first}");
+
     refused(fixture.enrol(0, &token, "c"), "used up");
-    assert_eq!(fixture.enrol(0, &token, "a").unwrap().node_id(), Some(one));
+    assert_eq!(
+        fixture.enrol(0, &token, "a").unwrap().node_id(),
+        Some(first)
+    );
+
     fixture.enrol(1, &token, "c").unwrap();
 }
 
@@ -285,21 +283,22 @@ fn each_issuer_counts_the_uses_of_a_group_token_and_ids_follow_from_keys() {
 fn a_renewal_keeps_key_name_and_origin_at_any_issuer() {
     let fixture = Office::new();
     let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
+
     let renewed = fixture.renew(1, &node, Duration::ZERO).unwrap();
     assert_eq!(renewed.zone(), Some("fra"));
     assert_eq!(renewed.issuer().unwrap().address, "lon.example:7947");
-    assert!(fixture.admits(&renewed) && renewed.serial() != node.serial());
+    assert!(fixture.admits(&renewed));
+    assert_ne!(renewed.serial(), node.serial());
+
     let other = fixture.enrol(0, &fixture.token("lb-5"), "b").unwrap();
-    assert!(node.with_chain(&bytes(other.chain())).is_err() && node.with_chain(&[]).is_err());
-    let [first, last] = [0, u16::MAX].map(|chance| {
-        node.not_after()
-            .duration_since(node.renewal_time(None, chance))
-            .unwrap()
-    });
-    assert_eq!(
-        [first, last].map(|left| left.as_secs() / DAY.as_secs()),
-        [15, 10]
-    );
+    assert!(node.with_chain(&bytes(other.chain())).is_err());
+    assert!(node.with_chain(&[]).is_err());
+
+    for (jitter, days_remaining) in [(0, 15), (u16::MAX, 10)] {
+        let renews_at = node.renewal_time(None, jitter);
+        let remaining = node.not_after().duration_since(renews_at).unwrap();
+        assert_eq!(remaining.as_secs() / DAY.as_secs(), days_remaining);
+    }
 }
 
 #[test]
@@ -307,37 +306,38 @@ fn only_a_single_node_is_renewed_after_its_expiry_and_only_within_the_grace() {
     let fixture = Office::new();
     let single = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
     let group_node = fixture.enrol(0, &fixture.group_token(1), "b").unwrap();
+
     fixture.renew(1, &single, DAY * 59).unwrap();
-    refused(
-        fixture.renew(1, &single, DAY * 61),
-        "the grace after that is over",
-    );
+    let too_late = fixture.renew(1, &single, DAY * 61);
+    refused(too_late, "the grace after that is over");
+
     fixture.renew(1, &group_node, DAY * 29).unwrap();
     refused(fixture.renew(1, &group_node, DAY * 31), "get no grace");
-    refused(
-        fixture.renew(0, &fixture.member(), Duration::ZERO),
-        "does not come from a token",
-    );
+
+    let issued_by_root = fixture.renew(0, &fixture.member(), Duration::ZERO);
+    refused(issued_by_root, "does not come from a token");
 }
 
 #[test]
 fn a_revoked_id_ends_all_its_certificates_and_tokens_but_not_a_new_one() {
     let fixture = Office::new();
-    // All within about a second, which is the resolution of the dates.
+
+    // All rounds run within about a second, which is the resolution of the dates.
     for round in 0..3 {
-        let (token, spare) = (fixture.token("lb-4"), fixture.token("lb-4"));
+        let token = fixture.token("lb-4");
+        let spare = fixture.token("lb-4");
         let node = fixture.enrol(0, &token, "a").unwrap();
         let renewed = fixture.renew(1, &node, Duration::ZERO).unwrap();
         assert!(fixture.admits(&renewed), "round {round}");
+
         fixture.authority.revoke_node(&id("lb-4")).unwrap();
-        assert!(
-            !fixture.admits(&node) && !fixture.admits(&renewed),
-            "round {round}"
-        );
+        assert!(!fixture.admits(&node), "round {round}");
+        assert!(!fixture.admits(&renewed), "round {round}");
         refused(fixture.renew(0, &renewed, DAY * 31), "it was revoked");
         refused(fixture.enrol(0, &token, "a"), "id was revoked");
         refused(fixture.enrol(0, &spare, "b"), "id was revoked");
     }
+
     assert!(
         fixture.authority.revoke_node(&id("lb-5")).is_err(),
         "a misspelt id is noticed"
@@ -347,102 +347,94 @@ fn a_revoked_id_ends_all_its_certificates_and_tokens_but_not_a_new_one() {
 #[test]
 fn a_new_token_for_an_id_replaces_its_key_and_no_token_replaces_another_node() {
     let fixture = Office::new();
-    let [old, new] = [(); 2].map(|()| fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap());
+    let old = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
+    let new = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
     assert_ne!(old.key().secret_der(), new.key().secret_der());
-    refused(
-        fixture.enrol(0, &fixture.token("lb-5"), "a"),
-        "a valid one of lb-4",
-    );
-    refused(
-        fixture.enrol(0, &Office::new().token("lb-4"), "a"),
-        "of another cluster",
-    );
+
+    let other_node = fixture.token("lb-5");
+    refused(fixture.enrol(0, &other_node, "a"), "a valid one of lb-4");
+
+    let other_cluster = Office::new().token("lb-4");
+    refused(fixture.enrol(0, &other_cluster, "a"), "of another cluster");
 }
 
 #[test]
 fn a_revoked_node_of_a_group_gets_its_id_back_at_no_issuer() {
     let fixture = Office::new();
     let token = fixture.group_token(5);
-    let [bad, good] = ["a", "b"].map(|host| fixture.enrol(0, &token, host).unwrap());
-    fixture
-        .authority
-        .revoke_node(&bad.node_id().unwrap())
-        .unwrap();
+    let revoked = fixture.enrol(0, &token, "a").unwrap();
+    let valid = fixture.enrol(0, &token, "b").unwrap();
+
+    let node_id = revoked.node_id().unwrap();
+    fixture.authority.revoke_node(&node_id).unwrap();
+
     refused(fixture.enrol(1, &token, "a"), "id was revoked");
-    assert!(!fixture.admits(&bad) && fixture.admits(&good));
+    assert!(!fixture.admits(&revoked));
+    assert!(fixture.admits(&valid));
 }
 
 #[test]
 fn a_group_token_readmits_a_host_only_if_it_follows_the_revocation_even_within_a_second() {
     let fixture = Office::new();
     let node = fixture.enrol(0, &fixture.group_token(5), "a").unwrap();
+    let node_id = node.node_id().unwrap();
+
     let earlier = fixture.group_token(5);
-    fixture
-        .authority
-        .revoke_node(&node.node_id().unwrap())
-        .unwrap();
+    fixture.authority.revoke_node(&node_id).unwrap();
     let later = fixture.group_token(5);
     let lists = fixture.member().list_ders();
-    let check = |token| {
-        let host = Newcomer::replacing(
-            OldCertificate::Revoked,
-            token,
-            files(&fixture.dir.join("a")),
-            wall_now(),
-        );
-        host.unwrap().check_readmitted(&lists)
-    };
-    assert!(
-        check(earlier)
-            .unwrap_err()
-            .to_string()
-            .contains("was revoked after it was made")
-    );
-    check(later).unwrap();
+
+    let error = revoked_host(&fixture, earlier)
+        .check_readmitted(&lists)
+        .unwrap_err();
+    assert!(error.to_string().contains("was revoked after it was made"));
+    revoked_host(&fixture, later)
+        .check_readmitted(&lists)
+        .unwrap();
+}
+
+/// The host `a`, about to enrol again after its revocation.
+fn revoked_host(fixture: &Office, token: Token) -> Newcomer {
+    let paths = files(&fixture.dir.join("a"));
+    Newcomer::replacing(OldCertificate::Revoked, token, paths, wall_now()).unwrap()
 }
 
 #[test]
 fn only_a_list_of_the_root_that_names_the_node_proves_its_revocation() {
     let fixture = Office::new();
-    let [bad, good] = ["a", "b"].map(|name| fixture.enrol(0, &fixture.token(name), name).unwrap());
+    let revoked = fixture
+        .enrol(0, &fixture.token("a"), "a")
+        .unwrap()
+        .applicant();
+    let valid = fixture
+        .enrol(0, &fixture.token("b"), "b")
+        .unwrap()
+        .applicant();
+
     fixture.authority.revoke_node(&id("a")).unwrap();
     let other = Office::new();
     other.authority.revoke_id(&id("b")).unwrap();
     let lists = [fixture.member().list_ders(), other.member().list_ders()].concat();
-    assert!(
-        bad.applicant()
-            .proof_of_revocation(&lists, wall_now())
-            .is_some()
-    );
-    assert!(
-        bad.applicant()
-            .proof_of_revocation(&[], wall_now())
-            .is_none()
-    );
-    assert!(
-        good.applicant()
-            .proof_of_revocation(&lists, wall_now())
-            .is_none()
-    );
+
+    assert!(revoked.proof_of_revocation(&lists, wall_now()).is_some());
+    assert!(revoked.proof_of_revocation(&[], wall_now()).is_none());
+    assert!(valid.proof_of_revocation(&lists, wall_now()).is_none());
 }
 
 #[test]
 fn a_revoked_token_enrols_nobody_and_its_nodes_stay_unless_they_are_revoked_with_it() {
     let fixture = Office::new();
     let token = fixture.group_token(5);
-    let node = fixture
-        .renew(1, &fixture.enrol(0, &token, "a").unwrap(), Duration::ZERO)
-        .unwrap();
-    fixture
-        .authority
-        .revoke_token(&token.info().serial)
-        .unwrap();
+    let serial = &token.info().serial;
+    let enrolled = fixture.enrol(0, &token, "a").unwrap();
+    let node = fixture.renew(1, &enrolled, Duration::ZERO).unwrap();
+
+    fixture.authority.revoke_token(serial).unwrap();
     refused(fixture.enrol(0, &token, "b"), "it was revoked");
-    assert!(fixture.admits(&fixture.renew(0, &node, Duration::ZERO).unwrap()));
-    fixture
-        .authority
-        .revoke_token_with_nodes(&token.info().serial)
-        .unwrap();
+    let renewed = fixture.renew(0, &node, Duration::ZERO).unwrap();
+    assert!(fixture.admits(&renewed));
+
+    fixture.authority.revoke_token_with_nodes(serial).unwrap();
     assert!(!fixture.admits(&node));
 }
 
@@ -451,45 +443,47 @@ fn a_revoked_issuer_ends_its_nodes_but_not_those_that_renewed_elsewhere() {
     let fixture = Office::new();
     let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
     let moved = fixture.renew(1, &node, Duration::ZERO).unwrap();
-    fixture
-        .authority
-        .revoke_issuer(&fixture.issuers[0].info().serial)
-        .unwrap();
-    assert!(!fixture.admits(&node) && fixture.admits(&moved));
+
+    let serial = &fixture.issuers[0].info().serial;
+    fixture.authority.revoke_issuer(serial).unwrap();
+
+    assert!(!fixture.admits(&node));
+    assert!(fixture.admits(&moved));
     refused(fixture.renew(1, &node, Duration::ZERO), "it was revoked");
 }
 
 #[test]
 fn an_issuers_key_makes_no_token() {
     let fixture = Office::new();
+
     let mut params = parameters(Validity::days(1)).unwrap();
     params.serial_number = Some(0x4f0a.into());
+    let attributes = [
+        ("group", "edge".into()),
+        ("uses", "5".into()),
+        ("since", "1".into()),
+    ];
     let mut subject = rcgen::DistinguishedName::new();
-    SubjectMarks::put(
-        &mut subject,
-        &[
-            ("group", "edge".into()),
-            ("uses", "5".into()),
-            ("since", "1".into()),
-        ],
-    );
+    SubjectMarks::put(&mut subject, &attributes);
     let purposes = [rcgen::ExtendedKeyUsagePurpose::ClientAuth];
     let params = of_leaf(params, "spiffe://edge/token/4f0a", subject, &purposes).unwrap();
+
     let issuer = &fixture.issuers[0];
     let token = issuer
         .signer()
         .certify(&params, &new_key().unwrap(), &Grants::default())
         .unwrap();
-    refused(
-        fixture.ask(1, &[token, issuer.certificate().clone()], b"", wall_now()),
-        "the root did not make it",
-    );
+    let chain = [token, issuer.certificate().clone()];
+
+    let answer = fixture.ask(1, &chain, b"", wall_now());
+    refused(answer, "the root did not make it");
 }
 
 #[test]
 fn an_issuers_list_revokes_no_id() {
     let fixture = Office::new();
     let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
+
     let later = rcgen::date_time_ymd(2120, 1, 1);
     let entry = rcgen::RevokedCertParams {
         serial_number: entry_of_node("lb-4").into(),
@@ -506,6 +500,7 @@ fn an_issuers_list_revokes_no_id() {
         key_identifier_method: rcgen::KeyIdMethod::Sha256,
     };
     let list = list.signed_by(fixture.issuers[0].signer().issuer).unwrap();
+
     let node = node.with_lists(&[list.der().clone()], "the list").unwrap();
     assert!(
         node.lists().iter().any(|list| list.entries == 1),
@@ -516,58 +511,52 @@ fn an_issuers_list_revokes_no_id() {
 
 #[test]
 fn neither_a_member_nor_another_clusters_issuer_passes_as_an_issuer() {
-    let (fixture, other) = (Office::new(), Office::new());
+    let fixture = Office::new();
+    let other = Office::new();
     let token = fixture.token("lb-4");
-    let host = Newcomer::new(token.clone(), files(&fixture.dir.join("a")), wall_now()).unwrap();
-    let server = |fixture: &Office| {
-        fixture.issuers[1]
-            .server_key(fixture.member().roots())
-            .unwrap()
-            .cert
-            .clone()
-    };
+    let paths = files(&fixture.dir.join("a"));
+    let host = Newcomer::new(token.clone(), paths, wall_now()).unwrap();
+
     let member = fixture.member();
-    let posing = [member.chain(), member.roots()].concat();
-    let mut with_our_root = server(&other);
+    let member_chain = [member.chain(), member.roots()].concat();
+    let mut with_our_root = server_chain(&other);
     with_our_root.extend_from_slice(member.roots());
-    for applicant in [
-        host.applicant(),
-        fixture.enrol(0, &token, "a").unwrap().applicant(),
-    ] {
-        let check =
-            |chain: &[CertificateDer<'_>]| applicant.check_issuer(chain, unix_time(wall_now()));
-        check(&server(&fixture)).unwrap();
-        refused(check(&posing), "it is no issuer");
-        assert!(
-            check(&server(&other)).is_err()
-                && check(&with_our_root).is_err()
-                && check(&[]).is_err()
-        );
+
+    let node = fixture.enrol(0, &token, "a").unwrap();
+    for client in [host.applicant(), node.applicant()] {
+        let check = |chain: &[_]| client.check_issuer(chain, unix_time(wall_now()));
+
+        check(&server_chain(&fixture)).unwrap();
+        refused(check(&member_chain), "it is no issuer");
+        assert!(check(&server_chain(&other)).is_err());
+        assert!(check(&with_our_root).is_err());
+        assert!(check(&[]).is_err());
     }
+}
+
+/// The chain that the second issuer presents on its port.
+fn server_chain(fixture: &Office) -> Vec<CertificateDer<'static>> {
+    let member = fixture.member();
+    let key = fixture.issuers[1].server_key(member.roots()).unwrap();
+    key.cert.clone()
 }
 
 #[test]
 fn no_member_admits_a_token_or_an_issuers_port_as_a_node() {
     let fixture = Office::new();
-    let (member, token) = (fixture.member(), fixture.token("lb-4"));
-    let trust = Trust::new(
-        &member,
-        Policy {
-            shared_certificate: true,
-            crl_required: false,
-        },
-    )
-    .unwrap();
-    for shown in [
-        token.certified(),
-        fixture.issuers[0].server_key(member.roots()).unwrap(),
-    ] {
+    let member = fixture.member();
+    let token = fixture.token("lb-4");
+    let server_key = fixture.issuers[0].server_key(member.roots()).unwrap();
+    let policy = Policy {
+        shared_certificate: true,
+        crl_required: false,
+    };
+    let trust = Trust::new(&member, policy).unwrap();
+
+    for presented in [token.certified(), server_key] {
         for role in [Role::Dialled, Role::Dialler, Role::Signer] {
-            assert!(
-                trust
-                    .judge(&shown.cert, role, unix_time(wall_now()))
-                    .is_err()
-            );
+            let result = trust.judge(&presented.cert, role, unix_time(wall_now()));
+            assert!(result.is_err());
         }
     }
 }
@@ -575,31 +564,24 @@ fn no_member_admits_a_token_or_an_issuers_port_as_a_node() {
 #[test]
 fn issuers_and_tokens_are_stored_and_a_rotation_waits_for_the_old_roots_issuers() {
     let fixture = Office::new();
-    let (token, home) = (fixture.token("lb-4"), fixture.dir.join("ca"));
-    fixture.authority.write_to(&home).unwrap();
-    let mut authority = Authority::load(&home).unwrap();
-    assert_eq!(
-        (authority.issuers(), authority.tokens()),
-        (fixture.authority.issuers(), vec![token.info().clone()])
-    );
+    let token = fixture.token("lb-4");
+    let ca_dir = fixture.dir.join("ca");
+
+    fixture.authority.write_to(&ca_dir).unwrap();
+    let mut authority = Authority::load(&ca_dir).unwrap();
+    assert_eq!(authority.issuers(), fixture.authority.issuers());
+    assert_eq!(authority.tokens(), vec![token.info().clone()]);
     assert!(
-        fs::read_dir(home.join("issued")).is_err(),
+        fs::read_dir(ca_dir.join("issued")).is_err(),
         "older versions would refuse these records there"
     );
+
     authority.begin_rotation().unwrap();
-    assert!(
-        authority
-            .create_token(&TokenTerms::for_node(id("lb-5")))
-            .is_err(),
-        "the new root has no issuer"
-    );
-    assert!(
-        authority
-            .finish_rotation(&Shown::default())
-            .unwrap_err()
-            .to_string()
-            .contains("issuer fra")
-    );
+    let new_token = authority.create_token(&TokenTerms::for_node(id("lb-5")));
+    assert!(new_token.is_err(), "the new root has no issuer");
+    let error = authority.finish_rotation(&Shown::default()).unwrap_err();
+    assert!(error.to_string().contains("issuer fra"));
+
     for issuer in authority.issuers() {
         authority.revoke_issuer(&issuer.serial).unwrap();
     }
@@ -612,45 +594,46 @@ mod slow {
     use super::*;
     use crate::identity::file::killed::{CODE, die_at};
 
-    /// The office in a directory, which a killed process and its parent share.
+    /// Loads the fixture from a directory, which a killed process and its parent share.
     fn office_in(dir: &Path) -> (Office, Token) {
-        let issuers = [(); 2].map(|()| {
-            Issuer::from_pem_files(dir.join("issuer.pem"), dir.join("issuer.key")).unwrap()
-        });
+        let issuer =
+            Issuer::from_pem_files(dir.join("issuer.pem"), dir.join("issuer.key")).unwrap();
         let fixture = Office {
             authority: Authority::load(dir.join("ca")).unwrap(),
-            issuers,
+            issuers: [issuer.clone(), issuer],
             dir: dir.into(),
             _kept: None,
         };
-        (fixture, Token::read_file(dir.join("token")).unwrap())
+        let token = Token::read_file(dir.join("token")).unwrap();
+        (fixture, token)
     }
 
-    /// One process plays both sides, so its death at a step is that of either, with the answer
-    /// lost.
+    /// One process plays both sides, so killing it at a step simulates the crash of either side,
+    /// with the answer lost.
     #[test]
     fn after_a_kill_at_any_step_the_retry_succeeds_and_the_token_yields_no_second_key() {
         const NAME: &str = "identity::enrolment::tests::slow::after_a_kill_at_any_step_the_retry_succeeds_and_the_token_yields_no_second_key";
-        if let (Some(dir), Ok(step)) = (
-            std::env::var_os("TEST_KILLED_DIR"),
-            std::env::var("TEST_KILLED_AT"),
-        ) {
+
+        // The child process runs this branch.
+        let killed_dir = std::env::var_os("TEST_KILLED_DIR");
+        let killed_at = std::env::var("TEST_KILLED_AT");
+        if let (Some(dir), Ok(step)) = (killed_dir, killed_at) {
             let (fixture, token) = office_in(Path::new(&dir));
             die_at(step.parse().unwrap());
             fixture.enrol(0, &token, "host").unwrap();
             return;
         }
+
         for step in 1.. {
             let original = Office::new();
-            original
-                .token("lb-4")
-                .write_to(original.dir.join("token"))
-                .unwrap();
+            let token = original.token("lb-4");
+            token.write_to(original.dir.join("token")).unwrap();
             original
                 .authority
                 .write_to(original.dir.join("ca"))
                 .unwrap();
             original.issuers[0].write_to(&original.dir).unwrap();
+
             let mut child = Command::new(std::env::current_exe().unwrap());
             child
                 .args(["--exact", NAME])
@@ -660,13 +643,13 @@ mod slow {
             assert!(status.success() || status.code() == Some(CODE), "{status}");
 
             let (fixture, token) = office_in(&original.dir);
-            assert!(
-                fixture.admits(&fixture.enrol(0, &token, "host").unwrap()),
-                "step {step}"
-            );
+            let node = fixture.enrol(0, &token, "host").unwrap();
+            assert!(fixture.admits(&node), "step {step}");
             refused(fixture.enrol(0, &token, "thief"), "used already");
+
             if status.success() {
-                return assert!(step > 20, "only {step} steps");
+                assert!(step > 20, "only {step} steps");
+                return;
             }
         }
     }
@@ -674,62 +657,54 @@ mod slow {
 
 #[test]
 fn only_an_issuer_that_has_the_grants_enrols_and_renews_with_them() {
-    // The most and the longest that a certificate can have.
+    // The maximum number of grants, each of the maximum length.
     let grants: Grants = (0..32)
         .map(|index| Grants::writes(&format!("{index:064}")).unwrap())
         .collect();
     let fixture = Office::granting(&grants);
+
     let params = TokenTerms::for_group(id("ops"), 2).with_grants(grants.clone());
     let token = fixture.authority.create_token(&params).unwrap();
     assert_eq!(token.addresses, ["fra.example:7947"]);
+
     refused(fixture.enrol(1, &token, "a"), "this one may grant none");
     let node = fixture.enrol(0, &token, "a").unwrap();
+
     refused(fixture.renew(1, &node, DAY), "this one may grant none");
     assert_eq!(fixture.renew(0, &node, DAY).unwrap().grants(), grants);
-    assert!(
-        fixture
-            .enrol(0, &fixture.token("lb-4"), "b")
-            .unwrap()
-            .grants()
-            .is_empty()
-    );
+
+    let ungranted = fixture.enrol(0, &fixture.token("lb-4"), "b").unwrap();
+    assert!(ungranted.grants().is_empty());
 }
 
 #[test]
 fn a_token_is_refused_if_its_issuer_lacks_the_grant() {
     let drains = Grants::writes("drain").unwrap();
-    let (fixture, params) = (
-        Office::granting(&drains),
-        TokenTerms::for_node(id("ops")).with_grants(drains),
-    );
-    let make = |params| {
-        fixture
-            .authority
-            .create_token(&params)
-            .map_err(|error| error.to_string())
-    };
-    refused(
-        make(params.clone().with_grants(Grants::operator())),
-        "no valid issuer may grant operator",
-    );
-    refused(
-        make(params.clone().at_issuer("lon")),
-        "issuer lon may not grant writes:drain",
-    );
-    fixture
-        .enrol(0, &make(params.in_zone("lon")).unwrap(), "a")
-        .unwrap();
+    let fixture = Office::granting(&drains);
+    let params = TokenTerms::for_node(id("ops")).with_grants(drains);
+
+    let operator = fixture.try_token(&params.clone().with_grants(Grants::operator()));
+    refused(operator, "no valid issuer may grant operator");
+
+    let at_other_issuer = fixture.try_token(&params.clone().at_issuer("lon"));
+    refused(at_other_issuer, "issuer lon may not grant writes:drain");
+
+    let in_other_zone = fixture.try_token(&params.in_zone("lon")).unwrap();
+    fixture.enrol(0, &in_other_zone, "a").unwrap();
 }
 
 #[test]
 fn a_renewal_does_not_make_a_grant_effective_that_an_ungranted_issuer_wrote() {
     let fixture = Office::granting(&Grants::operator());
     let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
-    let forged = node
-        .with_chain(&fixture.recertify(1, &node, &Grants::operator()))
-        .unwrap();
-    assert!(fixture.admits(&forged) && forged.grants().is_empty());
-    assert!(fixture.renew(0, &forged, DAY).unwrap().grants().is_empty());
+
+    let forged_chain = fixture.recertify(1, &node, &Grants::operator());
+    let forged = node.with_chain(&forged_chain).unwrap();
+    assert!(fixture.admits(&forged));
+    assert!(forged.grants().is_empty());
+
+    let renewed = fixture.renew(0, &forged, DAY).unwrap();
+    assert!(renewed.grants().is_empty());
 }
 
 #[test]
@@ -737,11 +712,12 @@ fn a_node_refuses_an_answer_that_drops_its_grants() {
     let fixture = Office::granting(&Grants::operator());
     let (token, node) = fixture.operator();
     let chain = fixture.recertify(0, &node, &Grants::default());
-    refused(
-        node.with_chain(&chain).map_err(|error| error.to_string()),
-        "changes the node's grants",
-    );
-    let host = Newcomer::new(token, files(&fixture.dir.join("ops")), wall_now()).unwrap();
+
+    let renewed = node.with_chain(&chain).map_err(|error| error.to_string());
+    refused(renewed, "changes the node's grants");
+
+    let paths = files(&fixture.dir.join("ops"));
+    let host = Newcomer::new(token, paths, wall_now()).unwrap();
     let answer = Enrolment {
         chain: &chain,
         roots: &[],
@@ -749,11 +725,10 @@ fn a_node_refuses_an_answer_that_drops_its_grants() {
         seeds: &[],
         roles: None,
     };
-    let completed = host.complete(&answer, Policy::default(), wall_now());
-    refused(
-        completed.map_err(|error| error.to_string()),
-        "other grants than the token",
-    );
+    let completed = host
+        .complete(&answer, Policy::default(), wall_now())
+        .map_err(|error| error.to_string());
+    refused(completed, "other grants than the token");
 }
 
 #[test]
@@ -761,32 +736,36 @@ fn an_enrolled_signer_is_revoked_with_its_id_its_token_or_its_issuer() {
     let revocations: [fn(&Office, &Token) -> _; 3] = [
         |fixture, _| fixture.authority.revoke_id(&id("ops")),
         |fixture, token| {
-            fixture
-                .authority
-                .revoke_token_with_nodes(&token.info().serial)
+            let serial = &token.info().serial;
+            fixture.authority.revoke_token_with_nodes(serial)
         },
         |fixture, _| {
-            fixture
-                .authority
-                .revoke_issuer(&fixture.issuers[0].info().serial)
+            let serial = &fixture.issuers[0].info().serial;
+            fixture.authority.revoke_issuer(serial)
         },
     ];
+
     for revoke in revocations {
         let fixture = Office::granting(&Grants::operator());
         let (token, node) = fixture.operator();
-        let judged = || {
-            let trust = Trust::new(&fixture.member(), Policy::default()).unwrap();
-            let rights = trust
-                .judge_signer(&id("ops"), &Signer::new(&node).chain())
-                .unwrap();
-            (
-                rights.grants,
-                rights.is_revoked,
-                fixture.authority.operators().len(),
-            )
-        };
-        assert_eq!(judged(), (Grants::operator(), false, 1));
+        assert!(!is_operator_revoked(&fixture, &node));
+        assert_eq!(fixture.authority.operators().len(), 1);
+
         revoke(&fixture, &token).unwrap();
-        assert_eq!(judged(), (Grants::operator(), true, 0));
+
+        assert!(is_operator_revoked(&fixture, &node));
+        assert_eq!(fixture.authority.operators().len(), 0);
     }
+}
+
+/// Whether a member sees the signer `ops` as revoked. Asserts that its grant is reported either
+/// way.
+#[track_caller]
+fn is_operator_revoked(fixture: &Office, node: &Identity) -> bool {
+    let trust = Trust::new(&fixture.member(), Policy::default()).unwrap();
+    let chain = Signer::new(node).chain();
+    let rights = trust.judge_signer(&id("ops"), &chain).unwrap();
+
+    assert_eq!(rights.grants, Grants::operator());
+    rights.is_revoked
 }

@@ -31,15 +31,17 @@ use crate::{
 };
 
 const VERSION: &str = "1";
-/// The hexadecimal digits of the checksum, which tells a token that was cut or mistyped from one
-/// that is refused.
+/// The number of hexadecimal digits in the checksum, which distinguishes a truncated or mistyped
+/// token from one that is refused.
 const CHECKSUM_LEN: usize = 8;
-/// The longest text that is read. A token has about 1,000 characters, and 30 more for each issuer.
+/// The maximum length of the input. A token has about 1,000 characters, and 30 more for each
+/// issuer.
 const LEN_MAX: u64 = 64 * 1024;
 /// The bytes of a key's hash in the id of a group's node: 80 bits, so that nobody finds a key for
 /// an existing id.
 const SUFFIX_BYTES: usize = 10;
-/// The most uses of a group token. An issuer counts them in one directory at each enrolment.
+/// The maximum number of uses of a group token. An issuer counts them in one directory at each
+/// enrolment.
 const USES_MAX: u32 = 100_000;
 const COPY_AGAIN: &str = "copy the whole line that phalanx token printed, and nothing else";
 
@@ -48,7 +50,7 @@ const COPY_AGAIN: &str = "copy the whole line that phalanx token printed, and no
 /// Needs the feature `authority`.
 ///
 /// Give it to a node as [`Config::token_file`](crate::Config::token_file) or in `PHALANX_TOKEN`, or
-/// call [`enrol`](Self::enrol). `Debug` shows only its terms.
+/// call [`enrol`](Self::enrol). `Debug` shows only its public details.
 ///
 /// # Examples
 /// ```
@@ -76,7 +78,7 @@ pub struct Token {
     info: TokenInfo,
 }
 
-/// The public terms of a token.
+/// The public details of a token.
 ///
 /// Needs the feature `authority`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,7 +97,7 @@ pub struct TokenInfo {
     pub zone: Option<String>,
     /// The largest number of keys that one issuer certifies for this token.
     pub uses: u32,
-    /// When it was made.
+    /// The time of its creation.
     pub since: SystemTime,
     /// The end of its validity.
     pub not_after: SystemTime,
@@ -104,15 +106,15 @@ pub struct TokenInfo {
     pub standing: Standing,
     /// The grants of its nodes.
     pub grants: Grants,
-    /// The serial number of the only issuer that takes it, or `None` for a group.
+    /// The serial number of the only issuer that accepts it, or `None` for a group.
     pub issuer: Option<String>,
     /// Whether the root that signed it is the one that a rotation is about to drop. It then knows
     /// no issuer of the new root.
     pub under_old_root: bool,
 }
 
-/// The terms for [`Authority::create_token`](crate::Authority::create_token). By default a token
-/// lasts an hour.
+/// The parameters for [`Authority::create_token`](crate::Authority::create_token). By default a
+/// token lasts an hour.
 ///
 /// Needs the feature `authority`.
 ///
@@ -128,7 +130,7 @@ pub struct TokenInfo {
 #[must_use]
 pub struct TokenTerms {
     name: NodeId,
-    /// `None`: one node.
+    /// `None` for a token for one node.
     uses: Option<u32>,
     zone: Option<String>,
     issuer: Option<String>,
@@ -137,7 +139,7 @@ pub struct TokenTerms {
 }
 
 impl TokenTerms {
-    /// Creates the terms for one node. The token works for one key, at one issuer.
+    /// Creates the parameters for one node. The token works for one key, at one issuer.
     pub fn for_node(node: NodeId) -> Self {
         Self {
             name: node,
@@ -149,8 +151,8 @@ impl TokenTerms {
         }
     }
 
-    /// Creates the terms for the nodes of an autoscaling group. The token works at every issuer,
-    /// and each issuer counts `uses` by itself.
+    /// Creates the parameters for the nodes of an autoscaling group. The token works at every
+    /// issuer, and each issuer counts `uses` by itself.
     pub fn for_group(name: NodeId, uses: u32) -> Self {
         Self {
             uses: Some(uses),
@@ -211,43 +213,39 @@ impl TokenTerms {
         self.lifetime
     }
 
-    /// Checks the terms, and returns them as the marks of a certificate.
+    /// Checks the parameters, and returns them as attributes for a certificate's subject.
     pub(in crate::identity) fn marks(&self) -> Result<Vec<(&'static str, String)>, Error> {
         if let Some(reason) = self.zone().and_then(zone_fault) {
-            return Err(fault(
-                "the token's zone",
-                reason,
-                "use 1 to 64 of A-Z a-z 0-9 . _ -",
-            ));
+            let remedy = "use 1 to 64 of A-Z a-z 0-9 . _ -";
+            return Err(fault("the token's zone", reason, remedy));
         }
         if self.lifetime < Duration::from_secs(1) {
+            let remedy = "use a time such as 1h or 90d";
             return Err(fault(
                 "the token's lifetime",
                 "it is under a second",
-                "use a time such as 1h or 90d",
+                remedy,
             ));
         }
+
         let mut attributes = match self.uses {
             None => vec![("node", self.name.to_string())],
             Some(uses) if !(1..=USES_MAX).contains(&uses) => {
-                return Err(fault(
-                    "the token's uses",
-                    format!("they are {uses}"),
-                    format!("use 1 to {USES_MAX}"),
-                ));
+                let reason = format!("they are {uses}");
+                let remedy = format!("use 1 to {USES_MAX}");
+                return Err(fault("the token's uses", reason, remedy));
             }
-            Some(_) if id_in_group(self.name.as_str(), b"").is_none() => {
-                return Err(fault(
-                    "the group's name",
-                    "it leaves no room in its nodes' ids",
-                    "use at most 107 characters",
-                ));
+            Some(_) if !is_valid_group_name(self.name.as_str()) => {
+                let reason = "it leaves no room in its nodes' ids";
+                let remedy = "use at most 107 characters";
+                return Err(fault("the group's name", reason, remedy));
             }
             Some(uses) => vec![("group", self.name.to_string()), ("uses", uses.to_string())],
         };
         if let Some(zone) = &self.zone {
             attributes.push(("zone", zone.clone()));
         }
+
         Ok(attributes)
     }
 }
@@ -270,24 +268,26 @@ impl TokenInfo {
         if !self.is_group {
             return *node == self.name;
         }
-        let is_hash = |suffix: &str| {
-            suffix.len() == 2 * SUFFIX_BYTES && suffix.bytes().all(|c| c.is_ascii_hexdigit())
+
+        let Some((group, suffix)) = node.as_str().rsplit_once('-') else {
+            return false;
         };
-        node.as_str()
-            .rsplit_once('-')
-            .is_some_and(|(group, suffix)| group == self.name.as_str() && is_hash(suffix))
+        let is_hash =
+            suffix.len() == 2 * SUFFIX_BYTES && suffix.bytes().all(|c| c.is_ascii_hexdigit());
+        group == self.name.as_str() && is_hash
     }
 
-    /// The id that the token yields for a public key.
+    /// The id that the token assigns to a public key.
     pub(super) fn node_for(&self, key: &[u8]) -> NodeId {
         if !self.is_group {
             return self.name.clone();
         }
-        // `read` has checked that the group's name leaves room for the hash.
+
+        // The group's name leaves space for the hash: that was checked when the token was parsed.
         id_in_group(self.name.as_str(), key).unwrap_or_else(|| self.name.clone())
     }
 
-    /// Reads the terms of a certificate, without verifying it.
+    /// Parses a token's certificate, without verifying it.
     pub(in crate::identity) fn read(der: &CertificateDer<'_>) -> Result<(Self, Facts), String> {
         let parsed = x509::facts(der)?;
         let uri = x509::only_uri(der)?;
@@ -299,24 +299,26 @@ impl TokenInfo {
     fn of_certificate(uri: &str, parsed: &Facts) -> Option<Self> {
         let attributes = &parsed.marks;
         let (cluster, serial) = uri.strip_prefix("spiffe://")?.split_once("/token/")?;
-        let zone = attributes.get("zone");
-        if serial != parsed.serial
-            || cluster_fault(cluster).is_some()
-            || zone.and_then(zone_fault).is_some()
-        {
+        if serial != parsed.serial || cluster_fault(cluster).is_some() {
             return None;
         }
+
+        let zone = attributes.get("zone");
+        if zone.and_then(zone_fault).is_some() {
+            return None;
+        }
+
         let (name, uses, issuer) = match attributes.get("group") {
-            // No room in its nodes' ids.
-            Some(group) if id_in_group(group, b"").is_none() => return None,
+            Some(group) if !is_valid_group_name(group) => return None,
             Some(group) => (group, attributes.get("uses")?.parse::<u32>().ok()?, None),
-            None => (
-                attributes.get("node")?,
-                1,
-                Some(attributes.get("issuer")?.to_owned()),
-            ),
+            None => {
+                let node = attributes.get("node")?;
+                let issuer = attributes.get("issuer")?.to_owned();
+                (node, 1, Some(issuer))
+            }
         };
         let since = Duration::from_secs(attributes.get("since")?.parse().ok()?);
+
         Some(Self {
             serial: serial.into(),
             cluster: cluster.into(),
@@ -338,6 +340,7 @@ impl TokenInfo {
         if now <= self.not_after {
             return Ok(());
         }
+
         Err(format!(
             "it expired at {}; the clock says {}",
             x509::written(self.not_after),
@@ -346,12 +349,14 @@ impl TokenInfo {
     }
 }
 
+/// Whether a group's name leaves space for the hash in its nodes' ids.
+fn is_valid_group_name(group: &str) -> bool {
+    id_in_group(group, b"").is_some()
+}
+
 fn id_in_group(group: &str, key: &[u8]) -> Option<NodeId> {
-    NodeId::new(format!(
-        "{group}-{}",
-        x509::hex(&digest(key)[..SUFFIX_BYTES])
-    ))
-    .ok()
+    let suffix = x509::hex(&digest(key)[..SUFFIX_BYTES]);
+    NodeId::new(format!("{group}-{suffix}")).ok()
 }
 
 /// Whether a group token made the id for that key.
@@ -361,7 +366,7 @@ pub(super) fn is_of_group(node: &str, key: &[u8]) -> bool {
         .is_some_and(|id| id.as_str() == node)
 }
 
-/// The hash of a root's key, which stays when the root is signed again.
+/// The hash of a root's key, which does not change when the root is signed again.
 pub(in crate::identity) fn pin_of(root: &CertificateDer<'_>) -> Option<Bytes> {
     x509::key_info(root).ok().map(|key| digest(&key))
 }
@@ -379,6 +384,7 @@ impl Token {
         if addresses.is_empty() {
             return Err(fault("token", "it names no issuer", COPY_AGAIN));
         }
+
         Ok(Self {
             certificate,
             key,
@@ -392,7 +398,7 @@ impl Token {
     ///
     /// # Errors
     /// - [`Error::File`] if the file cannot be read.
-    /// - [`Error::Identity`] with the cause if it holds no whole token.
+    /// - [`Error::Identity`] with the cause if it holds no complete token.
     ///
     /// # Examples
     /// ```
@@ -401,33 +407,27 @@ impl Token {
     pub fn read_file(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
         if shown::is_token(&path.to_string_lossy()) {
-            return Err(fault(
-                "token",
-                "it stands in place of a path",
-                "write it to a file, or set PHALANX_TOKEN",
-            ));
+            let remedy = "write it to a file, or set PHALANX_TOKEN";
+            return Err(fault("token", "it stands in place of a path", remedy));
         }
+
         if path.exists() && !path.is_file() {
-            return Err(fault(
-                named("token", path),
-                "it is not a regular file",
-                "name the file that has the token",
-            ));
+            let reason = "it is not a regular file";
+            let remedy = "name the file that has the token";
+            return Err(fault(named("token", path), reason, remedy));
         }
-        Self::parse(
-            &Zeroizing::new(file::read(path, "token", LEN_MAX)?),
-            &named("token", path),
-        )
+
+        let bytes = Zeroizing::new(file::read(path, "token", LEN_MAX)?);
+        Self::parse(&bytes, &named("token", path))
     }
 
     pub(crate) fn parse(bytes: &[u8], label: &str) -> Result<Self, Error> {
         let payload = payload_of(bytes).map_err(|(reason, remedy)| fault(label, reason, remedy))?;
+
         // Invalid base64 passes only with a forged checksum. `decode` then refuses the empty
         // payload.
-        Self::decode(
-            &Zeroizing::new(URL_SAFE_NO_PAD.decode(payload).unwrap_or_default()),
-            label,
-        )
+        let payload = Zeroizing::new(URL_SAFE_NO_PAD.decode(payload).unwrap_or_default());
+        Self::decode(&payload, label)
     }
 
     pub(crate) fn decode(payload: &[u8], label: &str) -> Result<Self, Error> {
@@ -437,8 +437,8 @@ impl Token {
         Self::new(certificate.to_vec().into(), key.into(), pins, addresses)
     }
 
-    /// Returns the token as one line. Whoever has it can enrol, so keep it out of logs and command
-    /// lines.
+    /// Returns the token as one line. Anyone who has it can enrol, so keep it out of logs and
+    /// command lines.
     ///
     /// # Examples
     /// See [`Token`].
@@ -447,7 +447,8 @@ impl Token {
         let key = self.key.secret().map_or(&[][..], PrivateKeyDer::secret_der);
         let [certificate, key] = [&self.certificate[..], key].map(serde_bytes::Bytes::new);
         let payload = rmp_serde::to_vec(&(certificate, key, &self.pins, &self.addresses));
-        // A `Vec` takes any write.
+
+        // Writing to a `Vec` cannot fail.
         let payload = URL_SAFE_NO_PAD.encode(Zeroizing::new(payload.unwrap_or_default()));
         format!("{TOKEN_PREFIX}{VERSION}.{payload}.{}", checksum(&payload))
     }
@@ -463,7 +464,7 @@ impl Token {
         file::write(path.as_ref(), "token", (self.reveal() + "\n").into(), true)
     }
 
-    /// Returns the token's terms.
+    /// Returns the token's public details.
     ///
     /// # Examples
     /// See [`Token`].
@@ -477,16 +478,16 @@ impl Token {
     }
 
     pub(super) fn certified(&self) -> Arc<CertifiedKey> {
-        Arc::new(CertifiedKey::new(
-            vec![self.certificate.clone()],
-            Arc::clone(self.key.signing()),
-        ))
+        let chain = vec![self.certificate.clone()];
+        let signing_key = Arc::clone(self.key.signing());
+        Arc::new(CertifiedKey::new(chain, signing_key))
     }
 }
 
-/// The encoded part of a token's text, or the fault and its remedy.
+/// The encoded part of a token's line. `Err` has the reason and its remedy.
 fn payload_of(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
     let damaged = |reason| Err((reason, COPY_AGAIN));
+
     if bytes.len() as u64 > LEN_MAX {
         return damaged("it is far too long");
     }
@@ -496,18 +497,22 @@ fn payload_of(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
     let Ok(text) = str::from_utf8(bytes) else {
         return damaged("it is not text");
     };
+
     let text = text.trim_start_matches('\u{feff}').trim();
     let Some((before, rest)) = text.split_once(TOKEN_PREFIX) else {
-        return match text {
-            "" => damaged("it is empty"),
-            _ if shown::is_pem(text) => damaged("it is a key or a certificate, not a token"),
-            _ => damaged(
-                "it does not begin with \"phalanx-token\", so it is no token or its beginning is cut off",
-            ),
+        let reason = if text.is_empty() {
+            "it is empty"
+        } else if shown::is_pem(text) {
+            "it is a key or a certificate, not a token"
+        } else {
+            "it does not begin with \"phalanx-token\", so it is no token or its beginning is cut off"
         };
+        return damaged(reason);
     };
+
     let is_quote = |c| "\"'`‘’“”„«»".contains(c);
-    if before.starts_with(is_quote) || before.is_empty() && rest.ends_with(is_quote) {
+    let has_closing_quote = before.is_empty() && rest.ends_with(is_quote);
+    if before.starts_with(is_quote) || has_closing_quote {
         return Err(("it is in quotes", "remove the quotes"));
     }
     if !before.is_empty() {
@@ -516,25 +521,42 @@ fn payload_of(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
     if rest.contains(TOKEN_PREFIX) {
         return damaged("it has several tokens");
     }
-    let (line, more) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-    let mut parts = line.splitn(3, '.');
-    let version = parts.next();
-    let payload = parts.next().unwrap_or_default();
-    let sum = parts.next().unwrap_or_default();
-    match version {
-        _ if sum.len() < CHECKSUM_LEN && more.is_empty() => damaged("it is cut short"),
-        _ if sum.len() < CHECKSUM_LEN => Err((
-            "it is wrapped over lines, or has spaces in it",
-            "join it into one line",
-        )),
-        Some(version) if version != VERSION => Err((
+
+    verify_fields(rest)
+}
+
+/// Checks the version and the checksum in the text after a token's prefix, and returns the payload.
+fn verify_fields(text: &str) -> Result<&str, (&'static str, &'static str)> {
+    let damaged = |reason| Err((reason, COPY_AGAIN));
+
+    let (line, trailing) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
+    let mut fields = line.splitn(3, '.');
+    let version = fields.next();
+    let payload = fields.next().unwrap_or_default();
+    let stated_checksum = fields.next().unwrap_or_default();
+
+    if stated_checksum.len() < CHECKSUM_LEN {
+        if trailing.is_empty() {
+            return damaged("it is cut short");
+        }
+
+        let reason = "it is wrapped over lines, or has spaces in it";
+        return Err((reason, "join it into one line"));
+    }
+    if version.is_some_and(|version| version != VERSION) {
+        return Err((
             "a newer version of phalanx made it",
             "use that version here",
-        )),
-        _ if sum.len() > CHECKSUM_LEN || !more.is_empty() => damaged("other text follows it"),
-        _ if sum != checksum(payload) => damaged("a part of it is missing or was changed"),
-        _ => Ok(payload),
+        ));
     }
+    if stated_checksum.len() > CHECKSUM_LEN || !trailing.is_empty() {
+        return damaged("other text follows it");
+    }
+    if stated_checksum != checksum(payload) {
+        return damaged("a part of it is missing or was changed");
+    }
+
+    Ok(payload)
 }
 
 fn checksum(payload: &str) -> String {

@@ -1,7 +1,8 @@
-//! An issuer's record of the keys that each token has yielded: a directory for each token, and in
+//! An issuer's record of the keys that each token has enrolled: a directory for each token, and in
 //! it an empty file for each key. A key is on disk before its certificate leaves the issuer.
 
 use std::{
+    ffi::OsStr,
     fs, io,
     path::{Path, PathBuf},
     sync::Mutex,
@@ -19,8 +20,8 @@ use crate::{
     util::{files, sync::lock},
 };
 
-/// The record outlasts its token by this many days, so that a clock that was ahead for a while
-/// revives no token.
+/// The number of days for which a record outlasts its token, so that a clock that was temporarily
+/// ahead does not make a used token usable again.
 const KEPT_DAYS: u32 = 366;
 
 pub(crate) struct TokenUses {
@@ -31,49 +32,56 @@ pub(crate) struct TokenUses {
 impl TokenUses {
     /// Creates the directory if needed, and removes the records of tokens that have long expired.
     pub(crate) fn open(dir: &Path, now: SystemTime) -> Result<Self, Error> {
-        let unusable = |source| {
-            Error::file(
-                "write",
-                dir,
-                source,
-                "let the user this process runs as write to state-dir",
-            )
-        };
+        let remedy = "let the user this process runs as write to state-dir";
+        let unusable = |source| Error::file("write", dir, source, remedy);
+
         files::create_dir(dir).map_err(unusable)?;
         for entry in fs::read_dir(dir).map_err(unusable)?.flatten() {
-            let end = entry
-                .file_name()
-                .to_str()
-                .and_then(|name| name.split('-').next()?.parse::<i64>().ok());
-            if end.is_some_and(|end| end < seconds(now - DAY * KEPT_DAYS)) {
+            let expiry = token_expiry(&entry.file_name());
+            if expiry.is_some_and(|expiry| expiry < seconds(now - DAY * KEPT_DAYS)) {
                 remove_record(&entry.path()).map_err(unusable)?;
             }
         }
+
         Ok(Self {
             dir: Mutex::new(dir.into()),
         })
     }
 
-    /// Records that a token yields a key. Returns `false` if other keys have used it up.
+    /// Records that a token enrols a key. Returns `false` if other keys have used the token up.
     pub(super) fn take(&self, token: &TokenInfo, key: &[u8]) -> io::Result<bool> {
         let root = lock(&self.dir);
-        // By serial number, never by a hash of the certificate: an ECDSA signature has two valid
-        // forms.
+
+        // The directory is named by serial number, never by a hash of the certificate: an ECDSA
+        // signature has two valid forms.
         let dir = root.join(format!("{}-{}", seconds(token.not_after), token.serial));
         let path = dir.join(x509::hex(&digest(key)));
         files::create_dir(&dir)?;
         file::step();
-        if !path.try_exists()? && fs::read_dir(&dir)?.count() >= token.uses as usize {
-            return Ok(false);
+
+        let is_new_key = !path.try_exists()?;
+        if is_new_key {
+            let key_count = fs::read_dir(&dir)?.count();
+            if key_count >= token.uses as usize {
+                return Ok(false);
+            }
         }
-        // Also for a known key: the process that recorded it may have been killed before these
-        // calls.
+
+        // A recorded key is synced too: the process that recorded it may have been killed before
+        // these calls.
         files::create_marker(&path)?.sync_all()?;
         file::step();
         files::sync(&dir)?;
         files::sync(&root)?;
+
         Ok(true)
     }
+}
+
+/// The token's expiry in the name of its directory, in seconds since 1970.
+fn token_expiry(dir_name: &OsStr) -> Option<i64> {
+    let expiry = dir_name.to_str()?.split('-').next()?;
+    expiry.parse().ok()
 }
 
 /// Removes the directory of one token.

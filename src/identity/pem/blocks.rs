@@ -5,7 +5,7 @@ use zeroize::Zeroizing;
 
 use crate::util::shown::is_random;
 
-/// A line of this many base64 characters must be part of a block.
+/// The minimum length of a line of base64 that is an error outside a block.
 const LOOSE_MIN: usize = 60;
 const LABEL_MAX: usize = 64;
 
@@ -15,18 +15,27 @@ pub(super) struct RawBlock {
     pub(super) line: usize,
     /// The block's base64 characters.
     pub(super) base64: Zeroizing<Vec<u8>>,
-    /// Its headers say that a password protects it (RFC 1421).
+    /// Whether its headers say that a password protects it (RFC 1421).
     pub(super) is_encrypted: bool,
 }
 
-/// A damaged block's line and fault, without its contents.
+/// The line of a damaged block and what is wrong with it, without its contents.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Damage {
     pub(super) line: usize,
     pub(super) fault: &'static str,
 }
 
-/// Finds all blocks that are not commented out. `is_known` recognises the labels that matter.
+impl Damage {
+    fn new(line: usize, reason: &'static str) -> Self {
+        Self {
+            line,
+            fault: reason,
+        }
+    }
+}
+
+/// Finds all blocks that are not commented out. `is_known_label` selects the labels that matter.
 pub(super) fn find(text: &[u8], is_known_label: fn(&str) -> bool) -> Result<Vec<RawBlock>, Damage> {
     // All or part of the text is UTF-16, as Windows shells append it. Only ASCII matters here.
     let ascii: Zeroizing<Vec<u8>>;
@@ -36,51 +45,45 @@ pub(super) fn find(text: &[u8], is_known_label: fn(&str) -> bool) -> Result<Vec<
     } else {
         text
     };
-    let mut lines = Lines {
-        text,
-        at: 0,
-        line: 1,
-    };
+
     let mut boundaries = boundaries(text, is_known_label).into_iter().peekable();
     if boundaries.peek().is_none() {
         return Ok(Vec::new()); // no PEM at all
     }
+
+    let mut lines = Lines::new(text);
     let mut blocks = Vec::new();
-    let mut looked_at = 0;
+    let mut checked_until = 0;
     while let Some(begin) = boundaries.next() {
         let line = lines.of(begin.start);
-        let is_left_out = is_commented(text, begin.start);
-        let end =
-            boundaries.next_if(|next| begin.begins && !next.begins && next.label == begin.label);
-        let Some(end) = end else {
-            let fault = match (begin.form, begin.begins) {
-                _ if is_left_out => continue,
-                (Form::Cut, _) => "that line is cut",
-                // A heading, or a block that is of no use here.
-                (Form::Loose, _) => continue,
-                _ if !is_known_label(&begin.label) => continue,
-                (Form::Exact, true) => "the block that begins there has no END line of its kind",
-                (Form::Exact, false) => "the block that ends there has no BEGIN line",
-            };
-            return Err(Damage { line, fault });
-        };
-        refuse_loose(text, looked_at..begin.start)?;
-        looked_at = end.end;
-        // A comment without a final newline, joined to the next file, covers only the BEGIN line.
-        if is_left_out && !is_commented(text, end.start) {
-            return Err(Damage {
-                line,
-                fault: "a comment hides the BEGIN line, but not the END line",
-            });
-        }
-        if is_left_out {
+        let is_commented_out = is_commented(text, begin.start);
+
+        let Some(end) = boundaries.next_if(|next| begin.is_closed_by(next)) else {
+            if !is_commented_out && let Some(reason) = begin.unpaired_reason(is_known_label) {
+                return Err(Damage::new(line, reason));
+            }
             continue;
+        };
+
+        refuse_loose(text, checked_until..begin.start)?;
+        checked_until = end.end;
+
+        if is_commented_out {
+            if is_commented(text, end.start) {
+                continue;
+            }
+
+            // A comment without a final newline, joined to the next file, covers only the BEGIN
+            // line.
+            let reason = "a comment hides the BEGIN line, but not the END line";
+            return Err(Damage::new(line, reason));
         }
-        let (base64, is_encrypted) =
-            contents(&text[begin.end..end.start]).map_err(|offset| Damage {
-                line: lines.of(begin.end + offset),
-                fault: "it has a character that is not base64",
-            })?;
+
+        let body = &text[begin.end..end.start];
+        let (base64, is_encrypted) = contents(body).map_err(|offset| {
+            let line = lines.of(begin.end + offset);
+            Damage::new(line, "it has a character that is not base64")
+        })?;
         blocks.push(RawBlock {
             label: begin.label,
             line,
@@ -88,37 +91,49 @@ pub(super) fn find(text: &[u8], is_known_label: fn(&str) -> bool) -> Result<Vec<
             is_encrypted,
         });
     }
-    refuse_loose(text, looked_at..text.len())?;
-    let last = text
-        .rsplit(|byte| is_line_end(*byte))
-        .next()
-        .unwrap_or_default();
-    if !last.is_empty() && b"-----BEGIN ".starts_with(last) {
-        return Err(Damage {
-            line: lines.of(text.len()),
-            fault: "that line is cut",
-        });
+    refuse_loose(text, checked_until..text.len())?;
+
+    // The file may be truncated within a BEGIN line, before its label.
+    let tail = last_line(text);
+    if !tail.is_empty() && b"-----BEGIN ".starts_with(tail) {
+        return Err(Damage::new(lines.of(text.len()), "that line is cut"));
     }
+
     Ok(blocks)
 }
 
+/// Converts offsets to line numbers, in one pass over the text.
 struct Lines<'a> {
     text: &'a [u8],
     at: usize,
     line: usize,
 }
 
-impl Lines<'_> {
+impl<'a> Lines<'a> {
+    fn new(text: &'a [u8]) -> Self {
+        Self {
+            text,
+            at: 0,
+            line: 1,
+        }
+    }
+
     /// The line of an offset. Offsets must not decrease between calls.
     fn of(&mut self, offset: usize) -> usize {
-        let is_end = |offset: &usize| match self.text[*offset] {
-            b'\n' => true,
-            b'\r' => self.text.get(offset + 1) != Some(&b'\n'),
-            _ => false,
-        };
-        self.line += (self.at..offset).filter(is_end).count();
+        self.line += (self.at..offset)
+            .filter(|&index| self.ends_line(index))
+            .count();
         self.at = offset;
         self.line
+    }
+
+    /// Whether the byte at `index` ends a line. A CRLF counts once.
+    fn ends_line(&self, index: usize) -> bool {
+        match self.text[index] {
+            b'\n' => true,
+            b'\r' => self.text.get(index + 1) != Some(&b'\n'),
+            _ => false,
+        }
     }
 }
 
@@ -131,13 +146,33 @@ struct Boundary {
     form: Form,
 }
 
+impl Boundary {
+    fn is_closed_by(&self, next: &Self) -> bool {
+        self.begins && !next.begins && next.label == self.label
+    }
+
+    /// The damage that this boundary indicates if it has no counterpart, if any.
+    fn unpaired_reason(&self, is_known_label: fn(&str) -> bool) -> Option<&'static str> {
+        match self.form {
+            Form::Cut => Some("that line is cut"),
+            // A heading, or a block that is of no use here.
+            Form::Loose => None,
+            Form::Exact if !is_known_label(&self.label) => None,
+            Form::Exact if self.begins => {
+                Some("the block that begins there has no END line of its kind")
+            }
+            Form::Exact => Some("the block that ends there has no BEGIN line"),
+        }
+    }
+}
+
 #[derive(Clone, Copy, PartialEq)]
 enum Form {
     /// Conforms to RFC 7468.
     Exact,
     /// Has other dashes or letter case, as after a word processor.
     Loose,
-    /// Lacks its closing dashes.
+    /// Is missing its closing dashes.
     Cut,
 }
 
@@ -145,22 +180,25 @@ enum Form {
 fn boundaries(text: &[u8], is_known_label: fn(&str) -> bool) -> Vec<Boundary> {
     let mut boundaries = Vec::new();
     let mut offset = 0;
-    while let Some(next) = text[offset..]
-        .iter()
-        .position(|byte| matches!(byte, b'-' | 0xe2))
-    {
-        let start = offset + next;
+    while let Some(distance) = text[offset..].iter().position(|byte| may_start_dash(*byte)) {
+        let start = offset + distance;
         let (count, len) = dashes(&text[start..], usize::MAX);
         offset = start + len.max(1);
+
         let Some(mut boundary) = boundary(text, start, len) else {
             continue;
         };
         if count != 5 || len != 5 {
             boundary.form = Form::Loose;
         }
+
         // A loose boundary may be a heading or a list item, unless it has a known label and more
         // than a hyphen.
-        if boundary.form != Form::Loose || len > 1 && is_known_label(&boundary.label) {
+        let is_boundary = match boundary.form {
+            Form::Loose => len > 1 && is_known_label(&boundary.label),
+            Form::Exact | Form::Cut => true,
+        };
+        if is_boundary {
             offset = boundary.end;
             boundaries.push(boundary);
         }
@@ -171,44 +209,56 @@ fn boundaries(text: &[u8], is_known_label: fn(&str) -> bool) -> Vec<Boundary> {
 /// Parses a boundary that starts with `len` bytes of dashes.
 fn boundary(text: &[u8], start: usize, len: usize) -> Option<Boundary> {
     let rest = &text[start + len..];
-    let is_end = |byte: &u8| matches!(byte, b'-' | 0xe2) || is_line_end(*byte);
-    let words = &rest[..rest.iter().position(is_end).unwrap_or(rest.len())];
-    if words.len() > LABEL_MAX {
+    let words_len = rest
+        .iter()
+        .position(|byte| may_start_dash(*byte) || is_line_end(*byte))
+        .unwrap_or(rest.len());
+    if words_len > LABEL_MAX {
         return None;
     }
-    let (count, tail) = dashes(&rest[words.len()..], 5);
-    let words: String = words
+
+    let words: String = rest[..words_len]
         .iter()
-        .map(|byte| {
-            if byte.is_ascii() {
-                char::from(*byte)
-            } else {
-                ' '
-            }
-        })
+        .copied()
+        .map(ascii_or_space)
         .collect();
-    let upper = words.to_ascii_uppercase();
-    let mut parts = upper.split_whitespace();
-    let begins = match parts.next()? {
+    let uppercase = words.to_ascii_uppercase();
+    let mut parts = uppercase.split_whitespace();
+    let keyword = parts.next()?;
+    let is_begin = match keyword {
         "BEGIN" => true,
         "END" => false,
         _ => return None,
     };
     let label = parts.collect::<Vec<_>>().join(" ");
-    let form = match count {
+
+    let (closing_count, closing_len) = dashes(&rest[words_len..], 5);
+    let form = match closing_count {
         ..5 if words.starts_with("BEGIN ") => Form::Cut,
-        5 if tail == 5 && words == format!("{} {label}", if begins { "BEGIN" } else { "END" }) => {
-            Form::Exact
-        }
+        5 if closing_len == 5 && words == format!("{keyword} {label}") => Form::Exact,
         _ => Form::Loose,
     };
+
     Some(Boundary {
         start,
-        end: start + len + words.len() + tail,
-        begins,
+        end: start + len + words_len + closing_len,
+        begins: is_begin,
         label,
         form,
     })
+}
+
+fn ascii_or_space(byte: u8) -> char {
+    if byte.is_ascii() {
+        char::from(byte)
+    } else {
+        ' '
+    }
+}
+
+/// Whether a byte is a hyphen, or the first byte of a Unicode dash in UTF-8.
+const fn may_start_dash(byte: u8) -> bool {
+    matches!(byte, b'-' | 0xe2)
 }
 
 /// Counts up to `max` leading dashes, and their bytes.
@@ -227,32 +277,31 @@ fn dashes(text: &[u8], max: usize) -> (usize, usize) {
     (count, len)
 }
 
-/// Whether the line containing `at` starts with a comment character.
+/// Whether the line containing `offset` starts with a comment character.
 fn is_commented(text: &[u8], offset: usize) -> bool {
-    let line = text[..offset]
-        .rsplit(|byte| is_line_end(*byte))
-        .next()
-        .unwrap_or_default();
-    let mut line = line
+    let first_char = last_line(&text[..offset])
         .iter()
-        .skip_while(|byte| byte.is_ascii_whitespace() || !byte.is_ascii());
-    matches!(line.next(), Some(b'#' | b';'))
+        .find(|byte| byte.is_ascii() && !byte.is_ascii_whitespace());
+    matches!(first_char, Some(b'#' | b';'))
+}
+
+/// The bytes after the last line end.
+fn last_line(text: &[u8]) -> &[u8] {
+    text.rsplit(|byte| is_line_end(*byte))
+        .next()
+        .unwrap_or_default()
 }
 
 /// Extracts a block's base64, and whether it is encrypted. `Err` is the offset of an invalid
 /// character.
 fn contents(body: &[u8]) -> Result<(Zeroizing<Vec<u8>>, bool), usize> {
-    // Allocated at once: a growing buffer would leave copies of a secret behind.
+    // The buffer is allocated in full: a growing one would leave copies of a secret behind.
     let mut base64 = Zeroizing::new(Vec::with_capacity(body.len()));
     let mut offset = 0;
     let mut is_encrypted = false;
-    while offset < body.len() {
-        let rest = &body[offset..];
-        let line = &rest[..rest
-            .iter()
-            .position(|byte| is_line_end(*byte))
-            .map_or(rest.len(), |end| end + 1)];
-        // A header, as base64 has no colon.
+
+    for line in body.split_inclusive(|byte| is_line_end(*byte)) {
+        // A line with a colon is a header, since base64 has none.
         if line.contains(&b':') {
             is_encrypted |= line.windows(9).any(|part| part == b"ENCRYPTED");
         } else {
@@ -260,9 +309,11 @@ fn contents(body: &[u8]) -> Result<(Zeroizing<Vec<u8>>, bool), usize> {
         }
         offset += line.len();
     }
+
     Ok((base64, is_encrypted))
 }
 
+/// Appends a line's base64 characters. `Err` is the offset of an invalid character.
 fn add_line(line: &[u8], base64: &mut Vec<u8>) -> Result<(), usize> {
     let mut offset = 0;
     while let Some(byte) = line.get(offset) {
@@ -294,31 +345,29 @@ const fn is_line_end(byte: u8) -> bool {
 fn refuse_loose(text: &[u8], range: std::ops::Range<usize>) -> Result<(), Damage> {
     let mut offset = range.start;
     for line in text[range].split(|byte| is_line_end(*byte)) {
-        let base64 = line.trim_ascii();
-        let base64 = base64.strip_suffix(b"=").unwrap_or(base64);
-        let base64 = base64.strip_suffix(b"=").unwrap_or(base64);
-        let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
-        let damage = |fault| {
-            Err(Damage {
-                line: Lines {
-                    text,
-                    at: 0,
-                    line: 1,
-                }
-                .of(offset),
-                fault,
-            })
-        };
-        if base64.len() >= LOOSE_MIN && base64.iter().all(is_base64) && is_random(base64) {
-            return damage(
-                "there is base64 that belongs to no block: a BEGIN or END line is missing",
-            );
-        }
-        // The start of an object identifier under 2.5, as in the names of any certificate or list.
-        if line.windows(3).any(|part| part == [6, 3, 0x55]) {
-            return damage("there is DER next to the blocks, which must be converted to PEM first");
+        if let Some(reason) = stray_data_reason(line) {
+            let line_number = Lines::new(text).of(offset);
+            return Err(Damage::new(line_number, reason));
         }
         offset += line.len() + 1;
     }
     Ok(())
+}
+
+/// Describes the encoded data in a line outside the blocks, if it has any.
+fn stray_data_reason(line: &[u8]) -> Option<&'static str> {
+    let base64 = line.trim_ascii();
+    let base64 = base64.strip_suffix(b"=").unwrap_or(base64);
+    let base64 = base64.strip_suffix(b"=").unwrap_or(base64);
+    let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
+    if base64.len() >= LOOSE_MIN && base64.iter().all(is_base64) && is_random(base64) {
+        return Some("there is base64 that belongs to no block: a BEGIN or END line is missing");
+    }
+
+    // The start of an object identifier under 2.5, as in the names of any certificate or list.
+    if line.windows(3).any(|part| part == [6, 3, 0x55]) {
+        return Some("there is DER next to the blocks, which must be converted to PEM first");
+    }
+
+    None
 }

@@ -2,33 +2,38 @@
 
 use super::Wanted;
 
-/// The fault and remedy for a file without PEM blocks. Quotes nothing from it.
+/// The DER tag of a sequence.
+const SEQUENCE: u8 = 0x30;
+/// The version 3 in DER, and the tag of the sequence that follows it in PKCS#12.
+const PKCS12_VERSION: &[u8] = &[2, 1, 3, SEQUENCE];
+/// The identifier 1.2.840.113549.1.7.2 in DER.
+const PKCS7_SIGNED_DATA: &[u8] = &[6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 7, 2];
+const JKS_MAGIC: &[u8] = &[0xfe, 0xed, 0xfe, 0xed];
+const JCEKS_MAGIC: &[u8] = &[0xce, 0xce, 0xce, 0xce];
+
+/// The reason and remedy for a file without PEM blocks. Quotes nothing from it.
 pub(super) fn explain(bytes: &[u8], expected: &Wanted) -> (String, String) {
-    let Wanted {
-        command, of_pkcs12, ..
-    } = expected;
+    let command = expected.command;
+    let pkcs12_options = expected.of_pkcs12;
+    let is_sequence = bytes[0] == SEQUENCE;
     let starts = |start: &[u8]| bytes.trim_ascii_start().starts_with(start);
-    let has = |part: &[u8]| {
-        bytes[..bytes.len().min(64)]
-            .windows(part.len())
-            .any(|some| some == part)
-    };
-    let (format, remedy) = if bytes[0] == 0x30 && has(&[2, 1, 3, 0x30]) {
+
+    let (format, remedy) = if is_sequence && header_contains(bytes, PKCS12_VERSION) {
         (
             "PKCS#12, not PEM",
-            format!("convert it: openssl pkcs12 -in FILE {of_pkcs12} -out FILE.pem"),
+            format!("convert it: openssl pkcs12 -in FILE {pkcs12_options} -out FILE.pem"),
         )
-    } else if bytes[0] == 0x30 && has(&[6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 7, 2]) {
+    } else if is_sequence && header_contains(bytes, PKCS7_SIGNED_DATA) {
         (
             "PKCS#7, not PEM",
             "convert it: openssl pkcs7 -inform DER -print_certs -in FILE -out FILE.pem".into(),
         )
-    } else if bytes[0] == 0x30 && !bytes.is_ascii() {
+    } else if is_sequence && !bytes.is_ascii() {
         (
             "DER, not PEM",
             format!("convert it: {command} -inform DER -in FILE -out FILE.pem"),
         )
-    } else if starts(&[0xfe, 0xed, 0xfe, 0xed]) || starts(&[0xce, 0xce, 0xce, 0xce]) {
+    } else if starts(JKS_MAGIC) || starts(JCEKS_MAGIC) {
         (
             "a Java key store, not PEM",
             "convert it: keytool -importkeystore -srckeystore FILE -destkeystore FILE.p12 -deststoretype PKCS12, and \
@@ -53,7 +58,16 @@ pub(super) fn explain(bytes: &[u8], expected: &Wanted) -> (String, String) {
     } else {
         ("not PEM", "name a file that has a BEGIN line".into())
     };
+
     (format!("it is {format}"), remedy)
+}
+
+/// Whether `pattern` occurs in the first 64 bytes.
+fn header_contains(bytes: &[u8], pattern: &[u8]) -> bool {
+    let header = &bytes[..bytes.len().min(64)];
+    header
+        .windows(pattern.len())
+        .any(|window| window == pattern)
 }
 
 fn is_base64(bytes: &[u8]) -> bool {
@@ -65,8 +79,8 @@ fn is_base64(bytes: &[u8]) -> bool {
 /// The header and content lengths of the DER sequence at the start of `der`.
 pub(super) fn sequence(der: &[u8]) -> Option<(usize, usize)> {
     match der {
-        [0x30, len @ ..=0x7f, ..] => Some((2, usize::from(*len))),
-        [0x30, count @ 0x81..=0x84, rest @ ..] => {
+        [SEQUENCE, len @ ..=0x7f, ..] => Some((2, usize::from(*len))),
+        [SEQUENCE, count @ 0x81..=0x84, rest @ ..] => {
             let count = usize::from(count & 0x7f);
             let len = rest
                 .get(..count)?
