@@ -5,16 +5,16 @@ use std::time::Duration;
 
 /// The pause that follows `pause`.
 #[must_use]
-pub fn doubled(pause: Duration, longest: Duration) -> Duration {
-    after(1, pause, longest)
+pub fn doubled(delay: Duration, max_delay: Duration) -> Duration {
+    after(1, delay, max_delay)
 }
 
 /// The pause after that many doublings of `first`.
 #[must_use]
-pub fn after(doublings: u32, first: Duration, longest: Duration) -> Duration {
-    first
+pub fn after(doublings: u32, first_delay: Duration, max_delay: Duration) -> Duration {
+    first_delay
         .saturating_mul(2_u32.saturating_pow(doublings))
-        .min(longest)
+        .min(max_delay)
 }
 
 #[cfg(test)]
@@ -24,9 +24,9 @@ mod tests {
     #[test]
     fn a_pause_doubles_up_to_its_limit_and_never_overflows() {
         let seconds = Duration::from_secs;
-        let pauses = [0, 1, 2, 5, 6, 32, u32::MAX]
+        let delays = [0, 1, 2, 5, 6, 32, u32::MAX]
             .map(|doublings| after(doublings, seconds(1), seconds(60)));
-        assert_eq!(pauses, [1, 2, 4, 32, 60, 60, 60].map(seconds));
+        assert_eq!(delays, [1, 2, 4, 32, 60, 60, 60].map(seconds));
         assert_eq!(doubled(Duration::MAX, Duration::MAX), Duration::MAX);
     }
 }

@@ -20,8 +20,8 @@ thread_local! {
 
 pub(crate) fn wall_now() -> SystemTime {
     #[cfg(test)]
-    if let Some((wall, since)) = WALL_ORIGIN.get() {
-        return wall + since.elapsed();
+    if let Some((wall, origin)) = WALL_ORIGIN.get() {
+        return wall + origin.elapsed();
     }
     SystemTime::now()
 }
@@ -61,20 +61,20 @@ pub(crate) fn monotonic() -> Instant {
 
 /// Moves a timer. A plain `reset` to a later time leaves it in its place, where it wakes the thread
 /// for nothing.
-pub(crate) fn move_timer(mut timer: Pin<&mut Sleep>, to: Instant) {
+pub(crate) fn move_timer(mut timer: Pin<&mut Sleep>, deadline: Instant) {
     // tokio moves only a timer that is brought forward, by at least a tick.
-    if to > timer.deadline()
-        && let Some(beyond) = to.checked_add(Duration::from_millis(2))
+    if deadline > timer.deadline()
+        && let Some(later) = deadline.checked_add(Duration::from_millis(2))
     {
-        timer.as_mut().reset(beyond);
+        timer.as_mut().reset(later);
     }
-    timer.reset(to);
+    timer.reset(deadline);
 }
 
 /// An unpredictable number, for seeding random generators.
 pub(crate) fn entropy() -> u64 {
     #[cfg(test)]
-    if let Some(number) = SEEDED.with_borrow_mut(|seeded| Some(seeded.as_mut()?.u64(..))) {
+    if let Some(number) = SEEDED.with_borrow_mut(|rng| Some(rng.as_mut()?.u64(..))) {
         return number;
     }
 

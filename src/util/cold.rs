@@ -51,14 +51,14 @@ fn sorted_indices(len: usize, compare: &dyn Fn(usize, usize) -> Ordering) -> Vec
 /// Moves the item at `order[at]` to `at`, one cycle of the permutation after the other.
 fn permute(mut order: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
     for start in 0..order.len() {
-        let mut at = start;
-        while order[at] != start {
-            let from = order[at];
-            swap(at, from);
-            order[at] = at;
-            at = from;
+        let mut index = start;
+        while order[index] != start {
+            let source = order[index];
+            swap(index, source);
+            order[index] = index;
+            index = source;
         }
-        order[at] = at;
+        order[index] = index;
     }
 }
 

@@ -234,8 +234,8 @@ pub(crate) fn is_trusted_user(user: u32) -> bool {
 
 /// A hidden path next to `path`, which patterns such as `include *.conf` do not match.
 #[must_use]
-pub fn beside(path: &Path, what: &str) -> PathBuf {
-    path.with_file_name(hidden_name(path, &format!(".phalanx-{what}")))
+pub fn beside(path: &Path, purpose: &str) -> PathBuf {
+    path.with_file_name(hidden_name(path, &format!(".phalanx-{purpose}")))
 }
 
 fn hidden_name(path: &Path, suffix: &str) -> OsString {
@@ -263,12 +263,12 @@ impl FileStamp {
         #[cfg(unix)]
         use std::os::unix::fs::MetadataExt as _;
 
-        let file = fs::metadata(path).ok().filter(Metadata::is_file)?;
+        let metadata = fs::metadata(path).ok().filter(Metadata::is_file)?;
         Some(Self {
-            len: file.len(),
-            modified: file.modified().ok(),
+            len: metadata.len(),
+            modified: metadata.modified().ok(),
             #[cfg(unix)]
-            inode: (file.ino(), file.ctime(), file.ctime_nsec()),
+            inode: (metadata.ino(), metadata.ctime(), metadata.ctime_nsec()),
         })
     }
 }
@@ -315,7 +315,7 @@ pub(crate) fn sync(dir: &Path) -> io::Result<()> {
                 error.kind(),
                 io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported
             ) => {}
-        synced => return synced,
+        result => return result,
     }
     Ok(())
 }
@@ -429,9 +429,9 @@ pub(crate) mod tests {
         )
         .unwrap();
         replace(file.path(), b"new").unwrap();
-        let mut kept = [0_u8; 256];
-        let len = getxattr(file.path(), "system.posix_acl_access", &mut kept[..]).unwrap();
-        assert_eq!(kept[..len], list);
+        let mut stored = [0_u8; 256];
+        let len = getxattr(file.path(), "system.posix_acl_access", &mut stored[..]).unwrap();
+        assert_eq!(stored[..len], list);
     }
 
     #[test]
@@ -459,16 +459,16 @@ pub(crate) mod tests {
     #[test]
     fn a_renamed_file_and_a_new_directory_are_synced_where_their_names_are() {
         let dir = tempfile::tempdir().unwrap();
-        let below = dir.path().join("a/b");
-        create_dir(&below).unwrap();
+        let nested = dir.path().join("a/b");
+        create_dir(&nested).unwrap();
         assert_eq!(SYNCED.take(), [dir.path().join("a"), dir.path().into()]);
-        create_dir(&below).unwrap();
+        create_dir(&nested).unwrap();
         assert_eq!(SYNCED.take(), [""; 0].map(PathBuf::from), "it was there");
-        fs::write(below.join("new"), "x").unwrap();
-        rename(&below.join("new"), &below.join("old")).unwrap();
+        fs::write(nested.join("new"), "x").unwrap();
+        rename(&nested.join("new"), &nested.join("old")).unwrap();
         assert_eq!(
-            (SYNCED.take(), fs::read(below.join("old")).unwrap()),
-            (vec![below], b"x".to_vec())
+            (SYNCED.take(), fs::read(nested.join("old")).unwrap()),
+            (vec![nested], b"x".to_vec())
         );
         assert_eq!(parent(Path::new("old")), Path::new("."));
     }

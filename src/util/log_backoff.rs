@@ -86,15 +86,15 @@ impl<K> Faults<K> {
 
 impl<K: Ord> Faults<K> {
     /// Records an occurrence of one fault: see [`Repeats::note`].
-    pub(crate) fn note(&mut self, fault: K, now: Instant) -> Option<u64> {
-        if self.each.len() >= FAULTS_MAX && !self.each.contains_key(&fault) {
+    pub(crate) fn note(&mut self, key: K, now: Instant) -> Option<u64> {
+        if self.each.len() >= FAULTS_MAX && !self.each.contains_key(&key) {
             self.each.retain(|_, repeats| !repeats.is_over(now));
         }
-        let is_full = self.each.len() >= FAULTS_MAX && !self.each.contains_key(&fault);
+        let is_full = self.each.len() >= FAULTS_MAX && !self.each.contains_key(&key);
         let repeats = if is_full {
             &mut self.others
         } else {
-            self.each.entry(fault).or_default()
+            self.each.entry(key).or_default()
         };
         repeats.note(now)
     }

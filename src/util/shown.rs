@@ -46,13 +46,13 @@ pub fn bare(text: &str) -> String {
     brief(text, SHOWN_MAX, |text| text.escape_debug().to_string())
 }
 
-fn brief(text: &str, max: usize, write: impl Fn(&str) -> String) -> String {
+fn brief(text: &str, max: usize, format: impl Fn(&str) -> String) -> String {
     if may_be_key(text) {
         return HIDDEN.into();
     }
     match text.char_indices().nth(max) {
-        Some((at, _)) => format!("{}…", write(&text[..at])),
-        None => write(text),
+        Some((offset, _)) => format!("{}…", format(&text[..offset])),
+        None => format(text),
     }
 }
 
@@ -231,12 +231,12 @@ fn is_head_of_key(bytes: &[u8]) -> bool {
 
 /// The contents of a possibly truncated DER sequence.
 fn contents(der: &[u8]) -> Option<&[u8]> {
-    let long = match der {
+    let length_bytes = match der {
         [0x30, len, ..] if len & 0x80 != 0 => usize::from(len & 0x7f),
         [0x30, ..] => 0,
         _ => return None,
     };
-    der.get(2 + long..)
+    der.get(2 + length_bytes..)
 }
 
 /// Decodes the start of a run of base64.
@@ -272,7 +272,7 @@ pub(crate) fn listed(names: impl IntoIterator<Item: AsRef<str>>) -> String {
         .collect();
     match names.count() {
         0 => first.join(", "),
-        more => format!("{} and {more} more", first.join(", ")),
+        others => format!("{} and {others} more", first.join(", ")),
     }
 }
 
@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     fn a_key_in_hexadecimal_or_as_a_jwk_is_never_shown() {
-        let mut random = fastrand::Rng::with_seed(2);
+        let mut rng = fastrand::Rng::with_seed(2);
         let hex = |bytes: &[u8], gap| {
             bytes
                 .iter()
@@ -339,7 +339,7 @@ mod tests {
                 .join(gap)
         };
         for (_, head) in HEADS.iter().cycle().take(70) {
-            let secret: [u8; 32] = std::array::from_fn(|_| random.u8(..));
+            let secret: [u8; 32] = std::array::from_fn(|_| rng.u8(..));
             let d = base64(&secret).replace('+', "-").replace('/', "_");
             let jwk = format!(r#"{{"kty":"OKP","crv":"Ed25519","d":"{d}"}}"#);
             let certain = [
@@ -404,9 +404,9 @@ mod tests {
 
         #[test]
         fn a_key_is_never_shown_however_it_is_written() {
-            let mut random = fastrand::Rng::with_seed(1);
+            let mut rng = fastrand::Rng::with_seed(1);
             for (name, head) in HEADS.iter().cycle().take(1_000) {
-                let secret: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(120).collect();
+                let secret: Vec<u8> = std::iter::repeat_with(|| rng.u8(..)).take(120).collect();
                 let text = base64(&[head, &secret[..]].concat());
                 let lines: Vec<_> = text
                     .as_bytes()
@@ -431,14 +431,14 @@ mod tests {
                         format!("{key}:7946"),
                         format!("{{{key:?}: 1}}"),
                     ] {
-                        let shown = [
+                        let outputs = [
                             quoted(&value),
                             bare(&value),
                             beginning(&value, 64),
                             whole(value.clone()),
                             path(Path::new(&value)),
                         ];
-                        assert_eq!(shown, [HIDDEN; 5], "{name}: {value}");
+                        assert_eq!(outputs, [HIDDEN; 5], "{name}: {value}");
                     }
                 }
                 assert!(may_be_key(lines[1]), "a line of it: {}", lines[1]);

@@ -40,8 +40,8 @@ impl<K, V> SmallMap<K, V> {
         self.0 = Vec::new();
     }
 
-    pub(crate) fn retain(&mut self, mut keeps: impl FnMut(&K, &mut V) -> bool) {
-        self.0.retain_mut(|(key, value)| keeps(key, value));
+    pub(crate) fn retain(&mut self, mut predicate: impl FnMut(&K, &mut V) -> bool) {
+        self.0.retain_mut(|(key, value)| predicate(key, value));
         self.release_room();
     }
 
@@ -81,15 +81,15 @@ impl<K, V> SmallMap<K, V> {
         self.0.into_iter().map(|(_, value)| value)
     }
 
-    fn insert_at(&mut self, at: usize, key: K, value: V) {
+    fn insert_at(&mut self, index: usize, key: K, value: V) {
         if self.len() < EXACT_LEN_MAX {
             self.0.reserve_exact(1);
         }
-        self.0.insert(at, (key, value));
+        self.0.insert(index, (key, value));
     }
 
-    fn remove_at(&mut self, at: usize) -> (K, V) {
-        let entry = self.0.remove(at);
+    fn remove_at(&mut self, index: usize) -> (K, V) {
+        let entry = self.0.remove(index);
         self.release_room();
         entry
     }
@@ -122,15 +122,15 @@ impl<K: Ord, V> SmallMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let at = self.find(key).ok()?;
-        Some(&mut self.0[at].1)
+        let index = self.find(key).ok()?;
+        Some(&mut self.0[index].1)
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         match self.find(&key) {
-            Ok(at) => Some(mem::replace(&mut self.0[at].1, value)),
-            Err(at) => {
-                self.insert_at(at, key, value);
+            Ok(index) => Some(mem::replace(&mut self.0[index].1, value)),
+            Err(index) => {
+                self.insert_at(index, key, value);
                 None
             }
         }
@@ -140,8 +140,8 @@ impl<K: Ord, V> SmallMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let at = self.find(key).ok()?;
-        Some(self.remove_at(at).1)
+        let index = self.find(key).ok()?;
+        Some(self.remove_at(index).1)
     }
 
     pub(crate) const fn entry(&mut self, key: K) -> SmallEntry<'_, K, V> {
@@ -175,15 +175,15 @@ impl<'a, K: Ord, V> SmallEntry<'a, K, V> {
         self.or_insert_with(V::default)
     }
 
-    pub(crate) fn or_insert_with(self, value: impl FnOnce() -> V) -> &'a mut V {
-        let at = match self.map.find(&self.key) {
-            Ok(at) => at,
-            Err(at) => {
-                self.map.insert_at(at, self.key, value());
-                at
+    pub(crate) fn or_insert_with(self, make_value: impl FnOnce() -> V) -> &'a mut V {
+        let index = match self.map.find(&self.key) {
+            Ok(index) => index,
+            Err(index) => {
+                self.map.insert_at(index, self.key, make_value());
+                index
             }
         };
-        &mut self.map.0[at].1
+        &mut self.map.0[index].1
     }
 }
 

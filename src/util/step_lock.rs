@@ -55,17 +55,17 @@ mod tests {
 
     #[test]
     fn a_waiting_thread_gets_the_lock_before_a_job_that_gives_way() {
-        let turns = StepLock::new(0);
+        let counter = StepLock::new(0);
         for round in 1..=100 {
             thread::scope(|scope| {
-                let step = turns.lock();
-                scope.spawn(|| *turns.lock() += 1);
-                while turns.queue.try_lock().is_ok() {
+                let guard = counter.lock();
+                scope.spawn(|| *counter.lock() += 1);
+                while counter.queue.try_lock().is_ok() {
                     thread::yield_now();
                 }
-                drop(step);
-                turns.give_way();
-                assert_eq!(*turns.lock(), round);
+                drop(guard);
+                counter.give_way();
+                assert_eq!(*counter.lock(), round);
             });
         }
     }

@@ -37,7 +37,7 @@ pub(crate) fn write<T: ?Sized>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
 static PANICS: Mutex<Faults<(&str, String)>> = Mutex::new(Faults::new());
 
 /// Calls user code; `None` if it panicked, which is logged.
-pub(crate) fn guarded<R>(what: &'static str, call: impl FnOnce() -> R) -> Option<R> {
+pub(crate) fn guarded<R>(label: &'static str, call: impl FnOnce() -> R) -> Option<R> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(result) => Some(result),
         Err(payload) => {
@@ -47,14 +47,14 @@ pub(crate) fn guarded<R>(what: &'static str, call: impl FnOnce() -> R) -> Option
             let said = said
                 .or_else(|| payload.downcast_ref::<String>().cloned())
                 .unwrap_or_default();
-            let times = lock(&PANICS).note((what, one_line(&said)), clock::monotonic());
+            let times = lock(&PANICS).note((label, one_line(&said)), clock::monotonic());
             if let Some(times) = times {
                 tracing::warn!(
                     target: "phalanx::sync",
                     said,
                     times,
                     advice = "fix the panic; only that call was lost",
-                    "{what} panicked; it is called again the next time"
+                    "{label} panicked; it is called again the next time"
                 );
             }
             discard(payload);
@@ -65,8 +65,8 @@ pub(crate) fn guarded<R>(what: &'static str, call: impl FnOnce() -> R) -> Option
 
 /// Drops a panic's payload, whose own drop may panic too.
 pub(crate) fn discard(payload: Box<dyn Any + Send>) {
-    if let Err(second) = catch_unwind(AssertUnwindSafe(|| drop(payload))) {
-        std::mem::forget(second);
+    if let Err(second_payload) = catch_unwind(AssertUnwindSafe(|| drop(payload))) {
+        std::mem::forget(second_payload);
     }
 }
 
@@ -76,12 +76,12 @@ pub(crate) fn discard(payload: Box<dyn Any + Send>) {
 pub(crate) struct DeferredLogs<'a>(Vec<Box<dyn FnOnce() + 'a>>);
 
 impl<'a> DeferredLogs<'a> {
-    pub(crate) fn push(&mut self, line: impl FnOnce() + 'a) {
-        self.0.push(Box::new(line));
+    pub(crate) fn push(&mut self, call: impl FnOnce() + 'a) {
+        self.0.push(Box::new(call));
     }
 
-    pub(crate) fn append(&mut self, mut later: Self) {
-        self.0.append(&mut later.0);
+    pub(crate) fn append(&mut self, mut other: Self) {
+        self.0.append(&mut other.0);
     }
 
     /// Adds a call that must not wait for the log.
@@ -92,8 +92,8 @@ impl<'a> DeferredLogs<'a> {
 
 impl Drop for DeferredLogs<'_> {
     fn drop(&mut self) {
-        for line in self.0.drain(..) {
-            line();
+        for call in self.0.drain(..) {
+            call();
         }
     }
 }

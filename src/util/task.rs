@@ -38,20 +38,20 @@ pub(crate) fn spawn_blocking<R: Send + 'static>(
 /// An unbiased `select!` is as fair, but its generator cannot be seeded.
 pub(crate) async fn race<T>(
     rng: &mut fastrand::Rng,
-    one: impl Future<Output = T>,
-    other: impl Future<Output = T>,
+    first: impl Future<Output = T>,
+    second: impl Future<Output = T>,
 ) -> T {
     if rng.bool() {
         tokio::select! {
             biased;
-            output = one => output,
-            output = other => output,
+            output = first => output,
+            output = second => output,
         }
     } else {
         tokio::select! {
             biased;
-            output = other => output,
-            output = one => output,
+            output = second => output,
+            output = first => output,
         }
     }
 }

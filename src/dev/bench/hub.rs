@@ -70,9 +70,9 @@ impl Hub {
         let value = Value::encode(&format!("{:031x}", self.written)).expect("a short string");
         self.pass_time();
         broadcast(&mut self.core, &self.of, self.written, value, self.ms);
-        let answers = answers(&mut self.core);
-        self.receive(&answers);
-        answers.len()
+        let acks = answers(&mut self.core);
+        self.receive(&acks);
+        acks.len()
     }
 
     /// Returns a hand-off with a new record of the peer.
@@ -106,9 +106,9 @@ impl Hub {
     pub fn relay(&mut self, message: &Bytes) -> usize {
         let from = self.peer.local_node().node_id;
         self.core.handle_datagram(&from, message, at(self.ms));
-        let answers = answers(&mut self.core);
-        self.receive(&answers);
-        answers.len()
+        let acks = answers(&mut self.core);
+        self.receive(&acks);
+        acks.len()
     }
 
     /// Answers a ping. Returns the number of outputs.
@@ -133,9 +133,9 @@ impl Hub {
         drain(&mut self.core).len()
     }
 
-    fn receive(&mut self, answers: &[(NodeId, Bytes)]) {
-        for (from, answer) in answers {
-            self.core.handle_datagram(from, answer, at(self.ms));
+    fn receive(&mut self, acks: &[(NodeId, Bytes)]) {
+        for (from, ack) in acks {
+            self.core.handle_datagram(from, ack, at(self.ms));
         }
         drain(&mut self.core);
     }
@@ -147,10 +147,10 @@ impl Hub {
     }
 }
 
-fn broadcast(core: &mut Protocol, of: &StateType, number: u64, value: Value, ms: u64) {
+fn broadcast(core: &mut Protocol, state_type: &StateType, number: u64, value: Value, now_ms: u64) {
     // Reuse a thousand keys, so that the store does not grow.
     let key = format!("{:016x}", number % 1_000);
-    core.broadcast(of, &key, value, Options::default(), at(ms))
+    core.broadcast(state_type, &key, value, Options::default(), at(now_ms))
         .expect("a running core takes records");
 }
 

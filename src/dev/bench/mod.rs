@@ -104,8 +104,8 @@ impl Records {
 
     /// The records that a peer with this version vector lacks.
     #[must_use]
-    pub fn delta(&self, theirs: &Known) -> Batch {
-        Batch(self.store.delta(&self.of, &theirs.0, ALL, now()).0)
+    pub fn delta(&self, remote: &Known) -> Batch {
+        Batch(self.store.delta(&self.of, &remote.0, ALL, now()).0)
     }
 
     /// Merges a batch, and returns how many of its records were accepted.

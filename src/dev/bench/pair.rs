@@ -114,20 +114,20 @@ impl Pair {
 }
 
 /// Passes one core's outputs to the other. Returns whether there were any.
-fn pass(from: &mut Protocol, to: &mut Protocol, ms: u64) -> bool {
+fn pass(from: &mut Protocol, to: &mut Protocol, now_ms: u64) -> bool {
     let sender = from.local_node().node_id;
     let receiver = to.local_node().node_id;
     let outputs = drain(from);
-    let has_any = !outputs.is_empty();
+    let has_outputs = !outputs.is_empty();
     for output in outputs {
         let (stream, event) = match output {
             Output::Send { bytes, .. } | Output::SendOnStream { bytes, .. } => {
-                to.handle_message(&sender, &bytes, at(ms));
+                to.handle_message(&sender, &bytes, at(now_ms));
                 continue;
             }
             Output::OpenStream { stream, .. } => (stream, StreamEvent::Opened),
             Output::Frame { stream, bytes } => {
-                from.handle_stream(&receiver, stream, StreamEvent::Sent, at(ms));
+                from.handle_stream(&receiver, stream, StreamEvent::Sent, at(now_ms));
                 (stream, StreamEvent::Frame(bytes))
             }
             Output::Finish { stream } => (stream, StreamEvent::Finished),
@@ -135,7 +135,7 @@ fn pass(from: &mut Protocol, to: &mut Protocol, ms: u64) -> bool {
             _ => continue,
         };
         // A core numbers its own streams oddly and its peers' evenly.
-        to.handle_stream(&sender, StreamId(stream.0 ^ 1), event, at(ms));
+        to.handle_stream(&sender, StreamId(stream.0 ^ 1), event, at(now_ms));
     }
-    has_any
+    has_outputs
 }

@@ -34,11 +34,11 @@ use crate::{
 
 /// Delivers a message twice, to cover duplicates.
 pub(super) fn message(bytes: &[u8]) {
-    let Some((first, bytes)) = bytes.split_first() else {
+    let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
     let mut node = settled();
-    let peer = id(["b", "c", "d", "stranger", "a"][usize::from(first & 0x7f) % 5]);
+    let peer = id(["b", "c", "d", "stranger", "a"][usize::from(selector & 0x7f) % 5]);
     let bytes = Bytes::copy_from_slice(bytes);
     for ms in [100, 150] {
         node.core.handle_message(&peer, &bytes, at(ms));
@@ -106,49 +106,49 @@ pub(super) fn frames(bytes: &[u8]) {
 
 /// Delivers an introduction: raw bytes, or a well-formed one with arbitrary fields.
 pub(super) fn hello(bytes: &[u8]) {
-    let Some((first, rest)) = bytes.split_first() else {
+    let Some((selector, rest)) = bytes.split_first() else {
         return;
     };
     let mut input = FuzzInput::new(rest);
-    let introduction = if first & 1 == 0 {
+    let introduction = if selector & 1 == 0 {
         let Ok(introduction) = decode_hello(rest) else {
             return;
         };
-        let again = codec::encode(&introduction);
+        let encoded = codec::encode(&introduction);
         assert!(
-            again.len() <= rest.len() + 16,
+            encoded.len() <= rest.len() + 16,
             "{} bytes out of {}",
-            again.len(),
+            encoded.len(),
             rest.len()
         );
         assert_eq!(
-            decode_hello(&again).ok().as_ref(),
+            decode_hello(&encoded).ok().as_ref(),
             Some(&introduction),
             "no round trip"
         );
         introduction
     } else {
-        let of = input.node();
-        input.introduction(&of)
+        let node_id = input.node();
+        input.introduction(&node_id)
     };
     let mut node = settled();
     let now = at(100);
-    let verdict = node.core.judge(&introduction, now);
-    if let Judgement::Refuse(_, reason) = &verdict {
+    let decision = node.core.judge(&introduction, now);
+    if let Judgement::Refuse(_, reason) = &decision {
         assert!(!reason.is_empty());
     }
     // The transport never connects a refused peer, but the core must tolerate it.
     let peer = introduction.node_id.clone();
     if peer == id("a") {
-        return assert!(verdict != Judgement::Admit, "it would let itself in");
+        return assert!(decision != Judgement::Admit, "it would let itself in");
     }
-    let before = refused_claims(&node);
+    let refusals_before = refused_claims(&node);
     node.connect(&peer, &introduction, now);
     node.settle();
-    if verdict == Judgement::Admit {
-        let counted = refused_claims(&node) > before;
+    if decision == Judgement::Admit {
+        let is_refusal_counted = refused_claims(&node) > refusals_before;
         assert!(
-            counted || node.core.node(&peer).is_some(),
+            is_refusal_counted || node.core.node(&peer).is_some(),
             "an admitted peer is no member, and no refusal was counted"
         );
     }
@@ -252,11 +252,11 @@ pub(super) fn check_writable(node: &mut CheckedCore, now: Now) {
         StateType::shared("still"),
         Value::from_checked(Bytes::from_static(b"\x01")),
     );
-    let written = node
+    let result = node
         .core
         .broadcast(&state_type, "here", value, Options::default(), now);
     let stored = node.core.get(&state_type, "here");
-    assert_eq!(written.ok(), stored, "what was written is not there");
+    assert_eq!(result.ok(), stored, "what was written is not there");
     node.settle();
 }
 
@@ -280,20 +280,20 @@ impl AsyncRead for Pieces<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buffer: &mut ReadBuf<'_>,
     ) -> Poll<std::io::Result<()>> {
-        let cut = self.cuts[self.next % self.cuts.len()];
-        if cut >= 0xf0 && !std::mem::replace(&mut self.waits, true) {
+        let chunk_size = self.cuts[self.next % self.cuts.len()];
+        if chunk_size >= 0xf0 && !std::mem::replace(&mut self.waits, true) {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
         self.waits = false;
         self.next += 1;
-        let len = (usize::from(cut) + 1)
+        let len = (usize::from(chunk_size) + 1)
             .min(self.bytes.len())
-            .min(into.remaining());
-        let (piece, rest) = self.bytes.split_at(len);
-        into.put_slice(piece);
+            .min(buffer.remaining());
+        let (chunk, rest) = self.bytes.split_at(len);
+        buffer.put_slice(chunk);
         self.bytes = rest;
         Poll::Ready(Ok(()))
     }

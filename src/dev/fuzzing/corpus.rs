@@ -57,15 +57,15 @@ fn every_corpus_input_passes() {
 
 #[test]
 fn every_target_has_inputs_and_they_stay_small() {
-    let mut bytes = 0;
+    let mut total_bytes = 0;
     for (name, _) in TARGETS {
         let inputs = kept("corpus", name);
         assert!(inputs.len() >= 3, "{name} has {} inputs", inputs.len());
-        bytes += inputs.iter().map(|(_, input)| input.len()).sum::<usize>();
+        total_bytes += inputs.iter().map(|(_, input)| input.len()).sum::<usize>();
     }
     assert!(
-        bytes < CORPUS_MAX,
-        "{bytes} bytes are kept: minimise them as fuzz/README.md says"
+        total_bytes < CORPUS_MAX,
+        "{total_bytes} bytes are kept: minimise them as fuzz/README.md says"
     );
 }
 

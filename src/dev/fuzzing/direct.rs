@@ -15,8 +15,8 @@ pub(super) fn direct(input: &[u8]) {
         assert!((1..=CHANNEL_LEN_MAX).contains(&head.channel.len()));
         assert!(!head.channel.contains(char::is_control));
     }
-    if let Some(first) = input.first() {
-        let outcome = Outcome::decode(*first);
-        assert!(outcome as u8 == *first || outcome == Outcome::Unknown);
+    if let Some(status) = input.first() {
+        let outcome = Outcome::decode(*status);
+        assert!(outcome as u8 == *status || outcome == Outcome::Unknown);
     }
 }

@@ -14,11 +14,11 @@ const ERROR_LEN_MAX: usize = 64 * 1024;
 
 /// Parses a TOML file, or environment variables with one per line.
 pub(super) fn config(bytes: &[u8]) {
-    let Some((first, bytes)) = bytes.split_first() else {
+    let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
     let text = String::from_utf8_lossy(bytes);
-    let read = if first & 1 == 0 {
+    let parsed = if selector & 1 == 0 {
         Config::from_toml(&text)
     } else {
         let variables = text.lines().map(|line| {
@@ -27,7 +27,7 @@ pub(super) fn config(bytes: &[u8]) {
         });
         Config::default().with_variables(variables)
     };
-    let mut config = match read {
+    let mut config = match parsed {
         Ok(config) => config,
         Err(error) => return check_error(&error),
     };
@@ -48,10 +48,10 @@ pub(super) fn config(bytes: &[u8]) {
 
 /// Parses CA certificates, a chain and a key, or verifies a peer's chain.
 pub(super) fn pem(bytes: &[u8]) {
-    let Some((first, bytes)) = bytes.split_first() else {
+    let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
-    match first % 4 {
+    match selector % 4 {
         0 => {
             let text = String::from_utf8_lossy(bytes);
             let filled = filled(&text);
@@ -114,10 +114,10 @@ fn verify_chain(bytes: &[u8]) {
 
 /// Parses a revocation list, given as PEM or DER.
 pub(super) fn crl(bytes: &[u8]) {
-    let Some((first, bytes)) = bytes.split_first() else {
+    let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
-    let pem = match first % 2 {
+    let pem = match selector % 2 {
         0 => filled(&String::from_utf8_lossy(bytes)).into_bytes(),
         _ => armoured("X509 CRL", bytes),
     };
@@ -130,8 +130,8 @@ pub(super) fn crl(bytes: &[u8]) {
                 "a list that was taken cannot be used"
             );
             // Loading a list again changes nothing.
-            let again = identity.clone().with_crl_pem(&pem);
-            assert!(again.is_ok_and(|again| again.crls() == identity.crls()));
+            let reloaded = identity.clone().with_crl_pem(&pem);
+            assert!(reloaded.is_ok_and(|again| again.crls() == identity.crls()));
         }
         Err(error) => check_error(&error),
     }
@@ -139,13 +139,13 @@ pub(super) fn crl(bytes: &[u8]) {
 
 /// Parses a SPIFFE name, from text or from a certificate.
 pub(super) fn spiffe(bytes: &[u8]) {
-    let Some((first, bytes)) = bytes.split_first() else {
+    let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
-    if first & 1 == 1 {
+    if selector & 1 == 1 {
         return match SpiffeName::from_certificate(&CertificateDer::from(bytes)) {
             Ok(name) => assert_eq!(SpiffeName::parse(&name.to_string()), Ok(name)),
-            Err(fault) => is_one_line(&fault),
+            Err(reason) => is_one_line(&reason),
         };
     }
     let Ok(text) = std::str::from_utf8(bytes) else {
@@ -153,15 +153,15 @@ pub(super) fn spiffe(bytes: &[u8]) {
     };
     match SpiffeName::parse(text) {
         Ok(name) => assert_eq!(name.to_string(), text, "one name has one spelling"),
-        Err(fault) => is_one_line(&fault),
+        Err(reason) => is_one_line(&reason),
     }
 }
 
 /// Checks an error that quotes untrusted text: at most 80 characters, each escaped to at most ten.
-fn is_one_line(fault: &str) {
+fn is_one_line(reason: &str) {
     assert!(
-        fault.len() < 1_000 && !fault.contains(char::is_control),
-        "{fault:?}"
+        reason.len() < 1_000 && !reason.contains(char::is_control),
+        "{reason:?}"
     );
 }
 
@@ -178,21 +178,25 @@ fn check_error(error: &Error) {
 /// Replaces placeholders such as `@KEY@` with the fixture's files, so that the corpus needs no
 /// private key.
 fn filled(text: &str) -> String {
-    let mut filled = text.to_owned();
-    for mark in ["@CA@", "@CERT@", "@KEY@", "@CRL@"] {
-        if filled.contains(mark) {
-            filled = filled.replacen(mark, &String::from_utf8_lossy(&text_of(mark)), 2);
+    let mut expanded = text.to_owned();
+    for placeholder in ["@CA@", "@CERT@", "@KEY@", "@CRL@"] {
+        if expanded.contains(placeholder) {
+            expanded = expanded.replacen(
+                placeholder,
+                &String::from_utf8_lossy(&text_of(placeholder)),
+                2,
+            );
         }
     }
-    filled
+    expanded
 }
 
 fn armoured(label: &str, der: &[u8]) -> Vec<u8> {
     armour(label, der).into_bytes()
 }
 
-fn text_of(mark: &str) -> Vec<u8> {
-    match mark {
+fn text_of(placeholder: &str) -> Vec<u8> {
+    match placeholder {
         "@CA@" => OWN.ca.clone(),
         "@CERT@" => OWN.cert.clone(),
         "@KEY@" => OWN.key.clone(),

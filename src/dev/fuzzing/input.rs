@@ -69,8 +69,8 @@ impl<'a> FuzzInput<'a> {
         self.byte() >= 240
     }
 
-    pub(super) fn pick<T: Clone>(&mut self, from: &[T]) -> T {
-        from[usize::from(self.byte()) % from.len()].clone()
+    pub(super) fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+        choices[usize::from(self.byte()) % choices.len()].clone()
     }
 
     pub(super) fn any(&mut self) -> u64 {
@@ -78,17 +78,17 @@ impl<'a> FuzzInput<'a> {
     }
 
     /// Up to `most` bytes.
-    pub(super) fn raw(&mut self, most: u16) -> &'a [u8] {
-        let len = usize::from(self.bytes.arbitrary::<u16>().unwrap_or(0) % (most + 1))
+    pub(super) fn raw(&mut self, max_len: u16) -> &'a [u8] {
+        let len = usize::from(self.bytes.arbitrary::<u16>().unwrap_or(0) % (max_len + 1))
             .min(self.bytes.len());
         self.bytes.bytes(len).unwrap_or_default()
     }
 
     /// Lets later messages answer these sequence numbers.
-    pub(super) fn answer(&mut self, awaited: impl Iterator<Item = u64>) {
+    pub(super) fn answer(&mut self, pending: impl Iterator<Item = u64>) {
         self.awaited
             .iter_mut()
-            .zip(awaited)
+            .zip(pending)
             .for_each(|(known, number)| *known = number);
     }
 
@@ -106,7 +106,7 @@ impl<'a> FuzzInput<'a> {
             u64::MAX,
         ];
         match self.byte() {
-            small @ 0..=159 => u64::from(small % 12),
+            byte @ 0..=159 => u64::from(byte % 12),
             160..=207 => {
                 let awaited = self.awaited;
                 self.pick(&awaited)
@@ -120,7 +120,7 @@ impl<'a> FuzzInput<'a> {
     pub(super) fn moment(&mut self) -> u64 {
         const DAY: u64 = 86_400_000;
         match self.byte() {
-            near @ 0..=191 => WALL_MS + u64::from(near % 4),
+            byte @ 0..=191 => WALL_MS + u64::from(byte % 4),
             192..=207 => WALL_MS + DAY - 1 + u64::from(self.below(4)),
             208..=223 => 0,
             224..=239 => WALL_MS + (self.any() % DAY),
@@ -137,24 +137,24 @@ impl<'a> FuzzInput<'a> {
 
     pub(super) fn node(&mut self) -> NodeId {
         match self.byte() {
-            known @ 0..=247 => named(known.into()),
+            byte @ 0..=247 => named(byte.into()),
             _ => id(&format!("n{}", self.any() % 1_000)),
         }
     }
 
     /// Any node except `me`: the transport admits no peer with the node's own id.
-    pub(super) fn peer_of(&mut self, me: &NodeId) -> NodeId {
+    pub(super) fn peer_of(&mut self, local_id: &NodeId) -> NodeId {
         let peer = self.node();
-        if peer == *me { named(2) } else { peer }
+        if peer == *local_id { named(2) } else { peer }
     }
 
-    fn text(&mut self, most: u16) -> String {
-        String::from_utf8_lossy(self.raw(most)).into_owned()
+    fn text(&mut self, max_len: u16) -> String {
+        String::from_utf8_lossy(self.raw(max_len)).into_owned()
     }
 
     fn type_name(&mut self) -> TypeName {
         let name = match self.byte() {
-            known @ 0..=231 => {
+            byte @ 0..=231 => {
                 let names = [
                     "routes",
                     "health",
@@ -163,7 +163,7 @@ impl<'a> FuzzInput<'a> {
                     "conntrack",
                     "lb-counter",
                 ];
-                names[usize::from(known) % names.len()].into()
+                names[usize::from(byte) % names.len()].into()
             }
             232..=239 => String::new(),
             240..=247 => "t".repeat(limits::TYPE_LEN_MAX + usize::from(self.below(2))),
@@ -194,7 +194,7 @@ impl<'a> FuzzInput<'a> {
     /// A valid key.
     pub(super) fn own_key(&mut self) -> String {
         match self.byte() {
-            known @ 0..=250 => format!("k{}", known % 5),
+            byte @ 0..=250 => format!("k{}", byte % 5),
             _ => "k".repeat(limits::KEY_LEN_MAX),
         }
     }
@@ -210,7 +210,7 @@ impl<'a> FuzzInput<'a> {
     /// A valid value.
     pub(super) fn own_value(&mut self) -> Bytes {
         match self.byte() {
-            small @ 0..=199 => Bytes::copy_from_slice(&[small & 0x7f]),
+            byte @ 0..=199 => Bytes::copy_from_slice(&[byte & 0x7f]),
             200..=249 => codec::encode(&"up".repeat(usize::from(self.below(32)))).into(),
             _ => codec::encode(&"v".repeat(4_096)).into(),
         }
@@ -224,12 +224,14 @@ impl<'a> FuzzInput<'a> {
         }
     }
 
-    fn many<T>(&mut self, most: u8, mut of: impl FnMut(&mut Self) -> T) -> Vec<T> {
-        (0..self.below(most + 1)).map(|_| of(self)).collect()
+    fn many<T>(&mut self, max_len: u8, mut generate: impl FnMut(&mut Self) -> T) -> Vec<T> {
+        (0..self.below(max_len + 1))
+            .map(|_| generate(self))
+            .collect()
     }
 
-    fn some<T>(&mut self, of: impl FnOnce(&mut Self) -> T) -> Option<T> {
-        self.flag().then(|| of(self))
+    fn some<T>(&mut self, generate: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        self.flag().then(|| generate(self))
     }
 
     fn address(&mut self) -> SocketAddr {
@@ -259,9 +261,9 @@ impl<'a> FuzzInput<'a> {
         tags.into_iter().collect()
     }
 
-    fn claim_body(&mut self, of: NodeId) -> ClaimBody {
+    fn claim_body(&mut self, node_id: NodeId) -> ClaimBody {
         ClaimBody {
-            node_id: of,
+            node_id,
             epoch: self.moment(),
             incarnation: self.number(),
             left: self.rarely(),
@@ -272,8 +274,8 @@ impl<'a> FuzzInput<'a> {
     }
 
     /// A claim, usually with a valid signature.
-    fn claim_of(&mut self, of: NodeId) -> SignedClaim {
-        let body = self.claim_body(of);
+    fn claim_of(&mut self, node_id: NodeId) -> SignedClaim {
+        let body = self.claim_body(node_id);
         let mut claim = signed(&body);
         match self.byte() {
             0..=207 => {}
@@ -286,8 +288,8 @@ impl<'a> FuzzInput<'a> {
     }
 
     fn claim(&mut self) -> SignedClaim {
-        let of = self.node();
-        self.claim_of(of)
+        let node_id = self.node();
+        self.claim_of(node_id)
     }
 
     fn ranges(&mut self) -> WireRanges {
@@ -391,14 +393,14 @@ impl<'a> FuzzInput<'a> {
 
     fn row(&mut self) -> MemberRow {
         let (node_id, epoch, incarnation) = self.life();
-        let standings = [
+        let statuses = [
             RowStatus::Alive,
             RowStatus::Suspect,
             RowStatus::Dead,
             RowStatus::Left,
             RowStatus::Closed,
         ];
-        let (standing, since_ms, claim) = (self.pick(&standings), self.number(), self.any());
+        let (standing, since_ms, claim) = (self.pick(&statuses), self.number(), self.any());
         MemberRow {
             node_id,
             epoch,
@@ -630,8 +632,8 @@ impl<'a> FuzzInput<'a> {
         packet.into_bytes()
     }
 
-    pub(super) fn introduction(&mut self, of: &NodeId) -> Introduction {
-        let claim = self.claim_of(of.clone());
+    pub(super) fn introduction(&mut self, node_id: &NodeId) -> Introduction {
+        let claim = self.claim_of(node_id.clone());
         let epoch = codec::decode::<ClaimBody>(&claim.body).map_or(WALL_MS, |body| body.epoch);
         let hello = CoreHello {
             signed: Signed::None,
@@ -646,7 +648,7 @@ impl<'a> FuzzInput<'a> {
         Introduction {
             versions: (1, 1),
             cluster: "edge".into(),
-            node_id: of.clone(),
+            node_id: node_id.clone(),
             epoch,
             incarnation: 0,
             zone: None,

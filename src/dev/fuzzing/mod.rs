@@ -47,21 +47,21 @@ pub const TARGETS: [(&str, Target); 12] = [
 /// The target of that name. `const`, so that a program which names one holds no code of the others.
 #[must_use]
 pub const fn target(name: &str) -> Option<Target> {
-    let mut at = 0;
-    while at < TARGETS.len() {
-        if is_same(TARGETS[at].0.as_bytes(), name.as_bytes()) {
-            return Some(TARGETS[at].1);
+    let mut index = 0;
+    while index < TARGETS.len() {
+        if is_same(TARGETS[index].0.as_bytes(), name.as_bytes()) {
+            return Some(TARGETS[index].1);
         }
-        at += 1;
+        index += 1;
     }
     None
 }
 
 /// Slice equality for `const` contexts.
 const fn is_same(a: &[u8], b: &[u8]) -> bool {
-    let mut at = 0;
-    while at < a.len() && at < b.len() && a[at] == b[at] {
-        at += 1;
+    let mut index = 0;
+    while index < a.len() && index < b.len() && a[index] == b[index] {
+        index += 1;
     }
-    at == a.len() && at == b.len()
+    index == a.len() && index == b.len()
 }

@@ -41,10 +41,10 @@ pub struct Mutator {
 
 impl Mutator {
     /// Creates a mutator from a random seed and a function that returns each target's corpus.
-    pub fn new(seed: u64, kept: impl Fn(&str) -> Vec<Vec<u8>>) -> Self {
+    pub fn new(seed: u64, load_corpus: impl Fn(&str) -> Vec<Vec<u8>>) -> Self {
         let corpora = TARGETS
             .iter()
-            .map(|(name, target)| (*name, *target, kept(name)))
+            .map(|(name, target)| (*name, *target, load_corpus(name)))
             .collect();
         Self {
             rng: fastrand::Rng::with_seed(seed),

@@ -48,9 +48,9 @@ pub(super) struct CheckedCore {
 }
 
 impl CheckedCore {
-    pub(super) fn new(name: &str, change: impl FnOnce(&mut ProtocolConfig)) -> Self {
+    pub(super) fn new(name: &str, configure: impl FnOnce(&mut ProtocolConfig)) -> Self {
         Self {
-            core: core_with(name, change),
+            core: core_with(name, configure),
             me: id(name),
             lives: Vec::new(),
             paths: BTreeMap::new(),
@@ -64,15 +64,15 @@ impl CheckedCore {
     }
 
     /// Delivers a stream event, unless it would open a stream twice.
-    pub(super) fn stream(&mut self, peer: &NodeId, stream: StreamId, input: StreamEvent, now: Now) {
-        match (&input, self.streams.get_mut(&stream)) {
+    pub(super) fn stream(&mut self, peer: &NodeId, stream: StreamId, event: StreamEvent, now: Now) {
+        match (&event, self.streams.get_mut(&stream)) {
             (StreamEvent::Opened, Some(_)) => return, // a number is never used twice
             (StreamEvent::Opened, None) => _ = self.streams.insert(stream, Stream::default()),
-            (StreamEvent::Sent, Some(known)) => known.waiting = known.waiting.saturating_sub(1),
+            (StreamEvent::Sent, Some(state)) => state.waiting = state.waiting.saturating_sub(1),
             (StreamEvent::Lost, _) => _ = self.streams.remove(&stream),
             _ => {}
         }
-        self.core.handle_stream(peer, stream, input, now);
+        self.core.handle_stream(peer, stream, event, now);
     }
 
     pub(super) fn connect(&mut self, peer: &NodeId, introduction: &Introduction, now: Now) {
@@ -97,7 +97,7 @@ impl CheckedCore {
     }
 
     /// Advances time to `until`, firing timers on the way and passing their outputs to `each`.
-    pub(super) fn walk(&mut self, now: Now, until: Now, mut each: impl FnMut(Vec<Output>)) {
+    pub(super) fn walk(&mut self, now: Now, until: Now, mut on_outputs: impl FnMut(Vec<Output>)) {
         let mut at = now;
         // A node without peers does nothing in between.
         let steps = if self.lives.len() > 1 { TIMERS_MAX } else { 0 };
@@ -107,10 +107,10 @@ impl CheckedCore {
             };
             at.time = at.time.max(due);
             self.wake(at);
-            each(self.outputs());
+            on_outputs(self.outputs());
         }
         self.wake(until);
-        each(self.outputs());
+        on_outputs(self.outputs());
     }
 
     /// Fires the due timers.
@@ -276,21 +276,21 @@ impl CheckedCore {
         let Some(node) = event.node_id.as_ref().filter(|node| **node != self.me) else {
             return;
         };
-        let was = self.paths.get(node).copied();
+        let previous = self.paths.get(node).copied();
         let (is, legal) = match event.kind {
             EventKind::NodeJoin => (
                 NodeStatus::Alive,
-                matches!(was, None | Some(NodeStatus::Dead | NodeStatus::Left)),
+                matches!(previous, None | Some(NodeStatus::Dead | NodeStatus::Left)),
             ),
-            EventKind::NodeSuspect => (NodeStatus::Suspect, was == Some(NodeStatus::Alive)),
-            EventKind::NodeAlive => (NodeStatus::Alive, was == Some(NodeStatus::Suspect)),
-            EventKind::NodeUpdate => (NodeStatus::Alive, was == Some(NodeStatus::Alive)),
-            EventKind::NodeDead => (NodeStatus::Dead, was == Some(NodeStatus::Suspect)),
+            EventKind::NodeSuspect => (NodeStatus::Suspect, previous == Some(NodeStatus::Alive)),
+            EventKind::NodeAlive => (NodeStatus::Alive, previous == Some(NodeStatus::Suspect)),
+            EventKind::NodeUpdate => (NodeStatus::Alive, previous == Some(NodeStatus::Alive)),
+            EventKind::NodeDead => (NodeStatus::Dead, previous == Some(NodeStatus::Suspect)),
             // A member that was first seen as dead has had no join event.
-            EventKind::NodeLeave => (NodeStatus::Left, was != Some(NodeStatus::Left)),
+            EventKind::NodeLeave => (NodeStatus::Left, previous != Some(NodeStatus::Left)),
             _ => return,
         };
-        assert!(legal, "{node} was {was:?}, and then came: {event}");
+        assert!(legal, "{node} was {previous:?}, and then came: {event}");
         self.paths.insert(node.clone(), is);
     }
 }

@@ -87,7 +87,7 @@ impl End {
                 *config = config.clone().detecting_fast();
             }
         });
-        let off = if settings & 4 == 4 {
+        let disabled_types = if settings & 4 == 4 {
             BTreeSet::from([StateType::CONNTRACK])
         } else {
             BTreeSet::new()
@@ -98,7 +98,7 @@ impl End {
             streams: BTreeMap::new(),
             others: Vec::new(),
             inbound: 2,
-            off,
+            off: disabled_types,
             ticket: 0,
         }
     }
@@ -123,36 +123,36 @@ impl World {
     }
 
     fn call(&mut self, input: &mut FuzzInput<'_>) {
-        let op = input.byte();
+        let opcode = input.byte();
         // Prefer the first core, so that calls build on one another.
-        let at = usize::from(op >= 0xc0);
-        match op % 32 {
-            0..=3 => self.pass_time(at, input),
+        let index = usize::from(opcode >= 0xc0);
+        match opcode % 32 {
+            0..=3 => self.pass_time(index, input),
             4 => self.link(),
             5 => self.unlink(input),
             6..=8 => self.exchange(input),
-            9 | 10 => self.connect(at, input),
-            11 => self.disconnect(at, input),
-            12..=16 => self.message(at, input),
-            17..=19 => self.frame(at, input),
-            20 => self.stream(at, input),
-            21 => self.read(at, input),
-            22 => self.judge(at, input),
+            9 | 10 => self.connect(index, input),
+            11 => self.disconnect(index, input),
+            12..=16 => self.message(index, input),
+            17..=19 => self.frame(index, input),
+            20 => self.stream(index, input),
+            21 => self.read(index, input),
+            22 => self.judge(index, input),
             23 => {
-                let peer = input.peer_of(&named(at));
-                self.ends[at]
+                let peer = input.peer_of(&named(index));
+                self.ends[index]
                     .node
                     .core
                     .handle_dial_failed(&peer, None, self.now);
             }
-            _ => self.command(at, op % 8, input),
+            _ => self.command(index, opcode % 8, input),
         }
         self.calls += 1;
-        for at in [0, 1] {
-            let outputs = self.ends[at].node.outputs();
-            self.keep(at, outputs);
+        for index in [0, 1] {
+            let outputs = self.ends[index].node.outputs();
+            self.keep(index, outputs);
             if self.calls.is_multiple_of(CHECKED) {
-                self.ends[at].node.core.check();
+                self.ends[index].node.core.check();
             }
         }
     }
@@ -179,16 +179,16 @@ impl World {
     }
 
     /// Queues the outputs that are addressed to the other core.
-    fn keep(&mut self, at: usize, outputs: Vec<Output>) {
-        let other = named(1 - at);
-        let end = &mut self.ends[at];
+    fn keep(&mut self, index: usize, outputs: Vec<Output>) {
+        let other_id = named(1 - index);
+        let endpoint = &mut self.ends[index];
         for output in outputs {
             match &output {
-                Output::Send { to, .. } | Output::SendOnStream { to, .. } if *to != other => {
+                Output::Send { to, .. } | Output::SendOnStream { to, .. } if *to != other_id => {
                     continue;
                 }
-                Output::OpenStream { to, stream } if *to != other => {
-                    end.others.push((to.clone(), *stream));
+                Output::OpenStream { to, stream } if *to != other_id => {
+                    endpoint.others.push((to.clone(), *stream));
                     continue;
                 }
                 Output::Send { .. }
@@ -199,33 +199,33 @@ impl World {
                 | Output::Reset { .. } => {}
                 _ => continue,
             }
-            end.out.push_back(output);
-            if end.out.len() > IN_FLIGHT_MAX {
-                end.out.pop_front();
+            endpoint.out.push_back(output);
+            if endpoint.out.len() > IN_FLIGHT_MAX {
+                endpoint.out.pop_front();
             }
         }
     }
 
-    fn pass_time(&mut self, at: usize, input: &mut FuzzInput<'_>) {
-        let how = input.byte();
-        let micros = input.pick(&STEPS_MS) * 1_000 + u64::from(how >> 3) * 7;
+    fn pass_time(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+        let mode = input.byte();
+        let micros = input.pick(&STEPS_MS) * 1_000 + u64::from(mode >> 3) * 7;
         let mut until = self.later(micros);
-        match how % 8 {
+        match mode % 8 {
             // The wall clock jumps.
             0 => until.wall_ms = input.moment(),
             // The process pauses, and all its timers fire late.
             1 => {
                 self.now = until;
-                return self.ends[at].node.wake(until);
+                return self.ends[index].node.wake(until);
             }
             _ => {}
         }
-        for at in [0, 1] {
+        for index in [0, 1] {
             let mut outputs = Vec::new();
-            self.ends[at]
+            self.ends[index]
                 .node
                 .walk(self.now, until, |of_it| outputs.extend(of_it));
-            self.keep(at, outputs);
+            self.keep(index, outputs);
         }
         self.now = until;
     }
@@ -244,16 +244,17 @@ impl World {
 
     fn unlink(&mut self, input: &mut FuzzInput<'_>) {
         let (code, by_peer) = close_code(input);
-        for at in [0, 1] {
-            let other = named(1 - at);
-            let end = &mut self.ends[at];
-            end.out.clear();
-            for (stream, _) in std::mem::take(&mut end.streams) {
-                end.node.lose(stream);
+        for index in [0, 1] {
+            let other_id = named(1 - index);
+            let endpoint = &mut self.ends[index];
+            endpoint.out.clear();
+            for (stream, _) in std::mem::take(&mut endpoint.streams) {
+                endpoint.node.lose(stream);
             }
-            end.node
+            endpoint
+                .node
                 .core
-                .handle_disconnected(&other, code, by_peer, self.now);
+                .handle_disconnected(&other_id, code, by_peer, self.now);
         }
     }
 
@@ -261,16 +262,16 @@ impl World {
     fn exchange(&mut self, input: &mut FuzzInput<'_>) {
         let (rounds, loses) = (1 + input.below(6), input.byte());
         for round in 0..rounds {
-            for at in [0, 1] {
-                let outputs: Vec<_> = self.ends[at].out.drain(..).collect();
+            for index in [0, 1] {
+                let outputs: Vec<_> = self.ends[index].out.drain(..).collect();
                 for (number, output) in outputs.into_iter().enumerate() {
                     // If the top bit of `loses` is set, its lower seven select the lost messages in
                     // turn.
                     let lost = loses > 0x80 && loses >> (number % 7) & 1 == 1;
-                    self.arrive(1 - at, output, lost);
-                    for at in [0, 1] {
-                        let outputs = self.ends[at].node.outputs();
-                        self.keep(at, outputs);
+                    self.arrive(1 - index, output, lost);
+                    for index in [0, 1] {
+                        let outputs = self.ends[index].node.outputs();
+                        self.keep(index, outputs);
                     }
                 }
             }
@@ -278,24 +279,27 @@ impl World {
         }
     }
 
-    fn arrive(&mut self, at: usize, output: Output, lost: bool) {
-        let (me, from) = (named(at), named(1 - at));
+    fn arrive(&mut self, index: usize, output: Output, is_lost: bool) {
+        let (me, from) = (named(index), named(1 - index));
         let now = self.now;
-        let (stream, what) = match output {
+        let (stream, event) = match output {
             Output::Send { bytes, .. } | Output::SendOnStream { bytes, .. } => {
-                if !lost {
-                    self.ends[at].node.core.handle_message(&from, &bytes, now);
+                if !is_lost {
+                    self.ends[index]
+                        .node
+                        .core
+                        .handle_message(&from, &bytes, now);
                 }
                 return;
             }
             Output::OpenStream { stream, .. } => {
-                let mine = self.ends[at].next_inbound();
-                self.ends[at].streams.insert(mine, stream);
-                self.ends[1 - at].streams.insert(stream, mine);
+                let receiver_stream = self.ends[index].next_inbound();
+                self.ends[index].streams.insert(receiver_stream, stream);
+                self.ends[1 - index].streams.insert(stream, receiver_stream);
                 (stream, StreamEvent::Opened)
             }
             Output::Frame { stream, bytes } => {
-                self.ends[1 - at]
+                self.ends[1 - index]
                     .node
                     .stream(&me, stream, StreamEvent::Sent, now);
                 (stream, StreamEvent::Frame(bytes))
@@ -304,86 +308,93 @@ impl World {
             Output::Reset { stream } => (stream, StreamEvent::Lost),
             _ => return,
         };
-        if let Some(mine) = self.ends[1 - at].streams.get(&stream).copied() {
-            self.ends[at].node.stream(&from, mine, what, now);
+        if let Some(receiver_stream) = self.ends[1 - index].streams.get(&stream).copied() {
+            self.ends[index]
+                .node
+                .stream(&from, receiver_stream, event, now);
         }
     }
 
     /// Connects or reconnects a fake peer.
-    fn connect(&mut self, at: usize, input: &mut FuzzInput<'_>) {
-        let peer = input.peer_of(&named(at));
+    fn connect(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+        let peer = input.peer_of(&named(index));
         let introduction = input.introduction(&peer);
-        self.ends[at].node.connect(&peer, &introduction, self.now);
+        self.ends[index]
+            .node
+            .connect(&peer, &introduction, self.now);
     }
 
-    fn disconnect(&mut self, at: usize, input: &mut FuzzInput<'_>) {
-        let (peer, (code, by_peer)) = (input.peer_of(&named(at)), close_code(input));
-        let end = &mut self.ends[at];
-        end.others.retain(|(of, _)| *of != peer);
-        end.node
+    fn disconnect(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+        let (peer, (code, by_peer)) = (input.peer_of(&named(index)), close_code(input));
+        let endpoint = &mut self.ends[index];
+        endpoint.others.retain(|(node_id, _)| *node_id != peer);
+        endpoint
+            .node
             .core
             .handle_disconnected(&peer, code, by_peer, self.now);
     }
 
-    fn message(&mut self, at: usize, input: &mut FuzzInput<'_>) {
+    fn message(&mut self, index: usize, input: &mut FuzzInput<'_>) {
         let from = input.node();
-        input.answer(self.ends[at].node.core.awaited());
+        input.answer(self.ends[index].node.core.awaited());
         let bytes = if input.rarely() {
             Bytes::copy_from_slice(input.raw(256))
         } else {
             input.message()
         };
-        self.ends[at]
+        self.ends[index]
             .node
             .core
             .handle_message(&from, &bytes, self.now);
     }
 
     /// Delivers a frame, usually on an open stream.
-    fn frame(&mut self, at: usize, input: &mut FuzzInput<'_>) {
-        let (peer, stream) = self.some_stream(at, input);
+    fn frame(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+        let (peer, stream) = self.some_stream(index, input);
         let bytes = if input.rarely() {
             Bytes::copy_from_slice(input.raw(256))
         } else {
             input.frame()
         };
-        self.ends[at]
+        self.ends[index]
             .node
             .stream(&peer, stream, StreamEvent::Frame(bytes), self.now);
     }
 
-    fn stream(&mut self, at: usize, input: &mut FuzzInput<'_>) {
-        let (peer, stream) = self.some_stream(at, input);
+    fn stream(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+        let (peer, stream) = self.some_stream(index, input);
         let inputs = [
             StreamEvent::Opened,
             StreamEvent::Sent,
             StreamEvent::Finished,
             StreamEvent::Lost,
         ];
-        self.ends[at]
+        self.ends[index]
             .node
             .stream(&peer, stream, input.pick(&inputs), self.now);
     }
 
-    fn some_stream(&mut self, at: usize, input: &mut FuzzInput<'_>) -> (NodeId, StreamId) {
-        let end = &mut self.ends[at];
-        let which = input.byte();
-        if which < 64 || end.others.is_empty() {
-            let (peer, stream) = (input.peer_of(&named(at)), end.next_inbound());
-            end.node
+    fn some_stream(&mut self, index: usize, input: &mut FuzzInput<'_>) -> (NodeId, StreamId) {
+        let endpoint = &mut self.ends[index];
+        let selector = input.byte();
+        if selector < 64 || endpoint.others.is_empty() {
+            let (peer, stream) = (input.peer_of(&named(index)), endpoint.next_inbound());
+            endpoint
+                .node
                 .stream(&peer, stream, StreamEvent::Opened, self.now);
-            end.others.push((peer.clone(), stream));
-            let outputs = end.node.outputs();
-            self.keep(at, outputs);
+            endpoint.others.push((peer.clone(), stream));
+            let outputs = endpoint.node.outputs();
+            self.keep(index, outputs);
             return (peer, stream);
         }
-        let latest = end.others.len() - 1 - usize::from(which) % end.others.len().min(4);
-        end.others[latest].clone()
+        let latest =
+            endpoint.others.len() - 1 - usize::from(selector) % endpoint.others.len().min(4);
+        endpoint.others[latest].clone()
     }
 
     /// Checks that queries succeed and are consistent.
-    fn read(&mut self, at: usize, input: &mut FuzzInput<'_>) {
-        let core = &self.ends[at].node.core;
+    fn read(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+        let core = &self.ends[index].node.core;
         let (peer, state_type) = (input.node(), input.state_type());
         let mut page = 0;
         loop {
@@ -408,38 +419,38 @@ impl World {
         let _ = core.introduction(Some(&peer));
     }
 
-    fn judge(&mut self, at: usize, input: &mut FuzzInput<'_>) {
+    fn judge(&mut self, index: usize, input: &mut FuzzInput<'_>) {
         let peer = input.node();
-        let _ = self.ends[at]
+        let _ = self.ends[index]
             .node
             .core
             .judge(&input.introduction(&peer), self.now);
     }
 
     /// Runs a user's command, with arguments that `Cluster` would accept.
-    fn command(&mut self, at: usize, which: u8, input: &mut FuzzInput<'_>) {
+    fn command(&mut self, index: usize, selector: u8, input: &mut FuzzInput<'_>) {
         let now = self.now;
-        let end = &mut self.ends[at];
-        match which {
-            0 | 1 => end.write(input, now),
-            2 => end.write_many(input, now),
-            3 => end.remove(input, now),
-            4 => end.confirm(input, now),
-            5 => end.switch(input, now),
+        let endpoint = &mut self.ends[index];
+        match selector {
+            0 | 1 => endpoint.write(input, now),
+            2 => endpoint.write_many(input, now),
+            3 => endpoint.remove(input, now),
+            4 => endpoint.confirm(input, now),
+            5 => endpoint.switch(input, now),
             6 => {
                 let forgotten = input.node();
-                let known = end.node.core.node(&forgotten).is_some();
-                let done = end.node.core.forget(&forgotten, now).is_ok();
-                assert!(!done || known && end.node.core.node(&forgotten).is_none());
+                let known = endpoint.node.core.node(&forgotten).is_some();
+                let done = endpoint.node.core.forget(&forgotten, now).is_ok();
+                assert!(!done || known && endpoint.node.core.node(&forgotten).is_none());
             }
             _ => match input.below(8) {
-                0 => end.node.core.leave(now),
-                1 => end.node.core.on_new_certificate(now),
-                2 => _ = end.node.core.next_version(now),
+                0 => endpoint.node.core.leave(now),
+                1 => endpoint.node.core.on_new_certificate(now),
+                2 => _ = endpoint.node.core.next_version(now),
                 _ => {
                     let tags = input.tags();
-                    end.node.core.set_tags(tags.clone(), now);
-                    assert_eq!(end.node.core.local_node().tags, tags);
+                    endpoint.node.core.set_tags(tags.clone(), now);
+                    assert_eq!(endpoint.node.core.local_node().tags, tags);
                 }
             },
         }
@@ -488,9 +499,9 @@ impl End {
                 }
             })
             .collect();
-        let many = records.len();
+        let count = records.len();
         if let Ok(accepted) = self.node.core.broadcast_many(records, now) {
-            assert!(accepted <= many);
+            assert!(accepted <= count);
         }
     }
 
@@ -507,11 +518,11 @@ impl End {
     fn confirm(&mut self, input: &mut FuzzInput<'_>, now: Now) {
         self.ticket += 1;
         self.node.awaits(self.ticket);
-        let limit = Duration::from_millis(input.number().min(86_400_000));
+        let timeout = Duration::from_millis(input.number().min(86_400_000));
         let (state_type, key) = (input.state_type(), input.own_key());
         self.node
             .core
-            .confirm(&state_type, &key, limit, self.ticket, now);
+            .confirm(&state_type, &key, timeout, self.ticket, now);
     }
 
     /// Enables a type, or disables it and drops its records as the driver does.
@@ -524,8 +535,8 @@ impl End {
         }
         self.off.insert(state_type.clone());
         let mut page = Some(0);
-        while let Some(first) = page {
-            page = self.node.core.drop_page(&state_type, first, now);
+        while let Some(current) = page {
+            page = self.node.core.drop_page(&state_type, current, now);
         }
     }
 }

@@ -138,20 +138,23 @@ fn kinds(packet: &Bytes) -> Vec<u8> {
 }
 
 /// Generates random packets that together cover the `wanted` kinds.
-fn one_of_each(wanted: &[u8], make: impl Fn(&mut FuzzInput<'_>) -> Bytes) -> Vec<Bytes> {
-    let mut missing: BTreeSet<u8> = wanted.iter().copied().collect();
-    let mut found = Vec::new();
+fn one_of_each(
+    required_kinds: &[u8],
+    generate: impl Fn(&mut FuzzInput<'_>) -> Bytes,
+) -> Vec<Bytes> {
+    let mut missing: BTreeSet<u8> = required_kinds.iter().copied().collect();
+    let mut packets = Vec::new();
     for seed in 0..10_000 {
         let noise = noise(seed, 512);
-        let packet = make(&mut FuzzInput::new(&noise));
-        let has = kinds(&packet);
-        if has.iter().any(|kind| missing.contains(kind)) {
-            missing.retain(|kind| !has.contains(kind));
-            found.push(packet);
+        let packet = generate(&mut FuzzInput::new(&noise));
+        let packet_kinds = kinds(&packet);
+        if packet_kinds.iter().any(|kind| missing.contains(kind)) {
+            missing.retain(|kind| !packet_kinds.contains(kind));
+            packets.push(packet);
         }
     }
     assert!(missing.is_empty(), "no part of kind {missing:?} was made");
-    found
+    packets
 }
 
 #[expect(
@@ -178,7 +181,7 @@ fn messages() -> Vec<Vec<u8>> {
     reason = "the method is of one lifetime, the closure of any"
 )]
 fn frames() -> Vec<Vec<u8>> {
-    let wanted = [
+    let required_kinds = [
         kind::OPEN,
         kind::WANTS,
         kind::COVERS,
@@ -189,7 +192,7 @@ fn frames() -> Vec<Vec<u8>> {
         kind::BYGONE,
         kind::ANEW,
     ];
-    let made = one_of_each(&wanted, |input| input.frame());
+    let made = one_of_each(&required_kinds, |input| input.frame());
     let streams = talk().1.into_iter().chain([made, vec![packed_frame()]]);
     streams
         .map(|frames| {

@@ -136,9 +136,9 @@ fn read(bytes: &[u8], depth: usize) -> Option<(Tree, &[u8])> {
         0xd0..=0xd3 => {
             let width = 1 << (marker - 0xd0);
             let (number, rest) = number(rest, width)?;
-            let unused = 64 - 8 * width;
+            let unused_bits = 64 - 8 * width;
             (
-                Tree::Whole(((number << unused).cast_signed() >> unused).into()),
+                Tree::Whole(((number << unused_bits).cast_signed() >> unused_bits).into()),
                 rest,
             )
         }
@@ -162,9 +162,9 @@ fn read(bytes: &[u8], depth: usize) -> Option<(Tree, &[u8])> {
 fn read_list(mut rest: &[u8], count: u64, depth: usize) -> Option<(Tree, &[u8])> {
     let mut items = Vec::new();
     for _ in 0..count {
-        let (item, after) = read(rest, depth.checked_sub(1)?)?;
+        let (item, remainder) = read(rest, depth.checked_sub(1)?)?;
         items.push(item);
-        rest = after;
+        rest = remainder;
     }
     Some((Tree::List(items), rest))
 }
@@ -172,10 +172,10 @@ fn read_list(mut rest: &[u8], count: u64, depth: usize) -> Option<(Tree, &[u8])>
 fn read_map(mut rest: &[u8], count: u64, depth: usize) -> Option<(Tree, &[u8])> {
     let mut pairs = Vec::new();
     for _ in 0..count {
-        let (key, after) = read(rest, depth.checked_sub(1)?)?;
-        let (value, after) = read(after, depth - 1)?;
+        let (key, remainder) = read(rest, depth.checked_sub(1)?)?;
+        let (value, remainder) = read(remainder, depth - 1)?;
         pairs.push((key, value));
-        rest = after;
+        rest = remainder;
     }
     Some((Tree::Map(pairs), rest))
 }

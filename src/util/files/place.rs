@@ -55,26 +55,26 @@ struct Walk {
 impl Place {
     /// Finds the file that `path` leads to.
     pub(super) fn of_target(path: &Path) -> io::Result<Self> {
-        let mut walk = Walk::begin(path)?;
-        let mut name = walk.enter_parent(path)?;
-        while let Some(target) = walk.link_target(&name)? {
-            name = walk.enter_parent(&target)?;
+        let mut resolver = Walk::begin(path)?;
+        let mut name = resolver.enter_parent(path)?;
+        while let Some(target) = resolver.link_target(&name)? {
+            name = resolver.enter_parent(&target)?;
         }
-        Ok(walk.end_at(name))
+        Ok(resolver.end_at(name))
     }
 
     /// Finds the last name of `path`, even if that is a link.
     pub(super) fn of_name(path: &Path) -> io::Result<Self> {
-        let mut walk = Walk::begin(path)?;
-        let name = walk.enter_parent(path)?;
-        Ok(walk.end_at(name))
+        let mut resolver = Walk::begin(path)?;
+        let name = resolver.enter_parent(path)?;
+        Ok(resolver.end_at(name))
     }
 
     /// Creates a folder and its missing parents.
     pub(super) fn create_folders(path: &Path) -> io::Result<()> {
-        let mut walk = Walk::begin(path)?;
-        walk.creates_folders = true;
-        walk.enter(path)
+        let mut resolver = Walk::begin(path)?;
+        resolver.creates_folders = true;
+        resolver.enter(path)
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -116,21 +116,21 @@ impl Place {
         Ok(fs::unlinkat(&self.folder, &self.name, AtFlags::REMOVEDIR)?)
     }
 
-    pub(super) fn rename_to(&self, to: &Self) -> io::Result<()> {
+    pub(super) fn rename_to(&self, target: &Self) -> io::Result<()> {
         Ok(fs::renameat(
             &self.folder,
             &self.name,
-            &to.folder,
-            &to.name,
+            &target.folder,
+            &target.name,
         )?)
     }
 
-    pub(super) fn link_to(&self, to: &Self) -> io::Result<()> {
+    pub(super) fn link_to(&self, target: &Self) -> io::Result<()> {
         Ok(fs::linkat(
             &self.folder,
             &self.name,
-            &to.folder,
-            &to.name,
+            &target.folder,
+            &target.name,
             AtFlags::empty(),
         )?)
     }
@@ -171,7 +171,7 @@ impl Place {
             )?;
             match fs::chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), mode_of(mode)) {
                 Err(Errno::NOENT) => {} // `/proc` is not mounted
-                changed => return Ok(changed?),
+                result => return Ok(result?),
             }
         }
         Ok(fs::chmodat(
@@ -187,21 +187,21 @@ impl Place {
     pub(super) fn create_successor(&self, draft: &Self, mode: u32) -> io::Result<File> {
         use std::os::unix::fs::fchown;
 
-        let Some(old) = self.stat().ok().filter(|old| !is_link(old)) else {
+        let Some(old_stat) = self.stat().ok().filter(|old_stat| !is_link(old_stat)) else {
             return draft.create_new(mode);
         };
         let file = draft.create_new(0o600)?;
         // Apart, since a member of the group may set it, but only root may set the owner.
-        let _ = fchown(&file, None, Some(old.st_gid));
-        let _ = fchown(&file, Some(old.st_uid), None);
+        let _ = fchown(&file, None, Some(old_stat.st_gid));
+        let _ = fchown(&file, Some(old_stat.st_uid), None);
         #[cfg(target_os = "linux")]
-        if FileType::from_raw_mode(old.st_mode) == FileType::RegularFile
-            && let Ok(old) = self.open()
+        if FileType::from_raw_mode(old_stat.st_mode) == FileType::RegularFile
+            && let Ok(old_file) = self.open()
         {
-            copy_attributes(&old, &file);
+            copy_attributes(&old_file, &file);
         }
         // Last, because a new owner clears the set-id bits.
-        if let Err(error) = fs::fchmod(&file, Mode::from_raw_mode(old.st_mode)) {
+        if let Err(error) = fs::fchmod(&file, Mode::from_raw_mode(old_stat.st_mode)) {
             let _ = draft.remove(); // the caller gets the original error
             return Err(error.into());
         }
@@ -220,8 +220,8 @@ impl Place {
 impl Walk {
     fn begin(path: &Path) -> io::Result<Self> {
         // An absolute path must work even if this user may not enter the working directory.
-        let first = if path.is_absolute() { "/" } else { "." };
-        let folder = fs::openat(CWD, first, FOLDER, Mode::empty())?;
+        let root = if path.is_absolute() { "/" } else { "." };
+        let folder = fs::openat(CWD, root, FOLDER, Mode::empty())?;
         Ok(Self {
             folder,
             path: PathBuf::new(),
@@ -265,16 +265,16 @@ impl Walk {
     }
 
     fn open_folder(&mut self, name: &OsStr, flags: OFlags) -> io::Result<()> {
-        let mut opened = fs::openat(&self.folder, name, flags, Mode::empty());
-        if self.creates_folders && matches!(opened, Err(Errno::NOENT)) {
+        let mut result = fs::openat(&self.folder, name, flags, Mode::empty());
+        if self.creates_folders && matches!(result, Err(Errno::NOENT)) {
             match fs::mkdirat(&self.folder, name, mode_of(0o775)) {
                 Ok(()) | Err(Errno::EXIST) => {
-                    opened = fs::openat(&self.folder, name, flags, Mode::empty());
+                    result = fs::openat(&self.folder, name, flags, Mode::empty());
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        self.folder = opened?;
+        self.folder = result?;
         self.path.push(name);
         Ok(())
     }
@@ -284,14 +284,14 @@ impl Walk {
         let Some((owner, target)) = read_link(&self.folder, name)? else {
             return Ok(None);
         };
-        let me = geteuid().as_raw();
-        if owner != 0 && owner != me {
+        let own_user = geteuid().as_raw();
+        if owner != 0 && owner != own_user {
             let link = shown::path(&self.path.join(name));
-            let text = format!(
+            let message = format!(
                 "{link} is a symbolic link of user {owner}, and only links of root and of this process's user are \
-                 followed; remove it, or if you trust it, run: chown -h {me} {link}"
+                 followed; remove it, or if you trust it, run: chown -h {own_user} {link}"
             );
-            return Err(io::Error::new(ErrorKind::PermissionDenied, text));
+            return Err(io::Error::new(ErrorKind::PermissionDenied, message));
         }
         self.links += 1;
         if self.links > LINKS_MAX {
@@ -303,7 +303,7 @@ impl Walk {
 
 #[cfg(target_os = "linux")]
 fn is_in_proc(folder: &OwnedFd) -> bool {
-    fs::fstatfs(folder).is_ok_and(|system| system.f_type == fs::PROC_SUPER_MAGIC)
+    fs::fstatfs(folder).is_ok_and(|file_system| file_system.f_type == fs::PROC_SUPER_MAGIC)
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -317,7 +317,7 @@ fn is_in_proc(_: &OwnedFd) -> bool {
 fn read_link(folder: &OwnedFd, name: &OsStr) -> io::Result<Option<(u32, PathBuf)>> {
     let file = match fs::openat(folder, name, HANDLE | OFlags::NOFOLLOW, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(None),
-        opened => opened?,
+        result => result?,
     };
     let stat = fs::fstat(&file)?;
     if !is_link(&stat) {

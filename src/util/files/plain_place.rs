@@ -57,18 +57,18 @@ impl PlainPlace {
         fs::remove_dir(&self.0)
     }
 
-    pub(super) fn rename_to(&self, to: &Self) -> io::Result<()> {
-        fs::rename(&self.0, &to.0)
+    pub(super) fn rename_to(&self, target: &Self) -> io::Result<()> {
+        fs::rename(&self.0, &target.0)
     }
 
-    pub(super) fn link_to(&self, to: &Self) -> io::Result<()> {
-        fs::hard_link(&self.0, &to.0)
+    pub(super) fn link_to(&self, target: &Self) -> io::Result<()> {
+        fs::hard_link(&self.0, &target.0)
     }
 
     pub(super) fn create_successor(&self, draft: &Self, mode: u32) -> io::Result<File> {
         let file = draft.create_new(mode)?;
-        if let Ok(old) = fs::metadata(&self.0) {
-            file.set_permissions(old.permissions())?;
+        if let Ok(metadata) = fs::metadata(&self.0) {
+            file.set_permissions(metadata.permissions())?;
         }
         Ok(file)
     }
