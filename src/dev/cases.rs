@@ -1,7 +1,7 @@
 //! Sizes exhaustive tests: `cargo test` runs a sample of cases, and all with `PHALANX_ALL_CASES=1`,
 //! as in `.ci/release`.
 
-/// Whether every case is asked for.
+/// Whether every case should run.
 pub(crate) fn all() -> bool {
     std::env::var_os("PHALANX_ALL_CASES").is_some()
 }
@@ -10,9 +10,10 @@ pub(crate) fn all() -> bool {
 /// overrides it.
 #[cfg(test)]
 pub(crate) fn proptest(count: u32) -> proptest::prelude::ProptestConfig {
-    let asked_for = std::env::var("PROPTEST_CASES")
+    let default_count = if all() { count } else { count / 8 };
+    let override_count = std::env::var("PROPTEST_CASES")
         .ok()
         .and_then(|count| count.parse().ok());
-    let count = asked_for.unwrap_or(if all() { count } else { count / 8 });
-    proptest::prelude::ProptestConfig::with_cases(count)
+
+    proptest::prelude::ProptestConfig::with_cases(override_count.unwrap_or(default_count))
 }

@@ -16,12 +16,9 @@ pub mod fuzzing;
 #[doc(hidden)]
 pub mod sim;
 
-/// Writes bytes as tests compare them with those of a release.
+/// Formats bytes in hexadecimal, for tests that compare them with the bytes of a release.
 #[cfg(test)]
 pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect::<Vec<_>>()
-        .concat()
+    let pairs: Vec<_> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    pairs.concat()
 }

@@ -1,20 +1,19 @@
-//! Pauses that double with each failure, up to a limit. Callers add their own jitter, since the
-//! core's must replay.
+//! Retry delays that double with each failure, up to a limit. Callers add their own jitter, since
+//! the jitter of the protocol core must be reproducible from a seed.
 
 use std::time::Duration;
 
-/// The pause that follows `pause`.
+/// Returns twice `delay`, but at most `max_delay`.
 #[must_use]
 pub fn doubled(delay: Duration, max_delay: Duration) -> Duration {
     after(1, delay, max_delay)
 }
 
-/// The pause after that many doublings of `first`.
+/// Returns `first_delay` doubled `doublings` times, but at most `max_delay`.
 #[must_use]
 pub fn after(doublings: u32, first_delay: Duration, max_delay: Duration) -> Duration {
-    first_delay
-        .saturating_mul(2_u32.saturating_pow(doublings))
-        .min(max_delay)
+    let factor = 2_u32.saturating_pow(doublings);
+    first_delay.saturating_mul(factor).min(max_delay)
 }
 
 #[cfg(test)]
@@ -24,8 +23,10 @@ mod tests {
     #[test]
     fn a_pause_doubles_up_to_its_limit_and_never_overflows() {
         let seconds = Duration::from_secs;
-        let delays = [0, 1, 2, 5, 6, 32, u32::MAX]
-            .map(|doublings| after(doublings, seconds(1), seconds(60)));
+        let doublings = [0, 1, 2, 5, 6, 32, u32::MAX];
+
+        let delays = doublings.map(|count| after(count, seconds(1), seconds(60)));
+
         assert_eq!(delays, [1, 2, 4, 32, 60, 60, 60].map(seconds));
         assert_eq!(doubled(Duration::MAX, Duration::MAX), Duration::MAX);
     }

@@ -12,10 +12,10 @@ use tokio::time::{Instant, Sleep};
 
 #[cfg(test)]
 thread_local! {
-    /// Both clocks at the moment from which this thread's wall clock follows tokio's.
+    /// The readings of both clocks when this thread's wall clock started to follow tokio's.
     static WALL_ORIGIN: std::cell::Cell<Option<(SystemTime, Instant)>> = const { std::cell::Cell::new(None) };
     /// The generator that replaces this thread's entropy during a replay.
-    static SEEDED: std::cell::RefCell<Option<fastrand::Rng>> = const { std::cell::RefCell::new(None) };
+    static SEEDED_RNG: std::cell::RefCell<Option<fastrand::Rng>> = const { std::cell::RefCell::new(None) };
 }
 
 pub(crate) fn wall_now() -> SystemTime {
@@ -23,6 +23,7 @@ pub(crate) fn wall_now() -> SystemTime {
     if let Some((wall, origin)) = WALL_ORIGIN.get() {
         return wall + origin.elapsed();
     }
+
     SystemTime::now()
 }
 
@@ -33,7 +34,8 @@ pub(crate) fn let_wall_follow_tokio() {
     WALL_ORIGIN.set(Some((SystemTime::now(), monotonic())));
 }
 
-/// Makes this thread's entropy and wall clock follow from a seed, so that its nodes repeat a run.
+/// Derives this thread's entropy and wall clock from a seed, so that a run of its nodes is
+/// reproducible.
 #[cfg(test)]
 pub(crate) fn replay(seed: u64) {
     const YEAR_2026: Duration = Duration::from_secs(1_767_225_600);
@@ -45,13 +47,13 @@ pub(crate) fn replay(seed: u64) {
     let wall = SystemTime::UNIX_EPOCH + YEAR_2026 + time_of_day;
 
     WALL_ORIGIN.set(Some((wall, monotonic())));
-    SEEDED.set(Some(rng));
+    SEEDED_RNG.set(Some(rng));
 }
 
 /// Whether this thread has called [`replay`].
 #[cfg(test)]
 pub(crate) fn is_replaying() -> bool {
-    SEEDED.with_borrow(Option::is_some)
+    SEEDED_RNG.with_borrow(Option::is_some)
 }
 
 /// The monotonic clock, which follows tokio's paused time in tests.
@@ -59,8 +61,8 @@ pub(crate) fn monotonic() -> Instant {
     Instant::now()
 }
 
-/// Moves a timer. A plain `reset` to a later time leaves it in its place, where it wakes the thread
-/// for nothing.
+/// Moves a timer to `deadline`. A plain `reset` to a later time leaves the timer in its old slot,
+/// where it wakes the thread needlessly.
 pub(crate) fn move_timer(mut timer: Pin<&mut Sleep>, deadline: Instant) {
     // tokio moves only a timer that is brought forward, by at least a tick.
     if deadline > timer.deadline()
@@ -68,18 +70,19 @@ pub(crate) fn move_timer(mut timer: Pin<&mut Sleep>, deadline: Instant) {
     {
         timer.as_mut().reset(later);
     }
+
     timer.reset(deadline);
 }
 
 /// An unpredictable number, for seeding random generators.
 pub(crate) fn entropy() -> u64 {
     #[cfg(test)]
-    if let Some(number) = SEEDED.with_borrow_mut(|rng| Some(rng.as_mut()?.u64(..))) {
+    if let Some(number) = SEEDED_RNG.with_borrow_mut(|rng| Some(rng.as_mut()?.u64(..))) {
         return number;
     }
 
     let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
-    // A version 4 UUID has six fixed bits, at different places of its halves.
+    // A version 4 UUID has six fixed bits, at different positions in its two halves.
     high ^ low.rotate_left(32)
 }
 

@@ -7,7 +7,7 @@
 
 use std::{cmp::Ordering, collections::BTreeMap};
 
-/// The stable sorts of a slice, with the results of their namesakes in the standard library.
+/// Stable sorts of a slice, with the same results as the matching methods of the standard library.
 pub trait ColdSort<T> {
     /// Sorts by a comparison.
     fn cold_sort_by(&mut self, compare: impl Fn(&T, &T) -> Ordering);
@@ -48,7 +48,7 @@ fn sorted_indices(len: usize, compare: &dyn Fn(usize, usize) -> Ordering) -> Vec
     indices
 }
 
-/// Moves the item at `order[at]` to `at`, one cycle of the permutation after the other.
+/// Moves the item at `order[index]` to `index`, one cycle of the permutation at a time.
 fn permute(mut order: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
     for start in 0..order.len() {
         let mut index = start;

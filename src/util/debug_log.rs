@@ -2,8 +2,8 @@
 
 use tracing::level_filters::LevelFilter;
 
-/// Whether any subscriber wants debug lines. Unlike `enabled!` it calls none of them, so it is safe
-/// under a lock.
+/// Whether any subscriber has debug logging enabled. Unlike `enabled!`, this function calls no
+/// subscriber, so it is safe under a lock.
 #[inline]
 pub(crate) fn is_on() -> bool {
     LevelFilter::current() >= LevelFilter::DEBUG

@@ -1,4 +1,4 @@
-//! Replaces files atomically, notices their changes, and makes new names survive a power failure.
+//! Replaces files atomically, detects their changes, and makes new names survive a power failure.
 //!
 //! Every file that phalanx writes, or reads back, goes through these functions. They follow only
 //! the symbolic links of root and of the process's user, in any part of a path.
@@ -21,12 +21,12 @@ use self::place::Place;
 #[cfg(not(unix))]
 use self::plain_place::PlainPlace as Place;
 
-/// The next contents of a file, in a hidden draft beside it. Dropping it removes the draft and
-/// leaves the file alone.
+/// The next contents of a file, in a hidden draft beside it. Dropping the replacement removes the
+/// draft and leaves the file unchanged.
 #[derive(Debug)]
 pub struct Replacement {
     file: File,
-    /// `None` once it has been renamed.
+    /// `None` once the draft has been renamed.
     draft: Option<Place>,
     target: Place,
 }
@@ -40,12 +40,14 @@ impl Replacement {
     /// only one writer.
     ///
     /// # Errors
-    /// If the draft cannot be made.
+    /// If the draft cannot be created.
     pub fn of(path: &Path, mode: u32) -> io::Result<Self> {
         let target = Place::of_target(path)?;
         let draft = target.sibling(&hidden_name(target.path(), ".phalanx-new"));
-        let _ = draft.remove(); // if it stays, creating it fails
+
+        let _ = draft.remove(); // if an old draft remains, the next step fails
         let file = target.create_successor(&draft, mode)?;
+
         Ok(Self {
             file,
             draft: Some(draft),
@@ -53,18 +55,17 @@ impl Replacement {
         })
     }
 
-    /// Begins a file that takes nothing from its predecessor, and replaces a link and not its
-    /// target. Whoever has planted either must not get a key.
+    /// Begins a file that inherits nothing from the old file, and replaces a link and not its
+    /// target. An attacker who has planted the old file or the link must not obtain a key.
     ///
     /// # Errors
-    /// If the draft cannot be made.
+    /// If the draft cannot be created.
     pub fn anew(path: &Path, mode: u32) -> io::Result<Self> {
         let target = Place::of_name(path)?;
-        let draft = target.sibling(&hidden_name(
-            path,
-            &format!(".{}.tmp", uuid::Uuid::new_v4().simple()),
-        ));
+        let suffix = format!(".{}.tmp", uuid::Uuid::new_v4().simple());
+        let draft = target.sibling(&hidden_name(path, &suffix));
         let file = draft.create_new(mode)?;
+
         Ok(Self {
             file,
             draft: Some(draft),
@@ -80,29 +81,33 @@ impl Replacement {
         self.file.sync_all()
     }
 
-    /// Puts the draft in the file's place. Returns that place, whose name is durable only after
-    /// `sync_name`.
+    /// Renames the draft over the file. Returns the file's resolved path, whose name is durable
+    /// only after `sync_name`.
     ///
     /// # Errors
-    /// If the draft cannot be flushed or renamed. The file is then as it was.
+    /// If the draft cannot be flushed or renamed. The file is then unchanged.
     pub fn publish(mut self) -> io::Result<PathBuf> {
         self.sync()?;
+
         if let Some(draft) = &self.draft {
             draft.rename_to(&self.target)?;
         }
         self.draft = None;
+
         Ok(self.target.path().into())
     }
 
-    /// Gives the draft the file's name by a link, which never replaces a file.
+    /// Gives the draft the file's name with a hard link, which never replaces an existing file.
     ///
     /// # Errors
     /// If the file exists, or the file system has no hard links.
     pub fn publish_if_absent(&self) -> io::Result<()> {
         self.sync()?;
-        self.draft
-            .as_ref()
-            .map_or(Ok(()), |draft| draft.link_to(&self.target))
+
+        match &self.draft {
+            Some(draft) => draft.link_to(&self.target),
+            None => Ok(()),
+        }
     }
 }
 
@@ -124,10 +129,10 @@ impl Drop for Replacement {
     }
 }
 
-/// Replaces a file's contents as [`Replacement::of`] does, and returns its place.
+/// Replaces a file's contents as [`Replacement::of`] does, and returns its resolved path.
 ///
 /// # Errors
-/// If it cannot be written. It is then as it was.
+/// If the file cannot be written. It is then unchanged.
 pub fn replace(path: &Path, contents: &[u8]) -> io::Result<PathBuf> {
     let mut replacement = Replacement::of(path, 0o666)?;
     replacement.write_all(contents)?;
@@ -161,10 +166,11 @@ pub fn open(path: &Path) -> io::Result<File> {
     if !file.metadata()?.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
+
     Ok(file)
 }
 
-/// Creates an empty file whose existence is its meaning. A file that exists stays as it is.
+/// Creates an empty file that serves as a flag. An existing file is left unchanged.
 ///
 /// # Errors
 /// If it cannot be created, or lies behind another user's link.
@@ -245,8 +251,8 @@ fn hidden_name(path: &Path, suffix: &str) -> OsString {
     name
 }
 
-/// A file's state at one moment. It differs once the file has been written or replaced, also if its
-/// size and its time of modification were kept.
+/// A file's state at one moment. The stamp changes once the file has been written or replaced, even
+/// if the file's size and modification time were preserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileStamp {
     len: u64,
@@ -287,15 +293,20 @@ pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
 /// Creates a directory and its missing parents.
 ///
 /// # Errors
-/// If one cannot be made, or lies behind another user's link.
+/// If one cannot be created, or lies behind another user's link.
 pub fn create_dir(dir: &Path) -> io::Result<()> {
     let missing: Vec<PathBuf> = dir
         .ancestors()
         .take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists())
         .map(Into::into)
         .collect();
+
     Place::create_folders(dir)?;
-    missing.iter().try_for_each(|made| sync_name(made))
+    for created in &missing {
+        sync_name(created)?;
+    }
+
+    Ok(())
 }
 
 /// Flushes a directory's entries to disk.
@@ -306,17 +317,20 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
 pub(crate) fn sync(dir: &Path) -> io::Result<()> {
     #[cfg(test)]
     tests::SYNCED.with_borrow_mut(|synced| synced.push(dir.into()));
+
     // Other systems cannot open a directory.
     #[cfg(unix)]
-    match fs::File::open(dir).and_then(|dir| dir.sync_all()) {
+    if let Err(error) = fs::File::open(dir).and_then(|dir| dir.sync_all()) {
         // Some file systems cannot sync a directory.
-        Err(error)
-            if matches!(
-                error.kind(),
-                io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported
-            ) => {}
-        result => return result,
+        let is_unsupported = matches!(
+            error.kind(),
+            io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported
+        );
+        if !is_unsupported {
+            return Err(error);
+        }
     }
+
     Ok(())
 }
 
@@ -340,32 +354,33 @@ pub(crate) mod tests {
     #[cfg(unix)]
     #[test]
     fn a_replaced_file_keeps_everything_but_its_contents() {
-        use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
+        use std::os::unix::fs::{PermissionsExt as _, chown, symlink};
 
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("real");
         let link = dir.path().join("link");
         symlink("real", &link).unwrap();
         replace(&link, b"1").unwrap(); // the link leads nowhere yet
+
         let _ = chown(&path, Some(4_321), Some(1_234)); // only root may
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
-        let rights = || {
-            fs::metadata(&path)
-                .map(|file| (file.mode(), file.uid(), file.gid()))
-                .unwrap()
-        };
-        let before = rights();
+        let before = mode_and_owners(&path);
+
         replace(&link, b"2").unwrap();
-        assert_eq!(
-            (fs::read(&path).unwrap(), rights()),
-            (b"2".to_vec(), before)
-        );
+
+        assert_eq!(fs::read(&path).unwrap(), b"2");
+        assert_eq!(mode_and_owners(&path), before);
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
-        assert_eq!(
-            fs::read_dir(dir.path()).unwrap().count(),
-            2,
-            "nothing else is left"
-        );
+        let entries = fs::read_dir(dir.path()).unwrap().count();
+        assert_eq!(entries, 2, "nothing else is left");
+    }
+
+    #[cfg(unix)]
+    fn mode_and_owners(path: &Path) -> (u32, u32, u32) {
+        use std::os::unix::fs::MetadataExt as _;
+
+        let metadata = fs::metadata(path).unwrap();
+        (metadata.mode(), metadata.uid(), metadata.gid())
     }
 
     #[cfg(unix)]
@@ -377,9 +392,11 @@ pub(crate) mod tests {
         create_dir(&dir.path().join("real/inner")).unwrap();
         symlink(dir.path().join("real/inner"), dir.path().join("folder")).unwrap();
         symlink("../file", dir.path().join("real/inner/link")).unwrap();
+
         replace(&dir.path().join("folder/link"), b"1").unwrap();
         assert_eq!(read(&dir.path().join("folder/../file")).unwrap(), b"1");
         assert_eq!(fs::read(dir.path().join("real/file")).unwrap(), b"1");
+
         symlink("circle", dir.path().join("circle")).unwrap();
         assert!(replace(&dir.path().join("circle"), b"1").is_err());
         assert!(create_dir(&dir.path().join("circle/below")).is_err());
@@ -392,10 +409,12 @@ pub(crate) mod tests {
         let [folder, moved, other] = ["folder", "moved", "other"].map(|name| dir.path().join(name));
         create_dir(&folder).unwrap();
         create_dir(&other).unwrap();
+
         let replacement = Replacement::of(&folder.join("f"), 0o600).unwrap();
         fs::rename(&folder, &moved).unwrap();
         std::os::unix::fs::symlink(&other, &folder).unwrap();
         replacement.publish().unwrap();
+
         assert!(moved.join("f").exists() && !other.join("f").exists());
     }
 
@@ -404,8 +423,8 @@ pub(crate) mod tests {
     fn a_replaced_file_keeps_its_access_control_list() {
         use rustix::fs::{XattrFlags, getxattr, setxattr};
 
-        // Version 2, then tag, rights and id: the owner, the user 33, the group, the mask and the
-        // others.
+        // The list has its version, 2, and then a tag, rights and an id for each of: the owner, the
+        // user 33, the group, the mask and the others.
         let entries = [
             (1, 6, u32::MAX),
             (2, 4, 33),
@@ -420,17 +439,15 @@ pub(crate) mod tests {
             .chain(words)
             .flat_map(u32::to_le_bytes)
             .collect();
+
         let file = tempfile::NamedTempFile::new().unwrap();
-        setxattr(
-            file.path(),
-            "system.posix_acl_access",
-            &list,
-            XattrFlags::empty(),
-        )
-        .unwrap();
+        let attribute = "system.posix_acl_access";
+        setxattr(file.path(), attribute, &list, XattrFlags::empty()).unwrap();
+
         replace(file.path(), b"new").unwrap();
+
         let mut stored = [0_u8; 256];
-        let len = getxattr(file.path(), "system.posix_acl_access", &mut stored[..]).unwrap();
+        let len = getxattr(file.path(), attribute, &mut stored[..]).unwrap();
         assert_eq!(stored[..len], list);
     }
 
@@ -440,18 +457,17 @@ pub(crate) mod tests {
         let path = dir.path().join("f");
         replace(&path, b"old").unwrap();
         let stamp = FileStamp::of(&path);
+
         let mut replacement = Replacement::anew(&path, 0o600).unwrap();
         replacement.write_all(b"new").unwrap();
-        assert_eq!(
-            replacement.publish_if_absent().unwrap_err().kind(),
-            io::ErrorKind::AlreadyExists
-        );
+        let error = replacement.publish_if_absent().unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
+
         drop(replacement);
-        assert_eq!(
-            (fs::read(&path).unwrap(), FileStamp::of(&path)),
-            (b"old".to_vec(), stamp)
-        );
+        assert_eq!(fs::read(&path).unwrap(), b"old");
+        assert_eq!(FileStamp::of(&path), stamp);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+
         replace(&path, b"new").unwrap();
         assert_ne!(FileStamp::of(&path), stamp);
     }
@@ -460,16 +476,18 @@ pub(crate) mod tests {
     fn a_renamed_file_and_a_new_directory_are_synced_where_their_names_are() {
         let dir = tempfile::tempdir().unwrap();
         let nested = dir.path().join("a/b");
+
         create_dir(&nested).unwrap();
         assert_eq!(SYNCED.take(), [dir.path().join("a"), dir.path().into()]);
+
         create_dir(&nested).unwrap();
         assert_eq!(SYNCED.take(), [""; 0].map(PathBuf::from), "it was there");
+
         fs::write(nested.join("new"), "x").unwrap();
         rename(&nested.join("new"), &nested.join("old")).unwrap();
-        assert_eq!(
-            (SYNCED.take(), fs::read(nested.join("old")).unwrap()),
-            (vec![nested], b"x".to_vec())
-        );
+        assert_eq!(fs::read(nested.join("old")).unwrap(), b"x");
+        assert_eq!(SYNCED.take(), [nested]);
+
         assert_eq!(parent(Path::new("old")), Path::new("."));
     }
 }

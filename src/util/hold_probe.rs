@@ -1,4 +1,4 @@
-//! Tells a benchmark when a thread takes and releases the lock of a core.
+//! Notifies a benchmark when a thread acquires and releases the lock of a protocol core.
 
 use std::{
     ops::{Deref, DerefMut},
@@ -12,12 +12,13 @@ struct Probes {
 
 static PROBES: OnceLock<Probes> = OnceLock::new();
 
-/// Has each thread call `begin` after it locks a core, and `end` before it unlocks it. Only the
-/// first call counts.
+/// Makes each thread call `begin` after it locks a core, and `end` before it unlocks it. Only the
+/// first call of this function has an effect.
 pub fn probe_holds(begin: fn(), end: fn()) {
     PROBES.get_or_init(|| Probes { begin, end });
 }
 
+/// A mutex guard that calls the probes when it is created and when it is dropped.
 pub(super) struct ProbedGuard<'a, T>(MutexGuard<'a, T>);
 
 impl<'a, T> ProbedGuard<'a, T> {

@@ -1,8 +1,8 @@
-//! Reads durations and addresses as people write them. Every setting and option goes through here.
+//! Parses durations and addresses as people write them. Every setting and option goes through here.
 
 use std::time::Duration;
 
-/// The units in milliseconds, longest first. The first name of each is the one that is written.
+/// The units in milliseconds, longest first. The first name of each unit is used for output.
 pub(crate) const UNITS: [(u64, &[&str]); 5] = [
     (86_400_000, &["d", "day", "days"]),
     (3_600_000, &["h", "hour", "hours"]),
@@ -11,37 +11,54 @@ pub(crate) const UNITS: [(u64, &[&str]); 5] = [
     (1, &["ms"]),
 ];
 
-/// Reads one or more numbers with units: `2s`, `1.5h`, `1h30m`. The meaning of a bare number is
-/// left to the caller.
+/// Parses one or more numbers with units: `2s`, `1.5h`, `1h30m`. The meaning of a number without a
+/// unit is left to the caller.
 #[must_use]
 #[cfg_attr(
     not(all(feature = "control", unix)),
     allow(unreachable_pub, reason = "`control` exports it")
 )]
 pub fn duration(text: &str) -> Option<Duration> {
-    let is_numeral = |c: char| c.is_ascii_digit() || c == '.';
     let mut rest = text.trim();
-    let mut sum = None;
+    let mut total = None;
+
     while !rest.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|c| !is_numeral(c))?);
-        let (unit, after) = after.split_at(after.find(is_numeral).unwrap_or(after.len()));
-        let (millis, _) = UNITS
-            .iter()
-            .find(|(_, names)| names.contains(&unit.trim()))?;
-        let unit = Duration::from_millis(*millis);
-        let part = match number.parse() {
-            Ok(whole) => unit.checked_mul(whole)?,
-            Err(_) => Duration::try_from_secs_f64(number.parse::<f64>().ok()? * unit.as_secs_f64())
-                .ok()?,
-        };
-        rest = after;
-        sum = Some(part.checked_add(sum.unwrap_or_default())?);
+        let number_len = rest.find(|c| !is_numeral(c))?;
+        let (number, after_number) = rest.split_at(number_len);
+
+        let unit_len = after_number.find(is_numeral).unwrap_or(after_number.len());
+        let (unit_name, after_unit) = after_number.split_at(unit_len);
+        rest = after_unit;
+
+        let unit = parse_unit(unit_name.trim())?;
+        let part = multiply(unit, number)?;
+        total = Some(part.checked_add(total.unwrap_or_default())?);
     }
-    sum
+
+    total
 }
 
-/// Whether `HOST:PORT` is no IP address, but would be taken for one: resolvers read `127.0.0.010`
-/// as `127.0.0.8`.
+fn is_numeral(c: char) -> bool {
+    c.is_ascii_digit() || c == '.'
+}
+
+fn parse_unit(name: &str) -> Option<Duration> {
+    let (millis, _) = UNITS.iter().find(|(_, names)| names.contains(&name))?;
+    Some(Duration::from_millis(*millis))
+}
+
+/// Multiplies `unit` by a decimal number. An integer is multiplied exactly.
+fn multiply(unit: Duration, number: &str) -> Option<Duration> {
+    if let Ok(integer) = number.parse() {
+        return unit.checked_mul(integer);
+    }
+
+    let factor: f64 = number.parse().ok()?;
+    Duration::try_from_secs_f64(factor * unit.as_secs_f64()).ok()
+}
+
+/// Whether the host in `HOST:PORT` is not a valid IP address, but would be mistaken for one:
+/// resolvers read `127.0.0.010` as `127.0.0.8`.
 #[must_use]
 #[cfg_attr(
     not(all(feature = "control", unix)),
@@ -49,13 +66,17 @@ pub fn duration(text: &str) -> Option<Duration> {
 )]
 pub fn is_mistyped_ip(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let is_number = |part: &str| match part.strip_prefix("0x") {
+
+    let looks_like_ip = !host.is_empty() && host.split('.').all(is_number);
+    looks_like_ip && host.parse::<std::net::Ipv4Addr>().is_err()
+}
+
+/// Whether `part` has only decimal digits, or only hexadecimal ones after `0x`.
+fn is_number(part: &str) -> bool {
+    match part.strip_prefix("0x") {
         Some(digits) => digits.bytes().all(|byte| byte.is_ascii_hexdigit()),
         None => part.bytes().all(|byte| byte.is_ascii_digit()),
-    };
-    !host.is_empty()
-        && host.split('.').all(is_number)
-        && host.parse::<std::net::Ipv4Addr>().is_err()
+    }
 }
 
 #[cfg(test)]
@@ -64,21 +85,21 @@ mod tests {
 
     #[test]
     fn numbers_with_units_add_up() {
-        for (text, millis) in [
+        let valid = [
             ("2s", 2_000),
             ("500ms", 500),
             ("10m", 600_000),
             (" 1.5 h ", 5_400_000),
             ("1h30min", 5_400_000),
             ("0s", 0),
-        ] {
-            assert_eq!(
-                duration(text),
-                Some(Duration::from_millis(millis)),
-                "{text}"
-            );
+        ];
+        for (text, millis) in valid {
+            let expected = Duration::from_millis(millis);
+            assert_eq!(duration(text), Some(expected), "{text}");
         }
-        for text in [
+
+        let overflowing = "9".repeat(400) + "d";
+        let invalid = [
             "",
             "2",
             "s",
@@ -89,8 +110,9 @@ mod tests {
             "1e3s",
             "1.2.3s",
             "2 é",
-            &("9".repeat(400) + "d"),
-        ] {
+            &overflowing,
+        ];
+        for text in invalid {
             assert_eq!(duration(text), None, "{text}");
         }
     }

@@ -1,5 +1,5 @@
-//! Small tools that know nothing of the protocol: clocks, locks, files, back-offs, and text for
-//! people.
+//! Small utilities that are independent of the protocol: clocks, locks, files, back-offs, and the
+//! parsing and formatting of human-readable text.
 
 #[cfg_attr(
     not(feature = "cli"),

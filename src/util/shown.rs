@@ -3,65 +3,70 @@
 
 use std::{collections::HashSet, path::Path};
 
-/// The most characters of a value that a message shows.
+/// The maximum number of characters of a value that a message shows.
 const SHOWN_MAX: usize = 120;
-/// The placeholder for a text that may be a key.
+/// The placeholder for a string that may be a key.
 pub(crate) const HIDDEN: &str = "(not shown: it may be a key)";
 /// The shortest run of base64 that is examined. The shortest private key, Ed25519 in PKCS#8, has 64
 /// characters.
 const RUN_MIN: usize = 32;
-/// The digits of the shortest bare key, 32 bytes, in hexadecimal.
+/// The number of hexadecimal digits in the shortest raw key, which has 32 bytes.
 const HEX_MIN: usize = 64;
-/// The beginning of every token.
+/// The prefix of every token.
 pub(crate) const TOKEN_PREFIX: &str = "phalanx-token-";
-/// The longest reason sent or kept, in characters.
+/// The maximum length of a reason that is sent or stored, in characters.
 pub(crate) const REASON_LEN_MAX: usize = 256;
 
 /// Escapes and truncates `text`, so that a peer cannot inject lines or terminal sequences into a
 /// log.
 pub(crate) fn one_line(text: &str) -> String {
     let mut line = String::new();
+
     for character in text.chars() {
         if line.len() >= REASON_LEN_MAX {
             line.push('…');
             break;
         }
+
         match character {
             '"' | '\'' => line.push(character),
             other => line.extend(other.escape_debug()),
         }
     }
+
     line
 }
 
-/// A value, quoted and escaped.
+/// Quotes and escapes a value.
 #[must_use]
 pub fn quoted(text: &str) -> String {
     brief(text, SHOWN_MAX, |text| format!("{text:?}"))
 }
 
-/// A value escaped but not quoted, for use in a suggested command or line.
+/// Escapes a value without quoting it, for use in a suggested command or line.
 #[must_use]
 pub fn bare(text: &str) -> String {
     brief(text, SHOWN_MAX, |text| text.escape_debug().to_string())
 }
 
+/// Formats the first `max` characters of `text`, or returns a placeholder if it may be a key.
 fn brief(text: &str, max: usize, format: impl Fn(&str) -> String) -> String {
     if may_be_key(text) {
         return HIDDEN.into();
     }
+
     match text.char_indices().nth(max) {
         Some((offset, _)) => format!("{}…", format(&text[..offset])),
         None => format(text),
     }
 }
 
-/// The first `max` characters of a name, unescaped.
+/// Returns the first `max` characters of a name, unescaped.
 pub(crate) fn beginning(text: &str, max: usize) -> String {
     brief(text, max, str::to_owned)
 }
 
-/// The whole text, unless it may be a key.
+/// Returns `text` at full length, or a placeholder if it may be a key.
 #[must_use]
 pub fn whole(text: String) -> String {
     if may_be_key(&text) {
@@ -71,55 +76,72 @@ pub fn whole(text: String) -> String {
     }
 }
 
-/// A path, unless it may be a pasted key.
+/// Formats a path with its control characters escaped, or returns a placeholder if it may be a
+/// pasted key.
 pub fn path(path: &Path) -> String {
     let text = path.display().to_string();
     if may_be_key(&text) {
         return HIDDEN.into();
     }
+
     if !text.contains(char::is_control) {
         return text;
     }
-    text.chars()
-        .map(|c| {
-            if c.is_control() {
-                c.escape_default().to_string()
-            } else {
-                c.into()
-            }
-        })
-        .collect()
+
+    let mut escaped = String::new();
+    for character in text.chars() {
+        if character.is_control() {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
 }
 
-/// Whether a text certainly contains a private key, as PEM, in a token, as a JWK, or as DER in
+/// Whether a string certainly contains a private key, as PEM, in a token, as a JWK, or as DER in
 /// base64 or hexadecimal.
 pub(crate) fn is_key(text: &str) -> bool {
     // Matches truncated PEM too.
     let is_pem =
         text.contains("PRIVATE KEY-") || text.contains("-BEGIN ") && text.contains("PRIVATE KEY");
-    is_pem
-        || is_token(text)
-        || text.contains('{') && is_jwk(text)
-        || runs(text).any(|run| is_head_of_key(&decoded(run)))
-        // A hash may begin like DER by chance, but is shorter.
-        || hex_runs(text).iter().any(|bytes| bytes.len() > HEX_MIN / 2 && is_head_of_key(bytes))
+    if is_pem || is_token(text) {
+        return true;
+    }
+
+    if text.contains('{') && is_jwk(text) {
+        return true;
+    }
+
+    if runs(text).any(|run| is_head_of_key(&decoded(run))) {
+        return true;
+    }
+
+    // A hash may begin like DER by chance, but is shorter.
+    hex_runs(text)
+        .iter()
+        .any(|bytes| bytes.len() > HEX_MIN / 2 && is_head_of_key(bytes))
 }
 
-/// Whether a text contains at least the beginning of a token. A file's name such as
+/// Whether a string contains at least the beginning of a token. A file's name such as
 /// `phalanx-token-1.txt` does not count.
 #[must_use]
 pub fn is_token(text: &str) -> bool {
-    let is_payload = |rest: &str| {
-        words(rest)
-            .nth(1)
-            .is_some_and(|payload| payload.len() >= RUN_MIN)
-    };
-    text.split(TOKEN_PREFIX)
-        .skip(1)
-        .any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()) && is_payload(rest))
+    text.split(TOKEN_PREFIX).skip(1).any(is_token_body)
 }
 
-/// Whether a text has the members of a private JSON Web Key (RFC 7518 §6), however they are quoted.
+/// Whether the text after a token's prefix starts with a version number and a payload.
+fn is_token_body(body: &str) -> bool {
+    if !body.starts_with(|c: char| c.is_ascii_digit()) {
+        return false;
+    }
+
+    let payload = words(body).nth(1);
+    payload.is_some_and(|payload| payload.len() >= RUN_MIN)
+}
+
+/// Whether a string has the members of a private JSON Web Key (RFC 7518 §6), however they are
+/// quoted.
 fn is_jwk(text: &str) -> bool {
     ["kty", "d"]
         .iter()
@@ -139,41 +161,67 @@ fn hex_runs(text: &str) -> Vec<Vec<u8>> {
         .replace("0x", " ")
         .replace("sha256:", "x")
         .replace("containers/", "x");
-    let is_gap = |c: char| c.is_whitespace() || matches!(c, ':' | ',');
+
     let mut runs = Vec::new();
-    for stretch in text.split(|c: char| !c.is_ascii_alphanumeric() && !is_gap(c)) {
-        let groups: Vec<_> = stretch.split(is_gap).collect();
-        for run in groups.split(|group| !group.bytes().all(|byte| byte.is_ascii_hexdigit())) {
+    for segment in text.split(|c: char| !c.is_ascii_alphanumeric() && !is_group_separator(c)) {
+        let groups: Vec<_> = segment.split(is_group_separator).collect();
+        for run in groups.split(|group| !is_hex(group)) {
             let digits = run.concat();
             if digits.len() >= HEX_MIN {
-                let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-                runs.push((0..digits.len()).step_by(2).filter_map(byte).collect());
+                runs.push(decode_hex(&digits));
             }
         }
     }
+
     runs
 }
 
-/// Whether a text is PEM of any kind, or a bare private key.
+fn is_group_separator(c: char) -> bool {
+    c.is_whitespace() || matches!(c, ':' | ',')
+}
+
+fn is_hex(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Decodes pairs of hexadecimal digits, and ignores an odd digit at the end.
+fn decode_hex(digits: &str) -> Vec<u8> {
+    (0..digits.len())
+        .step_by(2)
+        .filter_map(|offset| digits.get(offset..offset + 2))
+        .filter_map(|pair| u8::from_str_radix(pair, 16).ok())
+        .collect()
+}
+
+/// Whether a string is PEM of any kind, or a private key in another encoding.
 #[must_use]
 pub fn is_pem(text: &str) -> bool {
     text.contains("-----BEGIN ") || is_key(text)
 }
 
-/// Whether a text may be all or part of a key: any PEM, or random-looking base64 or hexadecimal. A
-/// false positive only hides a value.
+/// Whether a string may be all or part of a key: any PEM, or random-looking base64 or hexadecimal.
+/// A false positive only hides a value.
 pub fn may_be_key(text: &str) -> bool {
     let is_dump = text.contains("Private-Key:"); // the output of `openssl pkey -text`
-    // The `d` of a JWK for a curve of 256, 384 or 521 bits.
-    let is_scalar = |word: &str| matches!(word.len(), 43 | 64 | 88) && is_random(word.as_bytes());
-    let is_varied = |bytes: &Vec<u8>| bytes.iter().collect::<HashSet<_>>().len() >= 8;
-    is_dump
-        || text.contains("-BEGIN ")
-        || is_key(text)
-        || is_jwk(text)
-        || runs(text).any(is_random)
-        || words(text).any(is_scalar)
-        || hex_runs(text).iter().any(is_varied)
+    if is_dump || text.contains("-BEGIN ") || is_key(text) || is_jwk(text) {
+        return true;
+    }
+
+    if runs(text).any(is_random) || words(text).any(is_jwk_scalar) {
+        return true;
+    }
+
+    hex_runs(text).iter().any(|bytes| has_varied_bytes(bytes))
+}
+
+/// Whether `word` looks like the `d` of a JWK for a curve of 256, 384 or 521 bits.
+fn is_jwk_scalar(word: &str) -> bool {
+    matches!(word.len(), 43 | 64 | 88) && is_random(word.as_bytes())
+}
+
+fn has_varied_bytes(bytes: &[u8]) -> bool {
+    let distinct: HashSet<_> = bytes.iter().collect();
+    distinct.len() >= 8
 }
 
 /// The runs of at least `RUN_MIN` base64 characters.
@@ -188,20 +236,30 @@ fn runs(text: &str) -> impl Iterator<Item = &[u8]> {
 /// positions. It changes far less often in words and paths, and hexadecimal has letters of only one
 /// case.
 pub(crate) fn is_random(run: &[u8]) -> bool {
-    let kind = |byte: u8| match byte {
+    if run.len() < RUN_MIN {
+        return false;
+    }
+
+    // The temporary folder of macOS has a random name in lower case, and then `/T/`.
+    let capitals = run.iter().filter(|byte| byte.is_ascii_uppercase()).count();
+    let has_lowercase = run.iter().any(u8::is_ascii_lowercase);
+    let has_digit = run.iter().any(u8::is_ascii_digit);
+    let has_all_classes = capitals > 1 && has_lowercase && has_digit;
+
+    let class_changes = run
+        .windows(2)
+        .filter(|pair| character_class(pair[0]) != character_class(pair[1]))
+        .count();
+    has_all_classes && class_changes * 5 >= run.len() * 2
+}
+
+fn character_class(byte: u8) -> u8 {
+    match byte {
         b'A'..=b'Z' => 1,
         b'a'..=b'z' => 2,
         b'0'..=b'9' => 3,
         _ => 4,
-    };
-    let has = |wanted| run.iter().any(|byte| kind(*byte) == wanted);
-    let changes = run
-        .windows(2)
-        .filter(|pair| kind(pair[0]) != kind(pair[1]))
-        .count();
-    // The temporary folder of macOS has a random name in lower case, and then `/T/`.
-    let capitals = run.iter().filter(|byte| byte.is_ascii_uppercase()).count();
-    run.len() >= RUN_MIN && capitals > 1 && has(2) && has(3) && changes * 5 >= run.len() * 2
+    }
 }
 
 /// Whether bytes begin as a private key does.
@@ -212,21 +270,26 @@ fn is_head_of_key(bytes: &[u8]) -> bool {
     if is_pem || bytes.starts_with(b"openssh-key-v1") {
         return true;
     }
+
     let Some(inner) = contents(bytes) else {
         return false;
     };
+
     match inner {
         // A version; then an algorithm (PKCS#8), the key (SEC1), or a modulus (PKCS#1).
         [2, 1, 0 | 1, 0x30 | 4, ..] | [2, 1, 0, 2, ..] => true,
         // Encrypted: the algorithm comes first, one of PKCS#5 or PKCS#12.
-        [0x30, ..] => contents(inner).is_some_and(|inner| {
-            matches!(
-                inner,
-                [6, _, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 5 | 12, ..]
-            )
-        }),
+        [0x30, ..] => contents(inner).is_some_and(starts_with_encryption_oid),
         _ => false,
     }
+}
+
+/// Whether DER starts with the object identifier of an algorithm of PKCS#5 or PKCS#12.
+fn starts_with_encryption_oid(der: &[u8]) -> bool {
+    matches!(
+        der,
+        [6, _, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 5 | 12, ..]
+    )
 }
 
 /// The contents of a possibly truncated DER sequence.
@@ -236,19 +299,24 @@ fn contents(der: &[u8]) -> Option<&[u8]> {
         [0x30, ..] => 0,
         _ => return None,
     };
+
     der.get(2 + length_bytes..)
 }
 
 /// Decodes the start of a run of base64.
 fn decoded(run: &[u8]) -> Vec<u8> {
     const HEAD: usize = 64;
+
     let mut bytes = Vec::new();
-    for group in run[..run.len().min(HEAD)].chunks_exact(4) {
-        let bits = group.iter().fold(0_u32, |bits, digit| {
-            bits << 6 | u32::from(base64_value(*digit))
-        });
+    let prefix = &run[..run.len().min(HEAD)];
+    for group in prefix.chunks_exact(4) {
+        let mut bits = 0_u32;
+        for digit in group {
+            bits = bits << 6 | u32::from(base64_value(*digit));
+        }
         bytes.extend_from_slice(&bits.to_be_bytes()[1..]);
     }
+
     bytes
 }
 
@@ -262,7 +330,7 @@ fn base64_value(digit: u8) -> u8 {
     }
 }
 
-/// The first five names, and the number of the others.
+/// Joins the first five names, and appends the number of the others.
 pub(crate) fn listed(names: impl IntoIterator<Item: AsRef<str>>) -> String {
     let mut names = names.into_iter();
     let first: Vec<_> = names
@@ -270,6 +338,7 @@ pub(crate) fn listed(names: impl IntoIterator<Item: AsRef<str>>) -> String {
         .take(5)
         .map(|name| name.as_ref().to_owned())
         .collect();
+
     match names.count() {
         0 => first.join(", "),
         others => format!("{} and {others} more", first.join(", ")),
@@ -280,8 +349,8 @@ pub(crate) fn listed(names: impl IntoIterator<Item: AsRef<str>>) -> String {
 mod tests {
     use super::*;
 
-    /// The heads of keys as `openssl genpkey` and `openssl ecparam` write them, without the secret
-    /// itself.
+    /// The first bytes of keys as `openssl genpkey` and `openssl ecparam` write them, without the
+    /// secret itself.
     const HEADS: [(&str, &[u8]); 7] = [
         (
             "P-256 in PKCS#8",
@@ -319,48 +388,56 @@ mod tests {
     fn base64(bytes: &[u8]) -> String {
         const ALPHABET: &[u8; 64] =
             b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-        let digits = bytes.chunks_exact(3).flat_map(|group| {
-            let bits = group
-                .iter()
-                .fold(0, |bits, byte| bits << 8 | usize::from(*byte));
-            [18, 12, 6, 0].map(|shift| char::from(ALPHABET[bits >> shift & 63]))
-        });
-        digits.collect()
+
+        let mut text = String::new();
+        for group in bytes.chunks_exact(3) {
+            let bits = u32::from_be_bytes([0, group[0], group[1], group[2]]) as usize;
+            for shift in [18, 12, 6, 0] {
+                text.push(char::from(ALPHABET[bits >> shift & 63]));
+            }
+        }
+        text
+    }
+
+    fn hex(bytes: &[u8], separator: &str) -> String {
+        let pairs: Vec<_> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        pairs.join(separator)
     }
 
     #[test]
     fn a_key_in_hexadecimal_or_as_a_jwk_is_never_shown() {
         let mut rng = fastrand::Rng::with_seed(2);
-        let hex = |bytes: &[u8], gap| {
-            bytes
-                .iter()
-                .map(|byte| format!("{byte:02x}"))
-                .collect::<Vec<_>>()
-                .join(gap)
-        };
-        for (_, head) in HEADS.iter().cycle().take(70) {
+
+        for (_, prefix) in HEADS.iter().cycle().take(70) {
             let secret: [u8; 32] = std::array::from_fn(|_| rng.u8(..));
+            let der = [prefix, &secret[..]].concat();
             let d = base64(&secret).replace('+', "-").replace('/', "_");
             let jwk = format!(r#"{{"kty":"OKP","crv":"Ed25519","d":"{d}"}}"#);
-            let certain = [
-                hex(&[head, &secret[..]].concat(), ""),
-                format!("{jwk:?}"),
-                jwk,
-            ];
-            assert!(certain.iter().all(|key| is_key(key)), "{certain:?}");
-            let bare = ["", ":", " ", ", 0x", "\n", "\\n"].map(|gap| hex(&secret, gap));
-            assert!(!is_key(&bare[0]), "a tag may hold a hash");
-            for key in certain.iter().chain(&bare).chain([&bare[0].to_uppercase()]) {
-                for value in [
+
+            let certain_keys = [hex(&der, ""), format!("{jwk:?}"), jwk];
+            assert!(
+                certain_keys.iter().all(|key| is_key(key)),
+                "{certain_keys:?}"
+            );
+
+            let separators = ["", ":", " ", ", 0x", "\n", "\\n"];
+            let raw_keys = separators.map(|separator| hex(&secret, separator));
+            assert!(!is_key(&raw_keys[0]), "a tag may hold a hash");
+
+            let uppercase_key = raw_keys[0].to_uppercase();
+            for key in certain_keys.iter().chain(&raw_keys).chain([&uppercase_key]) {
+                let values = [
                     key.clone(),
                     format!("0x{key}"),
                     format!("/etc/{key}/a"),
                     format!("{key}:7946"),
-                ] {
+                ];
+                for value in values {
                     assert_eq!(quoted(&value), HIDDEN);
                 }
             }
         }
+
         assert!(
             may_be_key("q7Zr1Kx9Tb4Wm2_Ld8Vf3Hs6Jn0Pc-5Yg7Ra1Ue4Xo9"),
             "the `d` alone"
@@ -369,7 +446,7 @@ mod tests {
 
     #[test]
     fn names_and_paths_are_shown() {
-        for text in [
+        let texts = [
             "/nix/store/3l1zmxyvs7r1hvqs3cf1qkxbyw3ysbqk-phalanx-0.1.0/bin/phalanx",
             "/var/lib/kubelet/pods/0f1f5fbc-5c1e-4d5e-8a54-2d0e2ac1c9a4/volumes/kubernetes.io~secret/tls/..2026_12_22/tls.key",
             "/var/lib/docker/containers/4c01db0b339c0a9c4c1f3c0b7a2f1f0f5f0a5e0f4c6b3d2e1a0f9e8d7c6b5a49/resolv.conf",
@@ -380,7 +457,9 @@ mod tests {
             "ip-10-0-12-7.eu-west-1.compute.internal:7946",
             "sha256:9F86D081884C7D659A2FEAA0C55AD015A3BF4F1B2B0B822CD15D6C15B0F00A08",
             "the private key of lb-1",
-        ] {
+        ];
+
+        for text in texts {
             assert!(!may_be_key(text), "{text}");
         }
     }
@@ -405,43 +484,47 @@ mod tests {
         #[test]
         fn a_key_is_never_shown_however_it_is_written() {
             let mut rng = fastrand::Rng::with_seed(1);
-            for (name, head) in HEADS.iter().cycle().take(1_000) {
+
+            for (name, prefix) in HEADS.iter().cycle().take(1_000) {
                 let secret: Vec<u8> = std::iter::repeat_with(|| rng.u8(..)).take(120).collect();
-                let text = base64(&[head, &secret[..]].concat());
+                let text = base64(&[prefix, &secret[..]].concat());
                 let lines: Vec<_> = text
                     .as_bytes()
                     .chunks(64)
                     .map(|line| str::from_utf8(line).unwrap())
                     .collect();
-                let pem = format!(
-                    "-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n",
-                    lines.join("\n")
-                );
-                for key in [
-                    &text,
-                    &lines.join("\n"),
-                    &lines.join("\\n"),
-                    &pem,
-                    &base64(pem.as_bytes()),
-                ] {
+                let body = lines.join("\n");
+                let pem =
+                    format!("-----BEGIN PRIVATE KEY-----\n{body}\n-----END PRIVATE KEY-----\n");
+
+                let escaped_body = lines.join("\\n");
+                let encoded_pem = base64(pem.as_bytes());
+                for key in [&text, &body, &escaped_body, &pem, &encoded_pem] {
                     assert!(is_key(key), "{name}: {key}");
-                    for value in [
-                        key.clone(),
-                        format!("/etc/lb/{key}"),
-                        format!("{key}:7946"),
-                        format!("{{{key:?}: 1}}"),
-                    ] {
-                        let outputs = [
-                            quoted(&value),
-                            bare(&value),
-                            beginning(&value, 64),
-                            whole(value.clone()),
-                            path(Path::new(&value)),
-                        ];
-                        assert_eq!(outputs, [HIDDEN; 5], "{name}: {value}");
-                    }
+                    assert_hidden_in_any_value(name, key);
                 }
+
                 assert!(may_be_key(lines[1]), "a line of it: {}", lines[1]);
+            }
+        }
+
+        fn assert_hidden_in_any_value(name: &str, key: &str) {
+            let values = [
+                key.to_owned(),
+                format!("/etc/lb/{key}"),
+                format!("{key}:7946"),
+                format!("{{{key:?}: 1}}"),
+            ];
+
+            for value in values {
+                let outputs = [
+                    quoted(&value),
+                    bare(&value),
+                    beginning(&value, 64),
+                    whole(value.clone()),
+                    path(Path::new(&value)),
+                ];
+                assert_eq!(outputs, [HIDDEN; 5], "{name}: {value}");
             }
         }
     }

@@ -1,7 +1,7 @@
 //! An ordered map in a sorted vector, with the methods of `BTreeMap`.
 //!
 //! A B-tree compiles to several times as much code, again for each type of its entries. It also
-//! allocates room for eleven entries with its first: 2 kB for a single health report.
+//! allocates space for eleven entries with its first: 2 kB for a single health report.
 //!
 //! An insertion or removal moves the entries behind it. So use this type for members, zones, pools,
 //! state types and open requests, and a B-tree for whatever grows with records or backends, or with
@@ -12,15 +12,15 @@ mod tests;
 
 use std::{borrow::Borrow, fmt, iter, mem, ops::Index, slice, vec};
 
-/// A map has no spare room up to this length, because a table has such a map for each backend.
+/// A map has no spare capacity up to this length, because a table has such a map for each backend.
 const EXACT_LEN_MAX: usize = 64;
 
 /// Entries in the order of their keys.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct SmallMap<K, V>(Vec<(K, V)>);
 
-/// An iterator over a part of each entry. An `impl Iterator` would borrow the map until the end of
-/// its scope.
+/// An iterator over the keys, the values or both. An `impl Iterator` would borrow the map until the
+/// end of its scope.
 type Parts<'a, K, V, Part> = iter::Map<slice::Iter<'a, (K, V)>, fn(&'a (K, V)) -> Part>;
 
 impl<K, V> SmallMap<K, V> {
@@ -94,8 +94,8 @@ impl<K, V> SmallMap<K, V> {
         entry
     }
 
-    /// Frees the memory that a burst has taken. Room for a few entries stays, so that a request
-    /// need not allocate.
+    /// Frees the memory that a burst has allocated. Capacity for a few entries remains, so that a
+    /// request need not allocate.
     fn release_room(&mut self) {
         if self.0.capacity() > 4 * self.len() + 8 {
             self.0.shrink_to_fit();
@@ -115,7 +115,8 @@ impl<K: Ord, V> SmallMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        Some(&self.0[self.find(key).ok()?].1)
+        let index = self.find(key).ok()?;
+        Some(&self.0[index].1)
     }
 
     pub(crate) fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
@@ -148,6 +149,7 @@ impl<K: Ord, V> SmallMap<K, V> {
         SmallEntry { map: self, key }
     }
 
+    /// Returns the index of `key`, or as an error the index at which it would be inserted.
     fn find<Q: Ord + ?Sized>(&self, key: &Q) -> Result<usize, usize>
     where
         K: Borrow<Q>,
@@ -157,7 +159,7 @@ impl<K: Ord, V> SmallMap<K, V> {
     }
 }
 
-/// The place of a key that a map may lack.
+/// The entry for a key, which may be missing from the map.
 pub(crate) struct SmallEntry<'a, K, V> {
     map: &'a mut SmallMap<K, V>,
     key: K,

@@ -1,8 +1,8 @@
 //! The mutex of the core, which long jobs take once for each of their steps.
 //!
-//! A standard mutex is unfair: a job that locks it again at once wins over a waiter, which must
-//! first wake up. A fair one would cost a context switch for each contended read. So only long jobs
-//! give way.
+//! A standard mutex is unfair: a job that locks it again immediately wins over a waiter, which must
+//! first wake up. A fair mutex would cost a context switch for each contended read. So only long
+//! jobs yield to waiters.
 
 use std::{
     ops::DerefMut,
@@ -42,7 +42,8 @@ impl<T> StepLock<T> {
         if let Ok(guard) = self.value.try_lock() {
             return guard;
         }
-        let _first = lock(&self.queue);
+
+        let _first_in_queue = lock(&self.queue);
         lock(&self.value)
     }
 }
@@ -56,15 +57,20 @@ mod tests {
     #[test]
     fn a_waiting_thread_gets_the_lock_before_a_job_that_gives_way() {
         let counter = StepLock::new(0);
+
         for round in 1..=100 {
             thread::scope(|scope| {
                 let guard = counter.lock();
                 scope.spawn(|| *counter.lock() += 1);
+
+                // Wait until the other thread is queued for the lock.
                 while counter.queue.try_lock().is_ok() {
                     thread::yield_now();
                 }
+
                 drop(guard);
                 counter.give_way();
+
                 assert_eq!(*counter.lock(), round);
             });
         }

@@ -1,4 +1,4 @@
-//! Locks that ignore poisoning, and calls of user code that contain its panics.
+//! Locks that ignore poisoning, and a wrapper that catches the panics of user code.
 
 use std::{
     any::Any,
@@ -15,7 +15,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Like `lock`, unless another thread has the lock.
+/// Locks like `lock`, but returns `None` if another thread holds the lock.
 pub(crate) fn try_lock<T>(mutex: &Mutex<T>) -> Option<MutexGuard<'_, T>> {
     match mutex.try_lock() {
         Ok(guard) => Some(guard),
@@ -36,31 +36,41 @@ pub(crate) fn write<T: ?Sized>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
 /// per record.
 static PANICS: Mutex<Faults<(&str, String)>> = Mutex::new(Faults::new());
 
-/// Calls user code; `None` if it panicked, which is logged.
+/// Calls user code. If the code panics, logs the panic and returns `None`.
 pub(crate) fn guarded<R>(label: &'static str, call: impl FnOnce() -> R) -> Option<R> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(result) => Some(result),
         Err(payload) => {
-            let said = payload
-                .downcast_ref::<&str>()
-                .map(|said| (*said).to_owned());
-            let said = said
-                .or_else(|| payload.downcast_ref::<String>().cloned())
-                .unwrap_or_default();
-            let times = lock(&PANICS).note((label, one_line(&said)), clock::monotonic());
-            if let Some(times) = times {
-                tracing::warn!(
-                    target: "phalanx::sync",
-                    said,
-                    times,
-                    advice = "fix the panic; only that call was lost",
-                    "{label} panicked; it is called again the next time"
-                );
-            }
+            log_panic(label, &*payload);
             discard(payload);
             None
         }
     }
+}
+
+fn log_panic(label: &'static str, payload: &(dyn Any + Send)) {
+    let message = panic_message(payload);
+    let times = lock(&PANICS).note((label, one_line(&message)), clock::monotonic());
+
+    if let Some(times) = times {
+        tracing::warn!(
+            target: "phalanx::sync",
+            said = message,
+            times,
+            advice = "fix the panic; only that call was lost",
+            "{label} panicked; it is called again the next time"
+        );
+    }
+}
+
+/// The message of a panic, or an empty string if its payload is not a string.
+pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> String {
+    if let Some(message) = payload.downcast_ref::<&str>() {
+        return (*message).to_owned();
+    }
+
+    let message = payload.downcast_ref::<String>();
+    message.cloned().unwrap_or_default()
 }
 
 /// Drops a panic's payload, whose own drop may panic too.
@@ -70,8 +80,8 @@ pub(crate) fn discard(payload: Box<dyn Any + Send>) {
     }
 }
 
-/// Log calls that are collected under a lock and run on drop, after it: a blocked log must not
-/// block readers.
+/// Calls, mostly log lines, that are collected under a lock and run on drop, after the lock is
+/// released. A blocked log must not block readers.
 #[derive(Default)]
 pub(crate) struct DeferredLogs<'a>(Vec<Box<dyn FnOnce() + 'a>>);
 

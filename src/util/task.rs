@@ -5,7 +5,7 @@ use std::pin::Pin;
 
 use tokio::task::JoinHandle;
 
-/// The one type of all tasks. tokio compiles a task's whole harness twice for each type that is
+/// The common type of all tasks. tokio compiles a task's entire harness twice for each type that is
 /// spawned.
 pub type BoxedTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -17,7 +17,7 @@ pub fn boxed(task: impl Future<Output = ()> + Send + 'static) -> BoxedTask {
 /// A future whose code is compiled with the function that returns it.
 ///
 /// The body of an `async fn` is compiled in each crate that awaits it, and so again after every
-/// change to a program. Public functions put their large, rarely run bodies behind this type.
+/// change to an application. Public functions put their large, rarely run bodies behind this type.
 pub(crate) type BoxedCall<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Runs blocking work on tokio's pool. A replay runs it as a task instead, since the moment at

@@ -32,44 +32,35 @@ impl Hub {
     /// Creates a cluster of `nodes` members.
     #[must_use]
     pub fn among(nodes: usize) -> Self {
-        let new = |number: usize| {
-            core_with(&format!("n{number:05}"), |config| {
-                let [.., high, low] = number.to_be_bytes();
-                config.address = ([10, 0, high, low], 7946).into();
-            })
-        };
-        let (mut core, mut peer) = (new(0), new(1));
+        let mut core = new_core(0);
+        let mut peer = new_core(1);
         connect(&mut core, &mut peer);
+
         for number in 2..nodes {
-            let mut other = new(number);
-            connect(&mut core, &mut other);
-            connect(&mut peer, &mut other);
+            let mut member = new_core(number);
+            connect(&mut core, &mut member);
+            connect(&mut peer, &mut member);
         }
-        let mut hub = Self {
+
+        // Exclude the start-up traffic from the measurement.
+        run_startup_timers(&mut core);
+        run_startup_timers(&mut peer);
+
+        Self {
             core,
             peer,
             of: StateType::from("records"),
             ms: AGE_MS,
             written: 0,
-        };
-        for core in [&mut hub.core, &mut hub.peer] {
-            // Exclude the start-up traffic from the measurement.
-            while core
-                .poll_timeout()
-                .is_some_and(|due| due <= at(AGE_MS).time)
-            {
-                core.handle_timeout(at(AGE_MS));
-                drain(core);
-            }
         }
-        hub
     }
 
-    /// Writes and spreads a record. Returns the number of hand-offs.
+    /// Writes and disseminates a record. Returns the number of hand-offs.
     pub fn write(&mut self) -> usize {
         let value = Value::encode(&format!("{:031x}", self.written)).expect("a short string");
         self.pass_time();
         broadcast(&mut self.core, &self.of, self.written, value, self.ms);
+
         let acks = answers(&mut self.core);
         self.receive(&acks);
         acks.len()
@@ -79,33 +70,34 @@ impl Hub {
     ///
     /// # Panics
     ///
-    /// If a write makes no message.
+    /// If a write produces no message.
     pub fn message(&mut self) -> Bytes {
         let value = Value::encode(&format!("{:031x}", self.written)).expect("a short string");
         self.pass_time();
         broadcast(&mut self.peer, &self.of, self.written, value, self.ms);
-        let sent = drain(&mut self.peer)
+
+        let messages: Vec<_> = drain(&mut self.peer)
             .into_iter()
             .filter_map(|output| match output {
                 Output::Send { bytes, .. } | Output::SendOnStream { bytes, .. } => Some(bytes),
                 _ => None,
-            });
-        let sent: Vec<_> = sent.collect();
-        let took = Took {
-            handoffs: sent.iter().filter_map(number_of).collect(),
-        };
-        let me = self.core.local_node().node_id;
-        let mut packet = Packet::new();
-        packet.push(kind::TOOK, &took);
-        self.peer
-            .handle_datagram(&me, &packet.into_bytes(), at(self.ms));
-        sent.into_iter().next().expect("a write is sent")
+            })
+            .collect();
+
+        // Acknowledge the hand-offs, so that the peer does not repeat them.
+        let handoffs = messages.iter().filter_map(number_of).collect();
+        let ack = encode_ack(handoffs);
+        let core_id = self.core.local_node().node_id;
+        self.peer.handle_datagram(&core_id, &ack, at(self.ms));
+
+        messages.into_iter().next().expect("a write is sent")
     }
 
     /// Relays a hand-off and processes the acknowledgements. Returns the number of hand-offs sent.
     pub fn relay(&mut self, message: &Bytes) -> usize {
         let from = self.peer.local_node().node_id;
         self.core.handle_datagram(&from, message, at(self.ms));
+
         let acks = answers(&mut self.core);
         self.receive(&acks);
         acks.len()
@@ -114,22 +106,22 @@ impl Hub {
     /// Answers a ping. Returns the number of outputs.
     pub fn ping(&mut self) -> usize {
         self.pass_time();
+
         let digests = Digests {
             state: 0,
             members: 0,
             settled: false,
         };
+        let ping = Ping {
+            seq: self.ms,
+            digests,
+        };
         let mut packet = Packet::new();
-        packet.push(
-            kind::PING,
-            &Ping {
-                seq: self.ms,
-                digests,
-            },
-        );
+        packet.push(kind::PING, &ping);
+        let datagram = packet.into_bytes();
+
         let from = self.peer.local_node().node_id;
-        self.core
-            .handle_datagram(&from, &packet.into_bytes(), at(self.ms));
+        self.core.handle_datagram(&from, &datagram, at(self.ms));
         drain(&mut self.core).len()
     }
 
@@ -147,6 +139,24 @@ impl Hub {
     }
 }
 
+fn new_core(number: usize) -> Protocol {
+    core_with(&format!("n{number:05}"), |config| {
+        let [.., high, low] = number.to_be_bytes();
+        config.address = ([10, 0, high, low], 7946).into();
+    })
+}
+
+/// Fires all timers that expire before measuring starts, and discards their outputs.
+fn run_startup_timers(core: &mut Protocol) {
+    let now = at(AGE_MS);
+    while let Some(deadline) = core.poll_timeout()
+        && deadline <= now.time
+    {
+        core.handle_timeout(now);
+        drain(core);
+    }
+}
+
 fn broadcast(core: &mut Protocol, state_type: &StateType, number: u64, value: Value, now_ms: u64) {
     // Reuse a thousand keys, so that the store does not grow.
     let key = format!("{:016x}", number % 1_000);
@@ -155,41 +165,43 @@ fn broadcast(core: &mut Protocol, state_type: &StateType, number: u64, value: Va
 }
 
 fn connect(a: &mut Protocol, b: &mut Protocol) {
-    let (from_a, from_b) = (a.introduction(None), b.introduction(None));
-    let (one, other) = (a.local_node(), b.local_node());
+    let from_a = a.introduction(None);
+    let from_b = b.introduction(None);
+    let node_a = a.local_node();
+    let node_b = b.local_node();
     let rtt = Duration::from_micros(500);
-    a.handle_connected(&other.node_id, &from_b, Some(other.address), rtt, at(0));
-    b.handle_connected(&one.node_id, &from_a, Some(one.address), rtt, at(0));
+
+    a.handle_connected(&node_b.node_id, &from_b, Some(node_b.address), rtt, at(0));
+    b.handle_connected(&node_a.node_id, &from_a, Some(node_a.address), rtt, at(0));
     drain(a);
 }
 
 /// The number of the hand-off in `message`, if there is one.
 fn number_of(message: &Bytes) -> Option<u64> {
-    let (_, body) = codec::parts(message)
-        .ok()?
-        .into_iter()
-        .find(|(part, _)| *part == kind::SPREAD)?;
-    let head: SpreadHead = codec::decode(&codec::head_and_rest(&body).ok()?.0).ok()?;
+    let parts = codec::parts(message).ok()?;
+    let (_, body) = parts.into_iter().find(|(part, _)| *part == kind::SPREAD)?;
+
+    let (encoded_head, _) = codec::head_and_rest(&body).ok()?;
+    let head: SpreadHead = codec::decode(&encoded_head).ok()?;
     Some(head.handoff)
 }
 
-/// The acknowledgement of each message that a core has just sent.
+/// Drains a core's outputs, and returns the recipient's acknowledgement of each hand-off.
 fn answers(core: &mut Protocol) -> Vec<(NodeId, Bytes)> {
-    let sent = drain(core).into_iter().filter_map(|output| match output {
-        Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
-            Some((to, number_of(&bytes)?))
-        }
-        _ => None,
-    });
-    let answer = |(from, number)| {
-        let mut packet = Packet::new();
-        packet.push(
-            kind::TOOK,
-            &Took {
-                handoffs: vec![number],
-            },
-        );
-        (from, packet.into_bytes())
+    drain(core).into_iter().filter_map(ack_for).collect()
+}
+
+fn ack_for(output: Output) -> Option<(NodeId, Bytes)> {
+    let (Output::Send { to, bytes } | Output::SendOnStream { to, bytes }) = output else {
+        return None;
     };
-    sent.map(answer).collect()
+
+    let number = number_of(&bytes)?;
+    Some((to, encode_ack(vec![number])))
+}
+
+fn encode_ack(handoffs: Vec<u64>) -> Bytes {
+    let mut packet = Packet::new();
+    packet.push(kind::TOOK, &Took { handoffs });
+    packet.into_bytes()
 }

@@ -33,7 +33,7 @@ pub struct Records {
     written: usize,
 }
 
-/// Records on their way from one store to another.
+/// Records in flight from one store to another.
 pub struct Batch(Vec<RecordBatch>);
 
 impl Records {
@@ -56,6 +56,7 @@ impl Records {
             index_key: (3, 4),
             signed: Signed::None,
         });
+
         Self {
             store,
             of: StateType::from("records"),
@@ -70,6 +71,8 @@ impl Records {
         for _ in 0..count {
             records.insert();
         }
+
+        // Empty the queue of unsent records.
         while records.store.take_unspread(ALL, now()).is_some() {}
         records
     }
@@ -82,18 +85,13 @@ impl Records {
 
     /// Writes the key with this number, which may exist.
     pub fn write(&mut self, number: usize) {
-        let (key, value) = (
-            format!("{number:016x}"),
-            codec::encode(&format!("{number:031x}")).into(),
-        );
-        self.store.put(
-            &self.of,
-            &key,
-            value,
-            Options::default(),
-            now(),
-            &mut Vec::new(),
-        );
+        let key = format!("{number:016x}");
+        let value = codec::encode(&format!("{number:031x}")).into();
+        let options = Options::default();
+        let mut effects = Vec::new();
+
+        self.store
+            .put(&self.of, &key, value, options, now(), &mut effects);
     }
 
     /// The store's version vector.
@@ -102,19 +100,20 @@ impl Records {
         Known(self.store.vector(&self.of))
     }
 
-    /// The records that a peer with this version vector lacks.
+    /// The records that a peer with this version vector is missing.
     #[must_use]
     pub fn delta(&self, remote: &Known) -> Batch {
-        Batch(self.store.delta(&self.of, &remote.0, ALL, now()).0)
+        let (batches, ..) = self.store.delta(&self.of, &remote.0, ALL, now());
+        Batch(batches)
     }
 
     /// Merges a batch, and returns how many of its records were accepted.
     pub fn apply(&mut self, batch: &Batch) -> u64 {
-        batch
-            .0
-            .iter()
-            .map(|batch| self.store.merge(batch, now(), &mut Vec::new()).accepted)
-            .sum()
+        let mut accepted = 0;
+        for records in &batch.0 {
+            accepted += self.store.merge(records, now(), &mut Vec::new()).accepted;
+        }
+        accepted
     }
 }
 
@@ -125,23 +124,11 @@ impl Batch {
     /// Splits the batch into batches of one record.
     #[must_use]
     pub fn one_by_one(self) -> Vec<Self> {
-        let records = self.0.into_iter().flat_map(|batch| {
-            let RecordBatch {
-                state_type,
-                source,
-                epoch,
-                records,
-                ..
-            } = batch;
-            records.into_iter().map(move |record| RecordBatch {
-                state_type: state_type.clone(),
-                source: source.clone(),
-                epoch,
-                records: vec![record],
-                carried: Vec::new(),
-            })
-        });
-        records.map(|batch| Self(vec![batch])).collect()
+        self.0
+            .into_iter()
+            .flat_map(single_record_batches)
+            .map(|batch| Self(vec![batch]))
+            .collect()
     }
 
     /// Encodes the records as a frame.
@@ -167,6 +154,24 @@ impl Batch {
             .map(|(_, body)| codec::decode(body).expect("a batch of records"));
         Self(batches.collect())
     }
+}
+
+fn single_record_batches(batch: RecordBatch) -> impl Iterator<Item = RecordBatch> {
+    let RecordBatch {
+        state_type,
+        source,
+        epoch,
+        records,
+        ..
+    } = batch;
+
+    records.into_iter().map(move |record| RecordBatch {
+        state_type: state_type.clone(),
+        source: source.clone(),
+        epoch,
+        records: vec![record],
+        carried: Vec::new(),
+    })
 }
 
 fn now() -> Now {

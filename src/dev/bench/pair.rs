@@ -26,6 +26,7 @@ impl Default for Pair {
     fn default() -> Self {
         let mut writer = core_with("writer", |_| ());
         let mut reader = core_with("reader", |_| ());
+
         writer.set_listeners(RecordListeners::new(|_| Heard {
             changes: false,
             records: false,
@@ -36,6 +37,7 @@ impl Default for Pair {
             records: true,
             map: false,
         }));
+
         Self {
             writer,
             reader,
@@ -47,7 +49,7 @@ impl Default for Pair {
 }
 
 impl Pair {
-    /// Prepares that many new records for `write`.
+    /// Prepares `count` new records for `write`.
     ///
     /// # Panics
     ///
@@ -57,20 +59,22 @@ impl Pair {
         let source = id("writer");
         let numbers = self.written..self.written + count;
         self.written += count;
-        let record = |number| SyncableState {
-            state_type: self.of.clone(),
-            key: format!("{number:016x}"),
-            value: Value::encode(&format!("{number:031x}")).expect("a short string"),
-            version: self.writer.next_version(now),
-            source_node: source.clone(),
-            timestamp: wall_time(now.wall_ms),
-            deleted: false,
-        };
-        numbers.map(record).collect()
+
+        numbers
+            .map(|number| SyncableState {
+                state_type: self.of.clone(),
+                key: format!("{number:016x}"),
+                value: Value::encode(&format!("{number:031x}")).expect("a short string"),
+                version: self.writer.next_version(now),
+                source_node: source.clone(),
+                timestamp: wall_time(now.wall_ms),
+                deleted: false,
+            })
+            .collect()
     }
 
-    /// Writes records, and spreads them if the cores are connected. Returns the number that the
-    /// reader holds.
+    /// Writes records, and disseminates them if the cores are connected. Returns the number of
+    /// records that the reader stores.
     ///
     /// # Panics
     ///
@@ -83,42 +87,56 @@ impl Pair {
     }
 
     /// Connects the cores, and lets them finish their push-pull. Returns the number of records that
-    /// the reader holds.
+    /// the reader stores.
     pub fn join(&mut self) -> u64 {
         let now = at(self.ms);
         let rtt = Duration::from_micros(500);
         let from_writer = self.writer.introduction(None);
         let from_reader = self.reader.introduction(None);
+
         self.writer
             .handle_connected(&id("reader"), &from_reader, from_reader.listen, rtt, now);
         self.reader
             .handle_connected(&id("writer"), &from_writer, None, rtt, now);
+
         self.settle()
     }
 
-    /// Passes outputs and runs timers until the writer has sent everything.
+    /// Forwards outputs and runs timers until the writer has sent everything. Returns the number of
+    /// records that the reader stores.
     fn settle(&mut self) -> u64 {
         loop {
             self.ms += 1;
             self.writer.handle_timeout(at(self.ms));
             self.reader.handle_timeout(at(self.ms));
-            while pass(&mut self.writer, &mut self.reader, self.ms)
-                | pass(&mut self.reader, &mut self.writer, self.ms)
-            {}
+            self.exchange_outputs();
+
             let (_, oldest_unsent) = self.writer.written_and_waiting();
             if oldest_unsent == u64::MAX {
                 return self.reader.counters().records_held;
             }
         }
     }
+
+    /// Forwards outputs in both directions until neither core has any.
+    fn exchange_outputs(&mut self) {
+        loop {
+            let writer_had_outputs = pass(&mut self.writer, &mut self.reader, self.ms);
+            let reader_had_outputs = pass(&mut self.reader, &mut self.writer, self.ms);
+            if !writer_had_outputs && !reader_had_outputs {
+                return;
+            }
+        }
+    }
 }
 
-/// Passes one core's outputs to the other. Returns whether there were any.
+/// Forwards one core's outputs to the other. Returns whether there were any.
 fn pass(from: &mut Protocol, to: &mut Protocol, now_ms: u64) -> bool {
     let sender = from.local_node().node_id;
     let receiver = to.local_node().node_id;
     let outputs = drain(from);
     let has_outputs = !outputs.is_empty();
+
     for output in outputs {
         let (stream, event) = match output {
             Output::Send { bytes, .. } | Output::SendOnStream { bytes, .. } => {
@@ -134,8 +152,10 @@ fn pass(from: &mut Protocol, to: &mut Protocol, now_ms: u64) -> bool {
             Output::Reset { stream } => (stream, StreamEvent::Lost),
             _ => continue,
         };
-        // A core numbers its own streams oddly and its peers' evenly.
+
+        // A core gives odd numbers to its own streams, and even numbers to those of its peers.
         to.handle_stream(&sender, StreamId(stream.0 ^ 1), event, at(now_ms));
     }
+
     has_outputs
 }

@@ -17,7 +17,7 @@ use tokio::{
 
 use super::{input::FuzzInput, node::CheckedCore};
 use crate::{
-    Options, StateType, Value,
+    NodeId, Options, StateType, Value,
     net::{FrameFault, decode_hello, read_frame},
     proto::{
         Now,
@@ -32,76 +32,107 @@ use crate::{
     },
 };
 
+/// The size of the length that precedes each frame, in bytes.
+const LEN_PREFIX_SIZE: usize = 4;
+
 /// Delivers a message twice, to cover duplicates.
 pub(super) fn message(bytes: &[u8]) {
     let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
+
     let mut node = settled();
-    let peer = id(["b", "c", "d", "stranger", "a"][usize::from(selector & 0x7f) % 5]);
+    let names = ["b", "c", "d", "stranger", "a"];
+    let peer = id(names[usize::from(selector & 0x7f) % names.len()]);
     let bytes = Bytes::copy_from_slice(bytes);
+
     for ms in [100, 150] {
         node.core.handle_message(&peer, &bytes, at(ms));
         node.settle();
     }
+
     run_on(&mut node, at(150));
 }
 
 /// Delivers the frames of an exchange in chunks of arbitrary length.
 pub(super) fn frames(bytes: &[u8]) {
-    let Some((cuts, bytes)) = bytes.split_first_chunk::<8>() else {
+    let Some((chunk_sizes, bytes)) = bytes.split_first_chunk::<8>() else {
         return;
     };
+
     let mut node = settled();
-    let (peer, stream) = (id("b"), StreamId(2));
+    let peer = id("b");
+    let stream = StreamId(2);
     let mut now = at(100);
     node.stream(&peer, stream, StreamEvent::Opened, now);
     node.settle();
-    let mut pieces = Pieces {
+
+    let mut reader = Pieces {
         bytes,
-        cuts: *cuts,
+        cuts: *chunk_sizes,
         next: 0,
         waits: false,
     };
-    let mut whole = 0;
-    let end = wait_for(async {
+    let timeout = Duration::from_secs(1);
+    let mut unread = bytes;
+    let last_event = wait_for(async {
         loop {
-            match read_frame(&mut pieces, Duration::from_secs(1), limits::FRAME_LEN_MAX).await {
-                Ok(Some(frame)) => {
-                    assert_eq!(
-                        &bytes[whole + 4..whole + 4 + frame.len()],
-                        &frame[..],
-                        "the frame differs from the input"
-                    );
-                    whole += 4 + frame.len();
-                    node.stream(&peer, stream, StreamEvent::Frame(frame), now);
-                    node.outputs();
-                    node.stream(&peer, stream, StreamEvent::Sent, now);
-                    node.outputs();
-                    now.time += Duration::from_millis(20);
-                    node.wake(now);
-                    node.settle();
-                }
+            let frame = match read_frame(&mut reader, timeout, limits::FRAME_LEN_MAX).await {
+                Ok(Some(frame)) => frame,
                 Ok(None) => break StreamEvent::Finished,
-                Err(FrameFault::Lost) => {
-                    let rest = &bytes[whole..];
-                    assert!(
-                        rest.len() < 4 || claimed(rest) > rest.len() - 4,
-                        "a whole frame was lost"
-                    );
+                Err(error) => {
+                    check_frame_error(&error, unread);
                     break StreamEvent::Lost;
                 }
-                Err(FrameFault::TooLarge(size)) => {
-                    assert!(size > limits::FRAME_LEN_MAX && size == claimed(&bytes[whole..]));
-                    break StreamEvent::Lost;
-                }
-                Err(fault) => panic!("{fault:?}, though nothing is slow"),
-            }
+            };
+
+            let (expected, rest) = unread[LEN_PREFIX_SIZE..].split_at(frame.len());
+            assert_eq!(expected, &frame[..], "the frame differs from the input");
+            unread = rest;
+
+            deliver_frame(&mut node, &peer, stream, frame, &mut now);
         }
     });
-    node.stream(&peer, stream, end, now);
+
+    node.stream(&peer, stream, last_event, now);
     node.settle();
+
     run_on(&mut node, now);
+}
+
+/// Checks that the `unread` bytes justify the error with which reading a frame has failed.
+fn check_frame_error(error: &FrameFault, unread: &[u8]) {
+    match error {
+        FrameFault::Lost => {
+            let is_truncated =
+                unread.len() < LEN_PREFIX_SIZE || claimed(unread) > unread.len() - LEN_PREFIX_SIZE;
+            assert!(is_truncated, "a whole frame was lost");
+        }
+        FrameFault::TooLarge(size) => {
+            assert!(*size > limits::FRAME_LEN_MAX);
+            assert_eq!(*size, claimed(unread));
+        }
+        _ => panic!("{error:?}, though nothing is slow"),
+    }
+}
+
+/// Delivers a frame, reports one frame of the core as sent, and advances `now`.
+fn deliver_frame(
+    node: &mut CheckedCore,
+    peer: &NodeId,
+    stream: StreamId,
+    frame: Bytes,
+    now: &mut Now,
+) {
+    node.stream(peer, stream, StreamEvent::Frame(frame), *now);
+    node.outputs();
+
+    node.stream(peer, stream, StreamEvent::Sent, *now);
+    node.outputs();
+
+    now.time += Duration::from_millis(20);
+    node.wake(*now);
+    node.settle();
 }
 
 /// Delivers an introduction: raw bytes, or a well-formed one with arbitrary fields.
@@ -109,42 +140,37 @@ pub(super) fn hello(bytes: &[u8]) {
     let Some((selector, rest)) = bytes.split_first() else {
         return;
     };
+
     let mut input = FuzzInput::new(rest);
     let introduction = if selector & 1 == 0 {
         let Ok(introduction) = decode_hello(rest) else {
             return;
         };
-        let encoded = codec::encode(&introduction);
-        assert!(
-            encoded.len() <= rest.len() + 16,
-            "{} bytes out of {}",
-            encoded.len(),
-            rest.len()
-        );
-        assert_eq!(
-            decode_hello(&encoded).ok().as_ref(),
-            Some(&introduction),
-            "no round trip"
-        );
+        check_hello_round_trip(&introduction, rest.len());
         introduction
     } else {
         let node_id = input.node();
         input.introduction(&node_id)
     };
+
     let mut node = settled();
     let now = at(100);
     let decision = node.core.judge(&introduction, now);
     if let Judgement::Refuse(_, reason) = &decision {
         assert!(!reason.is_empty());
     }
+
     // The transport never connects a refused peer, but the core must tolerate it.
     let peer = introduction.node_id.clone();
     if peer == id("a") {
-        return assert!(decision != Judgement::Admit, "it would let itself in");
+        assert!(decision != Judgement::Admit, "it would let itself in");
+        return;
     }
+
     let refusals_before = refused_claims(&node);
     node.connect(&peer, &introduction, now);
     node.settle();
+
     if decision == Judgement::Admit {
         let is_refusal_counted = refused_claims(&node) > refusals_before;
         assert!(
@@ -152,7 +178,20 @@ pub(super) fn hello(bytes: &[u8]) {
             "an admitted peer is no member, and no refusal was counted"
         );
     }
+
     run_on(&mut node, now);
+}
+
+fn check_hello_round_trip(introduction: &Introduction, input_len: usize) {
+    let encoded = codec::encode(introduction);
+    let encoded_len = encoded.len();
+    assert!(
+        encoded_len <= input_len + 16,
+        "{encoded_len} bytes out of {input_len}"
+    );
+
+    let decoded = decode_hello(&encoded).ok();
+    assert_eq!(decoded.as_ref(), Some(introduction), "no round trip");
 }
 
 /// Counts refused claims. A peer with such a claim may be admitted without becoming a member.
@@ -161,8 +200,8 @@ fn refused_claims(node: &CheckedCore) -> u64 {
     counters.claims_refused + counters.claims_forged + counters.members_refused + counters.malformed
 }
 
-/// A core with three peers, two of them connected, and three records, the last unacknowledged.
-/// Built only once.
+/// Returns a core with three peers, two of them connected, and three records, the last
+/// unacknowledged. The core is built once and then cloned.
 pub(super) fn settled() -> CheckedCore {
     static SETTLED: LazyLock<CheckedCore> = LazyLock::new(settle_one);
     SETTLED.clone()
@@ -172,37 +211,43 @@ fn settle_one() -> CheckedCore {
     let mut node = CheckedCore::new("a", |config| {
         config.push_pull_interval = Duration::from_secs(1);
     });
+
     for name in ["b", "c", "d"] {
         node.connect(&id(name), &introduction(name, 0), at(0));
     }
     node.disconnect(&id("d"), at(1));
-    let write = |node: &mut CheckedCore, state_type: &StateType, key: &str, ms| {
-        let value = Value::from_checked(Bytes::from_static(b"\x01"));
-        let written = node
-            .core
-            .broadcast(state_type, key, value, Options::default(), at(ms));
-        assert!(written.is_ok(), "{written:?}");
-    };
-    write(&mut node, &StateType::HEALTH, "k0", 2);
-    write(&mut node, &StateType::shared("routes"), "k0", 2);
+
+    write_record(&mut node, &StateType::HEALTH, "k0", at(2));
+    write_record(&mut node, &StateType::shared("routes"), "k0", at(2));
     for ms in 3..90 {
         node.wake(at(ms));
-        let mut packet = Packet::new();
-        packet.push(
-            kind::TOOK,
-            &Took {
-                handoffs: node.core.awaited().collect(),
-            },
-        );
-        let took = packet.into_bytes();
-        for name in ["b", "c", "d"] {
-            node.core.handle_message(&id(name), &took, at(ms));
-        }
+        acknowledge_handoffs(&mut node, at(ms));
         node.settle();
     }
-    write(&mut node, &StateType::shared("routes"), "k1", 90);
+
+    write_record(&mut node, &StateType::shared("routes"), "k1", at(90));
     node.settle();
     node
+}
+
+fn write_record(node: &mut CheckedCore, state_type: &StateType, key: &str, now: Now) {
+    let value = Value::from_checked(Bytes::from_static(b"\x01"));
+    let options = Options::default();
+
+    let result = node.core.broadcast(state_type, key, value, options, now);
+    assert!(result.is_ok(), "{result:?}");
+}
+
+/// Has every peer acknowledge all of the core's pending hand-offs.
+fn acknowledge_handoffs(node: &mut CheckedCore, now: Now) {
+    let handoffs = node.core.awaited().collect();
+    let mut packet = Packet::new();
+    packet.push(kind::TOOK, &Took { handoffs });
+    let ack = packet.into_bytes();
+
+    for name in ["b", "c", "d"] {
+        node.core.handle_message(&id(name), &ack, now);
+    }
 }
 
 /// The introduction of a peer with the core's own epoch.
@@ -222,6 +267,7 @@ pub(super) fn introduction(name: &str, incarnation: u64) -> Introduction {
         disabled: Vec::new(),
         signed: Signed::None,
     };
+
     Introduction {
         versions: (1, 1),
         cluster: "edge".into(),
@@ -237,39 +283,46 @@ pub(super) fn introduction(name: &str, incarnation: u64) -> Introduction {
 
 /// Advances time, first timer by timer and then in one jump, and checks that the node still works.
 fn run_on(node: &mut CheckedCore, now: Now) {
-    let later = |ms| Now {
+    node.walk(now, later(now, 250), drop);
+
+    let end = later(now, 2_000);
+    node.wake(end);
+    check_writable(node, end);
+}
+
+fn later(now: Now, ms: u64) -> Now {
+    Now {
         time: now.time + Duration::from_millis(ms),
         wall_ms: now.wall_ms + ms,
-    };
-    node.walk(now, later(250), drop);
-    node.wake(later(2_000));
-    check_writable(node, later(2_000));
+    }
 }
 
 /// Checks that the node can still write and read a record.
 pub(super) fn check_writable(node: &mut CheckedCore, now: Now) {
-    let (state_type, value) = (
-        StateType::shared("still"),
-        Value::from_checked(Bytes::from_static(b"\x01")),
-    );
+    let state_type = StateType::shared("still");
+    let value = Value::from_checked(Bytes::from_static(b"\x01"));
+
     let result = node
         .core
         .broadcast(&state_type, "here", value, Options::default(), now);
     let stored = node.core.get(&state_type, "here");
     assert_eq!(result.ok(), stored, "what was written is not there");
+
     node.settle();
 }
 
+/// The length that a frame's prefix declares, or 0 if the prefix is incomplete.
 fn claimed(frame: &[u8]) -> usize {
     frame
         .first_chunk()
         .map_or(0, |size| u32::from_be_bytes(*size) as usize)
 }
 
-/// Bytes that arrive in pieces.
+/// A reader that returns its bytes in chunks of varying length.
 struct Pieces<'a> {
     bytes: &'a [u8],
-    /// The length of each piece minus one, used cyclically.
+    /// The length of each chunk minus one, used cyclically. From `0xf0` on, the chunk is also
+    /// preceded by a `Pending`.
     cuts: [u8; 8],
     next: usize,
     /// Whether the last poll returned `Pending`.
@@ -283,12 +336,15 @@ impl AsyncRead for Pieces<'_> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<std::io::Result<()>> {
         let chunk_size = self.cuts[self.next % self.cuts.len()];
-        if chunk_size >= 0xf0 && !std::mem::replace(&mut self.waits, true) {
+        if chunk_size >= 0xf0 && !self.waits {
+            self.waits = true;
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         self.waits = false;
         self.next += 1;
+
         let len = (usize::from(chunk_size) + 1)
             .min(self.bytes.len())
             .min(buffer.remaining());
@@ -303,13 +359,13 @@ fn wait_for<T>(future: impl Future<Output = T>) -> T {
     thread_local! {
         static RUNTIME: OnceCell<Runtime> = const { OnceCell::new() };
     }
-    RUNTIME.with(|runtime| {
-        let runtime = runtime.get_or_init(|| {
-            Builder::new_current_thread()
-                .enable_time()
-                .build()
-                .expect("a runtime without sockets")
-        });
-        runtime.block_on(future)
-    })
+
+    RUNTIME.with(|runtime| runtime.get_or_init(new_runtime).block_on(future))
+}
+
+fn new_runtime() -> Runtime {
+    Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .expect("a runtime without sockets")
 }

@@ -5,20 +5,23 @@ use std::{fs, path::PathBuf};
 use super::{Mutator, TARGETS, seeds, target};
 use crate::dev::cases;
 
-/// The largest corpus that the repository may carry, in bytes.
+/// The largest corpus that the repository may contain, in bytes.
 const CORPUS_MAX: usize = 800 * 1024;
 
+/// Reads the inputs in `fuzz/<folder>/<target>`, in the order of their paths.
 fn kept(folder: &str, target: &str) -> Vec<(PathBuf, Vec<u8>)> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("fuzz")
         .join(folder)
         .join(target);
+
     let mut paths: Vec<_> = fs::read_dir(folder)
         .into_iter()
         .flatten()
         .map(|entry| entry.unwrap().path())
         .collect();
     paths.sort();
+
     paths
         .into_iter()
         .map(|path| (path.clone(), fs::read(path).unwrap()))
@@ -39,7 +42,7 @@ impl Drop for Naming<'_> {
 fn replay(folder: &str) {
     for (name, target) in TARGETS {
         for (path, input) in kept(folder, name) {
-            let _naming = Naming(&path);
+            let _guard = Naming(&path);
             target(&input);
         }
     }
@@ -63,6 +66,7 @@ fn every_target_has_inputs_and_they_stay_small() {
         assert!(inputs.len() >= 3, "{name} has {} inputs", inputs.len());
         total_bytes += inputs.iter().map(|(_, input)| input.len()).sum::<usize>();
     }
+
     assert!(
         total_bytes < CORPUS_MAX,
         "{total_bytes} bytes are kept: minimise them as fuzz/README.md says"
@@ -77,10 +81,13 @@ mod slow {
         for (name, target) in TARGETS {
             let seeds = seeds(name);
             assert!(seeds.len() >= 3, "{name}");
-            for seed in seeds.iter().step_by(if cases::all() { 1 } else { 4 }) {
+
+            let step = if cases::all() { 1 } else { 4 };
+            for seed in seeds.iter().step_by(step) {
                 target(seed);
             }
         }
+
         assert!(target("nothing").is_none());
     }
 

@@ -15,6 +15,7 @@ pub(super) fn direct(input: &[u8]) {
         assert!((1..=CHANNEL_LEN_MAX).contains(&head.channel.len()));
         assert!(!head.channel.contains(char::is_control));
     }
+
     if let Some(status) = input.first() {
         let outcome = Outcome::decode(*status);
         assert!(outcome as u8 == *status || outcome == Outcome::Unknown);

@@ -1,4 +1,5 @@
-//! The fuzz target for all that enrolment parses: an issuer's request, its answer, and a token.
+//! The fuzz target for everything that enrolment parses: a request to an issuer, its answer, and a
+//! token.
 
 use rcgen::{CertificateParams, KeyPair, PublicKeyData as _};
 
@@ -15,41 +16,38 @@ use crate::{
 /// that errors stay short.
 pub(super) fn enrol(input: &[u8]) {
     if let Ok(request) = decode::<EnrolRequest>(input) {
-        assert_eq!(
-            decode::<EnrolRequest>(&encode(&request)).ok().as_ref(),
-            Some(&request)
-        );
-        if let Ok(key) = requested_key(&request.csr) {
-            assert!(
-                request
-                    .csr
-                    .windows(key.der_bytes().len())
-                    .any(|part| part == key.der_bytes())
-            );
-        }
+        check_request(&request);
     }
+
     if let Ok(answer) = decode::<EnrolAnswer>(input) {
-        assert!(
-            decode::<EnrolAnswer>(&encode(&answer)).is_ok_and(|again| again.chain == answer.chain)
-        );
+        let decoded = decode::<EnrolAnswer>(&encode(&answer));
+        assert!(decoded.is_ok_and(|decoded| decoded.chain == answer.chain));
     }
-    // The checksum would keep a fuzzer from the payload.
-    for token in [Token::parse(input, "token"), Token::decode(input, "token")] {
-        match token {
+
+    // `parse` verifies a checksum, which would keep a fuzzer from reaching the payload.
+    for result in [Token::parse(input, "token"), Token::decode(input, "token")] {
+        match result {
             Ok(token) => {
-                assert!(
-                    token
-                        .reveal()
-                        .parse::<Token>()
-                        .is_ok_and(|again| again.info() == token.info())
-                );
+                let reparsed = token.reveal().parse::<Token>();
+                assert!(reparsed.is_ok_and(|reparsed| reparsed.info() == token.info()));
             }
             Err(error) => assert!(error.to_string().len() < 400, "{error}"),
         }
     }
 }
 
-/// Requests, answers, and the shapes of a token. None has a private key.
+fn check_request(request: &EnrolRequest) {
+    let decoded = decode::<EnrolRequest>(&encode(request)).ok();
+    assert_eq!(decoded.as_ref(), Some(request));
+
+    if let Ok(key) = requested_key(&request.csr) {
+        let key_der = key.der_bytes();
+        let mut windows = request.csr.windows(key_der.len());
+        assert!(windows.any(|window| window == key_der));
+    }
+}
+
+/// Seed inputs: requests, answers, and the shapes of a token. None has a private key.
 pub(super) fn inputs() -> Vec<Vec<u8>> {
     let key = KeyPair::generate().expect("the system has randomness");
     let csr = CertificateParams::default()
@@ -57,18 +55,21 @@ pub(super) fn inputs() -> Vec<Vec<u8>> {
         .expect("the key signs")
         .der()
         .to_vec();
-    let granted = EnrolAnswer {
+
+    let request = EnrolRequest {
+        csr: csr.into(),
+        is_trial: false,
+    };
+    let answer = EnrolAnswer {
         chain: vec!["leaf".into()],
         seeds: vec![([10, 0, 0, 1], 7946).into()],
         ..EnrolAnswer::default()
     };
+
     vec![
-        encode(&EnrolRequest {
-            csr: csr.into(),
-            is_trial: false,
-        }),
+        encode(&request),
         encode(&EnrolRequest::default()),
-        encode(&granted),
+        encode(&answer),
         b"phalanx-token-1.lMQAxACQkA.00000000\n".into(),
         b"\x94\xc4\x010\xc4\x010\x91\xc4\x01p\x91\xa3a:1".into(),
     ]

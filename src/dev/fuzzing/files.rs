@@ -9,7 +9,7 @@ use crate::{
     identity::{Policy, Role, SpiffeName, Trust, armour, armour_key, unix_time},
 };
 
-/// The longest error text. One that grew with its input would flood a log.
+/// The maximum length of an error message. A message that grew with its input would flood a log.
 const ERROR_LEN_MAX: usize = 64 * 1024;
 
 /// Parses a TOML file, or environment variables with one per line.
@@ -17,6 +17,7 @@ pub(super) fn config(bytes: &[u8]) {
     let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
+
     let text = String::from_utf8_lossy(bytes);
     let parsed = if selector & 1 == 0 {
         Config::from_toml(&text)
@@ -31,14 +32,15 @@ pub(super) fn config(bytes: &[u8]) {
         Ok(config) => config,
         Err(error) => return check_error(&error),
     };
+
     // The input may name any path, and no file must be read.
     config.tls = crate::TlsConfig::default();
     config.enabled = false;
+
     match config.check() {
         Ok(checked) => {
-            assert!(
-                config.ping_timeout < config.ping_interval && !config.gossip_interval.is_zero()
-            );
+            assert!(config.ping_timeout < config.ping_interval);
+            assert!(!config.gossip_interval.is_zero());
             assert!(config.tombstone_ttl <= Duration::from_secs(31_536_000));
             assert!(checked.seeds.len() <= config.seeds.len());
         }
@@ -51,39 +53,44 @@ pub(super) fn pem(bytes: &[u8]) {
     let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
+
     match selector % 4 {
-        0 => {
-            let text = String::from_utf8_lossy(bytes);
-            let filled = filled(&text);
-            let mut parts = filled.split('\x1c').map(str::as_bytes);
-            let mut part = || parts.next().unwrap_or_default();
-            assembled(part(), part(), part());
+        0 => check_pem_files(bytes),
+        1 => {
+            let ca = armoured("CERTIFICATE", bytes);
+            assembled(&ca, &text_of("@CERT@"), &text_of("@KEY@"));
         }
-        1 => assembled(
-            &armoured("CERTIFICATE", bytes),
-            &text_of("@CERT@"),
-            &text_of("@KEY@"),
-        ),
-        2 => assembled(
-            &text_of("@CA@"),
-            &armoured("CERTIFICATE", bytes),
-            &text_of("@KEY@"),
-        ),
+        2 => {
+            let cert = armoured("CERTIFICATE", bytes);
+            assembled(&text_of("@CA@"), &cert, &text_of("@KEY@"));
+        }
         _ => verify_chain(bytes),
     }
 }
 
+/// Loads an identity from three files, which the ASCII file separator divides in `bytes`.
+fn check_pem_files(bytes: &[u8]) {
+    let text = filled(&String::from_utf8_lossy(bytes));
+    let mut files = text.split('\x1c').map(str::as_bytes);
+
+    let ca = files.next().unwrap_or_default();
+    let cert = files.next().unwrap_or_default();
+    let key = files.next().unwrap_or_default();
+    assembled(ca, cert, key);
+}
+
 fn assembled(ca: &[u8], cert: &[u8], key: &[u8]) {
-    match Identity::from_pem(ca, cert, key) {
-        Ok(identity) => {
-            let name =
-                SpiffeName::from_certificate(&identity.chain()[0]).expect("it was read before");
-            assert_eq!(identity.cluster_name(), name.cluster);
-            if let Err(error) = identity.check_usable(Policy::default(), OWN.now()) {
-                check_error(&error);
-            }
-        }
-        Err(error) => check_error(&error),
+    let identity = match Identity::from_pem(ca, cert, key) {
+        Ok(identity) => identity,
+        Err(error) => return check_error(&error),
+    };
+
+    let leaf = &identity.chain()[0];
+    let name = SpiffeName::from_certificate(leaf).expect("it was read before");
+    assert_eq!(identity.cluster_name(), name.cluster);
+
+    if let Err(error) = identity.check_usable(Policy::default(), OWN.now()) {
+        check_error(&error);
     }
 }
 
@@ -92,21 +99,21 @@ fn assembled(ca: &[u8], cert: &[u8], key: &[u8]) {
 fn verify_chain(bytes: &[u8]) {
     let mut chain = Vec::new();
     let mut rest = bytes;
-    while let Some((len, after)) = rest.split_first_chunk::<2>() {
-        let (certificate, after) =
-            after.split_at(usize::from(u16::from_be_bytes(*len)).min(after.len()));
+    while let Some((prefix, after_prefix)) = rest.split_first_chunk::<2>() {
+        let len = usize::from(u16::from_be_bytes(*prefix)).min(after_prefix.len());
+        let (certificate, after_certificate) = after_prefix.split_at(len);
         chain.push(CertificateDer::from(certificate));
-        rest = after;
+        rest = after_certificate;
     }
+
+    let fixture_leaf = &OWN.identity.chain()[0];
     for role in [Role::Dialler, Role::Dialled] {
         match OWN.trust.judge(&chain, role, unix_time(OWN.now())) {
-            Ok(_) => assert!(
-                chain.contains(&OWN.identity.chain()[0]),
-                "a stranger got in"
-            ),
+            Ok(_) => assert!(chain.contains(fixture_leaf), "a stranger got in"),
             Err(rejection) => assert!(rejection.reason.len() <= ERROR_LEN_MAX),
         }
     }
+
     if let Some(Ok(name)) = chain.first().map(SpiffeName::from_certificate) {
         assert_eq!(SpiffeName::parse(&name.to_string()), Ok(name));
     }
@@ -117,24 +124,24 @@ pub(super) fn crl(bytes: &[u8]) {
     let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
+
     let pem = match selector % 2 {
         0 => filled(&String::from_utf8_lossy(bytes)).into_bytes(),
         _ => armoured("X509 CRL", bytes),
     };
-    match OWN.identity.clone().with_crl_pem(&pem) {
-        Ok(identity) => {
-            // Lists of other issuers are ignored.
-            assert!(identity.lists().len() <= 1, "one list of one authority");
-            assert!(
-                Trust::new(&identity, Policy::default()).is_ok(),
-                "a list that was taken cannot be used"
-            );
-            // Loading a list again changes nothing.
-            let reloaded = identity.clone().with_crl_pem(&pem);
-            assert!(reloaded.is_ok_and(|again| again.crls() == identity.crls()));
-        }
-        Err(error) => check_error(&error),
-    }
+    let identity = match OWN.identity.clone().with_crl_pem(&pem) {
+        Ok(identity) => identity,
+        Err(error) => return check_error(&error),
+    };
+
+    // Lists of other issuers are ignored.
+    assert!(identity.lists().len() <= 1, "one list of one authority");
+    let trust = Trust::new(&identity, Policy::default());
+    assert!(trust.is_ok(), "a list that was taken cannot be used");
+
+    // Loading a list again changes nothing.
+    let reloaded = identity.clone().with_crl_pem(&pem);
+    assert!(reloaded.is_ok_and(|reloaded| reloaded.crls() == identity.crls()));
 }
 
 /// Parses a SPIFFE name, from text or from a certificate.
@@ -142,12 +149,15 @@ pub(super) fn spiffe(bytes: &[u8]) {
     let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
+
     if selector & 1 == 1 {
-        return match SpiffeName::from_certificate(&CertificateDer::from(bytes)) {
+        match SpiffeName::from_certificate(&CertificateDer::from(bytes)) {
             Ok(name) => assert_eq!(SpiffeName::parse(&name.to_string()), Ok(name)),
             Err(reason) => is_one_line(&reason),
-        };
+        }
+        return;
     }
+
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
     };
@@ -159,19 +169,16 @@ pub(super) fn spiffe(bytes: &[u8]) {
 
 /// Checks an error that quotes untrusted text: at most 80 characters, each escaped to at most ten.
 fn is_one_line(reason: &str) {
-    assert!(
-        reason.len() < 1_000 && !reason.contains(char::is_control),
-        "{reason:?}"
-    );
+    assert!(reason.len() < 1_000, "{reason:?}");
+    assert!(!reason.contains(char::is_control), "{reason:?}");
 }
 
 /// Checks that an error's text is neither empty nor too long.
 fn check_error(error: &Error) {
-    let text = error.to_string();
+    let len = error.to_string().len();
     assert!(
-        !text.is_empty() && text.len() <= ERROR_LEN_MAX,
-        "an error of {} bytes",
-        text.len()
+        (1..=ERROR_LEN_MAX).contains(&len),
+        "an error of {len} bytes"
     );
 }
 
@@ -181,11 +188,8 @@ fn filled(text: &str) -> String {
     let mut expanded = text.to_owned();
     for placeholder in ["@CA@", "@CERT@", "@KEY@", "@CRL@"] {
         if expanded.contains(placeholder) {
-            expanded = expanded.replacen(
-                placeholder,
-                &String::from_utf8_lossy(&text_of(placeholder)),
-                2,
-            );
+            let contents = text_of(placeholder);
+            expanded = expanded.replacen(placeholder, &String::from_utf8_lossy(&contents), 2);
         }
     }
     expanded
@@ -227,21 +231,21 @@ impl Own {
 fn own() -> Result<Own, Error> {
     let authority = Authority::generate("edge")?;
     let identity = authority.issue(&NodeId::new("a")?)?;
-    authority.revoke(&authority.issue(&NodeId::new("lost")?)?)?;
+    let revoked_identity = authority.issue(&NodeId::new("lost")?)?;
+    authority.revoke(&revoked_identity)?;
+
     let cert = identity
         .chain()
         .iter()
         .flat_map(|der| armoured("CERTIFICATE", der))
         .collect();
+    let key = identity.secret().map(armour_key).unwrap_or_default();
+
     Ok(Own {
         trust: Trust::new(&identity, Policy::default())?,
         ca: authority.ca_pem(),
         cert,
-        key: identity
-            .secret()
-            .map(armour_key)
-            .unwrap_or_default()
-            .into_bytes(),
+        key: key.into_bytes(),
         crl: authority.crl_pem(),
         identity,
     })

@@ -44,16 +44,19 @@ pub const TARGETS: [(&str, Target); 12] = [
     ("enrol", enrol::enrol),
 ];
 
-/// The target of that name. `const`, so that a program which names one holds no code of the others.
+/// Returns the target with this name. The function is `const`, so that a binary which names one
+/// target contains no code of the others.
 #[must_use]
 pub const fn target(name: &str) -> Option<Target> {
     let mut index = 0;
     while index < TARGETS.len() {
-        if is_same(TARGETS[index].0.as_bytes(), name.as_bytes()) {
-            return Some(TARGETS[index].1);
+        let (target_name, target) = TARGETS[index];
+        if is_same(target_name.as_bytes(), name.as_bytes()) {
+            return Some(target);
         }
         index += 1;
     }
+
     None
 }
 
@@ -63,5 +66,6 @@ const fn is_same(a: &[u8], b: &[u8]) -> bool {
     while index < a.len() && index < b.len() && a[index] == b[index] {
         index += 1;
     }
+
     index == a.len() && index == b.len()
 }

@@ -3,8 +3,9 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::{TARGETS, Target};
+use crate::util::sync::panic_message;
 
-/// The longest input that is made.
+/// The maximum length of a generated input.
 const LEN_MAX: usize = 4_096;
 /// Tokens to insert: headers with excessive lengths, and extreme numbers.
 const WORDS: [&[u8]; 10] = [
@@ -46,13 +47,14 @@ impl Mutator {
             .iter()
             .map(|(name, target)| (*name, *target, load_corpus(name)))
             .collect();
+
         Self {
             rng: fastrand::Rng::with_seed(seed),
             corpora,
         }
     }
 
-    /// Runs the target with that number on `times` inputs.
+    /// Runs the target at index `target` on `times` inputs.
     ///
     /// # Errors
     /// The first input on which it panics.
@@ -60,57 +62,76 @@ impl Mutator {
         let Some((name, run, corpus)) = self.corpora.get(target) else {
             return Ok(());
         };
+
         for _ in 0..times {
             let input = mutated(&mut self.rng, corpus);
-            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&input))) {
-                let text = panic.downcast_ref::<String>().cloned();
-                let text = text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
+            let result = catch_unwind(AssertUnwindSafe(|| run(&input)));
+            if let Err(payload) = result {
                 return Err(Fault {
                     target: name,
                     input,
-                    message: text.unwrap_or_default(),
+                    message: panic_message(&*payload),
                 });
             }
         }
+
         Ok(())
     }
 }
 
+/// Picks an input from the corpus, and applies one to six mutations to it.
 fn mutated(rng: &mut fastrand::Rng, corpus: &[Vec<u8>]) -> Vec<u8> {
     let mut input = rng.choice(corpus).cloned().unwrap_or_default();
     for _ in 0..rng.usize(1..=6) {
-        let at = rng.usize(..=input.len());
-        match rng.u8(..9) {
-            0 if at < input.len() => input[at] = rng.u8(..),
-            1 if at < input.len() => input[at] ^= 1 << rng.u8(..8),
-            2 if at < input.len() => {
-                input[at] = input[at].wrapping_add(rng.u8(..3)).wrapping_sub(1);
-            }
-            3 => input.truncate(at.max(input.len() / 2)),
-            4 => {
-                let end = (at + rng.usize(..16)).min(input.len());
-                input.drain(at..end);
-            }
-            5 => {
-                let word = WORDS[rng.usize(..WORDS.len())];
-                input.splice(at..at, word.iter().copied());
-            }
-            6 => {
-                let noise: Vec<u8> = (0..rng.usize(1..24)).map(|_| rng.u8(..)).collect();
-                input.splice(at..at, noise);
-            }
-            7 => {
-                let end = (at + rng.usize(..64)).min(input.len());
-                input.extend_from_within(at..end);
-            }
-            _ => {
-                let other = rng.choice(corpus).cloned().unwrap_or_default();
-                let from = rng.usize(..=other.len());
-                input.truncate(at);
-                input.extend(&other[from..]);
-            }
-        }
+        mutate(&mut input, rng, corpus);
     }
+
     input.truncate(LEN_MAX);
     input
+}
+
+fn mutate(input: &mut Vec<u8>, rng: &mut fastrand::Rng, corpus: &[Vec<u8>]) {
+    let offset = rng.usize(..=input.len());
+    let is_within_input = offset < input.len();
+
+    match rng.u8(..9) {
+        // Replace a byte, flip a bit, or change a byte by at most one.
+        0 if is_within_input => input[offset] = rng.u8(..),
+        1 if is_within_input => input[offset] ^= 1 << rng.u8(..8),
+        2 if is_within_input => {
+            input[offset] = input[offset].wrapping_add(rng.u8(..3)).wrapping_sub(1);
+        }
+
+        // Remove the end, or a short range.
+        3 => input.truncate(offset.max(input.len() / 2)),
+        4 => {
+            let end = (offset + rng.usize(..16)).min(input.len());
+            input.drain(offset..end);
+        }
+
+        // Insert a token or random bytes.
+        5 => {
+            let token = WORDS[rng.usize(..WORDS.len())];
+            input.splice(offset..offset, token.iter().copied());
+        }
+        6 => {
+            let len = rng.usize(1..24);
+            let noise: Vec<u8> = (0..len).map(|_| rng.u8(..)).collect();
+            input.splice(offset..offset, noise);
+        }
+
+        // Append a copy of a range.
+        7 => {
+            let end = (offset + rng.usize(..64)).min(input.len());
+            input.extend_from_within(offset..end);
+        }
+
+        // Replace the end with that of another input.
+        _ => {
+            let other_input = rng.choice(corpus).cloned().unwrap_or_default();
+            let start = rng.usize(..=other_input.len());
+            input.truncate(offset);
+            input.extend(&other_input[start..]);
+        }
+    }
 }

@@ -6,6 +6,8 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
+
 use crate::{
     ClusterEvent, EventKind, NodeId, NodeStatus,
     proto::{
@@ -15,15 +17,15 @@ use crate::{
     wire::{CloseCode, StreamEvent, StreamId, codec, hello::Introduction, limits},
 };
 
-/// Outputs of one input before it counts as a loop: a frame full of the smallest records gives some
-/// 50,000.
+/// The maximum number of outputs for one input. More count as a loop: a frame full of the smallest
+/// records produces about 50,000.
 const OUTPUTS_MAX: usize = 100_000;
-/// Frames that may be queued on one stream. The transport ends the stream beyond this.
+/// The maximum number of frames queued on one stream. The transport ends the stream beyond this.
 const FRAMES_WAITING_MAX: usize = 32;
-/// Timers that may be due one after another within one step of time.
+/// The maximum number of timers that fire one by one within one step of time.
 const TIMERS_MAX: usize = 64;
 
-/// A stream as its host knows it.
+/// The state of a stream, as the transport would track it.
 #[derive(Clone, Debug, Default)]
 struct Stream {
     waiting: usize,
@@ -37,11 +39,13 @@ pub(super) struct CheckedCore {
     me: NodeId,
     /// Each member's epoch and incarnation, in the table's order.
     lives: Vec<(NodeId, (u64, u64))>,
+    /// Each member's status, according to the events so far.
     paths: BTreeMap<NodeId, NodeStatus>,
     streams: BTreeMap<StreamId, Stream>,
     last_opened: u64,
     /// The wall clock when timers last fired.
     wall_ms: u64,
+    /// The confirmations that were requested and have not been reported yet.
     tickets: BTreeSet<u64>,
     synced: bool,
     pub(super) left: bool,
@@ -72,11 +76,13 @@ impl CheckedCore {
             (StreamEvent::Lost, _) => _ = self.streams.remove(&stream),
             _ => {}
         }
+
         self.core.handle_stream(peer, stream, event, now);
     }
 
     pub(super) fn connect(&mut self, peer: &NodeId, introduction: &Introduction, now: Now) {
-        let (remote, rtt) = (([10, 0, 0, 9], 7_000).into(), Duration::from_micros(500));
+        let remote = ([10, 0, 0, 9], 7_000).into();
+        let rtt = Duration::from_micros(500);
         self.core
             .handle_connected(peer, introduction, Some(remote), rtt, now);
     }
@@ -96,31 +102,37 @@ impl CheckedCore {
         self.tickets.insert(ticket);
     }
 
-    /// Advances time to `until`, firing timers on the way and passing their outputs to `each`.
+    /// Advances time to `until`, firing timers on the way and passing their outputs to
+    /// `on_outputs`.
     pub(super) fn walk(&mut self, now: Now, until: Now, mut on_outputs: impl FnMut(Vec<Output>)) {
-        let mut at = now;
         // A node without peers does nothing in between.
         let steps = if self.lives.len() > 1 { TIMERS_MAX } else { 0 };
+
+        let mut current = now;
         for _ in 0..steps {
-            let Some(due) = self.core.poll_timeout().filter(|due| *due <= until.time) else {
+            let next_timer = self.core.poll_timeout();
+            let Some(deadline) = next_timer.filter(|deadline| *deadline <= until.time) else {
                 break;
             };
-            at.time = at.time.max(due);
-            self.wake(at);
+
+            current.time = current.time.max(deadline);
+            self.wake(current);
             on_outputs(self.outputs());
         }
+
         self.wake(until);
         on_outputs(self.outputs());
     }
 
-    /// Fires the due timers.
+    /// Fires the expired timers, and checks that none remains.
     pub(super) fn wake(&mut self, now: Now) {
         self.wall_ms = now.wall_ms;
         self.core.handle_timeout(now);
-        let due = self.core.poll_timeout();
+
+        let next_timer = self.core.poll_timeout();
         assert!(
-            due.is_none_or(|due| due > now.time),
-            "a timer of {due:?} is still due at {now:?}"
+            next_timer.is_none_or(|deadline| deadline > now.time),
+            "a timer of {next_timer:?} is still due at {now:?}"
         );
     }
 
@@ -134,58 +146,53 @@ impl CheckedCore {
     /// Drains and checks the core's outputs. Cheaper than `settle`.
     pub(super) fn outputs(&mut self) -> Vec<Output> {
         let outputs = drain(&mut self.core);
-        assert!(
-            outputs.len() <= OUTPUTS_MAX,
-            "{} outputs of one input: a loop",
-            outputs.len()
-        );
+        let count = outputs.len();
+        assert!(count <= OUTPUTS_MAX, "{count} outputs of one input: a loop");
+
         for output in &outputs {
             self.see(output);
         }
         self.see_incarnations();
+
         outputs
     }
 
     /// Checks that no member's epoch and incarnation decrease. This is the hottest check, so it
     /// copies only new members.
     fn see_incarnations(&mut self) {
-        let mut at = 0;
-        for (id, life) in self.core.lives() {
-            let gone = self.lives[at..]
+        // Both lists are sorted by id, so one pass merges them.
+        let mut index = 0;
+        for (id, current) in self.core.lives() {
+            let removed_count = self.lives[index..]
                 .iter()
-                .take_while(|(known, _)| known < id)
+                .take_while(|(stored_id, _)| stored_id < id)
                 .count();
-            self.lives.drain(at..at + gone);
-            match self.lives.get_mut(at) {
-                Some((known, before)) if known == id => {
+            self.lives.drain(index..index + removed_count);
+
+            match self.lives.get_mut(index) {
+                Some((stored_id, previous)) if stored_id == id => {
                     // An epoch that is over a day ahead of the clock is abandoned.
-                    let is_corrected = self.wall_ms.saturating_add(AHEAD_MAX_MS) < before.0;
+                    let (previous_epoch, _) = *previous;
+                    let is_corrected = self.wall_ms.saturating_add(AHEAD_MAX_MS) < previous_epoch;
                     assert!(
-                        life >= *before || is_corrected,
-                        "{id} went back from {before:?} to {life:?}"
+                        current >= *previous || is_corrected,
+                        "{id} went back from {previous:?} to {current:?}"
                     );
-                    *before = life;
+                    *previous = current;
                 }
-                _ => self.lives.insert(at, (id.clone(), life)),
+                _ => self.lives.insert(index, (id.clone(), current)),
             }
-            at += 1;
+            index += 1;
         }
-        self.lives.truncate(at);
+
+        self.lives.truncate(index);
     }
 
     fn see(&mut self, output: &Output) {
         match output {
             Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
                 assert_ne!(*to, self.me, "a message to itself");
-                assert!(
-                    bytes.len() <= limits::FRAME_LEN_MAX,
-                    "a message of {} bytes",
-                    bytes.len()
-                );
-                assert!(
-                    codec::parts(bytes).is_ok_and(|parts| !parts.is_empty()),
-                    "malformed message: {bytes:?}"
-                );
+                check_message(bytes);
             }
             Output::Dial { to, .. }
             | Output::Redial { to, .. }
@@ -194,42 +201,9 @@ impl CheckedCore {
             | Output::ProbePort { of: to, .. } => {
                 assert_ne!(*to, self.me, "it dials itself");
             }
-            Output::OpenStream { stream, .. } => {
-                assert!(
-                    stream.0 % 2 == 1 && stream.0 > self.last_opened,
-                    "{stream:?} was used before"
-                );
-                self.last_opened = stream.0;
-                self.streams.insert(*stream, Stream::default());
-            }
-            Output::Frame { stream, bytes } => {
-                assert!(
-                    bytes.len() <= limits::FRAME_LEN_MAX,
-                    "a frame of {} bytes",
-                    bytes.len()
-                );
-                assert!(codec::parts(bytes).is_ok(), "malformed frame: {bytes:?}");
-                let stream = self
-                    .streams
-                    .get_mut(stream)
-                    .expect("a frame of a stream that is there");
-                assert!(!stream.finished, "a frame after the last");
-                stream.waiting += 1;
-                assert!(
-                    stream.waiting <= FRAMES_WAITING_MAX,
-                    "the transport would end the stream"
-                );
-            }
-            Output::Finish { stream } => {
-                let stream = self
-                    .streams
-                    .get_mut(stream)
-                    .expect("an end of a stream that is there");
-                assert!(
-                    !std::mem::replace(&mut stream.finished, true),
-                    "it ends twice"
-                );
-            }
+            Output::OpenStream { stream, .. } => self.check_open(*stream),
+            Output::Frame { stream, bytes } => self.check_frame(*stream, bytes),
+            Output::Finish { stream } => self.check_finish(*stream),
             Output::Reset { stream } => _ = self.streams.remove(stream),
             Output::Event(event) => self.see_event(event),
             Output::Apply(delivery) => {
@@ -238,15 +212,20 @@ impl CheckedCore {
                 }
             }
             Output::Confirmed { ticket, .. } => {
+                let was_pending = self.tickets.remove(ticket);
                 assert!(
-                    self.tickets.remove(ticket),
+                    was_pending,
                     "confirmation {ticket} is unrequested or repeated"
                 );
             }
             Output::Synced { .. } => {
-                assert!(!std::mem::replace(&mut self.synced, true), "synced twice");
+                assert!(!self.synced, "synced twice");
+                self.synced = true;
             }
-            Output::LeaveSpread => assert!(!std::mem::replace(&mut self.left, true), "left twice"),
+            Output::LeaveSpread => {
+                assert!(!self.left, "left twice");
+                self.left = true;
+            }
             Output::Close { .. }
             | Output::Change(_)
             | Output::Mapped(_)
@@ -270,18 +249,54 @@ impl CheckedCore {
         }
     }
 
+    /// Checks that the core opens streams with odd, increasing numbers.
+    fn check_open(&mut self, stream: StreamId) {
+        let is_unused = stream.0 % 2 == 1 && stream.0 > self.last_opened;
+        assert!(is_unused, "{stream:?} was used before");
+
+        self.last_opened = stream.0;
+        self.streams.insert(stream, Stream::default());
+    }
+
+    fn check_frame(&mut self, stream: StreamId, bytes: &Bytes) {
+        let len = bytes.len();
+        assert!(len <= limits::FRAME_LEN_MAX, "a frame of {len} bytes");
+        assert!(codec::parts(bytes).is_ok(), "malformed frame: {bytes:?}");
+
+        let state = self
+            .streams
+            .get_mut(&stream)
+            .expect("a frame of a stream that is there");
+        assert!(!state.finished, "a frame after the last");
+
+        state.waiting += 1;
+        assert!(
+            state.waiting <= FRAMES_WAITING_MAX,
+            "the transport would end the stream"
+        );
+    }
+
+    fn check_finish(&mut self, stream: StreamId) {
+        let state = self
+            .streams
+            .get_mut(&stream)
+            .expect("an end of a stream that is there");
+
+        assert!(!state.finished, "it ends twice");
+        state.finished = true;
+    }
+
     /// Checks that a member's events are in a legal order: it joins first, is suspected before it
     /// dies, and so on.
     fn see_event(&mut self, event: &ClusterEvent) {
         let Some(node) = event.node_id.as_ref().filter(|node| **node != self.me) else {
             return;
         };
+
         let previous = self.paths.get(node).copied();
-        let (is, legal) = match event.kind {
-            EventKind::NodeJoin => (
-                NodeStatus::Alive,
-                matches!(previous, None | Some(NodeStatus::Dead | NodeStatus::Left)),
-            ),
+        let is_absent = matches!(previous, None | Some(NodeStatus::Dead | NodeStatus::Left));
+        let (status, is_legal) = match event.kind {
+            EventKind::NodeJoin => (NodeStatus::Alive, is_absent),
             EventKind::NodeSuspect => (NodeStatus::Suspect, previous == Some(NodeStatus::Alive)),
             EventKind::NodeAlive => (NodeStatus::Alive, previous == Some(NodeStatus::Suspect)),
             EventKind::NodeUpdate => (NodeStatus::Alive, previous == Some(NodeStatus::Alive)),
@@ -290,20 +305,28 @@ impl CheckedCore {
             EventKind::NodeLeave => (NodeStatus::Left, previous != Some(NodeStatus::Left)),
             _ => return,
         };
-        assert!(legal, "{node} was {previous:?}, and then came: {event}");
-        self.paths.insert(node.clone(), is);
+
+        assert!(is_legal, "{node} was {previous:?}, and then came: {event}");
+        self.paths.insert(node.clone(), status);
     }
 }
 
-/// Checks that a provider is handed only a record within the limits.
+fn check_message(bytes: &Bytes) {
+    let len = bytes.len();
+    assert!(len <= limits::FRAME_LEN_MAX, "a message of {len} bytes");
+
+    let has_parts = codec::parts(bytes).is_ok_and(|parts| !parts.is_empty());
+    assert!(has_parts, "malformed message: {bytes:?}");
+}
+
+/// Checks that a record that is delivered to a provider is within the limits.
 fn check_delivered(record: &crate::SyncableState) {
     let key_len = record.key.len();
     assert!(
         (1..=limits::KEY_LEN_MAX).contains(&key_len),
         "a provider is handed a key of {key_len} bytes"
     );
-    assert!(
-        limits::check_value(record.value.as_bytes()).is_ok(),
-        "invalid value: {record:?}"
-    );
+
+    let is_valid = limits::check_value(record.value.as_bytes()).is_ok();
+    assert!(is_valid, "invalid value: {record:?}");
 }

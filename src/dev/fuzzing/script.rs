@@ -1,6 +1,6 @@
-//! The fuzz target that makes arbitrary calls on two real cores. They can talk to each other and to
-//! fake peers, whose messages may be validly signed or not. Every input is legal, and the
-//! invariants must hold throughout.
+//! The fuzz target that makes arbitrary calls on two real cores. The cores can communicate with
+//! each other and with fake peers, whose messages may be validly signed or not. Every input is
+//! legal, and the invariants must hold throughout.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -20,15 +20,15 @@ use crate::{
     wire::{CloseCode, StreamEvent, StreamId},
 };
 
-/// Calls of one script: more only take longer.
+/// The maximum number of calls in one script. More calls would only take longer.
 const CALLS_MAX: usize = 256;
-/// Calls between full checks of the cores' state. A violation that is missed also occurs in other
-/// scripts, and the unit tests replay the corpus with a check after every call.
+/// The number of calls between full checks of the cores' state. A violation that is missed also
+/// occurs in other scripts, and the unit tests replay the corpus with a check after every call.
 const CHECKED: usize = if cfg!(test) { 1 } else { 4 };
-/// Outputs that may be in flight from one core to the other.
+/// The maximum number of outputs in flight from one core to the other.
 const IN_FLIGHT_MAX: usize = 512;
-/// Steps of time, in milliseconds: within a round trip, around each interval of the defaults, and
-/// beyond all.
+/// Steps of time, in milliseconds: within a round trip, around each default interval, and beyond
+/// all of them.
 const STEPS_MS: [u64; 12] = [
     0, 1, 5, 30, 100, 250, 600, 1_100, 4_000, 15_000, 130_000, 90_000_000,
 ];
@@ -37,17 +37,20 @@ const STEPS_MS: [u64; 12] = [
 pub(super) fn script(bytes: &[u8]) {
     let mut input = FuzzInput::new(bytes);
     let mut world = World::new(&mut input);
+
     for _ in 0..CALLS_MAX {
         if input.is_empty() {
             break;
         }
         world.call(&mut input);
     }
+
     world.end();
 }
 
+/// The two real cores and their shared clock.
 struct World {
-    /// `a` and `b`.
+    /// The cores `a` and `b`.
     ends: [End; 2],
     now: Now,
     calls: usize,
@@ -58,55 +61,15 @@ struct End {
     node: CheckedCore,
     /// Outputs in flight to the other core.
     out: VecDeque<Output>,
-    /// The other's number of each stream between the two.
+    /// For each stream between the two cores, the id by which the other core knows it.
     streams: BTreeMap<StreamId, StreamId>,
     /// Streams to fake peers.
     others: Vec<(NodeId, StreamId)>,
-    /// The next number of a stream that a peer opens.
+    /// The number of the next stream that a peer opens.
     inbound: u64,
-    /// Types that are switched off.
+    /// The state types whose sync is disabled.
     off: BTreeSet<StateType>,
     ticket: u64,
-}
-
-impl End {
-    fn new(name: &str, settings: u8) -> Self {
-        let node = CheckedCore::new(name, |config| {
-            if settings & 1 == 1 {
-                config.dead_node_reclaim = Duration::from_secs(20);
-                config.tombstone_ttl = Duration::from_secs(10);
-            }
-            if settings & 2 == 2 {
-                config.max_connections = 2;
-            }
-            if settings & 4 == 4 {
-                config.disabled.insert(StateType::CONNTRACK);
-                config.zone = Some("east".into());
-            }
-            if settings & 8 == 8 {
-                *config = config.clone().detecting_fast();
-            }
-        });
-        let disabled_types = if settings & 4 == 4 {
-            BTreeSet::from([StateType::CONNTRACK])
-        } else {
-            BTreeSet::new()
-        };
-        Self {
-            node,
-            out: VecDeque::new(),
-            streams: BTreeMap::new(),
-            others: Vec::new(),
-            inbound: 2,
-            off: disabled_types,
-            ticket: 0,
-        }
-    }
-
-    fn next_inbound(&mut self) -> StreamId {
-        self.inbound += 2;
-        StreamId(self.inbound - 2)
-    }
 }
 
 impl World {
@@ -126,6 +89,7 @@ impl World {
         let opcode = input.byte();
         // Prefer the first core, so that calls build on one another.
         let index = usize::from(opcode >= 0xc0);
+
         match opcode % 32 {
             0..=3 => self.pass_time(index, input),
             4 => self.link(),
@@ -138,19 +102,13 @@ impl World {
             20 => self.stream(index, input),
             21 => self.read(index, input),
             22 => self.judge(index, input),
-            23 => {
-                let peer = input.peer_of(&named(index));
-                self.ends[index]
-                    .node
-                    .core
-                    .handle_dial_failed(&peer, None, self.now);
-            }
+            23 => self.fail_dial(index, input),
             _ => self.command(index, opcode % 8, input),
         }
+
         self.calls += 1;
         for index in [0, 1] {
-            let outputs = self.ends[index].node.outputs();
-            self.keep(index, outputs);
+            self.queue_new_outputs(index);
             if self.calls.is_multiple_of(CHECKED) {
                 self.ends[index].node.core.check();
             }
@@ -162,26 +120,34 @@ impl World {
         let until = self.later(2_500_000);
         let node = &mut self.ends[0].node;
         node.core.leave(self.now);
+
         // One jump is enough: another invariant ensures that every wait has a timer.
         node.settle();
         node.wake(until);
         node.settle();
         assert!(node.left, "a leave has not ended after 2.5 s");
+
         check_writable(&mut self.ends[1].node, until);
     }
 
     fn later(&self, micros: u64) -> Now {
-        let time = self.now.time + Duration::from_micros(micros);
         Now {
-            time,
+            time: self.now.time + Duration::from_micros(micros),
             wall_ms: self.now.wall_ms.saturating_add(micros / 1_000),
         }
+    }
+
+    /// Drains a core's outputs, and queues those that are addressed to the other core.
+    fn queue_new_outputs(&mut self, index: usize) {
+        let outputs = self.ends[index].node.outputs();
+        self.keep(index, outputs);
     }
 
     /// Queues the outputs that are addressed to the other core.
     fn keep(&mut self, index: usize, outputs: Vec<Output>) {
         let other_id = named(1 - index);
         let endpoint = &mut self.ends[index];
+
         for output in outputs {
             match &output {
                 Output::Send { to, .. } | Output::SendOnStream { to, .. } if *to != other_id => {
@@ -199,6 +165,7 @@ impl World {
                 | Output::Reset { .. } => {}
                 _ => continue,
             }
+
             endpoint.out.push_back(output);
             if endpoint.out.len() > IN_FLIGHT_MAX {
                 endpoint.out.pop_front();
@@ -210,23 +177,26 @@ impl World {
         let mode = input.byte();
         let micros = input.pick(&STEPS_MS) * 1_000 + u64::from(mode >> 3) * 7;
         let mut until = self.later(micros);
+
         match mode % 8 {
             // The wall clock jumps.
             0 => until.wall_ms = input.moment(),
             // The process pauses, and all its timers fire late.
             1 => {
                 self.now = until;
-                return self.ends[index].node.wake(until);
+                self.ends[index].node.wake(until);
+                return;
             }
             _ => {}
         }
+
         for index in [0, 1] {
             let mut outputs = Vec::new();
-            self.ends[index]
-                .node
-                .walk(self.now, until, |of_it| outputs.extend(of_it));
+            let node = &mut self.ends[index].node;
+            node.walk(self.now, until, |batch| outputs.extend(batch));
             self.keep(index, outputs);
         }
+
         self.now = until;
     }
 
@@ -234,84 +204,95 @@ impl World {
     fn link(&mut self) {
         let now = self.now;
         let [a, b] = &mut self.ends;
-        let hellos = [
-            a.node.core.introduction(Some(&named(1))),
-            b.node.core.introduction(Some(&named(0))),
-        ];
-        a.node.connect(&named(1), &hellos[1], now);
-        b.node.connect(&named(0), &hellos[0], now);
+        let from_a = a.node.core.introduction(Some(&named(1)));
+        let from_b = b.node.core.introduction(Some(&named(0)));
+
+        a.node.connect(&named(1), &from_b, now);
+        b.node.connect(&named(0), &from_a, now);
     }
 
     fn unlink(&mut self, input: &mut FuzzInput<'_>) {
-        let (code, by_peer) = close_code(input);
+        let (reason, by_peer) = close_code(input);
+
         for index in [0, 1] {
             let other_id = named(1 - index);
             let endpoint = &mut self.ends[index];
+
             endpoint.out.clear();
             for (stream, _) in std::mem::take(&mut endpoint.streams) {
                 endpoint.node.lose(stream);
             }
-            endpoint
-                .node
-                .core
-                .handle_disconnected(&other_id, code, by_peer, self.now);
+
+            let core = &mut endpoint.node.core;
+            core.handle_disconnected(&other_id, reason, by_peer, self.now);
         }
     }
 
     /// Delivers or loses the outputs in flight between the two real cores.
     fn exchange(&mut self, input: &mut FuzzInput<'_>) {
-        let (rounds, loses) = (1 + input.below(6), input.byte());
+        let rounds = 1 + input.below(6);
+        let loss_mask = input.byte();
+
         for round in 0..rounds {
-            for index in [0, 1] {
-                let outputs: Vec<_> = self.ends[index].out.drain(..).collect();
-                for (number, output) in outputs.into_iter().enumerate() {
-                    // If the top bit of `loses` is set, its lower seven select the lost messages in
-                    // turn.
-                    let lost = loses > 0x80 && loses >> (number % 7) & 1 == 1;
-                    self.arrive(1 - index, output, lost);
-                    for index in [0, 1] {
-                        let outputs = self.ends[index].node.outputs();
-                        self.keep(index, outputs);
-                    }
-                }
+            for sender in [0, 1] {
+                self.deliver_in_flight(sender, loss_mask);
             }
             self.now = self.later(u64::from(round) * 500);
         }
     }
 
+    /// Delivers the outputs in flight from one core. If the top bit of `loss_mask` is set, its
+    /// lower seven bits select the lost messages in turn.
+    fn deliver_in_flight(&mut self, sender: usize, loss_mask: u8) {
+        let outputs: Vec<_> = self.ends[sender].out.drain(..).collect();
+
+        for (position, output) in outputs.into_iter().enumerate() {
+            let is_selected = loss_mask >> (position % 7) & 1 == 1;
+            let is_lost = loss_mask > 0x80 && is_selected;
+            self.arrive(1 - sender, output, is_lost);
+
+            for index in [0, 1] {
+                self.queue_new_outputs(index);
+            }
+        }
+    }
+
+    /// Delivers an output of the other core to the core at `index`. Only messages can be lost.
     fn arrive(&mut self, index: usize, output: Output, is_lost: bool) {
-        let (me, from) = (named(index), named(1 - index));
         let now = self.now;
+        let receiver_id = named(index);
+        let sender_id = named(1 - index);
+        let [a, b] = &mut self.ends;
+        let (receiver, sender) = if index == 0 { (a, b) } else { (b, a) };
+
         let (stream, event) = match output {
             Output::Send { bytes, .. } | Output::SendOnStream { bytes, .. } => {
                 if !is_lost {
-                    self.ends[index]
-                        .node
-                        .core
-                        .handle_message(&from, &bytes, now);
+                    receiver.node.core.handle_message(&sender_id, &bytes, now);
                 }
                 return;
             }
             Output::OpenStream { stream, .. } => {
-                let receiver_stream = self.ends[index].next_inbound();
-                self.ends[index].streams.insert(receiver_stream, stream);
-                self.ends[1 - index].streams.insert(stream, receiver_stream);
+                let receiver_stream = receiver.next_inbound();
+                receiver.streams.insert(receiver_stream, stream);
+                sender.streams.insert(stream, receiver_stream);
                 (stream, StreamEvent::Opened)
             }
             Output::Frame { stream, bytes } => {
-                self.ends[1 - index]
+                sender
                     .node
-                    .stream(&me, stream, StreamEvent::Sent, now);
+                    .stream(&receiver_id, stream, StreamEvent::Sent, now);
                 (stream, StreamEvent::Frame(bytes))
             }
             Output::Finish { stream } => (stream, StreamEvent::Finished),
             Output::Reset { stream } => (stream, StreamEvent::Lost),
             _ => return,
         };
-        if let Some(receiver_stream) = self.ends[1 - index].streams.get(&stream).copied() {
-            self.ends[index]
+
+        if let Some(&receiver_stream) = sender.streams.get(&stream) {
+            receiver
                 .node
-                .stream(&from, receiver_stream, event, now);
+                .stream(&sender_id, receiver_stream, event, now);
         }
     }
 
@@ -319,33 +300,39 @@ impl World {
     fn connect(&mut self, index: usize, input: &mut FuzzInput<'_>) {
         let peer = input.peer_of(&named(index));
         let introduction = input.introduction(&peer);
-        self.ends[index]
-            .node
-            .connect(&peer, &introduction, self.now);
+
+        let node = &mut self.ends[index].node;
+        node.connect(&peer, &introduction, self.now);
     }
 
     fn disconnect(&mut self, index: usize, input: &mut FuzzInput<'_>) {
-        let (peer, (code, by_peer)) = (input.peer_of(&named(index)), close_code(input));
+        let peer = input.peer_of(&named(index));
+        let (reason, by_peer) = close_code(input);
+
         let endpoint = &mut self.ends[index];
         endpoint.others.retain(|(node_id, _)| *node_id != peer);
-        endpoint
-            .node
-            .core
-            .handle_disconnected(&peer, code, by_peer, self.now);
+
+        let core = &mut endpoint.node.core;
+        core.handle_disconnected(&peer, reason, by_peer, self.now);
+    }
+
+    fn fail_dial(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+        let peer = input.peer_of(&named(index));
+        let core = &mut self.ends[index].node.core;
+        core.handle_dial_failed(&peer, None, self.now);
     }
 
     fn message(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+        let core = &mut self.ends[index].node.core;
         let from = input.node();
-        input.answer(self.ends[index].node.core.awaited());
+        input.answer(core.awaited());
+
         let bytes = if input.rarely() {
             Bytes::copy_from_slice(input.raw(256))
         } else {
             input.message()
         };
-        self.ends[index]
-            .node
-            .core
-            .handle_message(&from, &bytes, self.now);
+        core.handle_message(&from, &bytes, self.now);
     }
 
     /// Delivers a frame, usually on an open stream.
@@ -356,46 +343,53 @@ impl World {
         } else {
             input.frame()
         };
-        self.ends[index]
-            .node
-            .stream(&peer, stream, StreamEvent::Frame(bytes), self.now);
+
+        let node = &mut self.ends[index].node;
+        node.stream(&peer, stream, StreamEvent::Frame(bytes), self.now);
     }
 
     fn stream(&mut self, index: usize, input: &mut FuzzInput<'_>) {
         let (peer, stream) = self.some_stream(index, input);
-        let inputs = [
+        let events = [
             StreamEvent::Opened,
             StreamEvent::Sent,
             StreamEvent::Finished,
             StreamEvent::Lost,
         ];
-        self.ends[index]
-            .node
-            .stream(&peer, stream, input.pick(&inputs), self.now);
+        let event = input.pick(&events);
+
+        let node = &mut self.ends[index].node;
+        node.stream(&peer, stream, event, self.now);
     }
 
+    /// Returns one of the four latest streams to fake peers, or has a fake peer open a new one.
     fn some_stream(&mut self, index: usize, input: &mut FuzzInput<'_>) -> (NodeId, StreamId) {
         let endpoint = &mut self.ends[index];
         let selector = input.byte();
-        if selector < 64 || endpoint.others.is_empty() {
-            let (peer, stream) = (input.peer_of(&named(index)), endpoint.next_inbound());
-            endpoint
-                .node
-                .stream(&peer, stream, StreamEvent::Opened, self.now);
-            endpoint.others.push((peer.clone(), stream));
-            let outputs = endpoint.node.outputs();
-            self.keep(index, outputs);
-            return (peer, stream);
+        let stream_count = endpoint.others.len();
+
+        if selector >= 64 && stream_count > 0 {
+            let age = usize::from(selector) % stream_count.min(4);
+            return endpoint.others[stream_count - 1 - age].clone();
         }
-        let latest =
-            endpoint.others.len() - 1 - usize::from(selector) % endpoint.others.len().min(4);
-        endpoint.others[latest].clone()
+
+        let peer = input.peer_of(&named(index));
+        let stream = endpoint.next_inbound();
+        endpoint
+            .node
+            .stream(&peer, stream, StreamEvent::Opened, self.now);
+        endpoint.others.push((peer.clone(), stream));
+        self.queue_new_outputs(index);
+
+        (peer, stream)
     }
 
     /// Checks that queries succeed and are consistent.
     fn read(&mut self, index: usize, input: &mut FuzzInput<'_>) {
         let core = &self.ends[index].node.core;
-        let (peer, state_type) = (input.node(), input.state_type());
+        let peer = input.node();
+        let state_type = input.state_type();
+
         let mut page = 0;
         loop {
             let (records, next) = core.states_from(&state_type, page);
@@ -406,60 +400,107 @@ impl World {
                 );
                 assert!(!record.deleted, "{record:?} is listed but deleted");
             }
+
             match next {
                 Some(next) => page = next,
                 None => break,
             }
         }
-        let (nodes, alive) = (core.nodes(), core.alive());
+
+        let nodes = core.nodes();
+        let alive = core.alive();
         assert!(alive.iter().all(|id| nodes.contains_key(id)));
         assert_eq!(core.explain(&peer).is_some(), core.node(&peer).is_some());
         assert!(core.presences(|_| true).len() <= nodes.len());
-        let (_, _) = (core.counters(), core.written_and_waiting());
+
+        // These queries only have to return without a panic.
+        let _ = core.counters();
+        let _ = core.written_and_waiting();
         let _ = core.introduction(Some(&peer));
     }
 
     fn judge(&mut self, index: usize, input: &mut FuzzInput<'_>) {
         let peer = input.node();
-        let _ = self.ends[index]
-            .node
-            .core
-            .judge(&input.introduction(&peer), self.now);
+        let introduction = input.introduction(&peer);
+
+        let core = &mut self.ends[index].node.core;
+        let _ = core.judge(&introduction, self.now);
     }
 
     /// Runs a user's command, with arguments that `Cluster` would accept.
     fn command(&mut self, index: usize, selector: u8, input: &mut FuzzInput<'_>) {
         let now = self.now;
         let endpoint = &mut self.ends[index];
+
         match selector {
             0 | 1 => endpoint.write(input, now),
             2 => endpoint.write_many(input, now),
             3 => endpoint.remove(input, now),
             4 => endpoint.confirm(input, now),
             5 => endpoint.switch(input, now),
-            6 => {
-                let forgotten = input.node();
-                let known = endpoint.node.core.node(&forgotten).is_some();
-                let done = endpoint.node.core.forget(&forgotten, now).is_ok();
-                assert!(!done || known && endpoint.node.core.node(&forgotten).is_none());
-            }
+            6 => endpoint.forget_node(input, now),
             _ => match input.below(8) {
                 0 => endpoint.node.core.leave(now),
                 1 => endpoint.node.core.on_new_certificate(now),
                 2 => _ = endpoint.node.core.next_version(now),
-                _ => {
-                    let tags = input.tags();
-                    endpoint.node.core.set_tags(tags.clone(), now);
-                    assert_eq!(endpoint.node.core.local_node().tags, tags);
-                }
+                _ => endpoint.set_tags(input, now),
             },
         }
     }
 }
 
 impl End {
+    /// Creates a core. Each of the lower four bits of `settings` changes its configuration.
+    fn new(name: &str, settings: u8) -> Self {
+        let has_short_retention = settings & 1 != 0;
+        let has_few_connections = settings & 2 != 0;
+        let has_zone_and_disabled_type = settings & 4 != 0;
+        let has_fast_detection = settings & 8 != 0;
+
+        let node = CheckedCore::new(name, |config| {
+            if has_short_retention {
+                config.dead_node_reclaim = Duration::from_secs(20);
+                config.tombstone_ttl = Duration::from_secs(10);
+            }
+            if has_few_connections {
+                config.max_connections = 2;
+            }
+            if has_zone_and_disabled_type {
+                config.disabled.insert(StateType::CONNTRACK);
+                config.zone = Some("east".into());
+            }
+            if has_fast_detection {
+                *config = config.clone().detecting_fast();
+            }
+        });
+
+        let mut disabled_types = BTreeSet::new();
+        if has_zone_and_disabled_type {
+            disabled_types.insert(StateType::CONNTRACK);
+        }
+
+        Self {
+            node,
+            out: VecDeque::new(),
+            streams: BTreeMap::new(),
+            others: Vec::new(),
+            inbound: 2,
+            off: disabled_types,
+            ticket: 0,
+        }
+    }
+
+    /// Allocates the id of a stream that a peer opens.
+    fn next_inbound(&mut self) -> StreamId {
+        let stream = StreamId(self.inbound);
+        self.inbound += 2;
+        stream
+    }
+
     fn write(&mut self, input: &mut FuzzInput<'_>, now: Now) {
-        let (state_type, key, value) = (input.state_type(), input.own_key(), input.own_value());
+        let state_type = input.state_type();
+        let key = input.own_key();
+        let value = Value::from_checked(input.own_value());
         let mut options = Options {
             urgent: input.flag(),
             ..Options::default()
@@ -467,80 +508,108 @@ impl End {
         if input.below(4) == 3 {
             options.ttl = Some(Duration::from_millis(input.number()));
         }
+
         let core = &mut self.node.core;
-        let written = core.broadcast(&state_type, &key, Value::from_checked(value), options, now);
+        let result = core.broadcast(&state_type, &key, value, options, now);
         let stored = core.get(&state_type, &key);
-        match written {
-            Ok(written) if options.ttl.is_none() && !self.off.contains(&state_type) => {
-                assert_eq!(stored, Some(written), "what was written is not there");
-            }
-            _ => {}
+
+        let must_be_stored = options.ttl.is_none() && !self.off.contains(&state_type);
+        if must_be_stored && let Ok(record) = result {
+            assert_eq!(stored, Some(record), "what was written is not there");
         }
     }
 
     fn write_many(&mut self, input: &mut FuzzInput<'_>, now: Now) {
-        let records: Vec<_> = (0..input.below(4))
-            .map(|_| {
-                let source = if input.rarely() {
-                    input.node()
-                } else {
-                    self.node.core.local_node().node_id
-                };
-                let (state_type, value) =
-                    (input.state_type(), Value::from_checked(input.own_value()));
-                SyncableState {
-                    state_type,
-                    key: input.own_key(),
-                    value,
-                    version: input.number(),
-                    source_node: source,
-                    timestamp: now.wall(),
-                    deleted: input.rarely(),
-                }
-            })
-            .collect();
+        let mut records = Vec::new();
+        for _ in 0..input.below(4) {
+            records.push(self.arbitrary_record(input, now));
+        }
+
         let count = records.len();
         if let Ok(accepted) = self.node.core.broadcast_many(records, now) {
             assert!(accepted <= count);
         }
     }
 
+    fn arbitrary_record(&self, input: &mut FuzzInput<'_>, now: Now) -> SyncableState {
+        let source_node = if input.rarely() {
+            input.node()
+        } else {
+            self.node.core.local_node().node_id
+        };
+
+        // The corpus depends on the order in which these fields consume the input.
+        SyncableState {
+            state_type: input.state_type(),
+            value: Value::from_checked(input.own_value()),
+            key: input.own_key(),
+            version: input.number(),
+            source_node,
+            timestamp: now.wall(),
+            deleted: input.rarely(),
+        }
+    }
+
     fn remove(&mut self, input: &mut FuzzInput<'_>, now: Now) {
-        let (state_type, key) = (input.state_type(), input.own_key());
+        let state_type = input.state_type();
+        let key = input.own_key();
+
         self.node.core.remove(&state_type, &key, now);
-        assert_eq!(
-            self.node.core.get(&state_type, &key),
-            None,
-            "what was removed is there"
-        );
+
+        let stored = self.node.core.get(&state_type, &key);
+        assert_eq!(stored, None, "what was removed is there");
     }
 
     fn confirm(&mut self, input: &mut FuzzInput<'_>, now: Now) {
         self.ticket += 1;
         self.node.awaits(self.ticket);
+
         let timeout = Duration::from_millis(input.number().min(86_400_000));
-        let (state_type, key) = (input.state_type(), input.own_key());
-        self.node
-            .core
-            .confirm(&state_type, &key, timeout, self.ticket, now);
+        let state_type = input.state_type();
+        let key = input.own_key();
+
+        let core = &mut self.node.core;
+        core.confirm(&state_type, &key, timeout, self.ticket, now);
     }
 
     /// Enables a type, or disables it and drops its records as the driver does.
     fn switch(&mut self, input: &mut FuzzInput<'_>, now: Now) {
-        let (state_type, on) = (input.state_type(), input.flag());
-        self.node.core.set_sync(&state_type, on, now);
-        if on {
+        let state_type = input.state_type();
+        let is_enabled = input.flag();
+
+        self.node.core.set_sync(&state_type, is_enabled, now);
+        if is_enabled {
             self.off.remove(&state_type);
             return;
         }
+
         self.off.insert(state_type.clone());
         let mut page = Some(0);
         while let Some(current) = page {
             page = self.node.core.drop_page(&state_type, current, now);
         }
     }
+
+    fn forget_node(&mut self, input: &mut FuzzInput<'_>, now: Now) {
+        let core = &mut self.node.core;
+        let node_id = input.node();
+        let was_member = core.node(&node_id).is_some();
+
+        let result = core.forget(&node_id, now);
+        if result.is_ok() {
+            assert!(was_member);
+            assert!(core.node(&node_id).is_none());
+        }
+    }
+
+    fn set_tags(&mut self, input: &mut FuzzInput<'_>, now: Now) {
+        let tags = input.tags();
+        self.node.core.set_tags(tags.clone(), now);
+        assert_eq!(self.node.core.local_node().tags, tags);
+    }
 }
 
+/// A close code, and whether the peer has closed the connection.
 fn close_code(input: &mut FuzzInput<'_>) -> (CloseCode, bool) {
     let codes = [
         CloseCode::UNSPECIFIED,

@@ -7,13 +7,14 @@ use bytes::Bytes;
 
 use super::{
     core::{introduction, settled},
+    files::OWN,
     input::FuzzInput,
     node::CheckedCore,
 };
 use crate::{
-    Options, StateType, Value,
+    NodeId, Options, StateType, Value,
     proto::{
-        Output,
+        Now, Output,
         testing::fixtures::{at, id},
     },
     wire::{
@@ -23,27 +24,22 @@ use crate::{
     },
 };
 
-/// Examples for the target of that name.
+/// Returns the initial inputs of the target with this name.
 #[must_use]
 pub fn seeds(target: &str) -> Vec<Vec<u8>> {
     match target {
         "message" => messages(),
         "frames" => frames(),
         "hello" => hellos(),
-        "direct" => [
-            &b"\0purge"[..],
-            b"\x01config/reload",
-            "\x01é".as_bytes(),
-            b"\x02later",
-        ]
-        .map(<[u8]>::to_vec)
-        .into(),
+        "direct" => direct_heads(),
         "keeper" => super::keeper::messages(),
         "enrol" => super::enrol::inputs(),
         "value" => values(),
         "script" => scripts(),
         "config" => configs(),
-        "pem" | "crl" | "spiffe" => certificates(target),
+        "pem" => pem_inputs(),
+        "crl" => crl_inputs(),
+        "spiffe" => spiffe_inputs(),
         _ => Vec::new(),
     }
 }
@@ -53,79 +49,88 @@ fn noise(seed: u64, len: usize) -> Vec<u8> {
     (0..len).map(|_| rng.u8(..)).collect()
 }
 
-/// Records the first seconds of traffic between two cores: messages, and frames by stream.
-fn talk() -> (Vec<Bytes>, Vec<Vec<Bytes>>) {
-    let mut ends = [settled(), CheckedCore::new("b", |_| ())];
-    let hello = [
-        ends[0].core.introduction(None),
-        ends[1].core.introduction(None),
-    ];
-    ends[0].connect(&id("b"), &hello[1], at(100));
-    ends[1].connect(&id("a"), &hello[0], at(100));
-    for key in ["k1", "k2", "k3"] {
-        let value = Value::from_checked(Bytes::from_static(b"\xa2up"));
-        let written = ends[1].core.broadcast(
-            &StateType::shared("routes"),
-            key,
-            value,
-            Options::default(),
-            at(101),
-        );
-        assert!(written.is_ok());
-    }
-    let (mut messages, mut frames) = (Vec::new(), BTreeMap::<_, Vec<Bytes>>::new());
-    for ms in 102..4_000 {
-        for from in [0, 1] {
-            ends[from].wake(at(ms));
-            let (me, peer) = (id(["a", "b"][from]), id(["b", "a"][from]));
-            for output in ends[from].settle() {
-                let to = 1 - from;
-                // A stream has an odd number at its opener, and the next even one at the other
-                // core.
-                let twin = |stream: StreamId| {
-                    StreamId(if stream.0 % 2 == 1 {
-                        stream.0 + 1
-                    } else {
-                        stream.0 - 1
-                    })
-                };
-                match output {
-                    Output::Send {
-                        to: receiver,
-                        bytes,
-                    }
-                    | Output::SendOnStream {
-                        to: receiver,
-                        bytes,
-                    } => {
-                        if receiver == peer {
-                            ends[to].core.handle_message(&me, &bytes, at(ms));
-                        }
-                        messages.push(bytes);
-                    }
-                    Output::OpenStream {
-                        to: receiver,
-                        stream,
-                    } if receiver == peer => {
-                        ends[to].stream(&me, twin(stream), StreamEvent::Opened, at(ms));
-                    }
-                    Output::Frame { stream, bytes } => {
-                        frames
-                            .entry((from, stream))
-                            .or_default()
-                            .push(bytes.clone());
-                        ends[from].stream(&peer, stream, StreamEvent::Sent, at(ms));
-                        ends[to].stream(&me, twin(stream), StreamEvent::Frame(bytes), at(ms));
-                    }
-                    Output::Finish { stream } => {
-                        ends[to].stream(&me, twin(stream), StreamEvent::Finished, at(ms));
-                    }
-                    _ => {}
-                }
+/// The traffic between two cores.
+#[derive(Default)]
+struct RecordedTraffic {
+    messages: Vec<Bytes>,
+    /// The frames, by the index of their sender and by stream.
+    frames: BTreeMap<(usize, StreamId), Vec<Bytes>>,
+}
+
+impl RecordedTraffic {
+    /// Connects two cores, and records their first seconds of traffic.
+    fn record() -> Self {
+        let mut cores = [settled(), CheckedCore::new("b", |_| ())];
+        let from_a = cores[0].core.introduction(None);
+        let from_b = cores[1].core.introduction(None);
+        cores[0].connect(&id("b"), &from_b, at(100));
+        cores[1].connect(&id("a"), &from_a, at(100));
+
+        let routes = StateType::shared("routes");
+        let writer = &mut cores[1].core;
+        for key in ["k1", "k2", "k3"] {
+            let value = Value::from_checked(Bytes::from_static(b"\xa2up"));
+            let result = writer.broadcast(&routes, key, value, Options::default(), at(101));
+            assert!(result.is_ok());
+        }
+
+        let mut traffic = Self::default();
+        for ms in 102..4_000 {
+            for sender in [0, 1] {
+                cores[sender].wake(at(ms));
+                traffic.forward_outputs(&mut cores, sender, at(ms));
             }
         }
+        traffic
     }
-    (messages, frames.into_values().collect())
+
+    /// Records the outputs of the core at index `sender`, and delivers them to the other core.
+    fn forward_outputs(&mut self, cores: &mut [CheckedCore; 2], sender: usize, now: Now) {
+        let receiver = 1 - sender;
+        let ids: [NodeId; 2] = ["a", "b"].map(id);
+        let sender_id = &ids[sender];
+        let receiver_id = &ids[receiver];
+
+        for output in cores[sender].settle() {
+            let (stream, event) = match output {
+                Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
+                    if to == *receiver_id {
+                        cores[receiver].core.handle_message(sender_id, &bytes, now);
+                    }
+                    self.messages.push(bytes);
+                    continue;
+                }
+                Output::OpenStream { to, stream } if to == *receiver_id => {
+                    (stream, StreamEvent::Opened)
+                }
+                Output::Frame { stream, bytes } => {
+                    let frames = self.frames.entry((sender, stream)).or_default();
+                    frames.push(bytes.clone());
+                    cores[sender].stream(receiver_id, stream, StreamEvent::Sent, now);
+                    (stream, StreamEvent::Frame(bytes))
+                }
+                Output::Finish { stream } => (stream, StreamEvent::Finished),
+                _ => continue,
+            };
+
+            cores[receiver].stream(sender_id, remote_stream_id(stream), event, now);
+        }
+    }
+}
+
+/// The other core's id of a stream. A stream has an odd number at the core that opened it, and the
+/// next even number at the other core.
+fn remote_stream_id(stream: StreamId) -> StreamId {
+    if stream.0 % 2 == 1 {
+        StreamId(stream.0 + 1)
+    } else {
+        StreamId(stream.0 - 1)
+    }
+}
+
+/// Prepends the byte by which a target decides how to interpret the rest of its input.
+fn with_selector(selector: u8, bytes: &[u8]) -> Vec<u8> {
+    [&[selector], bytes].concat()
 }
 
 /// The kinds of parts in a packet.
@@ -137,22 +142,25 @@ fn kinds(packet: &Bytes) -> Vec<u8> {
         .collect()
 }
 
-/// Generates random packets that together cover the `wanted` kinds.
+/// Generates random packets that together cover `required_kinds`.
 fn one_of_each(
     required_kinds: &[u8],
     generate: impl Fn(&mut FuzzInput<'_>) -> Bytes,
 ) -> Vec<Bytes> {
     let mut missing: BTreeSet<u8> = required_kinds.iter().copied().collect();
     let mut packets = Vec::new();
+
     for seed in 0..10_000 {
         let noise = noise(seed, 512);
         let packet = generate(&mut FuzzInput::new(&noise));
+
         let packet_kinds = kinds(&packet);
         if packet_kinds.iter().any(|kind| missing.contains(kind)) {
             missing.retain(|kind| !packet_kinds.contains(kind));
             packets.push(packet);
         }
     }
+
     assert!(missing.is_empty(), "no part of kind {missing:?} was made");
     packets
 }
@@ -162,17 +170,24 @@ fn one_of_each(
     reason = "the method is of one lifetime, the closure of any"
 )]
 fn messages() -> Vec<Vec<u8>> {
-    let mut seen = BTreeSet::new();
-    let real = talk()
-        .0
-        .into_iter()
-        .filter(|packet| seen.insert(kinds(packet)));
-    let wanted: Vec<u8> = (kind::PING..=kind::GONE)
+    // One recorded packet is enough for each combination of kinds.
+    let mut packets = Vec::new();
+    let mut seen_kinds = BTreeSet::new();
+    for packet in RecordedTraffic::record().messages {
+        let is_new = seen_kinds.insert(kinds(&packet));
+        if is_new {
+            packets.push(packet);
+        }
+    }
+
+    let required_kinds: Vec<u8> = (kind::PING..=kind::GONE)
         .chain(kind::NEEDS_HELP..=kind::HELD_BY)
         .collect();
-    let made = one_of_each(&wanted, |input| input.message());
-    real.chain(made)
-        .map(|packet| [&[0], &packet[..]].concat())
+    packets.extend(one_of_each(&required_kinds, |input| input.message()));
+
+    packets
+        .iter()
+        .map(|packet| with_selector(0, packet))
         .collect()
 }
 
@@ -192,116 +207,143 @@ fn frames() -> Vec<Vec<u8>> {
         kind::BYGONE,
         kind::ANEW,
     ];
-    let made = one_of_each(&required_kinds, |input| input.frame());
-    let streams = talk().1.into_iter().chain([made, vec![packed_frame()]]);
-    streams
-        .map(|frames| {
-            let mut input = b"\x05\x00\xff\x30\x01\xf7\x02\x40".to_vec();
-            for frame in frames {
-                input.extend(u32::try_from(frame.len()).unwrap_or(u32::MAX).to_be_bytes());
-                input.extend(frame);
-            }
-            input
-        })
+    let generated_frames = one_of_each(&required_kinds, |input| input.frame());
+
+    let recorded_streams = RecordedTraffic::record().frames.into_values();
+    recorded_streams
+        .chain([generated_frames, vec![packed_frame()]])
+        .map(stream_input)
         .collect()
 }
 
+/// An input of the target `frames`: eight chunk sizes, and then each frame with its length.
+fn stream_input(frames: Vec<Bytes>) -> Vec<u8> {
+    let mut input = b"\x05\x00\xff\x30\x01\xf7\x02\x40".to_vec();
+    for frame in frames {
+        let len = u32::try_from(frame.len()).unwrap_or(u32::MAX);
+        input.extend(len.to_be_bytes());
+        input.extend(frame);
+    }
+    input
+}
+
 fn packed_frame() -> Bytes {
-    let (value, proof) = (b"\xa7backend".as_slice(), b"".as_slice());
-    let record = |seq| WireRecord {
+    let records = (1..=16).map(|seq| WireRecord {
         seq,
         key: format!("k{seq}"),
         version: 2 * seq,
         timestamp_ms: 1,
         deleted: false,
         ttl_ms: None,
-        value,
-        proof,
+        value: b"\xa7backend".as_slice(),
+        proof: b"".as_slice(),
+    });
+    let batch = RecordBatch {
+        state_type: (&StateType::DRAIN).into(),
+        source: id("b"),
+        epoch: 1,
+        records: records.collect(),
+        carried: Vec::new(),
     };
-    let (state_type, records) = ((&StateType::DRAIN).into(), (1..=16).map(record).collect());
+
     let mut packet = codec::Packet::new();
-    packed::push(
-        &mut packet,
-        &RecordBatch {
-            state_type,
-            source: id("b"),
-            epoch: 1,
-            records,
-            carried: Vec::new(),
-        },
-    );
+    packed::push(&mut packet, &batch);
     packet.into_bytes()
 }
 
 fn hellos() -> Vec<Vec<u8>> {
-    let real = [
+    let introductions = [
         introduction("b", 0),
         introduction("e", 7),
         settled().core.introduction(Some(&id("b"))),
     ];
-    let real = real
+
+    let encoded_inputs = introductions
         .iter()
-        .map(|hello| [vec![0], codec::encode(hello)].concat());
-    real.chain((0..4).map(|seed| [vec![1], noise(seed, 128)].concat()))
-        .collect()
+        .map(|hello| with_selector(0, &codec::encode(hello)));
+    let random_inputs = (0..4).map(|seed| with_selector(1, &noise(seed, 128)));
+    encoded_inputs.chain(random_inputs).collect()
+}
+
+fn direct_heads() -> Vec<Vec<u8>> {
+    let heads = [
+        &b"\0purge"[..],
+        b"\x01config/reload",
+        "\x01é".as_bytes(),
+        b"\x02later",
+    ];
+    heads.map(<[u8]>::to_vec).into()
 }
 
 /// A value for every marker, and some nested ones.
 fn values() -> Vec<Vec<u8>> {
-    let all = (0x7f..=0xe0).map(|marker: u8| [&[marker][..], &[0, 0, 0, 1], &[0x01; 20]].concat());
-    let nested = [
+    let marker_values =
+        (0x7f..=0xe0).map(|marker: u8| [&[marker][..], &[0, 0, 0, 1], &[0x01; 20]].concat());
+
+    let map = BTreeMap::from([("a", vec![Some(1_u64), None]), ("b", vec![Some(u64::MAX)])]);
+    let nested_values = [
         codec::encode(&("up", 1.5_f64, -3_i64, [1_u8; 3], None::<u8>, true)),
-        codec::encode(&BTreeMap::from([
-            ("a", vec![Some(1_u64), None]),
-            ("b", vec![Some(u64::MAX)]),
-        ])),
+        codec::encode(&map),
         codec::encode(&serde_bytes::Bytes::new(&[7; 40])),
         [vec![0x91; 32], vec![0xc0]].concat(),
         b"\x81\x00".repeat(33),
     ];
-    all.chain(nested).collect()
+
+    marker_values.chain(nested_values).collect()
 }
 
 /// A few meaningful call sequences, and random ones.
 fn scripts() -> Vec<Vec<u8>> {
-    let write = [24, 0, 0, 1, 0, 0];
-    let step = |size: u8| vec![0, 2, size];
-    let pass = [6, 5, 0];
-    let fixed = [
-        vec![
-            vec![0],
-            vec![4],
-            write.to_vec(),
-            pass.to_vec(),
-            step(4),
-            pass.to_vec(),
-            step(7),
-            pass.to_vec(),
+    // Each call is an opcode of `script`, followed by the bytes that it consumes.
+    let connect: &[u8] = &[4];
+    let disconnect: &[u8] = &[5, 0, 0];
+    let write: &[u8] = &[24, 0, 0, 1, 0, 0];
+    let exchange: &[u8] = &[6, 5, 0];
+    let wait_100_ms: &[u8] = &[0, 2, 4];
+    let wait_about_1_s: &[u8] = &[0, 2, 7];
+    let wait_4_s: &[u8] = &[0, 2, 8];
+    let wait_15_s: &[u8] = &[0, 2, 9];
+    let wait_130_s: &[u8] = &[0, 2, 10];
+
+    // The first byte of a script has the settings of the cores.
+    let fixed_scripts: [[&[u8]; 8]; 3] = [
+        [
+            &[0],
+            connect,
+            write,
+            exchange,
+            wait_100_ms,
+            exchange,
+            wait_about_1_s,
+            exchange,
         ],
-        vec![
-            vec![1],
-            vec![4],
-            write.to_vec(),
-            pass.to_vec(),
-            step(8),
-            pass.to_vec(),
-            step(9),
-            vec![5, 0, 0],
+        [
+            &[1],
+            connect,
+            write,
+            exchange,
+            wait_4_s,
+            exchange,
+            wait_15_s,
+            disconnect,
         ],
-        vec![
-            vec![0x37],
-            write.to_vec(),
-            vec![4],
-            pass.to_vec(),
-            step(8),
-            step(9),
-            step(10),
-            pass.to_vec(),
+        [
+            &[0x37],
+            write,
+            connect,
+            exchange,
+            wait_4_s,
+            wait_15_s,
+            wait_130_s,
+            exchange,
         ],
     ];
-    let fixed = fixed.into_iter().map(|calls| calls.concat());
-    fixed
-        .chain((0..12).map(|seed| noise(seed, 64 << (seed % 4))))
+    let random_scripts = (0..12).map(|seed| noise(seed, 64 << (seed % 4)));
+
+    fixed_scripts
+        .iter()
+        .map(|calls| calls.concat())
+        .chain(random_scripts)
         .collect()
 }
 
@@ -314,63 +356,81 @@ fn configs() -> Vec<Vec<u8>> {
         sync-conntrack = false\ndead-node-reclaim-ms = 86400000\ntombstone-ttl-ms = 86400000\n\
         max-connections = 512\n[cluster.tags]\nrole = 'edge'\n[cluster.tls]\nca = 'ca.pem'\ncert = 'cert.pem'\n\
         key = 'key.pem'\ncrl = 'crl.pem'\nshared-certificate = false\n[other]\nkey = 1\n";
-    let faulty = "[cluster]\nbind-prot = 'x'\nbind-port = 70000\nseeds = 7\ntags = [1]\nzone = \"\"\ntls.ca = 3\n";
+    let invalid_file = "[cluster]\nbind-prot = 'x'\nbind-port = 70000\nseeds = 7\ntags = [1]\nzone = \"\"\ntls.ca = 3\n";
     let variables = "PHALANX_NODE_ID=a\nPHALANX_BIND_PORT=0\nPHALANX_SEEDS=a:1,b:2\nPHALANX_TAGS=a=b,c=d\n\
         PHALANX_TLS_CA=ca.pem\nPHALANX_PING_INTERVALL_MS=5\nOTHER=1";
-    [(0, file), (0, faulty), (1, variables)]
-        .map(|(kind, text)| [&[kind], text.as_bytes()].concat())
-        .to_vec()
+
+    vec![
+        with_selector(0, file.as_bytes()),
+        with_selector(0, invalid_file.as_bytes()),
+        with_selector(1, variables.as_bytes()),
+    ]
 }
 
-fn certificates(target: &str) -> Vec<Vec<u8>> {
-    let own = &*super::files::OWN;
-    let (leaf, root) = (&own.identity.chain()[0][..], &own.identity.roots()[0][..]);
-    let listed = own
+fn pem_inputs() -> Vec<Vec<u8>> {
+    let leaf = &OWN.identity.chain()[0][..];
+    let root = &OWN.identity.roots()[0][..];
+
+    let certificate = dummy_pem("CERTIFICATE");
+    let key = dummy_pem("PRIVATE KEY");
+    let dummy_files = format!("{certificate}\x1c{certificate}\x1c{key}");
+    let files_with_dummy_key = format!("@CA@\x1c@CERT@\x1c{}", dummy_pem("EC PRIVATE KEY"));
+
+    vec![
+        with_selector(0, b"@CA@\x1c@CERT@\x1c@KEY@"),
+        with_selector(0, b"@CERT@@CA@\x1c@CERT@@CA@\x1cnoise\n@KEY@"),
+        with_selector(0, b"@KEY@\x1c@CRL@\x1c@CERT@"),
+        with_selector(0, dummy_files.as_bytes()),
+        with_selector(0, files_with_dummy_key.as_bytes()),
+        with_selector(1, root),
+        with_selector(1, leaf),
+        with_selector(2, leaf),
+        with_selector(2, root),
+        with_selector(3, &length_prefixed(&[leaf])),
+        with_selector(3, &length_prefixed(&[leaf, root])),
+    ]
+}
+
+fn length_prefixed(certificates: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for der in certificates {
+        let len = u16::try_from(der.len()).unwrap_or(u16::MAX);
+        bytes.extend(len.to_be_bytes());
+        bytes.extend_from_slice(der);
+    }
+    bytes
+}
+
+fn crl_inputs() -> Vec<Vec<u8>> {
+    let identity = OWN
         .identity
         .clone()
-        .with_crl_pem(&own.crl)
+        .with_crl_pem(&OWN.crl)
         .expect("the authority's own list");
-    let list = &listed.crls()[0].der()[..];
-    let with = |kind: u8, bytes: &[u8]| [&[kind], bytes].concat();
-    let block = |label: &str| format!("-----BEGIN {label}-----\nAAAA\n-----END {label}-----\n");
-    let size = |der: &[u8]| u16::try_from(der.len()).unwrap_or(u16::MAX).to_be_bytes();
-    match target {
-        "pem" => vec![
-            with(0, b"@CA@\x1c@CERT@\x1c@KEY@"),
-            with(0, b"@CERT@@CA@\x1c@CERT@@CA@\x1cnoise\n@KEY@"),
-            with(0, b"@KEY@\x1c@CRL@\x1c@CERT@"),
-            with(
-                0,
-                format!(
-                    "{0}\x1c{0}\x1c{1}",
-                    block("CERTIFICATE"),
-                    block("PRIVATE KEY")
-                )
-                .as_bytes(),
-            ),
-            with(
-                0,
-                format!("@CA@\x1c@CERT@\x1c{}", block("EC PRIVATE KEY")).as_bytes(),
-            ),
-            with(1, root),
-            with(1, leaf),
-            with(2, leaf),
-            with(2, root),
-            with(3, &[&size(leaf)[..], leaf].concat()),
-            with(3, &[&size(leaf)[..], leaf, &size(root)[..], root].concat()),
-        ],
-        "crl" => vec![
-            with(0, b"@CRL@"),
-            with(0, b"@CA@@CRL@@CRL@"),
-            with(0, block("X509 CRL").as_bytes()),
-            with(1, list),
-        ],
-        _ => vec![
-            with(0, b"spiffe://edge/node/lb-1.fra"),
-            with(0, b"spiffe://edge/shared"),
-            with(0, b"spiffe://Edge/node/../x"),
-            with(1, leaf),
-            with(1, root),
-        ],
-    }
+    let crl_der = &identity.crls()[0].der()[..];
+
+    vec![
+        with_selector(0, b"@CRL@"),
+        with_selector(0, b"@CA@@CRL@@CRL@"),
+        with_selector(0, dummy_pem("X509 CRL").as_bytes()),
+        with_selector(1, crl_der),
+    ]
+}
+
+fn spiffe_inputs() -> Vec<Vec<u8>> {
+    let leaf = &OWN.identity.chain()[0][..];
+    let root = &OWN.identity.roots()[0][..];
+
+    vec![
+        with_selector(0, b"spiffe://edge/node/lb-1.fra"),
+        with_selector(0, b"spiffe://edge/shared"),
+        with_selector(0, b"spiffe://Edge/node/../x"),
+        with_selector(1, leaf),
+        with_selector(1, root),
+    ]
+}
+
+/// A PEM block with three zero bytes as its contents.
+fn dummy_pem(label: &str) -> String {
+    format!("-----BEGIN {label}-----\nAAAA\n-----END {label}-----\n")
 }

@@ -13,45 +13,53 @@ use crate::{
     wire::{codec, limits},
 };
 
-/// Checks that all three accept exactly one value of bounded depth, and decode it alike.
+/// Checks that the validation and both readers accept exactly one value of bounded depth, and that
+/// they decode it to the same result.
 pub(super) fn value(bytes: &[u8]) {
-    let checked = limits::check_value(bytes);
-    let read = read(bytes, limits::VALUE_DEPTH_MAX);
-    let whole = read.as_ref().is_some_and(|(_, rest)| rest.is_empty());
+    let validation = limits::check_value(bytes);
+    let reference = read(bytes, limits::VALUE_DEPTH_MAX);
+    let is_single_value = reference.as_ref().is_some_and(|(_, rest)| rest.is_empty());
+    let is_valid = is_single_value && bytes.len() <= limits::VALUE_LEN_MAX;
     assert_eq!(
-        checked.is_ok(),
-        whole && bytes.len() <= limits::VALUE_LEN_MAX,
-        "{checked:?}, {read:?}"
+        validation.is_ok(),
+        is_valid,
+        "{validation:?}, {reference:?}"
     );
+
     for depth in [0, 1, 12] {
-        let scanned = limits::scan(bytes, depth).ok();
-        assert_eq!(
-            scanned,
-            self::read(bytes, depth).map(|(_, rest)| bytes.len() - rest.len()),
-            "depth {depth}"
-        );
+        let scanned_len = limits::scan(bytes, depth).ok();
+        let reference_len = read(bytes, depth).map(|(_, rest)| bytes.len() - rest.len());
+        assert_eq!(scanned_len, reference_len, "depth {depth}");
     }
-    let decoded = codec::decode::<IgnoredAny>(bytes).is_ok();
-    let (Ok(value), Some((tree, _))) = (Value::from_bytes(bytes.to_vec()), read) else {
+
+    let is_valid_message = codec::decode::<IgnoredAny>(bytes).is_ok();
+    let (Ok(value), Some((tree, _))) = (Value::from_bytes(bytes.to_vec()), reference) else {
         assert!(
-            !decoded,
+            !is_valid_message,
             "the check of messages lets more through than that of values"
         );
         return;
     };
+
     assert_eq!(value.as_bytes(), bytes);
-    assert!(
-        rmp_serde::from_slice::<IgnoredAny>(bytes).is_ok(),
-        "rmp-serde cannot skip what was checked"
-    );
-    if let Ok(theirs) = value.decode::<Tree>() {
-        if tree.is_plain() {
-            assert_eq!(theirs, tree, "the readers disagree");
-        }
-        let again = Value::encode(&theirs).expect("what was decoded can be encoded");
-        assert_eq!(again.decode::<Tree>().ok(), Some(theirs), "no round trip");
-    }
+    compare_with_rmp_serde(&value, &tree);
     typed(&value);
+}
+
+/// Checks that rmp-serde accepts a valid value, and decodes it as the reference reader does.
+fn compare_with_rmp_serde(value: &Value, reference: &Tree) {
+    let skipped = rmp_serde::from_slice::<IgnoredAny>(value.as_bytes());
+    assert!(skipped.is_ok(), "rmp-serde cannot skip what was checked");
+
+    let Ok(tree) = value.decode::<Tree>() else {
+        return;
+    };
+    if reference.is_plain() {
+        assert_eq!(&tree, reference, "the readers disagree");
+    }
+
+    let encoded = Value::encode(&tree).expect("what was decoded can be encoded");
+    assert_eq!(encoded.decode::<Tree>().ok(), Some(tree), "no round trip");
 }
 
 /// Decodes into common user types, which may fail but must not panic.
@@ -100,6 +108,7 @@ impl Tree {
 /// The reference reader: returns the first value in `bytes` and the rest.
 fn read(bytes: &[u8], depth: usize) -> Option<(Tree, &[u8])> {
     let (marker, rest) = bytes.split_first()?;
+
     let (tree, rest) = match marker {
         0x00..=0x7f => (Tree::Whole((*marker).into()), rest),
         0xe0..=0xff => (Tree::Whole(i128::from(*marker) - 256), rest),
@@ -116,14 +125,13 @@ fn read(bytes: &[u8], depth: usize) -> Option<(Tree, &[u8])> {
         }
         0xc7..=0xc9 => {
             let (len, rest) = number(rest, 1 << (marker - 0xc7))?;
-            (Tree::Odd, take(rest, len + 1)?.1)
+            let (_, rest) = take(rest, len + 1)?;
+            (Tree::Odd, rest)
         }
         0xca => {
             let (bits, rest) = number(rest, 4)?;
-            (
-                Tree::Float(f64::from(f32::from_bits(u32::try_from(bits).ok()?)).to_bits()),
-                rest,
-            )
+            let float = f32::from_bits(u32::try_from(bits).ok()?);
+            (Tree::Float(f64::from(float).to_bits()), rest)
         }
         0xcb => {
             let (bits, rest) = number(rest, 8)?;
@@ -137,12 +145,14 @@ fn read(bytes: &[u8], depth: usize) -> Option<(Tree, &[u8])> {
             let width = 1 << (marker - 0xd0);
             let (number, rest) = number(rest, width)?;
             let unused_bits = 64 - 8 * width;
-            (
-                Tree::Whole(((number << unused_bits).cast_signed() >> unused_bits).into()),
-                rest,
-            )
+            let sign_extended = (number << unused_bits).cast_signed() >> unused_bits;
+            (Tree::Whole(sign_extended.into()), rest)
         }
-        0xd4..=0xd8 => (Tree::Odd, take(rest, 1 + (1 << (marker - 0xd4)))?.1),
+        0xd4..=0xd8 => {
+            let len = 1 << (marker - 0xd4);
+            let (_, rest) = take(rest, len + 1)?;
+            (Tree::Odd, rest)
+        }
         0xd9..=0xdb => {
             let (len, rest) = number(rest, 1 << (marker - 0xd9))?;
             text(rest, len)?
@@ -156,6 +166,7 @@ fn read(bytes: &[u8], depth: usize) -> Option<(Tree, &[u8])> {
             return read_map(rest, count, depth);
         }
     };
+
     Some((tree, rest))
 }
 
@@ -172,8 +183,9 @@ fn read_list(mut rest: &[u8], count: u64, depth: usize) -> Option<(Tree, &[u8])>
 fn read_map(mut rest: &[u8], count: u64, depth: usize) -> Option<(Tree, &[u8])> {
     let mut pairs = Vec::new();
     for _ in 0..count {
-        let (key, remainder) = read(rest, depth.checked_sub(1)?)?;
-        let (value, remainder) = read(remainder, depth - 1)?;
+        let inner_depth = depth.checked_sub(1)?;
+        let (key, after_key) = read(rest, inner_depth)?;
+        let (value, remainder) = read(after_key, inner_depth)?;
         pairs.push((key, value));
         rest = remainder;
     }
@@ -182,20 +194,20 @@ fn read_map(mut rest: &[u8], count: u64, depth: usize) -> Option<(Tree, &[u8])> 
 
 fn text(rest: &[u8], len: u64) -> Option<(Tree, &[u8])> {
     let (body, rest) = take(rest, len)?;
-    Some((
-        std::str::from_utf8(body).map_or(Tree::Odd, |text| Tree::Text(text.into())),
-        rest,
-    ))
+    let tree = match std::str::from_utf8(body) {
+        Ok(text) => Tree::Text(text.into()),
+        Err(_) => Tree::Odd,
+    };
+    Some((tree, rest))
 }
 
+/// Reads a big-endian number of `width` bytes.
 fn number(rest: &[u8], width: u64) -> Option<(u64, &[u8])> {
     let (bytes, rest) = take(rest, width)?;
-    Some((
-        bytes
-            .iter()
-            .fold(0, |number, byte| number << 8 | u64::from(*byte)),
-        rest,
-    ))
+    let number = bytes
+        .iter()
+        .fold(0, |number, byte| number << 8 | u64::from(*byte));
+    Some((number, rest))
 }
 
 fn take(rest: &[u8], len: u64) -> Option<(&[u8], &[u8])> {
@@ -284,16 +296,16 @@ impl Serialize for Tree {
             Self::Bytes(bytes) => serializer.serialize_bytes(bytes),
             Self::List(items) => {
                 let mut seq = serializer.serialize_seq(Some(items.len()))?;
-                items
-                    .iter()
-                    .try_for_each(|item| seq.serialize_element(item))?;
+                for item in items {
+                    seq.serialize_element(item)?;
+                }
                 seq.end()
             }
             Self::Map(pairs) => {
                 let mut map = serializer.serialize_map(Some(pairs.len()))?;
-                pairs
-                    .iter()
-                    .try_for_each(|(key, value)| map.serialize_entry(key, value))?;
+                for (key, value) in pairs {
+                    map.serialize_entry(key, value)?;
+                }
                 map.end()
             }
         }

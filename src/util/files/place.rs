@@ -22,7 +22,7 @@ use rustix::{
 
 use crate::util::shown;
 
-/// The most symbolic links that are followed, as in Linux.
+/// The maximum number of symbolic links that are followed, as in Linux.
 const LINKS_MAX: usize = 40;
 /// Opens a folder that this user may enter but not list, where the system can.
 #[cfg(target_os = "linux")]
@@ -30,7 +30,7 @@ const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 #[cfg(not(target_os = "linux"))]
 const HANDLE: OFlags = OFlags::RDONLY.union(OFlags::CLOEXEC);
 const FOLDER: OFlags = HANDLE.union(OFlags::DIRECTORY);
-/// Without `NONBLOCK`, a FIFO in a file's place would wait for its other end.
+/// Without `NONBLOCK`, opening a FIFO that has replaced the file would wait for its other end.
 const FILE: OFlags = OFlags::NOFOLLOW
     .union(OFlags::NONBLOCK)
     .union(OFlags::CLOEXEC);
@@ -40,7 +40,7 @@ const FILE: OFlags = OFlags::NOFOLLOW
 pub(super) struct Place {
     folder: Arc<OwnedFd>,
     name: OsString,
-    /// The path by which the place was reached, for messages.
+    /// The path by which the name was reached, for messages.
     path: PathBuf,
 }
 
@@ -57,9 +57,11 @@ impl Place {
     pub(super) fn of_target(path: &Path) -> io::Result<Self> {
         let mut resolver = Walk::begin(path)?;
         let mut name = resolver.enter_parent(path)?;
+
         while let Some(target) = resolver.link_target(&name)? {
             name = resolver.enter_parent(&target)?;
         }
+
         Ok(resolver.end_at(name))
     }
 
@@ -98,14 +100,13 @@ impl Place {
     }
 
     pub(super) fn create_new(&self, mode: u32) -> io::Result<File> {
-        self.open_with(
-            OFlags::RDWR | OFlags::APPEND | OFlags::CREATE | OFlags::EXCL,
-            mode,
-        )
+        let flags = OFlags::RDWR | OFlags::APPEND | OFlags::CREATE | OFlags::EXCL;
+        self.open_with(flags, mode)
     }
 
     fn open_with(&self, flags: OFlags, mode: u32) -> io::Result<File> {
-        Ok(fs::openat(&self.folder, &self.name, flags | FILE, mode_of(mode))?.into())
+        let file = fs::openat(&self.folder, &self.name, flags | FILE, mode_of(mode))?;
+        Ok(file.into())
     }
 
     pub(super) fn remove(&self) -> io::Result<()> {
@@ -117,22 +118,20 @@ impl Place {
     }
 
     pub(super) fn rename_to(&self, target: &Self) -> io::Result<()> {
-        Ok(fs::renameat(
-            &self.folder,
-            &self.name,
-            &target.folder,
-            &target.name,
-        )?)
+        fs::renameat(&self.folder, &self.name, &target.folder, &target.name)?;
+        Ok(())
     }
 
     pub(super) fn link_to(&self, target: &Self) -> io::Result<()> {
-        Ok(fs::linkat(
+        let flags = AtFlags::empty();
+        fs::linkat(
             &self.folder,
             &self.name,
             &target.folder,
             &target.name,
-            AtFlags::empty(),
-        )?)
+            flags,
+        )?;
+        Ok(())
     }
 
     #[cfg(feature = "control")]
@@ -143,13 +142,9 @@ impl Place {
     #[cfg(feature = "control")]
     pub(super) fn set_group(&self, group: u32) -> io::Result<()> {
         let group = Some(fs::Gid::from_raw(group));
-        Ok(fs::chownat(
-            &self.folder,
-            &self.name,
-            None,
-            group,
-            AtFlags::SYMLINK_NOFOLLOW,
-        )?)
+        let flags = AtFlags::SYMLINK_NOFOLLOW;
+        fs::chownat(&self.folder, &self.name, None, group, flags)?;
+        Ok(())
     }
 
     /// Sets the mode of a socket or a folder, and refuses a link.
@@ -157,29 +152,24 @@ impl Place {
         if is_link(&self.stat()?) {
             return Err(Errno::LOOP.into());
         }
-        // Linux's `fchmodat` always follows a link, and `fchmod` takes no socket's file. `/proc`
-        // names the open file itself.
+
+        // Linux's `fchmodat` always follows a link, and `fchmod` does not work on a socket's file.
+        // The path in `/proc` names the open file itself.
         #[cfg(target_os = "linux")]
         {
             use std::os::fd::AsRawFd as _;
 
-            let file = fs::openat(
-                &self.folder,
-                &self.name,
-                HANDLE | OFlags::NOFOLLOW,
-                Mode::empty(),
-            )?;
-            match fs::chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), mode_of(mode)) {
+            let flags = HANDLE | OFlags::NOFOLLOW;
+            let file = fs::openat(&self.folder, &self.name, flags, Mode::empty())?;
+            let proc_path = format!("/proc/self/fd/{}", file.as_raw_fd());
+            match fs::chmod(proc_path, mode_of(mode)) {
                 Err(Errno::NOENT) => {} // `/proc` is not mounted
                 result => return Ok(result?),
             }
         }
-        Ok(fs::chmodat(
-            &self.folder,
-            &self.name,
-            mode_of(mode),
-            AtFlags::empty(),
-        )?)
+
+        fs::chmodat(&self.folder, &self.name, mode_of(mode), AtFlags::empty())?;
+        Ok(())
     }
 
     /// Creates `draft` with this file's mode, owner, group and extended attributes, as far as this
@@ -190,30 +180,33 @@ impl Place {
         let Some(old_stat) = self.stat().ok().filter(|old_stat| !is_link(old_stat)) else {
             return draft.create_new(mode);
         };
+
         let file = draft.create_new(0o600)?;
-        // Apart, since a member of the group may set it, but only root may set the owner.
+
+        // These are separate calls, since a member of the group may set the group, but only root
+        // may set the owner.
         let _ = fchown(&file, None, Some(old_stat.st_gid));
         let _ = fchown(&file, Some(old_stat.st_uid), None);
+
         #[cfg(target_os = "linux")]
         if FileType::from_raw_mode(old_stat.st_mode) == FileType::RegularFile
             && let Ok(old_file) = self.open()
         {
             copy_attributes(&old_file, &file);
         }
-        // Last, because a new owner clears the set-id bits.
+
+        // The mode is set last, because a change of owner clears the set-id bits.
         if let Err(error) = fs::fchmod(&file, Mode::from_raw_mode(old_stat.st_mode)) {
             let _ = draft.remove(); // the caller gets the original error
             return Err(error.into());
         }
+
         Ok(file)
     }
 
     fn stat(&self) -> io::Result<Stat> {
-        Ok(fs::statat(
-            &self.folder,
-            &self.name,
-            AtFlags::SYMLINK_NOFOLLOW,
-        )?)
+        let stat = fs::statat(&self.folder, &self.name, AtFlags::SYMLINK_NOFOLLOW)?;
+        Ok(stat)
     }
 }
 
@@ -222,6 +215,7 @@ impl Walk {
         // An absolute path must work even if this user may not enter the working directory.
         let root = if path.is_absolute() { "/" } else { "." };
         let folder = fs::openat(CWD, root, FOLDER, Mode::empty())?;
+
         Ok(Self {
             folder,
             path: PathBuf::new(),
@@ -238,24 +232,26 @@ impl Walk {
         }
     }
 
-    /// Enters the folder that has the last name of `path`, and returns that name.
+    /// Enters the folder that contains the last name of `path`, and returns that name.
     fn enter_parent(&mut self, path: &Path) -> io::Result<OsString> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(Errno::ISDIR.into());
         };
+
         self.enter(parent)?;
         Ok(name.into())
     }
 
     fn enter(&mut self, path: &Path) -> io::Result<()> {
-        for component in path
-            .components()
-            .filter(|component| *component != Component::CurDir)
-        {
+        for component in path.components() {
+            if component == Component::CurDir {
+                continue;
+            }
+
             let name = component.as_os_str();
             match self.link_target(name)? {
-                // The text of a link such as `/proc/PID/root` does not say where it leads. Only the
-                // kernel makes those.
+                // The text of a link such as `/proc/PID/root` does not say where it leads, so the
+                // kernel must follow it. Only the kernel creates such links.
                 Some(_) if is_in_proc(&self.folder) => self.open_folder(name, FOLDER)?,
                 Some(target) => self.enter(&target)?,
                 None => self.open_folder(name, FOLDER | OFlags::NOFOLLOW)?,
@@ -274,16 +270,18 @@ impl Walk {
                 Err(error) => return Err(error.into()),
             }
         }
+
         self.folder = result?;
         self.path.push(name);
         Ok(())
     }
 
-    /// Reads a link that may be followed. `None` if `name` is missing or no link.
+    /// Reads a link that may be followed. Returns `None` if `name` is missing or is not a link.
     fn link_target(&mut self, name: &OsStr) -> io::Result<Option<PathBuf>> {
         let Some((owner, target)) = read_link(&self.folder, name)? else {
             return Ok(None);
         };
+
         let own_user = geteuid().as_raw();
         if owner != 0 && owner != own_user {
             let link = shown::path(&self.path.join(name));
@@ -293,10 +291,12 @@ impl Walk {
             );
             return Err(io::Error::new(ErrorKind::PermissionDenied, message));
         }
+
         self.links += 1;
         if self.links > LINKS_MAX {
             return Err(Errno::LOOP.into());
         }
+
         Ok(Some(target))
     }
 }
@@ -319,15 +319,15 @@ fn read_link(folder: &OwnedFd, name: &OsStr) -> io::Result<Option<(u32, PathBuf)
         Err(Errno::NOENT) => return Ok(None),
         result => result?,
     };
+
     let stat = fs::fstat(&file)?;
     if !is_link(&stat) {
         return Ok(None);
     }
+
     let target = fs::readlinkat(&file, "", Vec::new())?;
-    Ok(Some((
-        stat.st_uid,
-        OsStr::from_bytes(target.as_bytes()).into(),
-    )))
+    let target = PathBuf::from(OsStr::from_bytes(target.as_bytes()));
+    Ok(Some((stat.st_uid, target)))
 }
 
 /// Returns the owner and the target of a link.
@@ -337,14 +337,14 @@ fn read_link(folder: &OwnedFd, name: &OsStr) -> io::Result<Option<(u32, PathBuf)
         Err(Errno::NOENT) => return Ok(None),
         stat => stat?,
     };
+
     if !is_link(&stat) {
         return Ok(None);
     }
+
     let target = fs::readlinkat(folder, name, Vec::new())?;
-    Ok(Some((
-        stat.st_uid,
-        OsStr::from_bytes(target.as_bytes()).into(),
-    )))
+    let target = PathBuf::from(OsStr::from_bytes(target.as_bytes()));
+    Ok(Some((stat.st_uid, target)))
 }
 
 fn is_link(stat: &Stat) -> bool {
@@ -368,15 +368,18 @@ fn copy_attributes(from: &File, to: &File) {
 
     /// Linux's limit for the list of names, and for a value.
     const LEN_MAX: usize = 64 * 1024;
-    // The directory's default, which the old file may lack.
+
+    // Remove the list inherited from the directory, which the old file may not have.
     let _ = fremovexattr(to, "system.posix_acl_access");
-    let mut names = vec![0_u8; LEN_MAX];
+
+    let mut name_list = vec![0_u8; LEN_MAX];
     let mut value = vec![0_u8; LEN_MAX];
-    let names_len = flistxattr(from, &mut names[..]).unwrap_or(0);
-    for name in names[..names_len]
+    let list_len = flistxattr(from, &mut name_list[..]).unwrap_or(0);
+    let names = name_list[..list_len]
         .split(|byte| *byte == 0)
-        .filter(|name| !name.is_empty())
-    {
+        .filter(|name| !name.is_empty());
+
+    for name in names {
         if let Ok(len) = fgetxattr(from, name, &mut value[..]) {
             let _ = fsetxattr(to, name, &value[..len], XattrFlags::empty());
         }

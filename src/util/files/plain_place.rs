@@ -1,4 +1,4 @@
-//! Stands in for `place` on systems without Unix's owners and modes. It follows every link.
+//! Replaces `place` on systems without Unix's owners and modes. Every link is followed.
 
 use std::{
     ffi::OsStr,
