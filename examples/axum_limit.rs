@@ -74,9 +74,9 @@ mod tests {
         app.call(request.unwrap()).await.unwrap()
     }
 
-    fn numbers(answer: &Response) -> [&str; 3] {
+    fn numbers(response: &Response) -> [&str; 3] {
         ["limit", "remaining", "reset"].map(|name| {
-            answer.headers()[format!("x-ratelimit-{name}")]
+            response.headers()[format!("x-ratelimit-{name}")]
                 .to_str()
                 .unwrap()
         })
@@ -126,7 +126,7 @@ mod tests {
                 assert!(limits.wait_ready(Duration::from_secs(60)).await);
                 urls.push(format!("http://{}/", serve(limits).await.unwrap()));
             }
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let runs = urls.iter().map(|url| {
                 Command::new("wrk")
                     .args(["-t1", "-c8", "-d3s", url])
@@ -148,7 +148,7 @@ mod tests {
             // 24 connections may be late. Three separate limits would allow 1,200.
             let (allowed, most) = (
                 f64::from(sent - denied),
-                100.0 + 25.0 + 24.0 + 100.0 * begun.elapsed().as_secs_f64(),
+                100.0 + 25.0 + 24.0 + 100.0 * started_at.elapsed().as_secs_f64(),
             );
             println!("{allowed} of {sent} allowed; at most {most:.0}");
             assert!(denied > 0 && (200.0..=most).contains(&allowed));

@@ -98,22 +98,22 @@ async fn main() -> Result<(), Error> {
 
 async fn story(ban_time: Duration) -> Result<(), Error> {
     let authority = Authority::generate("edge")?;
-    let one = start_proxy(config(&authority, "proxy-1", None)?, ban_time).await?;
-    let two = start_proxy(config(&authority, "proxy-2", Some(&one))?, ban_time).await?;
-    assert_eq!(get(&two, "/").await?, StatusCode::OK);
+    let proxy_1 = start_proxy(config(&authority, "proxy-1", None)?, ban_time).await?;
+    let proxy_2 = start_proxy(config(&authority, "proxy-2", Some(&proxy_1))?, ban_time).await?;
+    assert_eq!(get(&proxy_2, "/").await?, StatusCode::OK);
     println!("proxy-2 serves the client");
 
-    get(&one, "/.env").await?;
-    assert_eq!(get(&one, "/").await?, StatusCode::FORBIDDEN);
+    get(&proxy_1, "/.env").await?;
+    assert_eq!(get(&proxy_1, "/").await?, StatusCode::FORBIDDEN);
     println!("the client asks proxy-1 for /.env, and is banned for {ban_time:?}");
-    timeout(LIMIT, until_status(&two, StatusCode::FORBIDDEN)).await??;
+    timeout(LIMIT, until_status(&proxy_2, StatusCode::FORBIDDEN)).await??;
     println!("proxy-2 refuses it too");
 
-    let three = start_proxy(config(&authority, "proxy-3", Some(&two))?, ban_time).await?;
-    assert_eq!(get(&three, "/").await?, StatusCode::FORBIDDEN);
+    let proxy_3 = start_proxy(config(&authority, "proxy-3", Some(&proxy_2))?, ban_time).await?;
+    assert_eq!(get(&proxy_3, "/").await?, StatusCode::FORBIDDEN);
     println!("proxy-3 joins, and refuses its first request; waiting for the ban to end");
 
-    for proxy in [one, two, three] {
+    for proxy in [proxy_1, proxy_2, proxy_3] {
         timeout(LIMIT, until_status(&proxy, StatusCode::OK)).await??;
         println!("{} serves the client again", proxy.cluster.node_id());
         proxy.cluster.stop().await?;

@@ -105,11 +105,15 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     let mut terminate = tokio::signal::windows::ctrl_c()?;
     let listener = TcpListener::bind(env::var("LISTEN").unwrap_or("127.0.0.1:8080".into())).await?;
     loop {
-        let (stream, visitor) = tokio::select! {
+        let (stream, client_ip) = tokio::select! {
             accepted = accept(&listener) => accepted,
             _ = terminate.recv() => break,
         };
-        tokio::spawn(Arc::clone(&proxy).serve(stream, visitor.ip(), proxy.is_stopping.subscribe()));
+        tokio::spawn(Arc::clone(&proxy).serve(
+            stream,
+            client_ip.ip(),
+            proxy.is_stopping.subscribe(),
+        ));
     }
     drop(listener);
     proxy.is_stopping.send_replace(true);
@@ -187,7 +191,7 @@ impl Proxy {
     async fn serve(
         self: Arc<Self>,
         stream: TcpStream,
-        visitor: IpAddr,
+        client_ip: IpAddr,
         mut is_stopping: watch::Receiver<bool>,
     ) {
         let _ = stream.set_nodelay(true); // the visitor may be gone already
@@ -196,11 +200,11 @@ impl Proxy {
         let service = ServiceBuilder::new()
             .map_response(move |response: Answer| response.map(|body| of_responses.follow(body)))
             .map_request(move |mut request: Request<Incoming>| {
-                request.extensions_mut().insert(visitor);
+                request.extensions_mut().insert(client_ip);
                 request
             })
             .layer(self.limit.clone())
-            .service_fn(move |request| Arc::clone(&self).forward(request, visitor));
+            .service_fn(move |request| Arc::clone(&self).forward(request, client_ip));
         let mut server = http1::Builder::new();
         server
             .timer(TokioTimer::new())
@@ -220,7 +224,7 @@ impl Proxy {
     async fn forward(
         self: Arc<Self>,
         mut request: Request<Incoming>,
-        visitor: IpAddr,
+        client_ip: IpAddr,
     ) -> hyper::http::Result<Answer> {
         if request.method() == Method::CONNECT {
             return Response::builder()
@@ -237,16 +241,16 @@ impl Proxy {
             .headers()
             .get(UPGRADE)
             .filter(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
-        let of_visitor = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
+        let client_upgrade = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
         remove_hop_by_hop(request.headers_mut());
         // hyper sends the visitor `100 Continue` itself, and does not wait for the backend's.
         request.headers_mut().remove(EXPECT);
-        if of_visitor.is_some() {
+        if client_upgrade.is_some() {
             add_upgrade(request.headers_mut());
         }
         request
             .headers_mut()
-            .insert("x-forwarded-for", visitor.to_string().parse()?);
+            .insert("x-forwarded-for", client_ip.to_string().parse()?);
 
         let (_, upstreams) = self
             .pools
@@ -264,13 +268,13 @@ impl Proxy {
         };
         remove_hop_by_hop(response.headers_mut());
         *response.version_mut() = hyper::Version::HTTP_11;
-        if let Some((of_visitor, picked)) =
-            of_visitor.zip(response.extensions_mut().remove::<Arc<Picked>>())
+        if let Some((client_upgrade, picked)) =
+            client_upgrade.zip(response.extensions_mut().remove::<Arc<Picked>>())
         {
             add_upgrade(response.headers_mut());
             let of_backend = hyper::upgrade::on(&mut response);
             tokio::spawn(tunnel(
-                [of_visitor, of_backend],
+                [client_upgrade, of_backend],
                 picked,
                 self.is_stopping.subscribe(),
             ));
@@ -281,13 +285,13 @@ impl Proxy {
 
 /// Relays a `WebSocket`. A drain ends it, and the visitor's script connects again.
 async fn tunnel(ends: [OnUpgrade; 2], picked: Arc<Picked>, mut is_stopping: watch::Receiver<bool>) {
-    let [visitor, backend] = ends;
-    let Ok((visitor, backend)) = tokio::try_join!(visitor, backend) else {
+    let [client, backend] = ends;
+    let Ok((client, backend)) = tokio::try_join!(client, backend) else {
         return;
     };
-    let [mut visitor, mut backend] = [visitor, backend].map(TokioIo::new);
+    let [mut client, mut backend] = [client, backend].map(TokioIo::new);
     tokio::select! {
-        _ = tokio::io::copy_bidirectional(&mut visitor, &mut backend) => {}
+        _ = tokio::io::copy_bidirectional(&mut client, &mut backend) => {}
         () = picked.draining() => {}
         _ = timeout(TUNNEL_MAX, is_stopping.wait_for(|is_stopping| *is_stopping)) => {}
     }

@@ -75,15 +75,19 @@ impl Balancer {
 struct Story(Instant);
 
 impl Story {
-    async fn tell(&self, what: &str, is_so: impl Fn() -> bool) -> Result<(), Box<dyn Error>> {
-        let begun = Instant::now();
-        while !is_so() {
-            if begun.elapsed() > Duration::from_secs(30) {
-                return Err(format!("it did not come to pass within 30 s: {what}").into());
+    async fn tell(
+        &self,
+        description: &str,
+        condition: impl Fn() -> bool,
+    ) -> Result<(), Box<dyn Error>> {
+        let started_at = Instant::now();
+        while !condition() {
+            if started_at.elapsed() > Duration::from_secs(30) {
+                return Err(format!("it did not come to pass within 30 s: {description}").into());
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        println!("{:6.2} s  ✓ {what}", self.0.elapsed().as_secs_f64());
+        println!("{:6.2} s  ✓ {description}", self.0.elapsed().as_secs_f64());
         Ok(())
     }
 }

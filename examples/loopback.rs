@@ -41,18 +41,23 @@ async fn main() -> ExitCode {
 }
 
 async fn run(nodes: usize) -> Result<(), Error> {
-    let begun = Instant::now();
-    let (clusters, news) = start(nodes).await?;
-    let started = begun.elapsed();
-    let agreed = until_all_agree(&clusters).await?;
+    let started_at = Instant::now();
+    let (clusters, receipts) = start(nodes).await?;
+    let start_time = started_at.elapsed();
+    let join_time = until_all_agree(&clusters).await?;
     println!(
-        "{nodes} nodes started in {started:.2?}; all see all {agreed:.2?} after the last start"
+        "{nodes} nodes started in {start_time:.2?}; all see all {join_time:.2?} after the last start"
     );
     // Wait for the full mesh, which a long-running cluster would have.
     until_quiet(&clusters).await;
     let mut times = Vec::new();
     for round in 0..BROADCASTS {
-        times.push(broadcast(&clusters[round % nodes], round, &news, nodes)?);
+        times.push(broadcast(
+            &clusters[round % nodes],
+            round,
+            &receipts,
+            nodes,
+        )?);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     times.sort_unstable();
@@ -91,7 +96,7 @@ async fn run(nodes: usize) -> Result<(), Error> {
 /// record.
 async fn start(nodes: usize) -> Result<(Vec<Cluster>, Receiver<(usize, String, Instant)>), Error> {
     let authority = Authority::generate("loopback")?;
-    let (send, news) = mpsc::channel();
+    let (sender, receipts) = mpsc::channel();
     let mut clusters: Vec<Cluster> = Vec::new();
     let mut seeds = Vec::new();
     for number in 0..nodes {
@@ -101,12 +106,12 @@ async fn start(nodes: usize) -> Result<(Vec<Cluster>, Receiver<(usize, String, I
         config.bind_port = 0;
         config.seeds.clone_from(&seeds);
         let cluster = Cluster::new(config)?;
-        let send = send.clone();
+        let sender = sender.clone();
         cluster.subscribe(move |event: &ClusterEvent| {
             if let (EventKind::StateChanged, EventData::State { record, .. }) =
                 (event.kind, &event.data)
             {
-                let _ = send.send((number, record.key.clone(), Instant::now()));
+                let _ = sender.send((number, record.key.clone(), Instant::now()));
             }
         });
         let started = cluster.start().await?.ok_or("not enabled")?;
@@ -115,55 +120,55 @@ async fn start(nodes: usize) -> Result<(Vec<Cluster>, Receiver<(usize, String, I
         }
         clusters.push(cluster);
     }
-    Ok((clusters, news))
+    Ok((clusters, receipts))
 }
 
 async fn until_all_agree(clusters: &[Cluster]) -> Result<Duration, Error> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     while clusters
         .iter()
         .any(|cluster| cluster.cluster_size() != clusters.len())
     {
-        if begun.elapsed() > LIMIT {
+        if started_at.elapsed() > LIMIT {
             let sizes: Vec<_> = clusters.iter().map(Cluster::cluster_size).collect();
             return Err(format!("after {LIMIT:?} the nodes see so many alive: {sizes:?}").into());
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    Ok(begun.elapsed())
+    Ok(started_at.elapsed())
 }
 
 /// Until every pair is connected, or half a minute has passed.
 async fn until_quiet(clusters: &[Cluster]) {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let connected = |cluster: &Cluster| {
         let nodes = cluster.all_nodes();
         nodes
             .iter()
             .all(|(id, node)| node.rtt.is_some() || *id == cluster.node_id())
     };
-    while !clusters.iter().all(connected) && begun.elapsed() < Duration::from_secs(30) {
+    while !clusters.iter().all(connected) && started_at.elapsed() < Duration::from_secs(30) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    println!("connected pairwise after {:.2?} more", begun.elapsed());
+    println!("connected pairwise after {:.2?} more", started_at.elapsed());
 }
 
 /// Broadcasts one record, and returns the time until the last node received it.
 fn broadcast(
-    from: &Cluster,
+    source: &Cluster,
     round: usize,
-    news: &Receiver<(usize, String, Instant)>,
+    receipts: &Receiver<(usize, String, Instant)>,
     nodes: usize,
 ) -> Result<Duration, Error> {
     let key = format!("round-{round}");
-    let begun = Instant::now();
-    from.broadcast("loopback", key.as_str(), &round)?;
-    let mut last = begun;
-    for heard in 0..nodes {
-        let (_, _, at) = news.recv_timeout(LIMIT).map_err(|_| {
-            format!("broadcast {round} reached {heard} of {nodes} nodes within {LIMIT:?}")
+    let started_at = Instant::now();
+    source.broadcast("loopback", key.as_str(), &round)?;
+    let mut last_received_at = started_at;
+    for reached in 0..nodes {
+        let (_, _, received_at) = receipts.recv_timeout(LIMIT).map_err(|_| {
+            format!("broadcast {round} reached {reached} of {nodes} nodes within {LIMIT:?}")
         })?;
-        last = last.max(at);
+        last_received_at = last_received_at.max(received_at);
     }
-    Ok(last - begun)
+    Ok(last_received_at - started_at)
 }

@@ -31,10 +31,10 @@ const OPEN_RATE: u32 = 25_000;
 const LIFE_STEPS: u32 = 20;
 
 fn main() -> Fallible<()> {
-    let words: Vec<_> = std::env::args().skip(1).collect();
-    let words: Vec<_> = words.iter().map(String::as_str).collect();
+    let args: Vec<_> = std::env::args().skip(1).collect();
+    let args: Vec<_> = args.iter().map(String::as_str).collect();
 
-    match words[..] {
+    match args[..] {
         ["open", flows] => Builder::new_multi_thread()
             .enable_all()
             .build()?
@@ -53,7 +53,7 @@ fn main() -> Fallible<()> {
 async fn open(count: u32) -> Fallible<()> {
     let nodes = start_on_loopback().await?;
     let tables = attach(&nodes, Duration::from_secs(1_800))?;
-    let empty = resident_bytes()?;
+    let baseline = resident_bytes()?;
 
     for number in 0..count {
         tables[0].insert(client(number), Flow::new(Some(BACKEND)));
@@ -67,15 +67,15 @@ async fn open(count: u32) -> Fallible<()> {
             .all(|table| table.count(BACKEND) == count as usize)
     })
     .await;
-    let sent = bytes_sent(&nodes) / u64::from(count) / (NODES - 1);
-    let idle = (resident_bytes()? - empty) / u64::from(count) / NODES;
+    let sent_bytes = bytes_sent(&nodes) / u64::from(count) / (NODES - 1);
+    let idle_bytes = (resident_bytes()? - baseline) / u64::from(count) / NODES;
 
     for number in 0..count {
         tables[0]
             .route(&client(number), 100)
             .ok_or("a flow is missing")?;
     }
-    let busy = (resident_bytes()? - empty) / u64::from(count) / NODES;
+    let busy_bytes = (resident_bytes()? - baseline) / u64::from(count) / NODES;
 
     let stopped_at = Instant::now();
     nodes[0].stop().await?;
@@ -89,10 +89,10 @@ async fn open(count: u32) -> Fallible<()> {
     .await;
 
     println!(
-        "{count} flows: {idle} resident bytes for each flow and node, and {busy} once each has had a packet"
+        "{count} flows: {idle_bytes} resident bytes for each flow and node, and {busy_bytes} once each has had a packet"
     );
     println!(
-        "{sent} bytes sent for each flow and peer; the takeover took {:.1?}",
+        "{sent_bytes} bytes sent for each flow and peer; the takeover took {:.1?}",
         stopped_at.elapsed()
     );
     Ok(())
@@ -101,29 +101,29 @@ async fn open(count: u32) -> Fallible<()> {
 async fn churn(rate: u32, minutes: u32) -> Fallible<()> {
     let nodes = TestCluster::start(NODES.try_into()?).await?;
     let tables = attach(&nodes, ConntrackRules::default().ttl)?;
-    let empty = resident_bytes()?;
+    let baseline = resident_bytes()?;
     let per_step = rate / STEPS_A_SECOND;
-    let flows_of = |step: u32| step * per_step..(step + 1) * per_step;
-    let steps_a_minute = 60 * STEPS_A_SECOND;
+    let flows_in_step = |step: u32| step * per_step..(step + 1) * per_step;
+    let steps_per_minute = 60 * STEPS_A_SECOND;
 
-    for step in 0..minutes * steps_a_minute {
-        for number in flows_of(step) {
+    for step in 0..minutes * steps_per_minute {
+        for number in flows_in_step(step) {
             tables[0].insert(client(number), Flow::new(Some(BACKEND)));
         }
-        if let Some(earlier) = step.checked_sub(LIFE_STEPS) {
-            for number in flows_of(earlier).step_by(2) {
+        if let Some(earlier_step) = step.checked_sub(LIFE_STEPS) {
+            for number in flows_in_step(earlier_step).step_by(2) {
                 tables[0].remove(&client(number));
             }
         }
         sleep(STEP).await;
 
-        if (step + 1) % steps_a_minute == 0 {
+        if (step + 1) % steps_per_minute == 0 {
             println!(
                 "minute {}: a peer knows {} flows; {} MB for each node; {} bytes sent for each flow and peer",
-                (step + 1) / steps_a_minute,
+                (step + 1) / steps_per_minute,
                 tables[1].count(BACKEND),
-                (resident_bytes()? - empty) / NODES / 1_000_000,
-                bytes_sent(&nodes) / u64::from(flows_of(step).end) / (NODES - 1),
+                (resident_bytes()? - baseline) / NODES / 1_000_000,
+                bytes_sent(&nodes) / u64::from(flows_in_step(step).end) / (NODES - 1),
             );
         }
     }
@@ -167,8 +167,8 @@ fn client(number: u32) -> FlowKey {
     FlowKey::udp(source, ([192, 0, 2, 1], 53).into())
 }
 
-async fn until(is_so: impl Fn() -> bool) {
-    while !is_so() {
+async fn until(condition: impl Fn() -> bool) {
+    while !condition() {
         sleep(Duration::from_millis(10)).await;
     }
 }
@@ -178,7 +178,9 @@ fn bytes_sent(nodes: &[Cluster]) -> u64 {
     let mut bytes = 0;
     for node in nodes {
         for peer in nodes {
-            let connection = node.explain(&peer.node_id()).and_then(|it| it.connection);
+            let connection = node
+                .explain(&peer.node_id())
+                .and_then(|peer_info| peer_info.connection);
             bytes += connection.map_or(0, |connection| connection.bytes_sent);
         }
     }

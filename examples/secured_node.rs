@@ -116,11 +116,11 @@ async fn print_sessions(mut changes: MapChanges<String>) {
 fn write_typed_sessions(sessions: &Map<String>) {
     for line in io::stdin().lines().map_while(Result::ok) {
         let line = line.trim();
-        let written = match line.split_once(' ') {
+        let result = match line.split_once(' ') {
             Some((user, backend)) => sessions.insert(user, &backend.to_owned()),
             None => sessions.remove(line),
         };
-        if let Err(error) = written {
+        if let Err(error) = result {
             eprintln!("{error}");
         }
     }

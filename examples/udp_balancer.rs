@@ -42,10 +42,10 @@ pub(crate) async fn main() -> Result<(), Failure> {
     let cluster = Cluster::new(Config::load("cluster.toml")?)?;
     let fleet = Fleet::attach(&cluster)?;
     let flows = Conntrack::attach_with(&cluster, rules)?;
-    let counting = fleet.count_flows(&flows);
+    let flow_counter = fleet.count_flows(&flows);
 
     // Packets wait in this socket until the node knows their flows.
-    let front = Arc::new(listen(address)?);
+    let listener = Arc::new(listen(address)?);
     #[cfg(unix)]
     let _control = {
         cluster.take_over("balancer.upgrade").await?; // starts the node if no other process has it
@@ -61,7 +61,7 @@ pub(crate) async fn main() -> Result<(), Failure> {
 
     let balancer = Balancer {
         service,
-        front,
+        front: listener,
         fleet,
         pool,
         flows,
@@ -69,7 +69,7 @@ pub(crate) async fn main() -> Result<(), Failure> {
     };
     tokio::select! {
         failed = balancer.serve() => failed?,
-        () = counting => {}
+        () = flow_counter => {}
         failed = time_to_exit(&cluster) => failed?,
     }
     Ok(cluster.stop().await?) // passes on the flows that are too young to be shared
@@ -211,13 +211,13 @@ impl Balancer {
     /// Ends the flows to backends that fail their checks, and closes the relays of ended flows.
     fn sweep(&mut self) {
         let backends = self.fleet.all().into_values();
-        let down: HashSet<SocketAddr> = backends
+        let down_backends: HashSet<SocketAddr> = backends
             .filter(|view| view.state == BackendState::Down)
             .filter_map(|view| view.entry.address?.parse().ok())
             .collect();
 
         self.relays.retain(|key, relay| {
-            if down.contains(&relay.backend) {
+            if down_backends.contains(&relay.backend) {
                 self.flows.remove(key);
             }
             self.flows.lookup(key).is_some()
@@ -230,18 +230,18 @@ impl Balancer {
 async fn return_answers(
     key: FlowKey,
     socket: Arc<UdpSocket>,
-    front: Arc<UdpSocket>,
+    listener: Arc<UdpSocket>,
     flows: Conntrack,
     mut picked: Option<Picked>,
 ) {
-    let mut answer = Vec::with_capacity(DATAGRAM_MAX);
-    while socket.recv_buf(&mut answer).await.is_ok() {
+    let mut reply = Vec::with_capacity(DATAGRAM_MAX);
+    while socket.recv_buf(&mut reply).await.is_ok() {
         if let Some(picked) = picked.take() {
             picked.succeeded();
         }
-        flows.seen(&key, 1, answer.len() as u64);
-        let _ = front.send_to(&answer, key.src).await; // UDP may lose it anyway
-        answer.clear();
+        flows.seen(&key, 1, reply.len() as u64);
+        let _ = listener.send_to(&reply, key.src).await; // UDP may lose it anyway
+        reply.clear();
     }
 
     if let Some(picked) = picked {

@@ -58,7 +58,7 @@ impl Links {
     }
 
     /// A packet's queueing and transmission delay, or `None` if the queue is full.
-    fn on_the_line(&self, ends: (u8, u8), bytes: usize) -> Option<Duration> {
+    fn on_the_line(&self, sites: (u8, u8), bytes: usize) -> Option<Duration> {
         let size = u32::try_from(bytes)
             .unwrap_or(u32::MAX)
             .saturating_mul(1_000);
@@ -66,20 +66,20 @@ impl Links {
             return Some(Duration::ZERO);
         };
         let now = Instant::now();
-        let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        let line = taken.entry(ends).or_insert(now);
-        let begins = (*line).max(now);
-        if begins - now > QUEUE {
+        let mut busy_until = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let idle_at = busy_until.entry(sites).or_insert(now);
+        let starts_at = (*idle_at).max(now);
+        if starts_at - now > QUEUE {
             return None;
         }
-        *line = begins + Duration::from_micros(micros.into());
-        Some(*line - now)
+        *idle_at = starts_at + Duration::from_micros(micros.into());
+        Some(*idle_at - now)
     }
 
     /// Puts a packet on its way from one site to another, unless it is lost.
-    pub(crate) fn carry(&self, (from, to): (u8, u8), packet: &[u8], way: &Way) {
+    pub(crate) fn carry(&self, (from, to): (u8, u8), packet: &[u8], path: &Way) {
         let cut_off = *self.cut_off.lock().unwrap_or_else(PoisonError::into_inner);
-        let (mut delay, mut is_late) = (Duration::ZERO, false);
+        let (mut delay, mut is_reordered) = (Duration::ZERO, false);
         if from != to {
             let mut chance = self.chance.lock().unwrap_or_else(PoisonError::into_inner);
             if cut_off.is_some_and(|place| [from, to].contains(&place))
@@ -91,20 +91,20 @@ impl Links {
                 return;
             };
             delay = sending + self.one_way;
-            is_late = chance.u32(..1_000) < self.overtaken;
+            is_reordered = chance.u32(..1_000) < self.overtaken;
         }
-        let _ = way
+        let _ = path
             .0
-            .try_send((Instant::now() + delay, is_late, packet.to_vec())); // dropped if full
+            .try_send((Instant::now() + delay, is_reordered, packet.to_vec())); // dropped if full
     }
 }
 
 impl Way {
     /// A path that delivers through `send`. Send errors count as packet loss.
     pub(crate) fn to(send: impl Fn(&[u8]) -> io::Result<()> + Send + Sync + 'static) -> Self {
-        let (way, packets) = channel(WAY_LEN);
+        let (path, packets) = channel(WAY_LEN);
         tokio::spawn(deliver(packets, Arc::new(send)));
-        Self(way)
+        Self(path)
     }
 }
 
@@ -113,16 +113,16 @@ async fn deliver(
     mut packets: Receiver<Due>,
     send: Arc<impl Fn(&[u8]) -> io::Result<()> + Send + Sync + 'static>,
 ) {
-    while let Some((due, is_late, packet)) = packets.recv().await {
-        if is_late {
+    while let Some((arrival, is_reordered, packet)) = packets.recv().await {
+        if is_reordered {
             let send = Arc::clone(&send);
             tokio::spawn(async move {
-                tokio::time::sleep_until((due + LATE).into()).await;
+                tokio::time::sleep_until((arrival + LATE).into()).await;
                 let _ = send(&packet);
             });
             continue;
         }
-        tokio::time::sleep_until(due.into()).await;
+        tokio::time::sleep_until(arrival.into()).await;
         let _ = send(&packet);
     }
 }

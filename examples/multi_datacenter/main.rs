@@ -45,8 +45,8 @@ impl Node {
         (zone, number): (usize, u8),
         seed: Option<SocketAddr>,
     ) -> Result<(Self, SocketAddr), Box<dyn Error>> {
-        let door = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let address = door.local_addr()?;
+        let front_socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let address = front_socket.local_addr()?;
         let name = format!("{}-{number}", ZONES[zone]);
 
         let mut config = Config::with_identity(authority.issue(&NodeId::new(&*name)?)?);
@@ -67,7 +67,7 @@ impl Node {
                 .push(event.clone());
         });
         let served = cluster.start().await?.ok_or("it is enabled")?.address;
-        network.attach(served, u8::try_from(zone + 1)?, door);
+        network.attach(served, u8::try_from(zone + 1)?, front_socket);
         // A real node has `config.seeds`. This one can dial only now that the relays know its port.
         if let Some(seed) = seed {
             cluster.join(&[seed.to_string()]).await?;
@@ -102,24 +102,30 @@ struct Story(Instant);
 
 impl Story {
     /// Waits for a condition, and returns the time taken.
-    async fn tell(&self, what: &str, is_so: impl Fn() -> bool) -> Result<Duration, Box<dyn Error>> {
-        let begun = Instant::now();
-        while !is_so() {
-            if begun.elapsed() > LIMIT {
-                return Err(format!("it did not come to pass within {LIMIT:?}: {what}").into());
+    async fn tell(
+        &self,
+        description: &str,
+        condition: impl Fn() -> bool,
+    ) -> Result<Duration, Box<dyn Error>> {
+        let started_at = Instant::now();
+        while !condition() {
+            if started_at.elapsed() > LIMIT {
+                return Err(
+                    format!("it did not come to pass within {LIMIT:?}: {description}").into(),
+                );
             }
             tokio::time::sleep(Duration::from_micros(200)).await;
         }
         println!(
-            "{:6.2} s  ✓ {what}, after {:.1?}",
+            "{:6.2} s  ✓ {description}, after {:.1?}",
             self.0.elapsed().as_secs_f64(),
-            begun.elapsed()
+            started_at.elapsed()
         );
-        Ok(begun.elapsed())
+        Ok(started_at.elapsed())
     }
 
-    fn note(&self, what: &str) {
-        println!("{:6.2} s    {what}", self.0.elapsed().as_secs_f64());
+    fn note(&self, description: &str) {
+        println!("{:6.2} s    {description}", self.0.elapsed().as_secs_f64());
     }
 }
 

@@ -28,20 +28,24 @@ impl Network {
     }
 
     /// Puts a node at a site, where the other nodes reach it through `door`.
-    pub(crate) fn attach(self: &Arc<Self>, node: SocketAddr, site: u8, door: UdpSocket) {
+    pub(crate) fn attach(self: &Arc<Self>, node: SocketAddr, site: u8, front_socket: UdpSocket) {
         self.sites
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .insert(node, site);
-        tokio::spawn(Arc::clone(self).serve(Arc::new(door), node));
+        tokio::spawn(Arc::clone(self).serve(Arc::new(front_socket), node));
     }
 
     /// Passes packets on between a node and all that reach it through `door`.
-    async fn serve(self: Arc<Self>, door: Arc<UdpSocket>, node: SocketAddr) -> io::Result<()> {
+    async fn serve(
+        self: Arc<Self>,
+        front_socket: Arc<UdpSocket>,
+        node: SocketAddr,
+    ) -> io::Result<()> {
         let mut clients: HashMap<SocketAddr, Way> = HashMap::new();
         let mut packet = vec![0; PACKET_MAX];
         loop {
-            let (len, client) = receive(&door, &mut packet).await?;
+            let (len, client) = receive(&front_socket, &mut packet).await?;
             // Like a firewall, the relay admits only the nodes' own ports.
             let Some((from, to)) = self.site_of(client).zip(self.site_of(node)) else {
                 continue;
@@ -52,8 +56,9 @@ impl Network {
                 back.connect(node).await?;
                 let there = Arc::clone(&back);
                 new.insert(Way::to(move |packet| there.try_send(packet).map(drop)));
-                let door = Arc::clone(&door);
-                let way_back = Way::to(move |packet| door.try_send_to(packet, client).map(drop));
+                let front_socket = Arc::clone(&front_socket);
+                let way_back =
+                    Way::to(move |packet| front_socket.try_send_to(packet, client).map(drop));
                 tokio::spawn(Arc::clone(&self).answer(back, (to, from), way_back));
             }
             self.links
@@ -64,14 +69,14 @@ impl Network {
     /// Passes the node's answers back to one client.
     async fn answer(
         self: Arc<Self>,
-        back: Arc<UdpSocket>,
+        back_socket: Arc<UdpSocket>,
         sites: (u8, u8),
-        way: Way,
+        path: Way,
     ) -> io::Result<()> {
         let mut packet = vec![0; PACKET_MAX];
         loop {
-            let (len, _) = receive(&back, &mut packet).await?;
-            self.links.carry(sites, &packet[..len], &way);
+            let (len, _) = receive(&back_socket, &mut packet).await?;
+            self.links.carry(sites, &packet[..len], &path);
         }
     }
 

@@ -52,9 +52,9 @@ impl Backend {
 
     /// Waits until `count` more requests have arrived.
     pub(crate) async fn wait_for_requests(&self, count: usize) -> Result<(), Fault> {
-        let wanted = self.state.borrow().arrivals.len() + count;
+        let total = self.state.borrow().arrivals.len() + count;
         let mut state = self.state.subscribe();
-        let arrived = state.wait_for(|state| state.arrivals.len() >= wanted);
+        let arrived = state.wait_for(|state| state.arrivals.len() >= total);
         timeout(SOON, arrived)
             .await
             .map_err(|_| format!("{} gets too few requests", self.name))??;

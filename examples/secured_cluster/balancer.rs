@@ -44,11 +44,11 @@ pub(crate) struct Balancer {
 }
 
 impl Balancer {
-    pub(crate) fn attach(cluster: &Cluster, teller: Teller) -> Result<Self, Error> {
+    pub(crate) fn attach(cluster: &Cluster, emitter: Teller) -> Result<Self, Error> {
         let fleet = Fleet::attach(cluster)?;
         Ok(Self {
             fleet,
-            teller,
+            teller: emitter,
             is_stopped: Arc::default(),
             tasks: JoinSet::new(),
         })
@@ -87,14 +87,14 @@ impl Balancer {
     fn drain(&mut self, name: String) -> Result<(), Error> {
         let drains = self.fleet.drains().clone();
         drains.start(&name, Drain::new(POOL, "alice", "update"))?;
-        let teller = self.teller;
+        let emitter = self.teller;
         self.tasks.spawn(async move {
             match drains.wait_drained(&name, SOON * 2).await {
                 Ok(view) => {
                     let confirmations = view.nodes.values().filter(|node| node.done).count();
-                    teller.tell(Note::Drained { confirmations });
+                    emitter.tell(Note::Drained { confirmations });
                 }
-                Err(error) => teller.tell(Note::Refused {
+                Err(error) => emitter.tell(Note::Refused {
                     error: error.to_string(),
                 }),
             }
@@ -103,26 +103,26 @@ impl Balancer {
     }
 }
 
-async fn send_requests(pool: Pool, is_stopped: Arc<AtomicBool>, teller: Teller) {
+async fn send_requests(pool: Pool, is_stopped: Arc<AtomicBool>, emitter: Teller) {
     // Another node has listed the backends a moment ago, so they may still be on their way.
-    for wanted in BACKENDS {
-        while pool.pick_where(|name, _| name == wanted).is_err() {
+    for backend in BACKENDS {
+        while pool.pick_where(|name, _| name == backend).is_err() {
             sleep(PAUSE).await;
         }
     }
-    teller.tell(Note::Sends);
-    let clients = (0..CLIENTS).map(|_| client(&pool, &is_stopped, teller));
+    emitter.tell(Note::Sends);
+    let clients = (0..CLIENTS).map(|_| client(&pool, &is_stopped, emitter));
     let requests = join_all(clients).await.iter().sum();
-    teller.tell(Note::Sent { requests });
+    emitter.tell(Note::Sent { requests });
 }
 
 /// Sends one request after the other, and returns their number.
-async fn client(pool: &Pool, is_stopped: &AtomicBool, teller: Teller) -> usize {
+async fn client(pool: &Pool, is_stopped: &AtomicBool, emitter: Teller) -> usize {
     let mut requests = 0;
     while !is_stopped.load(Ordering::Relaxed) {
         requests += 1;
         if let Err(error) = request(pool).await {
-            teller.tell(Note::Lost {
+            emitter.tell(Note::Lost {
                 error: error.to_string(),
             });
             sleep(PAUSE).await;

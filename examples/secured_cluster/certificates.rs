@@ -22,19 +22,19 @@ pub(crate) struct Certificates {
 impl Certificates {
     /// Makes the authority of a cluster below `dir`, or loads the one that is there.
     pub(crate) fn open(dir: PathBuf, cluster: &str) -> Result<Self, Fault> {
-        let home = dir.join(AUTHORITY);
-        let authority = if home.join("ca.key").exists() {
-            Authority::load(&home)?
+        let authority_dir = dir.join(AUTHORITY);
+        let authority = if authority_dir.join("ca.key").exists() {
+            Authority::load(&authority_dir)?
         } else {
             let authority = Authority::generate(cluster)?;
-            authority.write_to(&home)?;
+            authority.write_to(&authority_dir)?;
             authority
         };
-        let held = authority.cluster_name();
-        if held != cluster {
+        let stored_name = authority.cluster_name();
+        if stored_name != cluster {
             return Err(format!(
-                "{} holds the authority of cluster {held:?}, not of {cluster:?}; name another folder",
-                home.display()
+                "{} holds the authority of cluster {stored_name:?}, not of {cluster:?}; name another folder",
+                authority_dir.display()
             )
             .into());
         }
@@ -84,11 +84,14 @@ impl Certificates {
     /// It trusts both authorities, or it would itself turn away from the cluster before that can
     /// refuse it.
     pub(crate) fn make_stranger(&self, id: &str) -> Result<PathBuf, Fault> {
-        let other = Authority::generate(self.authority.cluster_name())?;
-        let paths = other
+        let other_authority = Authority::generate(self.authority.cluster_name())?;
+        let paths = other_authority
             .issue(&NodeId::new(id)?)?
             .write_to(self.dir.join(id))?;
-        fs::write(paths.ca, [other.ca_pem(), self.authority.ca_pem()].concat())?;
+        fs::write(
+            paths.ca,
+            [other_authority.ca_pem(), self.authority.ca_pem()].concat(),
+        )?;
         self.write_config(id, id, 0, "")
     }
 
@@ -97,14 +100,20 @@ impl Certificates {
     pub(crate) fn make_impostor(
         &self,
         id: &str,
-        says: &str,
+        claimed_id: &str,
         seeds: &str,
     ) -> Result<PathBuf, Fault> {
         self.issue(&[id])?;
-        self.write_config(id, says, 0, seeds)
+        self.write_config(id, claimed_id, 0, seeds)
     }
 
-    fn write_config(&self, id: &str, says: &str, port: u16, seeds: &str) -> Result<PathBuf, Fault> {
+    fn write_config(
+        &self,
+        id: &str,
+        claimed_id: &str,
+        port: u16,
+        seeds: &str,
+    ) -> Result<PathBuf, Fault> {
         let path = self.dir.join(format!("{id}.toml"));
         write(
             &path,
@@ -113,7 +122,7 @@ impl Certificates {
 # Paths are relative to this file; what is not set has its default.
 [cluster]
 enabled = true
-node-id = \"{says}\"
+node-id = \"{claimed_id}\"
 bind-address = \"127.0.0.1\"
 bind-port = {port}
 seeds = [{seeds}]

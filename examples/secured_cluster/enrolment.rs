@@ -42,7 +42,7 @@ impl Story {
         let config = self.dir.join("lb-new.toml");
         fs::write(&config, SETTINGS)?;
 
-        let began = self.fleet.start(NEWCOMER, &config)?;
+        let started_at = self.fleet.start(NEWCOMER, &config)?;
         self.alive.insert(NEWCOMER.into());
         let alive = self.alive.clone();
         let sees_it = |view: String| view.contains(NEWCOMER) && view.contains(ISSUER);
@@ -52,7 +52,7 @@ impl Story {
                 .all(|node| journal.view(node).is_some_and(sees_it))
                 .then(now)
         });
-        let measured = joined.await.map(|at| span(began, at));
+        let measured = joined.await.map(|at| span(started_at, at));
         let text = format!("{NEWCOMER} has only a token: it gets a certificate, and all see it");
         self.report.check(
             Check::Enrolled,
@@ -61,7 +61,7 @@ impl Story {
             &measured.unwrap_or_default(),
         );
 
-        let began = now();
+        let started_at = now();
         let refusal = token
             .enrol(self.dir.join("thief"))
             .await
@@ -74,7 +74,7 @@ impl Story {
             Check::TokenUsed,
             is_refused,
             "a thief shows the same token, and is refused",
-            &span(began, now()),
+            &span(started_at, now()),
         );
         self.report.quote(
             "thief",

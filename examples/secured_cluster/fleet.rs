@@ -56,10 +56,10 @@ pub(crate) struct Mark(usize);
 
 impl Fleet {
     pub(crate) fn new() -> Self {
-        let (told, inbox) = mpsc::channel(1_024);
+        let (sender, inbox) = mpsc::channel(1_024);
         Self {
             processes: BTreeMap::new(),
-            told,
+            told: sender,
             inbox,
             journal: Journal::default(),
             node_command,
@@ -82,7 +82,7 @@ impl Fleet {
         // Ctrl-C is for this process; it ends the others.
         #[cfg(unix)]
         command.process_group(0);
-        let at = now();
+        let started_at = now();
         let mut child = command.spawn()?;
         let (Some(input), Some(output)) = (child.stdin.take(), child.stdout.take()) else {
             return Err("a process without input and output".into());
@@ -113,7 +113,7 @@ impl Fleet {
                 ))
                 .await;
         });
-        Ok(at)
+        Ok(started_at)
     }
 
     /// Writes a command to a node. One that is gone will be missed elsewhere.
@@ -129,20 +129,20 @@ impl Fleet {
 
     /// Ends a node with SIGKILL. When that was.
     pub(crate) fn kill(&mut self, name: &str) -> Result<u64, Fault> {
-        let at = now();
+        let killed_at = now();
         if let Some(process) = self.processes.get_mut(name) {
             process.child.start_kill()?;
         }
-        Ok(at)
+        Ok(killed_at)
     }
 
     /// Waits until a node's process has ended; whether it ended by itself and said that all was
     /// well.
-    pub(crate) async fn ended(&mut self, name: &str, limit: Duration) -> bool {
+    pub(crate) async fn ended(&mut self, name: &str, max_wait: Duration) -> bool {
         let Some(process) = self.processes.get_mut(name) else {
             return false;
         };
-        match timeout(limit, process.child.wait()).await {
+        match timeout(max_wait, process.child.wait()).await {
             Ok(Ok(status)) => status.success(),
             _ => false,
         }
@@ -151,12 +151,12 @@ impl Fleet {
     /// Listens until `test` finds what it looks for in the journal, `limit` at most.
     pub(crate) async fn until<T>(
         &mut self,
-        limit: Duration,
-        mut test: impl FnMut(&Journal) -> Option<T>,
+        max_wait: Duration,
+        mut find: impl FnMut(&Journal) -> Option<T>,
     ) -> Option<T> {
-        timeout(limit, async {
+        timeout(max_wait, async {
             loop {
-                if let Some(found) = test(&self.journal) {
+                if let Some(found) = find(&self.journal) {
                     return Some(found);
                 }
                 let (node, line) = self.inbox.recv().await?;
@@ -177,22 +177,33 @@ fn node_command(config: &Path) -> io::Result<Command> {
 }
 
 impl Journal {
-    fn add(&mut self, node: String, Line { at, note }: Line) {
-        if let Note::Started { alive } | Note::Member { alive, .. } = &note {
+    fn add(
+        &mut self,
+        node: String,
+        Line {
+            at: time,
+            note: message,
+        }: Line,
+    ) {
+        if let Note::Started { alive } | Note::Member { alive, .. } = &message {
             let view = self.views.entry(node.clone()).or_default();
             if view.0 != *alive {
-                *view = (alive.clone(), at);
+                *view = (alive.clone(), time);
             }
         }
-        self.entries.push(Entry { node, at, note });
+        self.entries.push(Entry {
+            node,
+            at: time,
+            note: message,
+        });
     }
 
     pub(crate) fn mark(&self) -> Mark {
         Mark(self.entries.len())
     }
 
-    pub(crate) fn since(&self, mark: Mark) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().skip(mark.0)
+    pub(crate) fn since(&self, position: Mark) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().skip(position.0)
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Entry> {
@@ -201,15 +212,15 @@ impl Journal {
 
     /// Since when all of `nodes` see exactly one another alive.
     pub(crate) fn agreed(&self, nodes: &BTreeSet<String>) -> Option<u64> {
-        let mut last = 0;
+        let mut agreed_at = 0;
         for node in nodes {
             let (alive, since) = self.views.get(node)?;
             if alive != nodes {
                 return None;
             }
-            last = last.max(*since);
+            agreed_at = agreed_at.max(*since);
         }
-        Some(last)
+        Some(agreed_at)
     }
 
     /// Whom a node sees alive, in words.
@@ -227,14 +238,14 @@ impl Journal {
     /// When each of `nodes` first noted what `test` looks for; `None` while one has not.
     pub(crate) fn everywhere(
         &self,
-        mark: Mark,
+        position: Mark,
         nodes: &BTreeSet<String>,
-        test: impl Fn(&Note) -> bool,
+        is_match: impl Fn(&Note) -> bool,
     ) -> Option<Vec<u64>> {
         let mut first: BTreeMap<&str, u64> = BTreeMap::new();
         for entry in self
-            .since(mark)
-            .filter(|entry| nodes.contains(&entry.node) && test(&entry.note))
+            .since(position)
+            .filter(|entry| nodes.contains(&entry.node) && is_match(&entry.note))
         {
             first.entry(&entry.node).or_insert(entry.at);
         }
@@ -248,11 +259,11 @@ impl Journal {
     /// The first note of `node` that `test` makes something of.
     pub(crate) fn first<T>(
         &self,
-        mark: Mark,
+        position: Mark,
         node: &str,
-        test: impl Fn(&Note) -> Option<T>,
+        extract: impl Fn(&Note) -> Option<T>,
     ) -> Option<(u64, T)> {
-        let mut notes = self.since(mark).filter(|entry| entry.node == node);
-        notes.find_map(|entry| Some((entry.at, test(&entry.note)?)))
+        let mut notes = self.since(position).filter(|entry| entry.node == node);
+        notes.find_map(|entry| Some((entry.at, extract(&entry.note)?)))
     }
 }

@@ -55,8 +55,8 @@ type Fault = Box<dyn std::error::Error + Send + Sync>;
 fn main() -> ExitCode {
     let task = match options::parse(std::env::args().skip(1)) {
         Ok(task) => task,
-        Err(fault) => {
-            eprintln!("{fault}\n\n{USAGE}");
+        Err(error) => {
+            eprintln!("{error}\n\n{USAGE}");
             return ExitCode::from(2);
         }
     };
@@ -71,8 +71,8 @@ fn main() -> ExitCode {
             .map_err(Fault::from),
         Task::MakeCerts { dir, cluster, ids } => make_certificates(dir, &cluster, &ids),
     };
-    result.unwrap_or_else(|fault| {
-        eprintln!("{fault}");
+    result.unwrap_or_else(|error| {
+        eprintln!("{error}");
         ExitCode::FAILURE
     })
 }
@@ -107,18 +107,18 @@ fn make_certificates(dir: PathBuf, cluster: &str, ids: &[String]) -> Result<Exit
 
 fn tell_story(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, Fault> {
     // Removed when dropped, whatever happens on the way.
-    let temporary = if certs.is_none() {
+    let temp_dir = if certs.is_none() {
         Some(tempfile::tempdir()?)
     } else {
         None
     };
     let dir = certs
-        .or_else(|| temporary.as_ref().map(|dir| dir.path().to_path_buf()))
+        .or_else(|| temp_dir.as_ref().map(|dir| dir.path().to_path_buf()))
         .unwrap_or_default();
-    let report = Report::new(nodes, &dir, temporary.is_none());
-    let ended = watch_over(
+    let report = Report::new(nodes, &dir, temp_dir.is_none());
+    let watchdog = watch_over(
         report.clone(),
-        temporary.as_ref().map(|dir| dir.path().to_path_buf()),
+        temp_dir.as_ref().map(|dir| dir.path().to_path_buf()),
     );
     let code = runtime()?.block_on(async {
         // Dropped at the end of this block, and the processes with it.
@@ -126,7 +126,7 @@ fn tell_story(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, Fault> {
         tokio::select! {
             told = tokio::time::timeout(STORY_MAX, story.tell()) => match told {
                 Ok(Ok(())) => report.verdict(None),
-                Ok(Err(fault)) => report.verdict(Some(&fault.to_string())),
+                Ok(Err(error)) => report.verdict(Some(&error.to_string())),
                 Err(_) => report.verdict(Some(&format!("it took longer than {} s", STORY_MAX.as_secs()))),
             },
             () = node::asked_to_end() => {
@@ -135,22 +135,22 @@ fn tell_story(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, Fault> {
             }
         }
     });
-    drop(ended);
+    drop(watchdog);
     Ok(code)
 }
 
 /// Ends the process should everything else fail to. The nodes see the end of their input and end as
 /// well.
-fn watch_over(report: Report, temporary: Option<PathBuf>) -> mpsc::Sender<()> {
-    let (ended, wait) = mpsc::channel();
+fn watch_over(report: Report, temp_dir: Option<PathBuf>) -> mpsc::Sender<()> {
+    let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
-        if wait.recv_timeout(PROCESS_MAX) == Err(RecvTimeoutError::Timeout) {
+        if receiver.recv_timeout(PROCESS_MAX) == Err(RecvTimeoutError::Timeout) {
             report.verdict(Some("it hangs"));
-            if let Some(dir) = temporary {
+            if let Some(dir) = temp_dir {
                 let _ = fs::remove_dir_all(dir);
             }
             std::process::exit(1);
         }
     });
-    ended
+    sender
 }

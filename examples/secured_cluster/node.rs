@@ -40,15 +40,15 @@ commands:
 
 /// Runs one node until a signal, `leave`, or under control the end of its input.
 pub(crate) async fn run(config: &Path, control: bool) -> ExitCode {
-    let teller = Teller {
+    let emitter = Teller {
         control,
         begun: now(),
     };
-    log(teller);
-    match serve(config, teller).await {
+    log(emitter);
+    match serve(config, emitter).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            teller.tell(Note::Failed {
+            emitter.tell(Note::Failed {
                 error: error.to_string(),
             });
             ExitCode::FAILURE
@@ -56,44 +56,44 @@ pub(crate) async fn run(config: &Path, control: bool) -> ExitCode {
     }
 }
 
-async fn serve(config: &Path, teller: Teller) -> Result<(), Error> {
+async fn serve(config: &Path, emitter: Teller) -> Result<(), Error> {
     let cluster = Cluster::new(Config::load(config)?)?;
     let mut events = cluster.events(); // before the start, so that its event is seen too
-    cluster.register_provider(Arc::new(Weights(teller)))?;
+    cluster.register_provider(Arc::new(Weights(emitter)))?;
     let mut commands = read_input();
-    let mut typing = true;
+    let mut has_input = true;
     let mut balancer = None;
 
-    let mut end = pin!(asked_to_end());
+    let mut shutdown = pin!(asked_to_end());
     let mut start = pin!(cluster.start());
-    let mut starting = true;
+    let mut is_starting = true;
     loop {
         tokio::select! {
-            started = &mut start, if starting => {
-                starting = false;
+            started = &mut start, if is_starting => {
+                is_starting = false;
                 if started?.is_none() {
                     eprintln!("enabled = false: this node takes no part");
                     return Ok(());
                 }
-                teller.tell(Note::Started { alive: alive(&cluster) });
+                emitter.tell(Note::Started { alive: alive(&cluster) });
             }
-            Some(event) = events.next() => teller.tell(note(&event, &cluster)),
-            line = commands.recv(), if typing => match line {
+            Some(event) = events.next() => emitter.tell(note(&event, &cluster)),
+            line = commands.recv(), if has_input => match line {
                 Some(line) if line.trim() == "leave" => break,
                 Some(line) => {
-                    if let Err(error) = obey(&line, &cluster, &mut balancer, teller) {
-                        teller.tell(Note::Refused { error: error.to_string() });
+                    if let Err(error) = obey(&line, &cluster, &mut balancer, emitter) {
+                        emitter.tell(Note::Refused { error: error.to_string() });
                     }
                 }
-                None if teller.control => break, // nobody is left who listens
-                None => typing = false,
+                None if emitter.control => break, // nobody is left who listens
+                None => has_input = false,
             },
-            () = &mut end => break,
+            () = &mut shutdown => break,
         }
     }
-    teller.tell(Note::Leaves);
+    emitter.tell(Note::Leaves);
     cluster.stop().await?;
-    teller.tell(Note::Stopped);
+    emitter.tell(Note::Stopped);
     Ok(())
 }
 
@@ -102,13 +102,13 @@ fn obey(
     line: &str,
     cluster: &Cluster,
     balancer: &mut Option<Balancer>,
-    teller: Teller,
+    emitter: Teller,
 ) -> Result<(), Error> {
     if let Some(command) = line.strip_prefix("pool ") {
         // The earlier acts write plain records, so a node has no fleet until it needs one.
         let balancer = match balancer {
             Some(balancer) => balancer,
-            None => balancer.insert(Balancer::attach(cluster, teller)?),
+            None => balancer.insert(Balancer::attach(cluster, emitter)?),
         };
         return balancer.obey(command);
     }
@@ -123,12 +123,12 @@ fn obey(
             // JSON, or a text as it is.
             let value =
                 serde_json::from_str(value).unwrap_or_else(|_| serde_json::Value::from(value));
-            let at = now();
+            let time = now();
             let state = cluster
                 .broadcast(state_type, key, &value)?
                 .ok_or(Error::NotRunning)?;
-            teller.tell_at(
-                at,
+            emitter.tell_at(
+                time,
                 Note::Wrote {
                     record: Record::from(&state),
                 },
@@ -139,10 +139,10 @@ fn obey(
                 let text = cluster
                     .explain(id)
                     .map_or_else(|| id.to_string(), |why| why.to_string());
-                teller.tell(Note::Event { text });
+                emitter.tell(Note::Event { text });
             }
         }
-        ("records", None, ..) => teller.tell(Note::Records {
+        ("records", None, ..) => emitter.tell(Note::Records {
             records: records(cluster),
         }),
         ("refused", None, ..) => {
@@ -151,13 +151,13 @@ fn obey(
                 .iter()
                 .map(|(cause, count)| ((*cause).into(), *count))
                 .collect();
-            teller.tell(Note::Counted { refused });
+            emitter.tell(Note::Counted { refused });
         }
         ("join", Some(address), None, _) => {
             // Beside the loop: it waits for an answer.
             let (cluster, addresses) = (cluster.clone(), [address.to_owned()]);
             tokio::spawn(async move {
-                teller.tell(match cluster.join(&addresses).await {
+                emitter.tell(match cluster.join(&addresses).await {
                     Ok(answered) => Note::Joined { answered },
                     Err(error) => Note::Refused {
                         error: error.to_string(),
@@ -166,7 +166,7 @@ fn obey(
             });
         }
         ("", ..) => {}
-        _ => teller.tell(Note::Event { text: HELP.into() }),
+        _ => emitter.tell(Note::Event { text: HELP.into() }),
     }
     Ok(())
 }
@@ -267,15 +267,15 @@ pub(crate) async fn asked_to_end() {
 /// The lines of the input. On a thread of its own that nobody waits for: a read cannot be called
 /// off.
 fn read_input() -> mpsc::Receiver<String> {
-    let (lines, input) = mpsc::channel(64);
+    let (sender, receiver) = mpsc::channel(64);
     thread::spawn(move || {
         for line in io::stdin().lock().lines().map_while(Result::ok) {
-            if lines.blocking_send(line).is_err() {
+            if sender.blocking_send(line).is_err() {
                 break;
             }
         }
     });
-    input
+    receiver
 }
 
 /// Tells whoever listens: a program in JSON lines, a reader in words.
@@ -286,25 +286,29 @@ pub(crate) struct Teller {
 }
 
 impl Teller {
-    pub(crate) fn tell(self, note: Note) {
-        self.tell_at(now(), note);
+    pub(crate) fn tell(self, message: Note) {
+        self.tell_at(now(), message);
     }
 
-    fn tell_at(self, at: u64, note: Note) {
+    fn tell_at(self, time: u64, message: Note) {
         let text = if self.control {
-            serde_json::to_string(&Line { at, note }).unwrap_or_default()
+            serde_json::to_string(&Line {
+                at: time,
+                note: message,
+            })
+            .unwrap_or_default()
         } else {
-            let millis = at.saturating_sub(self.begun) / 1_000;
-            let words = in_words(&note).replace('\n', "\n              ");
-            format!("{:>6}.{:03} s  {words}", millis / 1_000, millis % 1_000)
+            let millis = time.saturating_sub(self.begun) / 1_000;
+            let text = in_words(&message).replace('\n', "\n              ");
+            format!("{:>6}.{:03} s  {text}", millis / 1_000, millis % 1_000)
         };
         // A reader who went away is no reason to end.
         let _ = writeln!(io::stdout().lock(), "{text}");
     }
 }
 
-fn in_words(note: &Note) -> String {
-    match note {
+fn in_words(message: &Note) -> String {
+    match message {
         Note::Serves { address } => format!("serves at {address}"),
         Note::Started { alive } => format!("started; alive: {}", list(alive)),
         Note::Failed { error } => format!("failed: {error}"),
@@ -353,19 +357,19 @@ fn list(ids: &BTreeSet<String>) -> String {
 }
 
 /// What the library logs: to the one who listens, or to the terminal.
-fn log(teller: Teller) {
+fn log(emitter: Teller) {
     let filter = EnvFilter::try_from_default_env()
         .ok()
-        .filter(|_| !teller.control);
+        .filter(|_| !emitter.control);
     let filter = filter.unwrap_or_else(|| EnvFilter::new("phalanx=warn"));
     let format = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_target(false);
-    if teller.control {
+    if emitter.control {
         format
             .without_time()
             .with_ansi(false)
-            .with_writer(move || Log(teller))
+            .with_writer(move || Log(emitter))
             .init();
     } else {
         let colour = report::has_colour(&io::stderr());

@@ -103,18 +103,18 @@ impl std::fmt::Display for Record {
 /// Microseconds since 1970.
 #[expect(clippy::disallowed_methods, reason = "the example's one clock")]
 pub(crate) fn now() -> u64 {
-    let since = SystemTime::now()
+    let since_epoch = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
+    u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// From one time to another, for people: `0.84 ms`, `183 ms`, `7.21 s`.
 pub(crate) fn span(from: u64, to: u64) -> String {
-    let span = Duration::from_micros(to.saturating_sub(from));
-    match span.as_micros() {
-        0..10_000 => format!("{:.2} ms", span.as_secs_f64() * 1e3),
-        10_000..1_000_000 => format!("{:.0} ms", span.as_secs_f64() * 1e3),
-        _ => format!("{:.2} s", span.as_secs_f64()),
+    let elapsed = Duration::from_micros(to.saturating_sub(from));
+    match elapsed.as_micros() {
+        0..10_000 => format!("{:.2} ms", elapsed.as_secs_f64() * 1e3),
+        10_000..1_000_000 => format!("{:.0} ms", elapsed.as_secs_f64() * 1e3),
+        _ => format!("{:.2} s", elapsed.as_secs_f64()),
     }
 }

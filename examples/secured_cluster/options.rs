@@ -52,7 +52,7 @@ struct Given {
 }
 
 pub(crate) fn parse(arguments: impl Iterator<Item = String>) -> Result<Task, String> {
-    let mut given = Given::default();
+    let mut raw = Given::default();
     let mut arguments = arguments;
     while let Some(argument) = arguments.next() {
         let mut value = || {
@@ -61,24 +61,24 @@ pub(crate) fn parse(arguments: impl Iterator<Item = String>) -> Result<Task, Str
                 .ok_or_else(|| format!("{argument} wants a value"))
         };
         match argument.as_str() {
-            "--help" | "-h" => given.help = true,
-            "--node" => given.node = true,
+            "--help" | "-h" => raw.help = true,
+            "--node" => raw.node = true,
             // Hidden: speak JSON lines, and end with the input.
-            "--control" => given.control = true,
+            "--control" => raw.control = true,
             "--nodes" => {
                 let text = value()?;
                 let nodes = text.parse().ok().filter(|nodes| (3..=32).contains(nodes));
-                given.nodes = Some(nodes.ok_or(format!("--nodes {text}: use 3 to 32"))?);
+                raw.nodes = Some(nodes.ok_or(format!("--nodes {text}: use 3 to 32"))?);
             }
-            "--certs" => given.certs = Some(value()?.into()),
-            "--config" => given.config = Some(value()?.into()),
-            "--make-certs" => given.make_certs = Some(value()?.into()),
-            "--cluster" => given.cluster = Some(value()?),
-            id if !id.starts_with('-') => given.ids.push(id.into()),
+            "--certs" => raw.certs = Some(value()?.into()),
+            "--config" => raw.config = Some(value()?.into()),
+            "--make-certs" => raw.make_certs = Some(value()?.into()),
+            "--cluster" => raw.cluster = Some(value()?),
+            id if !id.starts_with('-') => raw.ids.push(id.into()),
             unknown => return Err(format!("there is no argument {unknown}")),
         }
     }
-    given.task()
+    raw.task()
 }
 
 impl Given {

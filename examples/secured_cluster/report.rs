@@ -113,7 +113,7 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    pub(crate) fn new(nodes: usize, dir: &Path, kept: bool) -> Self {
+    pub(crate) fn new(nodes: usize, dir: &Path, keeps_dir: bool) -> Self {
         let colour = io::stdout().is_terminal()
             && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         let report = Self {
@@ -121,7 +121,11 @@ impl Report {
             colour,
             seen: Arc::default(),
         };
-        let fate = if kept { "kept" } else { "removed at the end" };
+        let fate = if keeps_dir {
+            "kept"
+        } else {
+            "removed at the end"
+        };
         print(&format!(
             "{}: {nodes} processes, mutual TLS over QUIC on 127.0.0.1, default settings\n{}\n\n",
             report.paint("1", "A secured cluster"),
@@ -147,8 +151,8 @@ impl Report {
     }
 
     /// Something that has to be seen: it was, or it was not.
-    pub(crate) fn check(&self, check: Check, seen: bool, text: &str, measured: &str) {
-        if seen {
+    pub(crate) fn check(&self, check: Check, passed: bool, text: &str, measured: &str) {
+        if passed {
             self.seen
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
@@ -164,12 +168,12 @@ impl Report {
     }
 
     /// Words that are not this program's: a reason, an error.
-    pub(crate) fn quote(&self, who: &str, words: &str) {
-        for line in wrapped(words, 96) {
+    pub(crate) fn quote(&self, source: &str, text: &str) {
+        for line in wrapped(text, 96) {
             print(&format!(
                 "{:11}{}\n",
                 "",
-                self.paint("2", &format!("{who:>8} │ {line}"))
+                self.paint("2", &format!("{source:>8} │ {line}"))
             ));
         }
     }
@@ -190,27 +194,27 @@ impl Report {
     }
 
     /// The end: whether everything was seen, and what was not.
-    pub(crate) fn verdict(&self, fault: Option<&str>) -> ExitCode {
+    pub(crate) fn verdict(&self, error: Option<&str>) -> ExitCode {
         let missing: Vec<_> = Check::ALL
             .iter()
             .filter(|(check, _)| !self.has_seen(*check))
             .collect();
-        let took = span(self.begun, now());
-        if let Some(fault) = fault {
+        let elapsed = span(self.begun, now());
+        if let Some(error) = error {
             print(&format!(
-                "\n{} {fault}\n",
+                "\n{} {error}\n",
                 self.paint("31", "the story broke off:")
             ));
         }
-        if missing.is_empty() && fault.is_none() {
+        if missing.is_empty() && error.is_none() {
             print(&format!(
-                "\n{} in {took}\n",
+                "\n{} in {elapsed}\n",
                 self.paint("1;32", &format!("all {} seen", Check::ALL.len()))
             ));
             return ExitCode::SUCCESS;
         }
         let count = format!("{} of {} not seen", missing.len(), Check::ALL.len());
-        print(&format!("\n{} in {took}:\n", self.paint("1;31", &count)));
+        print(&format!("\n{} in {elapsed}:\n", self.paint("1;31", &count)));
         for (_, text) in missing {
             print(&format!("  ✗ {text}\n"));
         }

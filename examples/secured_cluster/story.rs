@@ -70,7 +70,7 @@ impl Story {
 
     /// Makes the certificates, and starts the cluster.
     pub(crate) async fn begin(&mut self) -> Result<Certificates, Fault> {
-        let begun = now();
+        let started_at = now();
         let sockets = self.reserve_ports()?;
         let certificates = Certificates::open(self.dir.clone(), CLUSTER)?;
         self.configs = certificates.make_nodes(&self.nodes)?;
@@ -79,7 +79,7 @@ impl Story {
             "an authority for cluster {CLUSTER:?}, certificates for {} nodes",
             self.count
         );
-        self.report.tell(&text, &span(begun, now()));
+        self.report.tell(&text, &span(started_at, now()));
 
         self.join(sockets).await?;
         Ok(certificates)
@@ -101,7 +101,7 @@ impl Story {
     }
 
     async fn join(&mut self, sockets: Vec<UdpSocket>) -> Result<(), Fault> {
-        let mark = self.fleet.journal.mark();
+        let position = self.fleet.journal.mark();
         let (mut first, mut last) = (u64::MAX, 0);
         let names: Vec<_> = self.nodes.iter().map(|(name, _)| name.clone()).collect();
         for (index, (name, socket)) in names.iter().zip(sockets).enumerate() {
@@ -109,9 +109,9 @@ impl Story {
                 // The two seeds first: who asks before they listen has to ask again, a second
                 // later.
                 let seeds: BTreeSet<_> = names[..2].iter().cloned().collect();
-                let serves = |note: &Note| matches!(note, Note::Serves { .. });
+                let serves = |message: &Note| matches!(message, Note::Serves { .. });
                 self.fleet
-                    .until(SOON, |journal| journal.everywhere(mark, &seeds, serves))
+                    .until(SOON, |journal| journal.everywhere(position, &seeds, serves))
                     .await;
             }
             drop(socket);
@@ -125,15 +125,18 @@ impl Story {
             .until(JOIN_MAX, |journal| journal.agreed(&alive))
             .await;
         for name in &names {
-            let address = self.fleet.journal.first(mark, name, |note| match note {
-                Note::Serves { address } => Some(address.clone()),
-                _ => None,
-            });
+            let address = self
+                .fleet
+                .journal
+                .first(position, name, |message| match message {
+                    Note::Serves { address } => Some(address.clone()),
+                    _ => None,
+                });
             match address {
                 Some((at, address)) => {
                     report.tell(&format!("{name} serves at {address}"), &span(first, at));
                 }
-                None => self.quote_failure(mark, name),
+                None => self.quote_failure(position, name),
             }
         }
         let measured = agreed
@@ -158,11 +161,11 @@ impl Story {
     }
 
     /// What a node said that did not come up.
-    pub(crate) fn quote_failure(&self, mark: Mark, name: &str) {
+    pub(crate) fn quote_failure(&self, position: Mark, name: &str) {
         for entry in self
             .fleet
             .journal
-            .since(mark)
+            .since(position)
             .filter(|entry| entry.node == name)
         {
             if let Note::Failed { error: text } | Note::Log { text } = &entry.note {
@@ -200,29 +203,23 @@ impl Story {
             ),
         ] {
             let origin = self.nodes[origin].0.clone();
-            let everyone = self.alive.clone();
-            let spread = self.broadcast(&origin, record, &everyone).await;
+            let members = self.alive.clone();
+            let spread = self.broadcast(&origin, record, &members).await;
             self.tell_spread(
                 check,
                 what,
-                &everyone,
+                &members,
                 spread.as_ref().map(|(took, _)| *took),
             );
         }
     }
 
-    fn tell_spread(
-        &self,
-        check: Check,
-        what: &str,
-        everyone: &BTreeSet<String>,
-        took: Option<u64>,
-    ) {
+    fn tell_spread(&self, check: Check, what: &str, members: &BTreeSet<String>, took: Option<u64>) {
         let measured = took.map(|took| span(0, took)).unwrap_or_default();
         self.report.check(
             check,
             took.is_some(),
-            &format!("{what}; all {} know", everyone.len()),
+            &format!("{what}; all {} know", members.len()),
             &measured,
         );
     }
@@ -234,25 +231,25 @@ impl Story {
         &mut self,
         origin: &str,
         record: &str,
-        everyone: &BTreeSet<String>,
+        members: &BTreeSet<String>,
     ) -> Option<(u64, Record)> {
-        let mark = self.fleet.journal.mark();
+        let position = self.fleet.journal.mark();
         self.fleet
             .command(origin, &format!("broadcast {record}"))
             .await;
         self.fleet
-            .until(SOON, |journal| spread(journal, mark, origin, everyone))
+            .until(SOON, |journal| spread(journal, position, origin, members))
             .await
     }
 
     async fn hundred(&mut self) {
-        let everyone = self.alive.clone();
-        let names: Vec<_> = everyone.iter().cloned().collect();
+        let members = self.alive.clone();
+        let names: Vec<_> = members.iter().cloned().collect();
         let mut times = Vec::with_capacity(100);
         for number in 0..100 {
             let origin = &names[number % names.len()];
             match self
-                .broadcast(origin, &format!("{WEIGHTS} pool-b {number}"), &everyone)
+                .broadcast(origin, &format!("{WEIGHTS} pool-b {number}"), &members)
                 .await
             {
                 Some((took, _)) => times.push(took),
@@ -285,7 +282,7 @@ impl Story {
     async fn crash_and_return(&mut self) -> Result<(), Fault> {
         self.report.act("A node crashes, and comes back");
         let victim = self.nodes[self.count - 1].0.clone();
-        let mark = self.fleet.journal.mark();
+        let position = self.fleet.journal.mark();
         let killed = self.fleet.kill(&victim)?;
         self.report
             .tell(&format!("{victim} is killed (SIGKILL)"), "");
@@ -299,7 +296,7 @@ impl Story {
             self.while_away(&origin, &format!("{WEIGHTS} pool-c 50"))
                 .await,
         );
-        self.mourn(mark, killed, &victim, &rest).await;
+        self.mourn(position, killed, &victim, &rest).await;
         missed.extend(
             self.while_away(
                 &origin,
@@ -321,10 +318,12 @@ impl Story {
         Some(record)
     }
 
-    async fn mourn(&mut self, mark: Mark, killed: u64, victim: &str, rest: &BTreeSet<String>) {
-        let suspects = |note: &Note| is_member(note, "node-suspect", victim);
+    async fn mourn(&mut self, position: Mark, killed: u64, victim: &str, rest: &BTreeSet<String>) {
+        let suspects = |message: &Note| is_member(message, "node-suspect", victim);
         let suspected = self.fleet.until(DEATH_MAX / 2, |journal| {
-            let suspicions = journal.since(mark).filter(|entry| suspects(&entry.note));
+            let suspicions = journal
+                .since(position)
+                .filter(|entry| suspects(&entry.note));
             suspicions.map(|entry| (entry.at, entry.node.clone())).min()
         });
         let suspected = suspected.await;
@@ -339,12 +338,14 @@ impl Story {
         self.report
             .check(Check::Suspected, suspected.is_some(), &text, &measured);
 
-        let buries = |note: &Note| is_member(note, "node-dead", victim);
+        let buries = |message: &Note| is_member(message, "node-dead", victim);
         let dead = self
             .fleet
-            .until(DEATH_MAX, |journal| journal.everywhere(mark, rest, buries))
+            .until(DEATH_MAX, |journal| {
+                journal.everywhere(position, rest, buries)
+            })
             .await;
-        let others = self.fleet.journal.since(mark).any(|entry| {
+        let others = self.fleet.journal.since(position).any(|entry| {
             matches!(&entry.note, Note::Member { kind, about, .. } if kind == "node-dead" && about != victim)
         });
         let measured = dead.as_ref().map(|times| match times.as_slice() {
@@ -367,7 +368,7 @@ impl Story {
         let cause = self
             .fleet
             .journal
-            .since(mark)
+            .since(position)
             .find_map(|entry| match &entry.note {
                 Note::Member { cause, .. } if buries(&entry.note) => {
                     Some((entry.node.clone(), cause.clone()))
@@ -380,14 +381,14 @@ impl Story {
     }
 
     async fn come_back(&mut self, victim: &str, missed: &[Record]) -> Result<(), Fault> {
-        let mark = self.fleet.journal.mark();
-        self.back = mark;
+        let position = self.fleet.journal.mark();
+        self.back = position;
         let started = self.fleet.start(victim, &self.configs[victim])?;
         self.alive.insert(victim.into());
-        let everyone = self.alive.clone();
+        let members = self.alive.clone();
         let agreed = self
             .fleet
-            .until(SOON * 2, |journal| journal.agreed(&everyone))
+            .until(SOON * 2, |journal| journal.agreed(&members))
             .await;
         let measured = agreed
             .map(|at| format!("{} after its start", span(started, at)))
@@ -399,15 +400,15 @@ impl Story {
         self.report
             .check(Check::Returned, agreed.is_some(), &text, &measured);
         if agreed.is_none() {
-            self.quote_failure(mark, victim);
+            self.quote_failure(position, victim);
         }
 
         let told = self.fleet.until(SOON * 2, |journal| {
             let when = |missed: &Record| {
-                let is_it = |note: &Note| {
-                    matches!(note, Note::Record { record, .. } if record == missed).then_some(())
+                let is_it = |message: &Note| {
+                    matches!(message, Note::Record { record, .. } if record == missed).then_some(())
                 };
-                journal.first(mark, victim, is_it).map(|(at, ())| at)
+                journal.first(position, victim, is_it).map(|(at, ())| at)
             };
             missed
                 .iter()
@@ -432,20 +433,20 @@ impl Story {
 
     /// Asks all nodes for their records until they are equal: how many there are.
     pub(crate) async fn equal_records(&mut self) -> Option<usize> {
-        let everyone = self.alive.clone();
+        let members = self.alive.clone();
         for _ in 0..20 {
-            let mark = self.fleet.journal.mark();
-            for name in &everyone {
+            let position = self.fleet.journal.mark();
+            for name in &members {
                 self.fleet.command(name, "records").await;
             }
             let answers = self.fleet.until(SOON, |journal| {
                 let records = |name: &String| {
-                    journal.first(mark, name, |note| match note {
+                    journal.first(position, name, |message| match message {
                         Note::Records { records } => Some(records.clone()),
                         _ => None,
                     })
                 };
-                everyone
+                members
                     .iter()
                     .map(|name| records(name).map(|(_, records)| records))
                     .collect::<Option<Vec<_>>>()
@@ -463,28 +464,30 @@ impl Story {
         self.report.act("A node leaves");
         let leaver = self.nodes[self.count - 2].0.clone();
         self.alive.remove(&leaver);
-        let (mark, rest) = (self.fleet.journal.mark(), self.alive.clone());
-        let began = now();
+        let (position, rest) = (self.fleet.journal.mark(), self.alive.clone());
+        let started_at = now();
         self.fleet.command(&leaver, "leave").await;
-        let is_leave = |note: &Note| is_member(note, "node-leave", &leaver);
+        let is_leave = |message: &Note| is_member(message, "node-leave", &leaver);
         let left = self
             .fleet
-            .until(SOON, |journal| journal.everywhere(mark, &rest, is_leave))
+            .until(SOON, |journal| {
+                journal.everywhere(position, &rest, is_leave)
+            })
             .await;
         let well = self.fleet.ended(&leaver, SOON).await;
         let ended = now();
-        let is_death = |note: &Note| is_member(note, "node-dead", &leaver);
+        let is_death = |message: &Note| is_member(message, "node-dead", &leaver);
         let mourned = self
             .fleet
             .journal
-            .since(mark)
+            .since(position)
             .any(|entry| is_death(&entry.note));
         let last = left.as_ref().and_then(|times| times.last());
-        let measured = last.map(|at| span(began, *at)).unwrap_or_default();
+        let measured = last.map(|at| span(started_at, *at)).unwrap_or_default();
         let text = format!(
             "{leaver} has left, say all {}; its process ended after {}",
             rest.len(),
-            span(began, ended)
+            span(started_at, ended)
         );
         self.report.check(
             Check::Left,
@@ -496,7 +499,7 @@ impl Story {
 
     /// Everybody goes home.
     async fn end(&mut self) {
-        let began = now();
+        let started_at = now();
         for name in self.alive.clone() {
             self.fleet.command(&name, "leave").await;
         }
@@ -511,7 +514,7 @@ impl Story {
         };
         self.report.tell(
             &format!("the last {} leave, {how}", self.alive.len()),
-            &span(began, now()),
+            &span(started_at, now()),
         );
     }
 }
@@ -519,30 +522,30 @@ impl Story {
 /// Whether everybody knows what `origin` wrote since the mark: see [`Story::broadcast`].
 fn spread(
     journal: &Journal,
-    mark: Mark,
+    position: Mark,
     origin: &str,
-    everyone: &BTreeSet<String>,
+    members: &BTreeSet<String>,
 ) -> Option<(u64, Record)> {
-    let (began, written) = journal.first(mark, origin, |note| match note {
+    let (started_at, written) = journal.first(position, origin, |message| match message {
         Note::Wrote { record } => Some(record.clone()),
         _ => None,
     })?;
-    let told =
-        |note: &Note| matches!(note, Note::Record { record, removed: false } if *record == written);
-    let times = journal.everywhere(mark, everyone, told)?;
+    let told = |message: &Note| matches!(message, Note::Record { record, removed: false } if *record == written);
+    let times = journal.everywhere(position, members, told)?;
     if written.state_type == WEIGHTS {
-        let others: BTreeSet<_> = everyone
+        let others: BTreeSet<_> = members
             .iter()
             .filter(|name| *name != origin)
             .cloned()
             .collect();
-        let applied = |note: &Note| matches!(note, Note::Applied { record } if *record == written);
-        journal.everywhere(mark, &others, applied)?;
+        let applied =
+            |message: &Note| matches!(message, Note::Applied { record } if *record == written);
+        journal.everywhere(position, &others, applied)?;
     }
-    Some((times.last()?.saturating_sub(began), written))
+    Some((times.last()?.saturating_sub(started_at), written))
 }
 
 /// Whether a note tells an event of this kind about this node.
-pub(crate) fn is_member(note: &Note, wanted: &str, name: &str) -> bool {
-    matches!(note, Note::Member { kind, about, .. } if kind == wanted && about == name)
+pub(crate) fn is_member(message: &Note, event_kind: &str, name: &str) -> bool {
+    matches!(message, Note::Member { kind, about, .. } if kind == event_kind && about == name)
 }

@@ -28,32 +28,32 @@ pub(crate) struct Counts {
 impl Story {
     pub(crate) async fn traffic(&mut self) -> Result<Counts, Fault> {
         self.report.act("A backend is drained under traffic");
-        let mark = self.fleet.journal.mark();
-        let stage = STAGE * self.alive.len();
+        let position = self.fleet.journal.mark();
+        let stage_requests = STAGE * self.alive.len();
         let mut web_1 = self.add_backend(BACKENDS[0]).await?;
         let web_2 = self.add_backend(BACKENDS[1]).await?;
         let web_3 = self.add_backend(BACKENDS[2]).await?;
-        self.command_all("pool send", |note| matches!(note, Note::Sends))
+        self.command_all("pool send", |message| matches!(message, Note::Sends))
             .await?;
         let text = format!(
             "all {} nodes send requests through the pool {POOL}",
             self.alive.len()
         );
         self.report.tell(&text, "");
-        web_2.wait_for_requests(stage).await?;
+        web_2.wait_for_requests(stage_requests).await?;
 
-        let confirmed = self.drain(&web_1).await?;
+        let confirmed_at = self.drain(&web_1).await?;
         // web-1 listens for one more stage, so that it would count a late request.
-        web_2.wait_for_requests(stage).await?;
+        web_2.wait_for_requests(stage_requests).await?;
         web_1.shut_down().await;
         self.report
             .tell("web-1 is shut down, and the traffic goes on", "");
-        web_2.wait_for_requests(stage).await?;
+        web_2.wait_for_requests(stage_requests).await?;
 
-        self.command_all("pool stop", |note| matches!(note, Note::Sent { .. }))
+        self.command_all("pool stop", |message| matches!(message, Note::Sent { .. }))
             .await?;
-        let counts = self.count_requests(mark, [&web_1, &web_2, &web_3], confirmed);
-        self.judge(mark, &counts);
+        let counts = self.count_requests(position, [&web_1, &web_2, &web_3], confirmed_at);
+        self.judge(position, &counts);
         Ok(counts)
     }
 
@@ -79,14 +79,14 @@ impl Story {
         command: &str,
         is_reply: fn(&Note) -> bool,
     ) -> Result<(), Fault> {
-        let mark = self.fleet.journal.mark();
+        let position = self.fleet.journal.mark();
         for name in &self.alive {
             self.fleet.command(name, command).await;
         }
         let replied = self
             .fleet
             .until(SOON, |journal| {
-                journal.everywhere(mark, &self.alive, is_reply)
+                journal.everywhere(position, &self.alive, is_reply)
             })
             .await;
         replied.ok_or_else(|| format!("a node has not replied to `{command}`"))?;
@@ -98,42 +98,43 @@ impl Story {
         // The stall makes sure that the order meets open requests, however slow the machine is.
         web_1.stall();
         web_1.wait_for_requests(1).await?;
-        let mark = self.fleet.journal.mark();
-        let ordered = now();
+        let position = self.fleet.journal.mark();
+        let ordered_at = now();
         self.fleet.command("lb-1", "pool drain web-1").await;
         let known = self
             .fleet
             .until(SOON, |journal| {
-                journal.everywhere(mark, &self.alive, is_order)
+                journal.everywhere(position, &self.alive, is_order)
             })
             .await;
         known.ok_or("the order to drain web-1 has not reached every node")?;
-        let open = web_1.open_requests();
-        let text = format!("lb-1 drains web-1; all know; requests still open there: {open}");
-        self.report.tell(&text, &span(ordered, now()));
+        let open_requests = web_1.open_requests();
+        let text =
+            format!("lb-1 drains web-1; all know; requests still open there: {open_requests}");
+        self.report.tell(&text, &span(ordered_at, now()));
 
         web_1.resume();
         let outcome = self
             .fleet
             .until(SOON * 2, |journal| {
-                journal.first(mark, "lb-1", drain_outcome)
+                journal.first(position, "lb-1", drain_outcome)
             })
             .await;
-        let (confirmed, outcome) = outcome.ok_or("the drain of web-1 is not confirmed")?;
+        let (confirmed_at, outcome) = outcome.ok_or("the drain of web-1 is not confirmed")?;
         let confirmations = outcome?;
-        let (arrived, _) = web_1.requests_around(confirmed);
-        let has_waited = open > 0 && web_1.answers_by(confirmed) == arrived;
-        let is_seen = has_waited && confirmations == self.alive.len();
+        let (arrived, _) = web_1.requests_around(confirmed_at);
+        let has_waited = open_requests > 0 && web_1.answers_by(confirmed_at) == arrived;
+        let passed = has_waited && confirmations == self.alive.len();
         let text = format!("web-1 has answered them, and {confirmations} nodes confirm the drain");
-        let measured = format!("{} after the order", span(ordered, confirmed));
+        let measured = format!("{} after the order", span(ordered_at, confirmed_at));
         self.report
-            .check(Check::Confirmed, is_seen, &text, &measured);
-        Ok(confirmed)
+            .check(Check::Confirmed, passed, &text, &measured);
+        Ok(confirmed_at)
     }
 
     /// Prints each backend's requests, and adds up those of backends and balancers.
-    fn count_requests(&self, mark: Mark, backends: [&Backend; 3], confirmed: u64) -> Counts {
-        let (_, late) = backends[0].requests_around(confirmed);
+    fn count_requests(&self, position: Mark, backends: [&Backend; 3], confirmed_at: u64) -> Counts {
+        let (_, late) = backends[0].requests_around(confirmed_at);
         let mut counts = Counts {
             sent: 0,
             arrived: 0,
@@ -141,7 +142,7 @@ impl Story {
             lost: 0,
         };
         for backend in backends {
-            let (before, after) = backend.requests_around(confirmed);
+            let (before, after) = backend.requests_around(confirmed_at);
             let text = format!(
                 "{} got {before:>3} requests before the confirmation, {after:>3} after",
                 backend.name
@@ -149,7 +150,7 @@ impl Story {
             self.report.tell(&text, "");
             counts.arrived += before + after;
         }
-        for entry in self.fleet.journal.since(mark) {
+        for entry in self.fleet.journal.since(position) {
             match entry.note {
                 Note::Sent { requests } => counts.sent += requests,
                 Note::Lost { .. } => counts.lost += 1,
@@ -159,7 +160,7 @@ impl Story {
         counts
     }
 
-    fn judge(&self, mark: Mark, counts: &Counts) {
+    fn judge(&self, position: Mark, counts: &Counts) {
         let Counts {
             sent,
             arrived,
@@ -170,14 +171,14 @@ impl Story {
         self.report
             .check(Check::NoneLate, late == 0, text, &format!("{late} late"));
         let measured = format!("{sent} sent, {arrived} arrived, {lost} lost");
-        let is_seen = lost == 0 && arrived == sent;
+        let passed = lost == 0 && arrived == sent;
         self.report.check(
             Check::NoneLost,
-            is_seen,
+            passed,
             "no request was lost, and none was repeated",
             &measured,
         );
-        for entry in self.fleet.journal.since(mark) {
+        for entry in self.fleet.journal.since(position) {
             if let Note::Lost { error } = &entry.note {
                 self.report.quote(&entry.node, error);
                 break;
@@ -186,14 +187,14 @@ impl Story {
     }
 }
 
-fn is_order(note: &Note) -> bool {
-    matches!(note, Note::Record { record, .. } if record.state_type == "drain" && record.key.starts_with("web-1"))
+fn is_order(message: &Note) -> bool {
+    matches!(message, Note::Record { record, .. } if record.state_type == "drain" && record.key.starts_with("web-1"))
 }
 
 /// Reads the end of a drain from a note: the number of nodes that confirmed it, or the library's
 /// error.
-fn drain_outcome(note: &Note) -> Option<Result<usize, String>> {
-    match note {
+fn drain_outcome(message: &Note) -> Option<Result<usize, String>> {
+    match message {
         Note::Drained { confirmations } => Some(Ok(*confirmations)),
         Note::Refused { error } => Some(Err(error.clone())),
         _ => None,
@@ -220,10 +221,10 @@ mod tests {
         let dir = tempfile::tempdir()?;
         let report = Report::new(3, dir.path(), false);
         let counts = runtime()?.block_on(async {
-            let mut story = Story::new(report.clone(), 3, dir.path().into());
-            story.fleet.node_command = this_test_as_a_node;
-            story.begin().await?;
-            story.traffic().await
+            let mut demo = Story::new(report.clone(), 3, dir.path().into());
+            demo.fleet.node_command = this_test_as_a_node;
+            demo.begin().await?;
+            demo.traffic().await
         })?;
 
         assert!(report.has_seen(Check::Confirmed));

@@ -19,8 +19,8 @@ const IMPOSTOR: &str = "guest";
 impl Story {
     pub(crate) async fn trials(&mut self, certificates: &Certificates) -> Result<(), Fault> {
         self.report.act("Two intruders");
-        let before = self.refusals().await;
-        self.stranger(certificates, &before).await?;
+        let earlier_refusals = self.refusals().await;
+        self.stranger(certificates, &earlier_refusals).await?;
         self.impostor(certificates).await?;
         self.whole().await;
         Ok(())
@@ -30,30 +30,32 @@ impl Story {
     async fn stranger(
         &mut self,
         certificates: &Certificates,
-        before: &BTreeMap<String, u64>,
+        earlier_refusals: &BTreeMap<String, u64>,
     ) -> Result<(), Fault> {
         let config = certificates.make_stranger(STRANGER)?;
         let (member, port) = self.nodes[0].clone();
-        let mark = self.fleet.journal.mark();
+        let position = self.fleet.journal.mark();
         self.fleet.start(STRANGER, &config)?;
-        let started = |note: &Note| matches!(note, Note::Started { .. }).then_some(());
+        let started = |message: &Note| matches!(message, Note::Started { .. }).then_some(());
         self.fleet
-            .until(SOON, |journal| journal.first(mark, STRANGER, started))
+            .until(SOON, |journal| journal.first(position, STRANGER, started))
             .await;
-        let began = now();
+        let started_at = now();
         self.fleet
             .command(STRANGER, &format!("join 127.0.0.1:{port}"))
             .await;
         let joined = self.fleet.until(SOON * 2, |journal| {
-            journal.first(mark, STRANGER, |note| match note {
+            journal.first(position, STRANGER, |message| match message {
                 Note::Joined { answered } => Some(*answered),
                 _ => None,
             })
         });
         let joined = joined.await;
-        let refused = self.new_refusals(before).await;
-        let by_member = self.log(mark, &member);
-        let measured = joined.map(|(at, _)| span(began, at)).unwrap_or_default();
+        let refused = self.new_refusals(earlier_refusals).await;
+        let by_member = self.log(position, &member);
+        let measured = joined
+            .map(|(at, _)| span(started_at, at))
+            .unwrap_or_default();
         let seen = joined.is_some_and(|(_, answered)| answered == 0)
             && !refused.is_empty()
             && by_member.is_some();
@@ -63,7 +65,7 @@ impl Story {
         self.report.quote(
             STRANGER,
             &self
-                .log(mark, STRANGER)
+                .log(position, STRANGER)
                 .unwrap_or_else(|| "said nothing".into()),
         );
         self.report
@@ -87,10 +89,10 @@ impl Story {
     async fn impostor(&mut self, certificates: &Certificates) -> Result<(), Fault> {
         let member = self.nodes[0].0.clone();
         let config = certificates.make_impostor(IMPOSTOR, &member, &seeds(&self.nodes))?;
-        let mark = self.fleet.journal.mark();
-        let began = self.fleet.start(IMPOSTOR, &config)?;
+        let position = self.fleet.journal.mark();
+        let started_at = self.fleet.start(IMPOSTOR, &config)?;
         let failed = self.fleet.until(SOON, |journal| {
-            journal.first(mark, IMPOSTOR, |note| match note {
+            journal.first(position, IMPOSTOR, |message| match message {
                 Note::Failed { error } => Some(error.clone()),
                 _ => None,
             })
@@ -103,7 +105,7 @@ impl Story {
                 .is_some_and(|(_, error)| error.contains("certificate names"));
         let measured = failed
             .as_ref()
-            .map(|(at, _)| span(began, *at))
+            .map(|(at, _)| span(started_at, *at))
             .unwrap_or_default();
         let text = format!("{IMPOSTOR} calls itself {member}; its own library refuses to start");
         self.report.check(Check::Impostor, seen, &text, &measured);
@@ -128,7 +130,7 @@ impl Story {
         let equal = self.equal_records().await;
         let victim = &self.nodes[self.nodes.len() - 1].0;
         let is_death =
-            |note: &Note| matches!(note, Note::Member { kind, .. } if kind == "node-dead");
+            |message: &Note| matches!(message, Note::Member { kind, .. } if kind == "node-dead");
         let journal = &self.fleet.journal;
         let falsely = journal.since(self.back).any(|entry| is_death(&entry.note))
             || journal
@@ -167,42 +169,54 @@ impl Story {
     }
 
     /// What a node logged of a refusal since the mark.
-    fn log(&self, mark: Mark, node: &str) -> Option<String> {
-        let found = self.fleet.journal.first(mark, node, |note| match note {
-            Note::Log { text } if text.contains("refused") => Some(text.clone()),
-            _ => None,
-        });
+    fn log(&self, position: Mark, node: &str) -> Option<String> {
+        let found = self
+            .fleet
+            .journal
+            .first(position, node, |message| match message {
+                Note::Log { text } if text.contains("refused") => Some(text.clone()),
+                _ => None,
+            });
         found.map(|(_, text)| text)
     }
 
     /// How many connections the members have refused, by cause.
     async fn refusals(&mut self) -> BTreeMap<String, u64> {
-        let (mark, everyone) = (self.fleet.journal.mark(), self.alive.clone());
+        let (position, everyone) = (self.fleet.journal.mark(), self.alive.clone());
         for name in &everyone {
             self.fleet.command(name, "refused").await;
         }
-        let counted = |note: &Note| matches!(note, Note::Counted { .. });
+        let counted = |message: &Note| matches!(message, Note::Counted { .. });
         self.fleet
-            .until(SOON, |journal| journal.everywhere(mark, &everyone, counted))
+            .until(SOON, |journal| {
+                journal.everywhere(position, &everyone, counted)
+            })
             .await;
-        let mut sum = BTreeMap::new();
-        for entry in self.fleet.journal.since(mark) {
+        let mut totals = BTreeMap::new();
+        for entry in self.fleet.journal.since(position) {
             if let Note::Counted { refused } = &entry.note {
                 for (cause, count) in refused {
-                    *sum.entry(cause.clone()).or_default() += count;
+                    *totals.entry(cause.clone()).or_default() += count;
                 }
             }
         }
-        sum
+        totals
     }
 
     /// Those that came since `before`. Waits for the first: the stranger may hear of it before it
     /// is counted.
-    async fn new_refusals(&mut self, before: &BTreeMap<String, u64>) -> BTreeMap<String, u64> {
+    async fn new_refusals(
+        &mut self,
+        earlier_refusals: &BTreeMap<String, u64>,
+    ) -> BTreeMap<String, u64> {
         for _ in 0..20 {
             let mut refused = self.refusals().await;
             for (cause, count) in &mut refused {
-                *count -= before.get(cause).copied().unwrap_or(0).min(*count);
+                *count -= earlier_refusals
+                    .get(cause)
+                    .copied()
+                    .unwrap_or(0)
+                    .min(*count);
             }
             refused.retain(|_, count| *count > 0);
             if !refused.is_empty() {

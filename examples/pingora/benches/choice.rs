@@ -46,14 +46,14 @@ async fn main() -> Outcome {
             &|| call(&tower),
         ];
         for threads in [1, 2] {
-            let idle = compare(&choices, threads);
+            let idle_cells = compare(&choices, threads);
             // An idle backend needs no second draw. The other two do the same work at any load.
-            let held: Vec<_> = (0..u32::from(size) * 4).map(|_| pool.pick()).collect();
+            let open_requests: Vec<_> = (0..u32::from(size) * 4).map(|_| pool.pick()).collect();
             println!(
-                "| {size} | {threads} | {idle} | {} |",
+                "| {size} | {threads} | {idle_cells} | {} |",
                 compare(&choices, threads)
             );
-            drop(held);
+            drop(open_requests);
         }
     }
     println!("\n| backends | threads | `pick_by` | ÷ ketama | spread | ketama's spread |");
@@ -67,8 +67,8 @@ async fn main() -> Outcome {
 async fn by_key(size: u16) -> Outcome {
     let (_cluster, pool) = pool(size, |_| false).await?;
     let ketama = LoadBalancer::<Consistent>::try_from_iter((0..size).map(address))?;
-    let ours = spread(size, |key| Some(pool.pick_by(key).ok()?.address().port()));
-    let theirs = spread(size, |key| {
+    let pool_spread = spread(size, |key| Some(pool.pick_by(key).ok()?.address().port()));
+    let ketama_spread = spread(size, |key| {
         Some(ketama.select(key, 256)?.addr.as_inet()?.port())
     });
     let choices: [Choice<'_>; 2] = [&|| black_box(pool.pick_by(next_key())).is_ok(), &|| {
@@ -76,7 +76,7 @@ async fn by_key(size: u16) -> Outcome {
     }];
     for threads in [1, 2] {
         println!(
-            "| {size} | {threads} | {} | {ours:.1} % | {theirs:.1} % |",
+            "| {size} | {threads} | {} | {pool_spread:.1} % | {ketama_spread:.1} % |",
             compare(&choices, threads)
         );
     }
@@ -180,12 +180,12 @@ fn compare(choices: &[Choice<'_>], threads: usize) -> String {
     for times in &mut times {
         times.sort_by(f64::total_cmp);
     }
-    let ours = times[0][ROUNDS / 2];
+    let first_median = times[0][ROUNDS / 2];
     let ratios: Vec<_> = times[1..]
         .iter()
-        .map(|times| format!("{:.2}", ours / times[ROUNDS / 2]))
+        .map(|times| format!("{:.2}", first_median / times[ROUNDS / 2]))
         .collect();
-    format!("{ours:.0} ns | {}", ratios.join(" | "))
+    format!("{first_median:.0} ns | {}", ratios.join(" | "))
 }
 
 /// The nanoseconds of one choice, on the slowest of the threads.
@@ -193,11 +193,11 @@ fn time(choose: Choice<'_>, threads: usize) -> f64 {
     let start = Barrier::new(threads);
     let round = || {
         start.wait();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         for _ in 0..CHOICES {
             assert!(choose(), "a backend takes requests");
         }
-        begun.elapsed().as_secs_f64() * 1e9 / f64::from(CHOICES)
+        started_at.elapsed().as_secs_f64() * 1e9 / f64::from(CHOICES)
     };
     thread::scope(|scope| {
         let rounds: Vec<_> = (0..threads).map(|_| scope.spawn(round)).collect();

@@ -116,17 +116,17 @@ impl ProxyHttp for Proxy {
     fn error_while_proxy(
         &self,
         _: &HttpPeer,
-        s: &mut Session,
+        session: &mut Session,
         mut error: BError,
         ctx: &mut Ctx,
         _: bool,
     ) -> BError {
-        let has_begun = s.response_written().is_some() || s.retry_buffer_truncated();
+        let has_started = session.response_written().is_some() || session.retry_buffer_truncated();
         let is_upstream = error.esource == ErrorSource::Upstream;
         // Only once, so that a request that kills its backend does not go on to all.
-        let is_safe = !has_begun
+        let is_safe = !has_started
             && is_upstream
-            && s.req_header().method.is_idempotent()
+            && session.req_header().method.is_idempotent()
             && !ctx.may_have_arrived;
         ctx.may_have_arrived = true;
         // A visitor who hangs up says nothing against the backend.
@@ -137,7 +137,7 @@ impl ProxyHttp for Proxy {
 
     async fn response_filter(
         &self,
-        s: &mut Session,
+        session: &mut Session,
         head: &mut ResponseHeader,
         ctx: &mut Ctx,
     ) -> Result<()> {
@@ -150,7 +150,7 @@ impl ProxyHttp for Proxy {
             .name()
             .bytes()
             .all(|byte| byte.is_ascii_graphic() && byte != b';');
-        if fits_cookie && home(s) != Some(picked.name()) {
+        if fits_cookie && home(session) != Some(picked.name()) {
             let cookie = format!(
                 "backend={}; Path=/; Secure; HttpOnly; SameSite=Lax",
                 picked.name()
@@ -161,8 +161,8 @@ impl ProxyHttp for Proxy {
     }
 
     /// Judges a request at its end, since a backend can also fail within the body.
-    async fn logging(&self, s: &mut Session, error: Option<&Error>, ctx: &mut Ctx) {
-        let Some((picked, head)) = ctx.at.as_ref().zip(s.response_written()) else {
+    async fn logging(&self, session: &mut Session, error: Option<&Error>, ctx: &mut Ctx) {
+        let Some((picked, head)) = ctx.at.as_ref().zip(session.response_written()) else {
             return;
         };
         if head.status.is_server_error() {
