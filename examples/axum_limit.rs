@@ -14,37 +14,33 @@ const RATE: Rate = Rate::per_second(100);
 
 type Error = Box<dyn std::error::Error>;
 
-#[tokio::main(flavor = "current_thread")] // as a test cluster needs it
+#[tokio::main(flavor = "current_thread")] // a test cluster needs this runtime
 async fn main() -> Result<(), Error> {
     let fleet = TestCluster::start(3).await?;
     for node in fleet.iter() {
-        println!(
-            "wrk -d 10s http://{}/ &",
-            serve(Limits::attach(node)?).await?
-        );
+        let address = serve(Limits::attach(node)?).await?;
+        println!("wrk -d 10s http://{address}/ &");
     }
-    Ok(tokio::signal::ctrl_c().await?)
+
+    tokio::signal::ctrl_c().await?;
+    Ok(())
 }
 
+/// Starts a rate-limited server on a free port, and returns its address.
 async fn serve(limits: Limits) -> Result<SocketAddr, Error> {
     let limit = LimitLayer::new(limits, RATE, |request| {
-        request
-            .extensions
-            .get::<ConnectInfo<SocketAddr>>()
-            .map(|client| client_key(client.ip()))
+        let client = request.extensions.get::<ConnectInfo<SocketAddr>>()?;
+        Some(client_key(client.ip()))
     });
     let app = Router::new()
         .route("/", get(async || "hello\n"))
         .layer(limit);
+
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
-    tokio::spawn(
-        axum::serve(
-            listener,
-            app.into_make_service_with_connect_info::<SocketAddr>(),
-        )
-        .into_future(),
-    );
+
+    let service = app.into_make_service_with_connect_info::<SocketAddr>();
+    tokio::spawn(axum::serve(listener, service).into_future());
     Ok(address)
 }
 
@@ -76,37 +72,38 @@ mod tests {
 
     fn numbers(response: &Response) -> [&str; 3] {
         ["limit", "remaining", "reset"].map(|name| {
-            response.headers()[format!("x-ratelimit-{name}")]
-                .to_str()
-                .unwrap()
+            let value = &response.headers()[format!("x-ratelimit-{name}")];
+            value.to_str().unwrap()
         })
+    }
+
+    fn hourly_layer(limits: &Limits, count: u64) -> LimitLayer {
+        let rate = Rate::per_hour(count);
+        LimitLayer::new(limits.clone(), rate, |_| Some("ann".into()))
     }
 
     #[tokio::test]
     async fn stacked_layers_report_the_closest_limit_and_deny_in_the_protocol_of_the_request() {
-        let limits = Limits::attach(&Cluster::new(phalanx::Config::default()).unwrap()).unwrap();
-        let layer = |count| {
-            LimitLayer::new(limits.clone(), Rate::per_hour(count), |_| {
-                Some("ann".into())
-            })
-        };
+        let cluster = Cluster::new(phalanx::Config::default()).unwrap();
+        let limits = Limits::attach(&cluster).unwrap();
+        drop(cluster);
+
         let keyless = LimitLayer::new(limits.clone(), Rate::per_hour(0), |_| None);
         let mut app = Router::new()
             .route("/", get(async || ""))
-            .layer(layer(1))
-            .layer(layer(9))
+            .layer(hourly_layer(&limits, 1))
+            .layer(hourly_layer(&limits, 9))
             .layer(keyless);
+
         let allowed = ask(&mut app, "text/plain").await;
-        assert_eq!(
-            (allowed.status().as_u16(), numbers(&allowed)),
-            (200, ["1", "0", "3600"])
-        );
+        assert_eq!(allowed.status(), 200);
+        assert_eq!(numbers(&allowed), ["1", "0", "3600"]);
+
         let denied = ask(&mut app, "text/plain").await;
         assert_eq!(denied.status(), 429);
-        assert_eq!(
-            numbers(&denied),
-            ["1", "0", denied.headers()["retry-after"].to_str().unwrap()]
-        );
+        let retry_after = denied.headers()["retry-after"].to_str().unwrap();
+        assert_eq!(numbers(&denied), ["1", "0", retry_after]);
+
         let grpc = ask(&mut app, "application/grpc").await;
         assert_eq!(grpc.status(), 200);
         assert_eq!(grpc.headers()["grpc-status"], "8");
@@ -120,38 +117,44 @@ mod tests {
             if Command::new("wrk").arg("-v").output().await.is_err() {
                 return skip::skip("wrk is not installed");
             }
+
             let fleet = TestCluster::start(3).await.unwrap();
             let mut urls = Vec::new();
             for limits in [0, 1, 2].map(|node| Limits::attach(&fleet[node]).unwrap()) {
                 assert!(limits.wait_ready(Duration::from_secs(60)).await);
-                urls.push(format!("http://{}/", serve(limits).await.unwrap()));
+                let address = serve(limits).await.unwrap();
+                urls.push(format!("http://{address}/"));
             }
+
             let started_at = Instant::now();
             let runs = urls.iter().map(|url| {
                 Command::new("wrk")
                     .args(["-t1", "-c8", "-d3s", url])
                     .output()
             });
-            let (mut sent, mut denied) = (0, 0);
+
+            let mut sent = 0;
+            let mut denied = 0;
             for run in futures_util::future::join_all(runs).await {
-                let text = String::from_utf8(run.unwrap().stdout).unwrap();
-                for line in text.lines().map(str::trim) {
-                    sent += line
-                        .split_once(" requests in")
-                        .map_or(0, |(count, _)| count.parse::<u32>().unwrap());
-                    denied += line
-                        .strip_prefix("Non-2xx or 3xx responses: ")
-                        .map_or(0, |count| count.parse::<u32>().unwrap());
+                let report = String::from_utf8(run.unwrap().stdout).unwrap();
+                for line in report.lines().map(str::trim) {
+                    if let Some((count, _)) = line.split_once(" requests in") {
+                        sent += count.parse::<u32>().unwrap();
+                    }
+                    if let Some(count) = line.strip_prefix("Non-2xx or 3xx responses: ") {
+                        denied += count.parse::<u32>().unwrap();
+                    }
                 }
             }
-            // A quarter of the burst may pass without asking, and on a busy host the answers to all
-            // 24 connections may be late. Three separate limits would allow 1,200.
-            let (allowed, most) = (
-                f64::from(sent - denied),
-                100.0 + 25.0 + 24.0 + 100.0 * started_at.elapsed().as_secs_f64(),
-            );
-            println!("{allowed} of {sent} allowed; at most {most:.0}");
-            assert!(denied > 0 && (200.0..=most).contains(&allowed));
+
+            // A quarter of the burst may pass without a query to the keeper, and on a busy host the
+            // answers to all 24 connections may be late. Three separate limits would allow 1,200.
+            let refill = 100.0 * started_at.elapsed().as_secs_f64();
+            let allowed_max = 100.0 + 25.0 + 24.0 + refill;
+            let allowed = f64::from(sent - denied);
+            println!("{allowed} of {sent} allowed; at most {allowed_max:.0}");
+            assert!(denied > 0);
+            assert!((200.0..=allowed_max).contains(&allowed));
         }
     }
 }

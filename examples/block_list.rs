@@ -46,6 +46,7 @@ async fn start_proxy(config: Config, ban_time: Duration) -> Result<Proxy, Error>
         bans: cluster.map("bans")?,
         ban_time,
     };
+
     cluster.start().await?;
     cluster.wait_synced(LIMIT).await?; // so that the first request already meets every ban
 
@@ -53,18 +54,16 @@ async fn start_proxy(config: Config, ban_time: Duration) -> Result<Proxy, Error>
     let app = Router::new()
         .fallback(upstream)
         .layer(middleware::from_fn_with_state(list, guard));
+
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
-    tokio::spawn(
-        axum::serve(
-            listener,
-            app.into_make_service_with_connect_info::<SocketAddr>(),
-        )
-        .into_future(),
-    );
+
+    let service = app.into_make_service_with_connect_info::<SocketAddr>();
+    tokio::spawn(axum::serve(listener, service).into_future());
     Ok(Proxy { cluster, address })
 }
 
+/// Refuses a banned client, and bans a client that probes for secrets.
 async fn guard(
     State(list): State<BlockList>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -73,21 +72,23 @@ async fn guard(
 ) -> Response {
     let client = client_key(peer.ip()); // an IPv6 client counts with its whole /64
     if let Some(ban) = list.bans.get(&client) {
-        return (StatusCode::FORBIDDEN, format!("banned: {}\n", ban.why)).into_response();
+        let body = format!("banned: {}\n", ban.why);
+        return (StatusCode::FORBIDDEN, body).into_response();
     }
+
     if request.uri().path() == "/.env" {
         let ban = Ban {
             why: "it has probed for secrets".into(),
         };
-        // Each node ends the ban by itself, so nobody has to remove it.
-        if let Err(error) =
-            list.bans
-                .insert_with(&client, &ban, WriteOptions::new().with_ttl(list.ban_time))
-        {
+
+        // Each node expires the ban by itself, so nobody has to remove it.
+        let options = WriteOptions::new().with_ttl(list.ban_time);
+        if let Err(error) = list.bans.insert_with(&client, &ban, options) {
             eprintln!("{client} is not banned: {error}");
         }
         return StatusCode::FORBIDDEN.into_response();
     }
+
     next.run(request).await
 }
 
@@ -98,18 +99,24 @@ async fn main() -> Result<(), Error> {
 
 async fn story(ban_time: Duration) -> Result<(), Error> {
     let authority = Authority::generate("edge")?;
-    let proxy_1 = start_proxy(config(&authority, "proxy-1", None)?, ban_time).await?;
-    let proxy_2 = start_proxy(config(&authority, "proxy-2", Some(&proxy_1))?, ban_time).await?;
+    let config_1 = config(&authority, "proxy-1", None)?;
+    let proxy_1 = start_proxy(config_1, ban_time).await?;
+    let config_2 = config(&authority, "proxy-2", Some(&proxy_1))?;
+    let proxy_2 = start_proxy(config_2, ban_time).await?;
+
     assert_eq!(get(&proxy_2, "/").await?, StatusCode::OK);
     println!("proxy-2 serves the client");
 
     get(&proxy_1, "/.env").await?;
     assert_eq!(get(&proxy_1, "/").await?, StatusCode::FORBIDDEN);
     println!("the client asks proxy-1 for /.env, and is banned for {ban_time:?}");
-    timeout(LIMIT, until_status(&proxy_2, StatusCode::FORBIDDEN)).await??;
+
+    let refusal = until_status(&proxy_2, StatusCode::FORBIDDEN);
+    timeout(LIMIT, refusal).await??;
     println!("proxy-2 refuses it too");
 
-    let proxy_3 = start_proxy(config(&authority, "proxy-3", Some(&proxy_2))?, ban_time).await?;
+    let config_3 = config(&authority, "proxy-3", Some(&proxy_2))?;
+    let proxy_3 = start_proxy(config_3, ban_time).await?;
     assert_eq!(get(&proxy_3, "/").await?, StatusCode::FORBIDDEN);
     println!("proxy-3 joins, and refuses its first request; waiting for the ban to end");
 
@@ -118,26 +125,30 @@ async fn story(ban_time: Duration) -> Result<(), Error> {
         println!("{} serves the client again", proxy.cluster.node_id());
         proxy.cluster.stop().await?;
     }
+
     Ok(())
 }
 
-/// A node on a free port of this host. A real proxy uses `Config::load`.
+/// Configures a node on a free port of this host. A real proxy uses `Config::load`.
 fn config(authority: &Authority, name: &str, seed: Option<&Proxy>) -> Result<Config, Error> {
-    let mut config = Config::with_identity(authority.issue(&NodeId::new(name)?)?);
+    let identity = authority.issue(&NodeId::new(name)?)?;
+    let mut config = Config::with_identity(identity);
     config.bind_address = Ipv4Addr::LOCALHOST.into();
     config.bind_port = 0;
-    config
-        .seeds
-        .extend(seed.map(|seed| seed.cluster.local_node().address.to_string()));
+
+    if let Some(seed) = seed {
+        let address = seed.cluster.local_node().address;
+        config.seeds.push(address.to_string());
+    }
+
     Ok(config)
 }
 
 async fn get(proxy: &Proxy, path: &str) -> Result<StatusCode, Error> {
     let client = Client::builder(TokioExecutor::new()).build_http::<Body>();
-    Ok(client
-        .get(format!("http://{}{path}", proxy.address).parse()?)
-        .await?
-        .status())
+    let uri = format!("http://{}{path}", proxy.address).parse()?;
+    let response = client.get(uri).await?;
+    Ok(response.status())
 }
 
 async fn until_status(proxy: &Proxy, status: StatusCode) -> Result<(), Error> {
@@ -151,8 +162,7 @@ async fn until_status(proxy: &Proxy, status: StatusCode) -> Result<(), Error> {
 mod slow {
     #[tokio::test]
     async fn a_ban_reaches_all_proxies_and_a_later_one_and_then_ends() {
-        super::story(std::time::Duration::from_secs(12))
-            .await
-            .unwrap();
+        let ban_time = std::time::Duration::from_secs(12);
+        super::story(ban_time).await.unwrap();
     }
 }

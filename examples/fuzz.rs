@@ -19,12 +19,14 @@ fuzz seeds                                          writes fuzz/corpus/NAME/seed
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
+
     let result = match args.as_slice() {
         ["run", options @ ..] => run(options),
         ["replay", name, files @ ..] => replay(name, files),
         ["seeds"] => write_seeds(),
         _ => Err(HELP.into()),
     };
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(message) => {
@@ -42,12 +44,10 @@ fn folder(kind: &str, target: &str) -> PathBuf {
 }
 
 fn kept(name: &str) -> Vec<Vec<u8>> {
-    let files = fs::read_dir(folder("corpus", name))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let mut paths: Vec<_> = files.map(|file| file.path()).collect();
-    paths.sort(); // a seed must mean the same on every file system
+    let entries = fs::read_dir(folder("corpus", name)).into_iter().flatten();
+    let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
+    paths.sort(); // a seed must select the same inputs on every file system
+
     let mut inputs: Vec<_> = paths
         .into_iter()
         .filter_map(|path| fs::read(path).ok())
@@ -57,44 +57,54 @@ fn kept(name: &str) -> Vec<Vec<u8>> {
 }
 
 fn run(options: &[&str]) -> Result<(), String> {
-    let (mut seconds, mut seed, mut only) = (60.0, 0, None);
+    let mut seconds = 60.0;
+    let mut seed = 0;
+    let mut selected_name = None;
     for option in options.chunks(2) {
         match option {
             ["--seconds", value] => {
                 seconds = value.parse().map_err(|_| format!("no seconds: {value}"))?;
             }
             ["--seed", value] => seed = value.parse().map_err(|_| format!("no seed: {value}"))?,
-            ["--target", value] if target(value).is_some() => only = Some(*value),
+            ["--target", value] if target(value).is_some() => selected_name = Some(*value),
             other => return Err(format!("unknown: {}\n{HELP}", other.join(" "))),
         }
     }
+
     let mut mutator = Mutator::new(seed, kept);
     let targets: Vec<_> = TARGETS
         .iter()
         .enumerate()
-        .filter(|(_, (name, _))| only.is_none_or(|only| only == *name))
+        .filter(|(_, (name, _))| selected_name.is_none_or(|selected| selected == *name))
         .collect();
-    let whole = Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?;
-    let share = whole / u32::try_from(targets.len()).unwrap_or(1);
-    let mut all = 0_u64;
-    for (number, (name, _)) in targets {
-        let (begun, mut runs) = (now(), 0_u64);
-        while begun.elapsed() < share {
-            mutator.run(number, 16).map_err(|fault| {
-                let path = keep(fault.target, &fault.input);
-                let path = path.map_or_else(|error| error.to_string(), |path| path.display().to_string());
-                format!(
+
+    let total_time = Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?;
+    let time_per_target = total_time / u32::try_from(targets.len()).unwrap_or(1);
+
+    let mut total_runs = 0_u64;
+    for (index, (name, _)) in targets {
+        let started_at = now();
+        let mut runs = 0_u64;
+        while started_at.elapsed() < time_per_target {
+            if let Err(crash) = mutator.run(index, 16) {
+                let path = match keep(crash.target, &crash.input) {
+                    Ok(path) => path.display().to_string(),
+                    Err(error) => error.to_string(),
+                };
+                return Err(format!(
                     "{name}: {}\nrepeat it: cargo run --features fuzzing --example fuzz -- replay {name} {path}",
-                    fault.message
-                )
-            })?;
+                    crash.message
+                ));
+            }
             runs += 16;
         }
-        all += runs;
-        let rate = u128::from(runs) * 1_000 / begun.elapsed().as_millis().max(1);
+
+        total_runs += runs;
+        let rate = u128::from(runs) * 1_000 / started_at.elapsed().as_millis().max(1);
         println!("{name}: {runs} executions, {rate} a second");
     }
-    println!("{all} executions in all, seed {seed}: no fault");
+
+    println!("{total_runs} executions in all, seed {seed}: no fault");
     Ok(())
 }
 
@@ -109,12 +119,13 @@ fn now() -> Instant {
 fn keep(name: &str, input: &[u8]) -> std::io::Result<PathBuf> {
     let folder = folder("artifacts", name);
     fs::create_dir_all(&folder)?;
+
     let path = folder.join(format!("crash-{:016x}", hash(input)));
     fs::write(&path, input)?;
     Ok(path)
 }
 
-/// FNV-1a, to name an input's file.
+/// Computes the FNV-1a hash that names an input's file.
 fn hash(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
@@ -123,11 +134,13 @@ fn hash(bytes: &[u8]) -> u64 {
 
 fn replay(name: &str, files: &[&str]) -> Result<(), String> {
     let target = target(name).ok_or_else(|| format!("no target {name}"))?;
+
     for file in files {
         let input = fs::read(file).map_err(|error| format!("{file}: {error}"))?;
         target(&input);
         println!("{file}: no fault");
     }
+
     Ok(())
 }
 
@@ -135,10 +148,12 @@ fn write_seeds() -> Result<(), String> {
     for (name, _) in TARGETS {
         let folder = folder("corpus", name);
         fs::create_dir_all(&folder).map_err(|error| error.to_string())?;
+
         for (number, seed) in seeds(name).iter().enumerate() {
-            fs::write(folder.join(format!("seed-{number:02}")), seed)
-                .map_err(|error| error.to_string())?;
+            let path = folder.join(format!("seed-{number:02}"));
+            fs::write(path, seed).map_err(|error| error.to_string())?;
         }
     }
+
     Ok(())
 }

@@ -17,10 +17,13 @@ use tonic::{Status, body::Body};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use tower::{BoxError, ServiceExt, service_fn, util::BoxCloneService};
 
+type PoolChannel = BoxCloneService<Request<Body>, Response<PoolBody<Incoming>>, Status>;
+
 #[tokio::main]
 pub(crate) async fn main() -> Result<(), BoxError> {
     let cluster = Cluster::new(Config::load("cluster.toml")?)?;
     let pool = Fleet::attach(&cluster)?.pool("grpc").prefer_zone();
+
     cluster.start().await?;
     pool.wait_ready(Duration::from_secs(30)).await?;
 
@@ -28,62 +31,71 @@ pub(crate) async fn main() -> Result<(), BoxError> {
 
     let mut lines = BufReader::new(stdin()).lines();
     while let Some(line) = lines.next_line().await? {
-        let mut client = client.clone();
-        let call = async move {
-            if line == "watch" {
-                let mut updates = client
-                    .watch(HealthCheckRequest::default())
-                    .await?
-                    .into_inner();
-                while updates.message().await?.is_some() {}
-            } else {
-                let mut request = tonic::Request::new(HealthCheckRequest::default());
-                request.set_timeout(Duration::from_secs(60));
-                client.check(request).await?;
-            }
-            Ok::<_, Status>(line)
-        };
+        let client = client.clone();
         tokio::spawn(async move {
-            match call.await {
-                Ok(line) => println!("answered {line}"),
+            match call(client, &line).await {
+                Ok(()) => println!("answered {line}"),
                 Err(status) => println!("failed with {:?}: {}", status.code(), status.message()),
             }
         });
     }
-    Ok(cluster.stop().await?)
+
+    cluster.stop().await?;
+    Ok(())
 }
 
-/// Takes the place of tonic's `Channel`. A client that is made `with_origin` sends that host to the
-/// backends.
+/// Makes the call that a line of input selects.
+async fn call(mut client: HealthClient<PoolChannel>, line: &str) -> Result<(), Status> {
+    let message = HealthCheckRequest::default();
+
+    if line == "watch" {
+        let mut updates = client.watch(message).await?.into_inner();
+        while updates.message().await?.is_some() {}
+    } else {
+        let mut request = tonic::Request::new(message);
+        request.set_timeout(Duration::from_secs(60));
+        client.check(request).await?;
+    }
+
+    Ok(())
+}
+
+/// Builds a replacement for tonic's `Channel`. A client that is made `with_origin` sends that host
+/// to the backends.
 pub(crate) fn channel(
     pool: &Pool,
 ) -> BoxCloneService<Request<Body>, Response<PoolBody<Incoming>>, Status> {
     let mut connector = HttpConnector::new();
     connector.set_connect_timeout(Some(Duration::from_secs(1)));
     connector.set_nodelay(true);
-    // These end a stream to a lost host. Pings of HTTP/2 would too, but gRPC's servers allow only
-    // one in five minutes.
+
+    // TCP keepalives end a stream to a lost host. HTTP/2 pings would too, but gRPC servers allow
+    // only one in five minutes.
     connector.set_keepalive(Some(Duration::from_secs(10)));
     connector.set_keepalive_interval(Some(Duration::from_secs(5)));
     connector.set_keepalive_retries(Some(4));
+
     let backends = pool.client(move |_| Http2Client::new(connector.clone()));
     BoxCloneService::new(service_fn(move |request| {
-        let limit = time_limit(&request).unwrap_or(Duration::MAX);
-        let answer = timeout(limit, backends.clone().oneshot(request));
+        let call_timeout = time_limit(&request).unwrap_or(Duration::MAX);
+        let response = timeout(call_timeout, backends.clone().oneshot(request));
+
         async move {
-            let answer = answer
-                .await
-                .map_err(|_| Status::deadline_exceeded("no answer in time"))?;
+            let Ok(result) = response.await else {
+                return Err(Status::deadline_exceeded("no answer in time"));
+            };
+
             // As in all of gRPC, a call whose connection has broken may have arrived.
-            answer.map_err(|error| Status::unavailable(error.to_string()))
+            result.map_err(|error| Status::unavailable(error.to_string()))
         }
     }))
 }
 
-/// The limit that a caller has given with `set_timeout`.
+/// Returns the timeout that the caller has set with `set_timeout`.
 fn time_limit(request: &Request<Body>) -> Option<Duration> {
     let text = request.headers().get("grpc-timeout")?.to_str().ok()?;
     let (count, unit) = text.split_at(text.len().checked_sub(1)?);
+
     let unit = match unit {
         "H" => Duration::from_secs(3_600),
         "M" => Duration::from_secs(60),
@@ -93,5 +105,6 @@ fn time_limit(request: &Request<Body>) -> Option<Duration> {
         "n" => Duration::from_nanos(1),
         _ => return None,
     };
+
     unit.checked_mul(count.parse().ok()?)
 }

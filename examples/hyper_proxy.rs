@@ -1,10 +1,10 @@
-//! A complete proxy on hyper for the pool `web`, with the pool `backup` for when all of that is
-//! drained or down. It reads `cluster.toml`, and on Unix takes the commands of `phalanx` at
+//! A complete proxy on hyper for the pool `web`. It uses the pool `backup` when all of `web` is
+//! drained or down. It reads `cluster.toml`, and on Unix accepts the commands of `phalanx` at
 //! `proxy.sock`.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
-//! | `LISTEN` | the address for visitors, who speak HTTP/1.1 | 127.0.0.1:8080 |
+//! | `LISTEN` | the address for clients, who speak HTTP/1.1 | 127.0.0.1:8080 |
 //! | `METRICS` | the address for Prometheus | none |
 //! | `ANSWER_SECONDS` | a backend's time for the head of its response | 60 |
 //! | `CHECK_PATH` | the path of the health check, which needs any status below 500 within 2 s | /health |
@@ -35,13 +35,13 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tower::{BoxError, ServiceBuilder, ServiceExt, util::BoxCloneSyncService};
 
-/// A visitor's time for the head of a request, which also ends an idle connection.
+/// The time that a client has to send the head of a request. It also ends an idle connection.
 const HEAD_MAX: Duration = Duration::from_secs(30);
-/// A visitor's connection ends once no response has moved in such a period.
+/// A client's connection ends after a period of this length in which no response made progress.
 const STALL_MAX: Duration = Duration::from_secs(3_600);
-/// The life of a `WebSocket`.
+/// The maximum lifetime of a `WebSocket`.
 const TUNNEL_MAX: Duration = Duration::from_secs(3_600);
-/// The time that open requests get when their connection is to end.
+/// The time that open requests have to finish when their connection shuts down.
 const GRACE: Duration = Duration::from_secs(30);
 
 /// The headers that concern only one connection (RFC 9110, 7.6.1).
@@ -71,17 +71,19 @@ struct Proxy {
 pub(crate) async fn main() -> Result<(), BoxError> {
     if let Ok(address) = env::var("METRICS") {
         let recorder = PrometheusBuilder::new().install_recorder()?;
-        tokio::spawn(serve_metrics(TcpListener::bind(address).await?, recorder));
+        let listener = TcpListener::bind(address).await?;
+        tokio::spawn(serve_metrics(listener, recorder));
     }
+
     let cluster = Cluster::new(Config::load("cluster.toml")?)?;
     let fleet = Fleet::attach(&cluster)?;
     let rules = LimitRules::attach(&cluster)?;
-    let limit = LimitLayer::by_rules(Limits::attach(&cluster)?, rules.clone(), |head| {
-        Some(format!(
-            "edge/remote_address={}",
-            client_key(*head.extensions.get::<IpAddr>()?)
-        ))
+    let limits = Limits::attach(&cluster)?;
+    let limit = LimitLayer::by_rules(limits, rules.clone(), |head| {
+        let client_ip = *head.extensions.get::<IpAddr>()?;
+        Some(format!("edge/remote_address={}", client_key(client_ip)))
     });
+
     cluster.start().await?;
     #[cfg(unix)]
     let _control = phalanx::control::Control::new(&cluster)
@@ -89,6 +91,7 @@ pub(crate) async fn main() -> Result<(), BoxError> {
         .with_limit_rules(&rules)
         .serve("proxy.sock")
         .await?;
+
     let pools = [
         open_pool(&fleet, "web").await?,
         open_pool(&fleet, "backup").await?,
@@ -103,63 +106,68 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     let mut terminate = signal(SignalKind::terminate())?;
     #[cfg(windows)]
     let mut terminate = tokio::signal::windows::ctrl_c()?;
-    let listener = TcpListener::bind(env::var("LISTEN").unwrap_or("127.0.0.1:8080".into())).await?;
+
+    let address = env::var("LISTEN").unwrap_or("127.0.0.1:8080".into());
+    let listener = TcpListener::bind(address).await?;
     loop {
-        let (stream, client_ip) = tokio::select! {
+        let (stream, client) = tokio::select! {
             accepted = accept(&listener) => accepted,
             _ = terminate.recv() => break,
         };
-        tokio::spawn(Arc::clone(&proxy).serve(
-            stream,
-            client_ip.ip(),
-            proxy.is_stopping.subscribe(),
-        ));
+
+        let is_stopping = proxy.is_stopping.subscribe();
+        tokio::spawn(Arc::clone(&proxy).serve(stream, client.ip(), is_stopping));
     }
+
     drop(listener);
     proxy.is_stopping.send_replace(true);
     proxy.is_stopping.closed().await;
-    Ok(cluster.stop().await?) // only now, since a drain does not wait for a node that has left
+
+    // The node stops last, because a drain does not wait for a node that has left.
+    cluster.stop().await?;
+    Ok(())
 }
 
+/// Starts a pool's health checks, waits until it is ready, and builds its HTTP client.
 async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxError> {
     let pool = fleet.pool(name);
     let is_http2 = env::var_os("HTTP2").is_some();
-    let path: PathAndQuery = env::var("CHECK_PATH")
-        .as_deref()
-        .unwrap_or("/health")
-        .parse()?;
-    let check = move |address| check(address, path.clone(), is_http2);
-    tokio::spawn(pool.check_every(Duration::from_secs(2), check));
+
+    let path = env::var("CHECK_PATH");
+    let path: PathAndQuery = path.as_deref().unwrap_or("/health").parse()?;
+    let check_backend = move |address| check(address, path.clone(), is_http2);
+    tokio::spawn(pool.check_every(Duration::from_secs(2), check_backend));
     pool.wait_ready(Duration::from_secs(30)).await?;
 
     let mut connector = HttpConnector::new();
     connector.set_connect_timeout(Some(Duration::from_secs(1)));
     connector.set_keepalive(Some(Duration::from_secs(30)));
     connector.set_nodelay(true);
-    let limit =
-        Duration::from_secs(env::var("ANSWER_SECONDS").map_or(Ok(60), |text| text.parse())?);
-    let upstreams = if is_http2 {
-        Upstreams::new(
-            pool.client(move |_| Http2Client::new(connector.clone()))
-                .answer_within(limit),
-        )
-    } else {
-        let mut http1 = Client::builder(TokioExecutor::new());
-        // Shorter than a backend's own limit, or a POST could meet a connection that is closing. It
-        // needs the timer.
-        http1
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(Duration::from_secs(4));
-        Upstreams::new(
-            pool.client(move |_| http1.build(connector.clone()))
-                .answer_within(limit),
-        )
+
+    let response_timeout = match env::var("ANSWER_SECONDS") {
+        Ok(seconds) => Duration::from_secs(seconds.parse()?),
+        Err(_) => Duration::from_secs(60),
     };
+
+    let upstreams = if is_http2 {
+        let client = pool.client(move |_| Http2Client::new(connector.clone()));
+        Upstreams::new(client.answer_within(response_timeout))
+    } else {
+        // The idle timeout must be shorter than a backend's own, or a POST could meet a connection
+        // that is closing. It works only with a timer.
+        let mut http1 = Client::builder(TokioExecutor::new());
+        http1.pool_timer(TokioTimer::new());
+        http1.pool_idle_timeout(Duration::from_secs(4));
+
+        let client = pool.client(move |_| http1.build(connector.clone()));
+        Upstreams::new(client.answer_within(response_timeout))
+    };
+
     Ok((pool, upstreams))
 }
 
-/// Asks a backend for a page, on a new connection. A bad release or a frozen process would still
-/// pass a check that only connects.
+/// Requests a page from a backend, on a new connection. A bad release or a frozen process would
+/// still pass a check that only connects.
 async fn check(address: SocketAddr, path: PathAndQuery, is_http2: bool) -> Result<(), BoxError> {
     let client = Client::builder(TokioExecutor::new())
         .http2_only(is_http2)
@@ -172,10 +180,11 @@ async fn check(address: SocketAddr, path: PathAndQuery, is_http2: bool) -> Resul
     if status.is_server_error() {
         return Err(status.to_string().into());
     }
+
     Ok(())
 }
 
-/// Accepts the next connection. An error, such as a lack of file descriptors, must not end the
+/// Accepts the next connection. An error, such as exhausted file descriptors, must not end the
 /// proxy.
 async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
@@ -194,29 +203,32 @@ impl Proxy {
         client_ip: IpAddr,
         mut is_stopping: watch::Receiver<bool>,
     ) {
-        let _ = stream.set_nodelay(true); // the visitor may be gone already
+        let _ = stream.set_nodelay(true); // the client may have disconnected already
+
         let progress = Progress::default();
-        let of_responses = progress.clone();
+        let tracker = progress.clone();
         let service = ServiceBuilder::new()
-            .map_response(move |response: Answer| response.map(|body| of_responses.follow(body)))
+            .map_response(move |response: Answer| response.map(|body| tracker.follow(body)))
             .map_request(move |mut request: Request<Incoming>| {
                 request.extensions_mut().insert(client_ip);
                 request
             })
             .layer(self.limit.clone())
             .service_fn(move |request| Arc::clone(&self).forward(request, client_ip));
+        let service = TowerToHyperService::new(service);
+
         let mut server = http1::Builder::new();
-        server
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEAD_MAX);
-        let connection =
-            server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
+        server.timer(TokioTimer::new());
+        server.header_read_timeout(HEAD_MAX);
+        let connection = server.serve_connection(TokioIo::new(stream), service);
         let mut connection = pin!(connection.with_upgrades());
+
         tokio::select! {
             _ = connection.as_mut() => return,
             () = progress.stalled() => {}
             _ = is_stopping.wait_for(|is_stopping| *is_stopping) => {}
         }
+
         connection.as_mut().graceful_shutdown();
         let _ = timeout(GRACE, connection).await;
     }
@@ -227,68 +239,70 @@ impl Proxy {
         client_ip: IpAddr,
     ) -> hyper::http::Result<Answer> {
         if request.method() == Method::CONNECT {
-            return Response::builder()
-                .status(StatusCode::METHOD_NOT_ALLOWED)
-                .body(PoolBody::default());
+            return empty_response(StatusCode::METHOD_NOT_ALLOWED);
         }
         if !has_valid_host(&request) {
-            return Response::builder()
-                .status(StatusCode::BAD_REQUEST)
-                .body(PoolBody::default());
+            return empty_response(StatusCode::BAD_REQUEST);
         }
-        // Any other upgrade, such as to h2c, would let a visitor send requests past this proxy.
-        let upgrade = request
-            .headers()
-            .get(UPGRADE)
-            .filter(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
-        let client_upgrade = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
-        remove_hop_by_hop(request.headers_mut());
-        // hyper sends the visitor `100 Continue` itself, and does not wait for the backend's.
-        request.headers_mut().remove(EXPECT);
-        if client_upgrade.is_some() {
-            add_upgrade(request.headers_mut());
-        }
-        request
-            .headers_mut()
-            .insert("x-forwarded-for", client_ip.to_string().parse()?);
 
-        let (_, upstreams) = self
-            .pools
-            .iter()
-            .find(|(pool, _)| pool.has_working())
-            .unwrap_or(&self.pools[0]);
-        let mut response = match upstreams.clone().oneshot(request).await {
+        // Any other upgrade, such as to h2c, would let a client send requests past this proxy.
+        let client_upgrade = if is_websocket(request.headers()) {
+            Some(hyper::upgrade::on(&mut request))
+        } else {
+            None
+        };
+
+        let headers = request.headers_mut();
+        remove_hop_by_hop(headers);
+        // hyper sends the client `100 Continue` itself, and does not wait for the backend's.
+        headers.remove(EXPECT);
+        if client_upgrade.is_some() {
+            add_upgrade(headers);
+        }
+        headers.insert("x-forwarded-for", client_ip.to_string().parse()?);
+
+        let upstreams = self.choose_upstreams().clone();
+        let mut response = match upstreams.oneshot(request).await {
             Ok(response) => response,
             Err(error) => {
                 eprintln!("{error}");
-                return Response::builder()
-                    .status(status_of(&error))
-                    .body(PoolBody::default());
+                return empty_response(status_of(&error));
             }
         };
+
         remove_hop_by_hop(response.headers_mut());
         *response.version_mut() = hyper::Version::HTTP_11;
-        if let Some((client_upgrade, picked)) =
-            client_upgrade.zip(response.extensions_mut().remove::<Arc<Picked>>())
-        {
+
+        let picked = response.extensions_mut().remove::<Arc<Picked>>();
+        if let Some((client_upgrade, picked)) = client_upgrade.zip(picked) {
             add_upgrade(response.headers_mut());
-            let of_backend = hyper::upgrade::on(&mut response);
-            tokio::spawn(tunnel(
-                [client_upgrade, of_backend],
-                picked,
-                self.is_stopping.subscribe(),
-            ));
+            let upgrades = [client_upgrade, hyper::upgrade::on(&mut response)];
+            tokio::spawn(tunnel(upgrades, picked, self.is_stopping.subscribe()));
         }
+
         Ok(response)
+    }
+
+    /// Returns the HTTP client of the first pool that has a working backend, or else that of the
+    /// preferred pool.
+    fn choose_upstreams(&self) -> &Upstreams {
+        let working_pool = self.pools.iter().find(|(pool, _)| pool.has_working());
+        let (_, upstreams) = working_pool.unwrap_or(&self.pools[0]);
+        upstreams
     }
 }
 
-/// Relays a `WebSocket`. A drain ends it, and the visitor's script connects again.
-async fn tunnel(ends: [OnUpgrade; 2], picked: Arc<Picked>, mut is_stopping: watch::Receiver<bool>) {
-    let [client, backend] = ends;
+/// Relays a `WebSocket`. A drain ends it, and the client's script connects again.
+async fn tunnel(
+    upgrades: [OnUpgrade; 2],
+    picked: Arc<Picked>,
+    mut is_stopping: watch::Receiver<bool>,
+) {
+    let [client, backend] = upgrades;
     let Ok((client, backend)) = tokio::try_join!(client, backend) else {
         return;
     };
+
     let [mut client, mut backend] = [client, backend].map(TokioIo::new);
     tokio::select! {
         _ = tokio::io::copy_bidirectional(&mut client, &mut backend) => {}
@@ -297,7 +311,7 @@ async fn tunnel(ends: [OnUpgrade; 2], picked: Arc<Picked>, mut is_stopping: watc
     }
 }
 
-/// Whether a connection's responses have moved since the last look.
+/// Whether a connection's responses have made progress since the last check.
 #[derive(Clone, Default)]
 struct Progress(Arc<AtomicBool>);
 
@@ -310,6 +324,7 @@ impl Progress {
         }
     }
 
+    /// Returns after a full period without progress.
     async fn stalled(&self) {
         sleep(STALL_MAX).await;
         while self.0.swap(false, Relaxed) {
@@ -346,6 +361,10 @@ impl Body for Followed {
     }
 }
 
+fn empty_response(status: StatusCode) -> hyper::http::Result<Answer> {
+    Response::builder().status(status).body(PoolBody::default())
+}
+
 fn status_of(error: &BoxError) -> StatusCode {
     match error.downcast_ref::<UpstreamError>() {
         Some(error) if error.is_timeout() => StatusCode::GATEWAY_TIMEOUT,
@@ -360,24 +379,33 @@ fn has_valid_host(request: &Request<Incoming>) -> bool {
     let Some(host) = hosts.next() else {
         return request.version() == hyper::Version::HTTP_10;
     };
+
     hosts.next().is_none() && Authority::try_from(host.as_bytes()).is_ok()
 }
 
+fn is_websocket(headers: &HeaderMap) -> bool {
+    headers
+        .get(UPGRADE)
+        .is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
+}
+
+/// Removes the standard hop-by-hop headers, and those that `Connection` lists, except `Host`.
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let lists = headers
+    let listed_names: Vec<_> = headers
         .get_all(CONNECTION)
         .iter()
-        .filter_map(|list| list.to_str().ok());
-    let named: Vec<_> = lists
+        .filter_map(|list| list.to_str().ok())
         .flat_map(|list| list.split(','))
         .map(|name| name.trim().to_lowercase())
         .collect();
-    for name in named
-        .iter()
-        .map(String::as_str)
-        .filter(|name| *name != "host")
-        .chain(HOP_BY_HOP)
-    {
+
+    for name in &listed_names {
+        if name != "host" {
+            headers.remove(name);
+        }
+    }
+
+    for name in HOP_BY_HOP {
         headers.remove(name);
     }
 }
@@ -390,18 +418,20 @@ fn add_upgrade(headers: &mut HeaderMap) {
 async fn serve_metrics(listener: TcpListener, recorder: PrometheusHandle) {
     loop {
         recorder.run_upkeep(); // or samples would pile up while nobody scrapes
+
         let Ok((stream, _)) = timeout(Duration::from_secs(5), accept(&listener)).await else {
             continue;
         };
+
         let recorder = recorder.clone();
         let page = hyper::service::service_fn(move |_| {
             let head = Response::builder().header("content-type", "text/plain; version=0.0.4");
             std::future::ready(head.body(recorder.render()))
         });
-        tokio::spawn(
-            http1::Builder::new()
-                .timer(TokioTimer::new())
-                .serve_connection(TokioIo::new(stream), page),
-        );
+
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .serve_connection(TokioIo::new(stream), page);
+        tokio::spawn(connection);
     }
 }

@@ -1,7 +1,7 @@
 //! Three balancers share health, circuits, counters, flows and a drain, and one of them crashes.
 //! `cargo run --release --example load_balancer_state`
 //!
-//! Each step is printed once it is observed. The program fails if one takes over 30 s.
+//! Each step is printed once it is observed. The example fails if one takes over 30 s.
 
 #![expect(
     clippy::disallowed_methods,
@@ -46,18 +46,21 @@ impl Balancer {
         authority: &Authority,
         seed: Option<&Self>,
     ) -> Result<Self, phalanx::Error> {
-        let mut config = Config::with_identity(authority.issue(&NodeId::new(name)?)?);
+        let identity = authority.issue(&NodeId::new(name)?)?;
+        let mut config = Config::with_identity(identity);
         config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
-        config.seeds = seed
-            .iter()
-            .map(|seed| seed.cluster.local_node().address.to_string())
-            .collect();
+        if let Some(seed) = seed {
+            config.seeds = vec![seed.cluster.local_node().address.to_string()];
+        }
+
         // Detect failures faster than by default, to keep the example short.
         config.ping_interval = Duration::from_millis(200);
         config.ping_timeout = Duration::from_millis(100);
+
         let cluster = Cluster::new(config)?;
         cluster.start().await?;
+
         let mut rules = ConntrackRules::default();
         rules.min_age = Duration::from_millis(50);
         Ok(Self {
@@ -87,6 +90,7 @@ impl Story {
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
+
         println!("{:6.2} s  ✓ {description}", self.0.elapsed().as_secs_f64());
         Ok(())
     }
@@ -94,211 +98,209 @@ impl Story {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let story = Story(Instant::now());
+    let timeline = Story(Instant::now());
     let authority = Authority::generate("edge")?;
-    let one = Balancer::start("lb-1", &authority, None).await?;
-    let two = Balancer::start("lb-2", &authority, Some(&one)).await?;
-    let three = Balancer::start("lb-3", &authority, Some(&one)).await?;
-    let all = [&one, &two, &three];
-    story
-        .tell("three balancers see one another", || {
-            all.iter().all(|lb| lb.cluster.cluster_size() == 3)
-        })
-        .await?;
+    let lb_1 = Balancer::start("lb-1", &authority, None).await?;
+    let lb_2 = Balancer::start("lb-2", &authority, Some(&lb_1)).await?;
+    let lb_3 = Balancer::start("lb-3", &authority, Some(&lb_1)).await?;
+    let balancers = [&lb_1, &lb_2, &lb_3];
 
-    share_health(&story, all).await?;
-    share_a_circuit_breaker(&story, all).await?;
-    sum_counters(&story, all).await?;
+    let step = "three balancers see one another";
+    let is_complete = || balancers.iter().all(|lb| lb.cluster.cluster_size() == 3);
+    timeline.tell(step, is_complete).await?;
 
-    let promoted = Arc::new(AtomicUsize::new(0));
-    for lb in [&one, &two] {
-        let promoted = Arc::clone(&promoted);
-        lb.flows
-            .on_promote(move |_, _| _ = promoted.fetch_add(1, SeqCst));
-    }
-    let client = |number: u16| {
-        FlowKey::tcp(
-            ([198, 51, 100, 9], number).into(),
-            ([203, 0, 113, 1], 443).into(),
-        )
-    };
-    for number in 1..=500 {
-        three
-            .flows
-            .insert(client(number), Flow::new(Some("10.0.0.3:8080".parse()?)));
-    }
-    story
-        .tell("lb-3 carries 500 flows; the others know them", || {
-            [&one, &two]
-                .iter()
-                .all(|lb| lb.flows.stats().shadows == 500)
-        })
-        .await?;
+    share_health(&timeline, balancers).await?;
+    share_a_circuit_breaker(&timeline, balancers).await?;
+    sum_counters(&timeline, balancers).await?;
 
-    three
-        .drains
-        .start("web-3", Drain::new("web", "alice", "kernel update"))?;
-    story
-        .tell(
-            "alice drains web-3 through lb-3: it drains everywhere",
-            || {
-                all.iter()
-                    .all(|lb| lb.drains.status("web-3").state == DrainState::Draining)
-            },
-        )
-        .await?;
+    let survivors = [&lb_1, &lb_2];
+    let promotions = count_promotions(survivors);
+    share_flows(&timeline, balancers).await?;
+    start_the_drain(&timeline, balancers).await?;
 
     println!("            lb-3 dies");
-    drop(three);
-    let rest = [&one, &two];
-    story
-        .tell("the others find out", || {
-            rest.iter().all(|lb| lb.cluster.cluster_size() == 2)
-        })
-        .await?;
-    story
-        .tell(
-            "each of its flows is carried by one of them, which was told",
-            || {
-                let own: usize = rest.iter().map(|lb| lb.flows.stats().own).sum();
-                own == 500 && promoted.load(SeqCst) == 500
-            },
-        )
-        .await?;
-    println!(
-        "            lb-1 took {}, lb-2 took {}",
-        one.flows.stats().own,
-        two.flows.stats().own
-    );
-    story
-        .tell(
-            "its opinion of web-1 counts no more: one of two is no majority, web-1 is up",
-            || {
-                rest.iter()
-                    .all(|lb| lb.health.status("web-1").status == HealthStatus::Healthy)
-            },
-        )
-        .await?;
-    story
-        .tell(
-            "alice's order stands, though the node it was given through is dead",
-            || {
-                rest.iter()
-                    .all(|lb| lb.drains.status("web-3").state == DrainState::Draining)
-            },
-        )
-        .await?;
-    end_the_drain(&story, rest).await?;
-    for lb in rest {
+    drop(lb_3);
+    observe_the_failover(&timeline, survivors, &promotions).await?;
+    end_the_drain(&timeline, survivors).await?;
+
+    for lb in survivors {
         lb.cluster.stop().await?;
     }
     Ok(())
 }
 
 /// The majority decides whether a backend is up.
-async fn share_health(story: &Story, all: [&Balancer; 3]) -> Result<(), Box<dyn Error>> {
-    let [one, two, three] = all;
-    one.health
-        .report("web-1", Health::unhealthy("connection refused"))?;
-    two.health.report("web-1", Health::healthy())?;
-    let status = |of| all.iter().all(|lb| lb.health.status("web-1").status == of);
-    story
-        .tell(
-            "lb-1 cannot reach web-1, lb-2 can: for all of them it is up",
-            || {
-                all.iter()
-                    .all(|lb| lb.health.status("web-1").opinions.len() == 2)
-                    && status(HealthStatus::Healthy)
-            },
-        )
-        .await?;
+async fn share_health(timeline: &Story, balancers: [&Balancer; 3]) -> Result<(), Box<dyn Error>> {
+    let [lb_1, lb_2, lb_3] = balancers;
 
-    three.health.report("web-1", Health::unhealthy("timeout"))?;
-    story
-        .tell("lb-3 cannot either: for all it is down", || {
-            status(HealthStatus::Unhealthy)
-        })
-        .await?;
-    println!("            because {}", two.health.status("web-1").reason);
+    let refused = Health::unhealthy("connection refused");
+    lb_1.health.report("web-1", refused)?;
+    lb_2.health.report("web-1", Health::healthy())?;
+
+    let step = "lb-1 cannot reach web-1, lb-2 can: for all of them it is up";
+    let has_both_reports = |lb: &&Balancer| lb.health.status("web-1").opinions.len() == 2;
+    let all_have_both = || balancers.iter().all(has_both_reports);
+    let is_up = || all_see_health(&balancers, "web-1", HealthStatus::Healthy);
+    timeline.tell(step, || all_have_both() && is_up()).await?;
+
+    lb_3.health.report("web-1", Health::unhealthy("timeout"))?;
+
+    let step = "lb-3 cannot either: for all it is down";
+    let is_down = || all_see_health(&balancers, "web-1", HealthStatus::Unhealthy);
+    timeline.tell(step, is_down).await?;
+
+    println!("            because {}", lb_2.health.status("web-1").reason);
     Ok(())
 }
 
 /// One balancer opens a circuit for all, and only one gets the trial.
-async fn share_a_circuit_breaker(story: &Story, all: [&Balancer; 3]) -> Result<(), Box<dyn Error>> {
-    let [_, two, _] = all;
-    two.circuits.open("web-2", 0.7, Duration::from_secs(60))?;
-    story
-        .tell(
-            "lb-2 sees 70 % of errors from web-2 and opens the circuit: open for all",
-            || {
-                all.iter()
-                    .all(|lb| lb.circuits.state("web-2") == CircuitState::Open)
-            },
-        )
-        .await?;
+async fn share_a_circuit_breaker(
+    timeline: &Story,
+    balancers: [&Balancer; 3],
+) -> Result<(), Box<dyn Error>> {
+    let [_, lb_2, _] = balancers;
 
-    two.circuits.half_open("web-2")?;
-    story
-        .tell(
-            "it half-opens: one of the three may try, and all agree which",
-            || {
-                all.iter()
-                    .filter(|lb| lb.circuits.may_pass("web-2"))
-                    .count()
-                    == 1
-            },
-        )
-        .await?;
-    Ok(())
+    lb_2.circuits.open("web-2", 0.7, Duration::from_secs(60))?;
+
+    let step = "lb-2 sees 70 % of errors from web-2 and opens the circuit: open for all";
+    let is_open = |lb: &&Balancer| lb.circuits.state("web-2") == CircuitState::Open;
+    let is_open_everywhere = || balancers.iter().all(is_open);
+    timeline.tell(step, is_open_everywhere).await?;
+
+    lb_2.circuits.half_open("web-2")?;
+
+    let step = "it half-opens: one of the three may try, and all agree which";
+    let may_try = |lb: &&Balancer| lb.circuits.may_pass("web-2");
+    let has_one_trial = || balancers.into_iter().filter(may_try).count() == 1;
+    timeline.tell(step, has_one_trial).await
 }
 
 /// Each balancer sets its own count, and all read the sum.
-async fn sum_counters(story: &Story, all: [&Balancer; 3]) -> Result<(), Box<dyn Error>> {
-    for (lb, connections) in all.iter().zip([40, 35, 30]) {
+async fn sum_counters(timeline: &Story, balancers: [&Balancer; 3]) -> Result<(), Box<dyn Error>> {
+    for (lb, connections) in balancers.iter().zip([40, 35, 30]) {
         lb.counters.set("web-3/connections", connections)?;
     }
-    story
-        .tell("together they have 105 connections to web-3", || {
-            all.iter()
-                .all(|lb| lb.counters.sum("web-3/connections") == 105)
-        })
-        .await?;
-    Ok(())
+
+    let step = "together they have 105 connections to web-3";
+    let has_sum = |lb: &&Balancer| lb.counters.sum("web-3/connections") == 105;
+    timeline.tell(step, || balancers.iter().all(has_sum)).await
+}
+
+/// Counts the flows that these balancers take over from now on.
+fn count_promotions(balancers: [&Balancer; 2]) -> Arc<AtomicUsize> {
+    let promotions = Arc::new(AtomicUsize::new(0));
+    for lb in balancers {
+        let promotions = Arc::clone(&promotions);
+        lb.flows.on_promote(move |_, _| {
+            promotions.fetch_add(1, SeqCst);
+        });
+    }
+    promotions
+}
+
+/// One balancer owns the flows, and the others get a copy of each.
+async fn share_flows(timeline: &Story, balancers: [&Balancer; 3]) -> Result<(), Box<dyn Error>> {
+    let [lb_1, lb_2, lb_3] = balancers;
+
+    let service = ([203, 0, 113, 1], 443).into();
+    let backend = "10.0.0.3:8080".parse()?;
+    for port in 1..=500 {
+        let client = ([198, 51, 100, 9], port).into();
+        let key = FlowKey::tcp(client, service);
+        lb_3.flows.insert(key, Flow::new(Some(backend)));
+    }
+
+    let step = "lb-3 carries 500 flows; the others know them";
+    let has_copies = |lb: &Balancer| lb.flows.stats().shadows == 500;
+    let are_shared = || has_copies(lb_1) && has_copies(lb_2);
+    timeline.tell(step, are_shared).await
+}
+
+/// A drain that is ordered at one balancer applies at all.
+async fn start_the_drain(
+    timeline: &Story,
+    balancers: [&Balancer; 3],
+) -> Result<(), Box<dyn Error>> {
+    let [_, _, lb_3] = balancers;
+
+    let drain = Drain::new("web", "alice", "kernel update");
+    lb_3.drains.start("web-3", drain)?;
+
+    let step = "alice drains web-3 through lb-3: it drains everywhere";
+    let is_draining = || all_see_draining(&balancers, "web-3");
+    timeline.tell(step, is_draining).await
+}
+
+/// The survivors take over the dead balancer's flows, ignore its health report, and keep its drain.
+async fn observe_the_failover(
+    timeline: &Story,
+    survivors: [&Balancer; 2],
+    promotions: &AtomicUsize,
+) -> Result<(), Box<dyn Error>> {
+    let [lb_1, lb_2] = survivors;
+
+    let step = "the others find out";
+    let is_detected = || survivors.iter().all(|lb| lb.cluster.cluster_size() == 2);
+    timeline.tell(step, is_detected).await?;
+
+    let step = "each of its flows is carried by one of them, which was told";
+    let owned_flows = || lb_1.flows.stats().own + lb_2.flows.stats().own;
+    let are_taken_over = || owned_flows() == 500 && promotions.load(SeqCst) == 500;
+    timeline.tell(step, are_taken_over).await?;
+    println!(
+        "            lb-1 took {}, lb-2 took {}",
+        lb_1.flows.stats().own,
+        lb_2.flows.stats().own
+    );
+
+    let step = "its opinion of web-1 counts no more: one of two is no majority, web-1 is up";
+    let is_up = || all_see_health(&survivors, "web-1", HealthStatus::Healthy);
+    timeline.tell(step, is_up).await?;
+
+    let step = "alice's order stands, though the node it was given through is dead";
+    let is_draining = || all_see_draining(&survivors, "web-3");
+    timeline.tell(step, is_draining).await
 }
 
 /// Completes the drain on the survivors. It also waits for the dead lb-3, until that is forgotten.
-async fn end_the_drain(story: &Story, rest: [&Balancer; 2]) -> Result<(), Box<dyn Error>> {
-    let [one, two] = rest;
-    one.drains.complete("web-3")?;
-    two.drains.complete("web-3")?;
-    story
-        .tell(
-            "lb-3 may only hang, and come back with connections to web-3: the drain waits for it",
-            || {
-                rest.iter().all(|lb| {
-                    lb.drains
-                        .status("web-3")
-                        .nodes
-                        .values()
-                        .any(|node| node.is_missing)
-                })
-            },
-        )
-        .await?;
+async fn end_the_drain(timeline: &Story, survivors: [&Balancer; 2]) -> Result<(), Box<dyn Error>> {
+    let [lb_1, lb_2] = survivors;
+
+    lb_1.drains.complete("web-3")?;
+    lb_2.drains.complete("web-3")?;
+
+    let step =
+        "lb-3 may only hang, and come back with connections to web-3: the drain waits for it";
+    let is_waiting = || all_see_missing_node(&survivors, "web-3");
+    timeline.tell(step, is_waiting).await?;
+
     println!("            alice knows that it is dead, and has the cluster forget it");
-    one.cluster.forget(&NodeId::new("lb-3")?)?;
-    let view = one
-        .drains
-        .wait_drained("web-3", Duration::from_secs(30))
-        .await?;
-    story
-        .tell(
-            "the two that are left have no connection to web-3 any more: it is drained",
-            || {
-                view.waiting_for.is_empty()
-                    && two.drains.status("web-3").state == DrainState::Drained
-            },
-        )
-        .await?;
-    Ok(())
+    lb_1.cluster.forget(&NodeId::new("lb-3")?)?;
+    let timeout = Duration::from_secs(30);
+    let view = lb_1.drains.wait_drained("web-3", timeout).await?;
+
+    let step = "the two that are left have no connection to web-3 any more: it is drained";
+    let is_drained_at_lb_2 = || lb_2.drains.status("web-3").state == DrainState::Drained;
+    let is_drained = || view.waiting_for.is_empty() && is_drained_at_lb_2();
+    timeline.tell(step, is_drained).await
+}
+
+fn all_see_health(balancers: &[&Balancer], backend: &str, status: HealthStatus) -> bool {
+    balancers
+        .iter()
+        .all(|lb| lb.health.status(backend).status == status)
+}
+
+fn all_see_draining(balancers: &[&Balancer], backend: &str) -> bool {
+    balancers
+        .iter()
+        .all(|lb| lb.drains.status(backend).state == DrainState::Draining)
+}
+
+/// Whether every balancer sees that the backend's drain waits for a missing node.
+fn all_see_missing_node(balancers: &[&Balancer], backend: &str) -> bool {
+    balancers.iter().all(|lb| {
+        let drain = lb.drains.status(backend);
+        drain.nodes.values().any(|node| node.is_missing)
+    })
 }

@@ -11,26 +11,32 @@ use std::{
     time::{Duration, Instant},
 };
 
-use phalanx::{Cluster, ClusterEvent, Config, EventData, EventKind, NodeId, certs::Authority};
+use phalanx::{
+    Cluster, ClusterEvent, Config, EventData, EventKind, NodeId, certs::Authority,
+    stats::ProtoCounters,
+};
 
-/// How long anything may take before the run is a failure.
+/// The time that any step may take before the run fails.
 const LIMIT: Duration = Duration::from_secs(120);
 const BROADCASTS: usize = 100;
 
 type Error = Box<dyn std::error::Error>;
+
+/// The number of the node that received a record, the record's key, and the time.
+type Receipt = (usize, String, Instant);
 
 #[tokio::main]
 async fn main() -> ExitCode {
     tracing_subscriber::fmt()
         .with_env_filter("phalanx=error")
         .init();
-    let Ok(nodes @ 2..=512) = std::env::args()
-        .nth(1)
-        .map_or(Ok(64), |nodes| nodes.parse())
-    else {
+
+    let argument = std::env::args().nth(1);
+    let Ok(nodes @ 2..=512) = argument.map_or(Ok(64), |nodes| nodes.parse()) else {
         eprintln!("usage: loopback [NODES], 2 to 512; default 64");
         return ExitCode::from(2);
     };
+
     match run(nodes).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -48,121 +54,132 @@ async fn run(nodes: usize) -> Result<(), Error> {
     println!(
         "{nodes} nodes started in {start_time:.2?}; all see all {join_time:.2?} after the last start"
     );
+
     // Wait for the full mesh, which a long-running cluster would have.
     until_quiet(&clusters).await;
+
     let mut times = Vec::new();
     for round in 0..BROADCASTS {
-        times.push(broadcast(
-            &clusters[round % nodes],
-            round,
-            &receipts,
-            nodes,
-        )?);
+        let source = &clusters[round % nodes];
+        times.push(broadcast(source, round, &receipts, nodes)?);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+
     times.sort_unstable();
-    let (median, p90, worst) = (
-        times[BROADCASTS / 2],
-        times[BROADCASTS * 9 / 10],
-        times[BROADCASTS - 1],
-    );
+    let median = times[BROADCASTS / 2];
+    let p90 = times[BROADCASTS * 9 / 10];
+    let worst = times[BROADCASTS - 1];
     println!(
         "{BROADCASTS} broadcasts reached all {nodes}: median {median:.2?}, p90 {p90:.2?}, worst {worst:.2?}"
     );
-    let count = |of: fn(&phalanx::stats::ProtoCounters) -> u64| -> u64 {
-        clusters
-            .iter()
-            .map(|cluster| of(&cluster.stats().gossip.counters))
-            .sum()
-    };
+
     println!(
         "hand-offs {}, repeated {}, duplicates {}, suspicions {}",
-        count(|counters| counters.handoffs),
-        count(|counters| counters.handoffs_lost),
-        count(|counters| counters.duplicates),
-        count(|counters| counters.suspicions),
+        sum_counter(&clusters, |counters| counters.handoffs),
+        sum_counter(&clusters, |counters| counters.handoffs_lost),
+        sum_counter(&clusters, |counters| counters.duplicates),
+        sum_counter(&clusters, |counters| counters.suspicions),
     );
-    let stops: Vec<_> = clusters
-        .into_iter()
-        .map(|cluster| tokio::spawn(async move { cluster.stop().await }))
-        .collect();
+
+    let mut stops = Vec::new();
+    for cluster in clusters {
+        stops.push(tokio::spawn(async move { cluster.stop().await }));
+    }
     for stop in stops {
         stop.await??;
     }
+
     Ok(())
+}
+
+fn sum_counter(clusters: &[Cluster], counter: fn(&ProtoCounters) -> u64) -> u64 {
+    clusters
+        .iter()
+        .map(|cluster| counter(&cluster.stats().gossip.counters))
+        .sum()
 }
 
 /// Starts the nodes with the first as their seed. Each reports on the channel when it receives a
 /// record.
-async fn start(nodes: usize) -> Result<(Vec<Cluster>, Receiver<(usize, String, Instant)>), Error> {
+async fn start(nodes: usize) -> Result<(Vec<Cluster>, Receiver<Receipt>), Error> {
     let authority = Authority::generate("loopback")?;
     let (sender, receipts) = mpsc::channel();
     let mut clusters: Vec<Cluster> = Vec::new();
     let mut seeds = Vec::new();
+
     for number in 0..nodes {
-        let mut config =
-            Config::with_identity(authority.issue(&NodeId::new(format!("node-{number:03}"))?)?);
+        let node_id = NodeId::new(format!("node-{number:03}"))?;
+        let mut config = Config::with_identity(authority.issue(&node_id)?);
         config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
         config.seeds.clone_from(&seeds);
         let cluster = Cluster::new(config)?;
+
         let sender = sender.clone();
         cluster.subscribe(move |event: &ClusterEvent| {
-            if let (EventKind::StateChanged, EventData::State { record, .. }) =
-                (event.kind, &event.data)
+            if event.kind == EventKind::StateChanged
+                && let EventData::State { record, .. } = &event.data
             {
                 let _ = sender.send((number, record.key.clone(), Instant::now()));
             }
         });
+
         let started = cluster.start().await?.ok_or("not enabled")?;
         if seeds.is_empty() {
             seeds.push(started.address.to_string());
         }
         clusters.push(cluster);
     }
+
     Ok((clusters, receipts))
 }
 
+/// Waits until every node sees all nodes, and returns the time that this took.
 async fn until_all_agree(clusters: &[Cluster]) -> Result<Duration, Error> {
     let started_at = Instant::now();
-    while clusters
-        .iter()
-        .any(|cluster| cluster.cluster_size() != clusters.len())
-    {
+    let sees_all = |cluster: &Cluster| cluster.cluster_size() == clusters.len();
+
+    while !clusters.iter().all(sees_all) {
         if started_at.elapsed() > LIMIT {
             let sizes: Vec<_> = clusters.iter().map(Cluster::cluster_size).collect();
             return Err(format!("after {LIMIT:?} the nodes see so many alive: {sizes:?}").into());
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+
     Ok(started_at.elapsed())
 }
 
-/// Until every pair is connected, or half a minute has passed.
+/// Waits until every pair of nodes is connected, or half a minute has passed.
 async fn until_quiet(clusters: &[Cluster]) {
     let started_at = Instant::now();
-    let connected = |cluster: &Cluster| {
-        let nodes = cluster.all_nodes();
-        nodes
-            .iter()
-            .all(|(id, node)| node.rtt.is_some() || *id == cluster.node_id())
-    };
-    while !clusters.iter().all(connected) && started_at.elapsed() < Duration::from_secs(30) {
+    let timeout = Duration::from_secs(30);
+
+    while !clusters.iter().all(is_connected_to_all) && started_at.elapsed() < timeout {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+
     println!("connected pairwise after {:.2?} more", started_at.elapsed());
+}
+
+fn is_connected_to_all(cluster: &Cluster) -> bool {
+    cluster
+        .all_nodes()
+        .iter()
+        .all(|(id, node)| node.rtt.is_some() || *id == cluster.node_id())
 }
 
 /// Broadcasts one record, and returns the time until the last node received it.
 fn broadcast(
     source: &Cluster,
     round: usize,
-    receipts: &Receiver<(usize, String, Instant)>,
+    receipts: &Receiver<Receipt>,
     nodes: usize,
 ) -> Result<Duration, Error> {
     let key = format!("round-{round}");
     let started_at = Instant::now();
     source.broadcast("loopback", key.as_str(), &round)?;
+
     let mut last_received_at = started_at;
     for reached in 0..nodes {
         let (_, _, received_at) = receipts.recv_timeout(LIMIT).map_err(|_| {
@@ -170,5 +187,6 @@ fn broadcast(
         })?;
         last_received_at = last_received_at.max(received_at);
     }
+
     Ok(last_received_at - started_at)
 }

@@ -1,7 +1,7 @@
 //! Measures what tracked connections cost three nodes in one process. Reads Linux's `/proc`.
 //!
 //! - `open FLOWS`: memory, traffic and the time of a takeover, on loopback.
-//! - `churn RATE MINUTES`: memory while so many flows begin each second, on paused time.
+//! - `churn RATE MINUTES`: memory while `RATE` flows begin each second, on paused time.
 
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 
@@ -25,9 +25,9 @@ const NODES: u64 = 3;
 const BACKEND: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2)), 53);
 const STEP: Duration = Duration::from_millis(100);
 const STEPS_A_SECOND: u32 = 10;
-/// The flows of `open` begin at this rate a second.
+/// The number of flows that `open` starts each second.
 const OPEN_RATE: u32 = 25_000;
-/// Half of the flows of `churn` are removed after this many steps. The others expire.
+/// The age in steps at which `churn` removes half of its flows. The others expire.
 const LIFE_STEPS: u32 = 20;
 
 fn main() -> Fallible<()> {
@@ -35,16 +35,16 @@ fn main() -> Fallible<()> {
     let args: Vec<_> = args.iter().map(String::as_str).collect();
 
     match args[..] {
-        ["open", flows] => Builder::new_multi_thread()
-            .enable_all()
-            .build()?
-            .block_on(open(flows.parse()?)),
+        ["open", flows] => {
+            let runtime = Builder::new_multi_thread().enable_all().build()?;
+            runtime.block_on(open(flows.parse()?))
+        }
         ["churn", rate, minutes] => {
-            let paused = Builder::new_current_thread()
+            let runtime = Builder::new_current_thread()
                 .enable_all()
                 .start_paused(true)
                 .build()?;
-            paused.block_on(churn(rate.parse()?, minutes.parse()?))
+            runtime.block_on(churn(rate.parse()?, minutes.parse()?))
         }
         _ => Err("usage: many_flows open FLOWS | churn RATE MINUTES".into()),
     }
@@ -61,32 +61,21 @@ async fn open(count: u32) -> Fallible<()> {
             sleep(STEP).await;
         }
     }
-    until(|| {
-        tables
-            .iter()
-            .all(|table| table.count(BACKEND) == count as usize)
-    })
-    .await;
+
+    let has_all_flows = |table: &Conntrack| table.count(BACKEND) == count as usize;
+    until(|| tables.iter().all(has_all_flows)).await;
     let sent_bytes = bytes_sent(&nodes) / u64::from(count) / (NODES - 1);
     let idle_bytes = (resident_bytes()? - baseline) / u64::from(count) / NODES;
 
     for number in 0..count {
-        tables[0]
-            .route(&client(number), 100)
-            .ok_or("a flow is missing")?;
+        let backend = tables[0].route(&client(number), 100);
+        backend.ok_or("a flow is missing")?;
     }
     let busy_bytes = (resident_bytes()? - baseline) / u64::from(count) / NODES;
 
     let stopped_at = Instant::now();
     nodes[0].stop().await?;
-    until(|| {
-        tables[1..]
-            .iter()
-            .map(|table| table.stats().own)
-            .sum::<usize>()
-            >= count as usize
-    })
-    .await;
+    until(|| owned_flows(&tables[1..]) >= count as usize).await;
 
     println!(
         "{count} flows: {idle_bytes} resident bytes for each flow and node, and {busy_bytes} once each has had a packet"
@@ -102,6 +91,7 @@ async fn churn(rate: u32, minutes: u32) -> Fallible<()> {
     let nodes = TestCluster::start(NODES.try_into()?).await?;
     let tables = attach(&nodes, ConntrackRules::default().ttl)?;
     let baseline = resident_bytes()?;
+
     let per_step = rate / STEPS_A_SECOND;
     let flows_in_step = |step: u32| step * per_step..(step + 1) * per_step;
     let steps_per_minute = 60 * STEPS_A_SECOND;
@@ -110,11 +100,13 @@ async fn churn(rate: u32, minutes: u32) -> Fallible<()> {
         for number in flows_in_step(step) {
             tables[0].insert(client(number), Flow::new(Some(BACKEND)));
         }
+
         if let Some(earlier_step) = step.checked_sub(LIFE_STEPS) {
             for number in flows_in_step(earlier_step).step_by(2) {
                 tables[0].remove(&client(number));
             }
         }
+
         sleep(STEP).await;
 
         if (step + 1) % steps_per_minute == 0 {
@@ -127,6 +119,7 @@ async fn churn(rate: u32, minutes: u32) -> Fallible<()> {
             );
         }
     }
+
     Ok(())
 }
 
@@ -135,8 +128,8 @@ async fn start_on_loopback() -> Fallible<Vec<Cluster>> {
     let mut nodes = Vec::<Cluster>::new();
 
     for number in 0..NODES {
-        let mut config =
-            Config::with_identity(authority.issue(&NodeId::new(format!("lb-{number}"))?)?);
+        let node_id = NodeId::new(format!("lb-{number}"))?;
+        let mut config = Config::with_identity(authority.issue(&node_id)?);
         config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
         config.seeds = nodes
@@ -149,6 +142,7 @@ async fn start_on_loopback() -> Fallible<Vec<Cluster>> {
         node.wait_synced(Duration::from_secs(30)).await?;
         nodes.push(node);
     }
+
     Ok(nodes)
 }
 
@@ -156,6 +150,7 @@ fn attach(nodes: &[Cluster], ttl: Duration) -> Result<Vec<Conntrack>, phalanx::E
     let mut rules = ConntrackRules::default();
     rules.ttl = ttl;
     rules.max_per_source = 2_000_000;
+
     nodes
         .iter()
         .map(|node| Conntrack::attach_with(node, rules))
@@ -173,15 +168,20 @@ async fn until(condition: impl Fn() -> bool) {
     }
 }
 
-/// The bytes of all nodes' QUIC packets.
+fn owned_flows(tables: &[Conntrack]) -> usize {
+    tables.iter().map(|table| table.stats().own).sum()
+}
+
+/// Sums the bytes of all nodes' QUIC packets.
 fn bytes_sent(nodes: &[Cluster]) -> u64 {
     let mut bytes = 0;
     for node in nodes {
         for peer in nodes {
-            let connection = node
-                .explain(&peer.node_id())
-                .and_then(|peer_info| peer_info.connection);
-            bytes += connection.map_or(0, |connection| connection.bytes_sent);
+            if let Some(explanation) = node.explain(&peer.node_id())
+                && let Some(connection) = explanation.connection
+            {
+                bytes += connection.bytes_sent;
+            }
         }
     }
     bytes
@@ -196,5 +196,6 @@ fn resident_bytes() -> Fallible<u64> {
         .nth(1)
         .ok_or("the system does not state the resident memory")?
         .parse()?;
+
     Ok(kilobytes * 1_024)
 }

@@ -56,41 +56,46 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
 
     let cluster = Cluster::new(read_config()?)?;
     let sessions: Map<String> = cluster.map("sessions")?;
-    // The stream of events is opened before the start, so that it has the first joins too.
+
+    // The event stream is opened before the start, so that it includes the first joins.
     tokio::spawn(print_events(cluster.events()));
     tokio::spawn(print_sessions(sessions.changes()));
-    // A server would also call `wait_synced` before it takes requests, so that it has its peers'
+
+    // A server would also call `wait_synced` before it accepts requests, so that it has its peers'
     // sessions.
     cluster.start().await?;
 
-    // A read from the terminal cannot be cancelled, so on the runtime it would hold up the exit.
+    // A read from the terminal cannot be cancelled, so on the runtime it would delay the exit.
     thread::spawn(move || write_typed_sessions(&sessions));
 
     tokio::signal::ctrl_c().await?;
-    // Without this call, the peers would take the exit for a crash.
+
+    // Without this call, the peers would treat the exit as a crash.
     cluster.stop().await?;
     Ok(())
 }
 
 fn read_config() -> Result<Config, Box<dyn Error>> {
-    let certs =
-        PathBuf::from(env::var_os("CERTS").ok_or("set CERTS to the certificate's directory")?);
-    let listen = env::var("LISTEN").unwrap_or_default();
-    let listen: SocketAddr = listen
-        .parse()
-        .map_err(|_| "set LISTEN to an IP address and a port")?;
-    let seeds = env::var("SEEDS").unwrap_or_default();
+    let certs = env::var_os("CERTS").ok_or("set CERTS to the certificate's directory")?;
+    let certs = PathBuf::from(certs);
     let tls = TlsOptions::from_files(
         certs.join("ca.pem"),
         certs.join("cert.pem"),
         certs.join("key.pem"),
     );
 
+    let listen = env::var("LISTEN").unwrap_or_default();
+    let listen: SocketAddr = listen
+        .parse()
+        .map_err(|_| "set LISTEN to an IP address and a port")?;
+    let seeds = env::var("SEEDS").unwrap_or_default();
+
     let mut config = Config::default();
     config.enabled = true;
     config.bind_address = listen.ip();
     config.bind_port = listen.port();
     config.seeds = seeds.split_terminator(',').map(String::from).collect();
+
     // A node that watches its files uses a renewed certificate without a restart.
     config.set_tls(tls.watch_every(Duration::from_secs(10)));
     Ok(config)
@@ -120,6 +125,7 @@ fn write_typed_sessions(sessions: &Map<String>) {
             Some((user, backend)) => sessions.insert(user, &backend.to_owned()),
             None => sessions.remove(line),
         };
+
         if let Err(error) = result {
             eprintln!("{error}");
         }

@@ -1,4 +1,4 @@
-//! Runs simulated clusters under drawn faults, and checks their invariants.
+//! Runs simulated clusters under random faults, and checks their invariants.
 //! `cargo run --release --features sim --example simulate -- help` lists the commands.
 
 use std::process::ExitCode;

@@ -1,6 +1,6 @@
 //! A complete balancer of UDP for the pool `udp`. A flow keeps its backend whichever balancer of
-//! the fleet gets its packets. The program reads `cluster.toml`, which names its certificate's
-//! files, and on Unix takes the commands of `phalanx` at `balancer.sock`.
+//! the fleet gets its packets. The balancer reads `cluster.toml`, which names its certificate's
+//! files, and on Unix accepts the commands of `phalanx` at `balancer.sock`.
 //!
 //! To upgrade it there, start the new program in the same directory. The old one then exits.
 //!
@@ -46,6 +46,7 @@ pub(crate) async fn main() -> Result<(), Failure> {
 
     // Packets wait in this socket until the node knows their flows.
     let listener = Arc::new(listen(address)?);
+
     #[cfg(unix)]
     let _control = {
         cluster.take_over("balancer.upgrade").await?; // starts the node if no other process has it
@@ -67,15 +68,19 @@ pub(crate) async fn main() -> Result<(), Failure> {
         flows,
         relays: HashMap::new(),
     };
+
     tokio::select! {
-        failed = balancer.serve() => failed?,
+        result = balancer.serve() => result?,
         () = flow_counter => {}
-        failed = time_to_exit(&cluster) => failed?,
+        result = time_to_exit(&cluster) => result?,
     }
-    Ok(cluster.stop().await?) // passes on the flows that are too young to be shared
+
+    // Stopping passes on the flows that are too young to be shared.
+    cluster.stop().await?;
+    Ok(())
 }
 
-/// Returns at SIGTERM, or once the next process has the node.
+/// Returns at SIGTERM, or once the next process has taken over the node.
 #[cfg(unix)]
 async fn time_to_exit(cluster: &Cluster) -> io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
@@ -109,6 +114,7 @@ async fn connect(backend: SocketAddr) -> io::Result<UdpSocket> {
         SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,
         SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).await?,
     };
+
     socket.connect(backend).await?;
     Ok(socket)
 }
@@ -125,11 +131,11 @@ struct Balancer {
     fleet: Fleet,
     pool: Pool,
     flows: Conntrack,
-    /// The flows whose packets have come here.
+    /// The relay of each flow whose packets have arrived at this balancer.
     relays: HashMap<FlowKey, Relay>,
 }
 
-/// One flow's socket towards its backend, and the task that returns the answers.
+/// One flow's socket towards its backend, and the task that relays the replies.
 struct Relay {
     backend: SocketAddr,
     socket: Arc<UdpSocket>,
@@ -164,32 +170,40 @@ impl Balancer {
         let key = FlowKey::udp(client, self.service);
         let (backend, picked) = self.choose_backend(key, packet)?;
 
-        let is_open = self
-            .relays
-            .get(&key)
-            .is_some_and(|relay| relay.backend == backend && !relay.answering.is_finished());
-        if !is_open {
-            let socket = Arc::new(connect(backend).await?);
-            let returning = return_answers(
-                key,
-                socket.clone(),
-                self.front.clone(),
-                self.flows.clone(),
-                picked,
-            );
-            let answering = tokio::spawn(returning);
-            self.relays.insert(
-                key,
-                Relay {
-                    backend,
-                    socket,
-                    answering,
-                },
-            );
+        if !self.has_open_relay(&key, backend) {
+            let relay = self.open_relay(key, backend, picked).await?;
+            self.relays.insert(key, relay);
         }
 
         self.relays[&key].socket.send(packet).await?;
         Ok(())
+    }
+
+    fn has_open_relay(&self, key: &FlowKey, backend: SocketAddr) -> bool {
+        let Some(relay) = self.relays.get(key) else {
+            return false;
+        };
+
+        relay.backend == backend && !relay.answering.is_finished()
+    }
+
+    async fn open_relay(
+        &self,
+        key: FlowKey,
+        backend: SocketAddr,
+        picked: Option<Picked>,
+    ) -> io::Result<Relay> {
+        let socket = Arc::new(connect(backend).await?);
+
+        let listener = self.front.clone();
+        let flows = self.flows.clone();
+        let replies = return_answers(key, socket.clone(), listener, flows, picked);
+
+        Ok(Relay {
+            backend,
+            socket,
+            answering: tokio::spawn(replies),
+        })
     }
 
     /// Returns the backend of a packet, with its pick if the flow is new.
@@ -202,7 +216,7 @@ impl Balancer {
             return Ok((backend, None));
         }
 
-        // Every balancer picks the same, so even a flow that is not shared yet can move.
+        // Every balancer picks the same backend, so even a flow that is not shared yet can move.
         let picked = self.pool.pick_by(key.src.to_string())?;
         self.flows.insert(key, Flow::new(Some(picked.address())));
         Ok((picked.address(), Some(picked)))
@@ -225,7 +239,7 @@ impl Balancer {
     }
 }
 
-/// Passes a backend's answers to the client. If the backend's port is closed, ends the flow, so
+/// Passes a backend's replies to the client. If the backend's port is closed, ends the flow, so
 /// that its next packet picks again.
 async fn return_answers(
     key: FlowKey,
@@ -239,6 +253,7 @@ async fn return_answers(
         if let Some(picked) = picked.take() {
             picked.succeeded();
         }
+
         flows.seen(&key, 1, reply.len() as u64);
         let _ = listener.send_to(&reply, key.src).await; // UDP may lose it anyway
         reply.clear();

@@ -39,32 +39,30 @@ pub(crate) struct Links {
 /// A packet's arrival time, whether it is reordered, and its bytes.
 type Due = (Instant, bool, Vec<u8>);
 
-/// Packets on their way in one direction.
+/// The packets in flight in one direction.
 pub(crate) struct Way(Sender<Due>);
 
 impl Links {
-    pub(crate) fn new(one_way: Duration) -> Self {
-        let chance = Mutex::new(fastrand::Rng::with_seed(1));
-        let (taken, cut_off) = (Mutex::default(), Mutex::default());
+    pub(crate) fn new(one_way_delay: Duration) -> Self {
         Self {
-            one_way,
+            one_way: one_way_delay,
             lost: 0,
             overtaken: 0,
             rate: 0,
-            taken,
-            cut_off,
-            chance,
+            taken: Mutex::default(),
+            cut_off: Mutex::default(),
+            chance: Mutex::new(fastrand::Rng::with_seed(1)),
         }
     }
 
-    /// A packet's queueing and transmission delay, or `None` if the queue is full.
+    /// Reserves the link for a packet. Returns its queueing and transmission delay, or `None` if
+    /// the queue is full.
     fn on_the_line(&self, sites: (u8, u8), bytes: usize) -> Option<Duration> {
-        let size = u32::try_from(bytes)
-            .unwrap_or(u32::MAX)
-            .saturating_mul(1_000);
-        let Some(micros) = size.checked_div(self.rate) else {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        let Some(micros) = bytes.saturating_mul(1_000).checked_div(self.rate) else {
             return Some(Duration::ZERO);
         };
+
         let now = Instant::now();
         let mut busy_until = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         let idle_at = busy_until.entry(sites).or_insert(now);
@@ -72,35 +70,42 @@ impl Links {
         if starts_at - now > QUEUE {
             return None;
         }
+
         *idle_at = starts_at + Duration::from_micros(micros.into());
         Some(*idle_at - now)
     }
 
-    /// Puts a packet on its way from one site to another, unless it is lost.
+    /// Sends a packet from one site to another, unless it is lost.
     pub(crate) fn carry(&self, (from, to): (u8, u8), packet: &[u8], path: &Way) {
-        let cut_off = *self.cut_off.lock().unwrap_or_else(PoisonError::into_inner);
-        let (mut delay, mut is_reordered) = (Duration::ZERO, false);
+        let isolated_site = *self.cut_off.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut delay = Duration::ZERO;
+        let mut is_reordered = false;
+
         if from != to {
-            let mut chance = self.chance.lock().unwrap_or_else(PoisonError::into_inner);
-            if cut_off.is_some_and(|place| [from, to].contains(&place))
-                || chance.u32(..1_000) < self.lost
-            {
+            if isolated_site.is_some_and(|site| site == from || site == to) {
                 return;
             }
-            let Some(sending) = self.on_the_line((from, to), packet.len()) else {
+
+            let mut rng = self.chance.lock().unwrap_or_else(PoisonError::into_inner);
+            let is_lost = rng.u32(..1_000) < self.lost;
+            if is_lost {
+                return;
+            }
+
+            let Some(send_delay) = self.on_the_line((from, to), packet.len()) else {
                 return;
             };
-            delay = sending + self.one_way;
-            is_reordered = chance.u32(..1_000) < self.overtaken;
+            delay = send_delay + self.one_way;
+            is_reordered = rng.u32(..1_000) < self.overtaken;
         }
-        let _ = path
-            .0
-            .try_send((Instant::now() + delay, is_reordered, packet.to_vec())); // dropped if full
+
+        let scheduled = (Instant::now() + delay, is_reordered, packet.to_vec());
+        let _ = path.0.try_send(scheduled); // a full path drops the packet
     }
 }
 
 impl Way {
-    /// A path that delivers through `send`. Send errors count as packet loss.
+    /// Creates a path that delivers through `send`. Send errors count as packet loss.
     pub(crate) fn to(send: impl Fn(&[u8]) -> io::Result<()> + Send + Sync + 'static) -> Self {
         let (path, packets) = channel(WAY_LEN);
         tokio::spawn(deliver(packets, Arc::new(send)));
@@ -108,7 +113,7 @@ impl Way {
     }
 }
 
-/// Hands packets over when they are due.
+/// Delivers each packet at its arrival time.
 async fn deliver(
     mut packets: Receiver<Due>,
     send: Arc<impl Fn(&[u8]) -> io::Result<()> + Send + Sync + 'static>,
@@ -122,6 +127,7 @@ async fn deliver(
             });
             continue;
         }
+
         tokio::time::sleep_until(arrival.into()).await;
         let _ = send(&packet);
     }

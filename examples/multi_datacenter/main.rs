@@ -2,7 +2,7 @@
 //! `cargo run --release --example multi_datacenter`
 //!
 //! Six nodes run in this process, with all packets passing through a relay. Each step is printed
-//! once it is observed. The program fails if one takes over 30 s.
+//! once it is observed. The example fails if one takes over 30 s.
 
 #![expect(
     clippy::disallowed_methods,
@@ -39,6 +39,7 @@ struct Node {
 }
 
 impl Node {
+    /// Starts a node behind a relay. Returns it with the address at which the others reach it.
     async fn start(
         authority: &Authority,
         network: &Arc<Network>,
@@ -49,38 +50,40 @@ impl Node {
         let address = front_socket.local_addr()?;
         let name = format!("{}-{number}", ZONES[zone]);
 
-        let mut config = Config::with_identity(authority.issue(&NodeId::new(&*name)?)?);
+        let identity = authority.issue(&NodeId::new(&*name)?)?;
+        let mut config = Config::with_identity(identity);
         config.zone = Some(ZONES[zone].into());
         config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
         config.advertise_address = Some(address.to_string()); // the relay's address
+
         // Detect failures faster than by default, to keep the example short.
         config.ping_interval = Duration::from_millis(400);
         config.ping_timeout = Duration::from_millis(200);
+
         let cluster = Cluster::new(config)?;
         let events = Arc::new(Mutex::new(Vec::new()));
-        let heard = Arc::clone(&events);
+        let event_log = Arc::clone(&events);
         cluster.subscribe(move |event| {
-            heard
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .push(event.clone());
+            let mut events = event_log.lock().unwrap_or_else(PoisonError::into_inner);
+            events.push(event.clone());
         });
-        let served = cluster.start().await?.ok_or("it is enabled")?.address;
-        network.attach(served, u8::try_from(zone + 1)?, front_socket);
+
+        let started = cluster.start().await?.ok_or("it is enabled")?;
+        network.attach(started.address, u8::try_from(zone + 1)?, front_socket);
+
         // A real node has `config.seeds`. This one can dial only now that the relays know its port.
         if let Some(seed) = seed {
             cluster.join(&[seed.to_string()]).await?;
         }
-        Ok((
-            Self {
-                name,
-                zone: ZONES[zone],
-                cluster,
-                events,
-            },
-            address,
-        ))
+
+        let node = Self {
+            name,
+            zone: ZONES[zone],
+            cluster,
+            events,
+        };
+        Ok((node, address))
     }
 
     fn was_told(&self, kind: EventKind) -> usize {
@@ -88,12 +91,15 @@ impl Node {
         events.iter().filter(|event| event.kind == kind).count()
     }
 
-    fn reads(&self, key: &str) -> Option<String> {
-        self.cluster
-            .get(&StateType::shared("routes"), key)?
+    fn has_route(&self, key: &str, expected: &str) -> bool {
+        let Some(record) = self.cluster.get(&StateType::shared("routes"), key) else {
+            return false;
+        };
+
+        record
             .value
-            .decode()
-            .ok()
+            .decode::<String>()
+            .is_ok_and(|route| route == expected)
     }
 }
 
@@ -116,6 +122,7 @@ impl Story {
             }
             tokio::time::sleep(Duration::from_micros(200)).await;
         }
+
         println!(
             "{:6.2} s  ✓ {description}, after {:.1?}",
             self.0.elapsed().as_secs_f64(),
@@ -131,10 +138,12 @@ impl Story {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let story = Story(Instant::now());
+    let timeline = Story(Instant::now());
     let authority = Authority::generate("edge")?;
     let network = Network::new(Links::new(Duration::from_millis(40)));
-    let (mut nodes, mut seed) = (Vec::new(), None);
+
+    let mut nodes = Vec::new();
+    let mut seed = None;
     for zone in 0..ZONES.len() {
         for number in 1..=NODES_EACH {
             let (node, address) = Node::start(&authority, &network, (zone, number), seed).await?;
@@ -142,102 +151,104 @@ async fn main() -> Result<(), Box<dyn Error>> {
             nodes.push(node);
         }
     }
-    let size = nodes.len();
-    let all_see = |count| {
-        nodes
-            .iter()
-            .all(|node| node.cluster.cluster_size() == count)
-    };
-    story
-        .tell("six nodes in three data centres see one another", || {
-            all_see(size)
-        })
-        .await?;
 
-    let first = &nodes[0];
-    let near = |node: &&Node| node.zone == first.zone;
-    let route = |key: &str, value: &str| first.cluster.broadcast("routes", key, value).map(drop);
-    show_round_trips(&story, first, &nodes[1..]);
-    route("/api", "v1")?;
-    let has = |node: &Node, key: &str, value: &str| node.reads(key).as_deref() == Some(value);
-    story
-        .tell("what fra-1 writes is known in fra", || {
-            nodes
-                .iter()
-                .filter(near)
-                .all(|node| has(node, "/api", "v1"))
-        })
-        .await?;
-    story
-        .tell("and everywhere", || {
-            nodes.iter().all(|node| has(node, "/api", "v1"))
-        })
-        .await?;
+    let step = "six nodes in three data centres see one another";
+    timeline.tell(step, || all_see_all(&nodes)).await?;
+    show_round_trips(&timeline, &nodes[0], &nodes[1..]);
 
-    *network
-        .links
-        .cut_off
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner) = Some(2);
-    story.note("the links of nyc are cut");
-    let (cut, rest): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.zone == "nyc");
-    story
-        .tell("in fra and sin all know that nyc cannot be reached", || {
-            rest.iter()
-                .all(|node| node.was_told(EventKind::ZoneUnreachable) == 1)
-        })
-        .await?;
-    story
-        .tell("in nyc all know that they are cut off", || {
-            cut.iter()
-                .all(|node| matches!(node.cluster.view(), ClusterView::Isolated(_)))
-        })
-        .await?;
-    first.cluster.broadcast("routes", "/api", "v2")?;
-    cut[0].cluster.broadcast("routes", "/status", "v1")?;
-    story.note("both sides go on: fra-1 writes /api, nyc-1 writes /status");
+    spread_a_route(&timeline, &nodes).await?;
+    partition(&timeline, &network, &nodes).await?;
+    heal(&timeline, &network, &nodes).await?;
 
-    *network
-        .links
-        .cut_off
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner) = None;
-    story.note("the links are mended");
-    story
-        .tell("all six see one another again", || all_see(size))
-        .await?;
-    story
-        .tell("and all have what both sides wrote", || {
-            nodes
-                .iter()
-                .all(|node| has(node, "/api", "v2") && has(node, "/status", "v1"))
-        })
-        .await?;
-    let dead: usize = nodes
+    let deaths: usize = nodes
         .iter()
         .map(|node| node.was_told(EventKind::NodeDead))
         .sum();
-    if dead > 0 {
-        return Err(format!("{dead} times a node was taken for dead that was not").into());
+    if deaths > 0 {
+        return Err(format!("{deaths} times a node was taken for dead that was not").into());
     }
-    story.note("nobody was ever taken for dead");
+    timeline.note("nobody was ever taken for dead");
+
     let stops = nodes.iter().map(|node| node.cluster.stop());
     futures_util::future::try_join_all(stops).await?;
     Ok(())
 }
 
-fn show_round_trips(story: &Story, first: &Node, others: &[Node]) {
-    for node in others {
-        let rtt = first
-            .cluster
-            .all_nodes()
-            .get(&node.cluster.node_id())
-            .and_then(|info| info.rtt);
-        story.note(&format!(
-            "{} to {} and back: {:.1?}",
-            first.name,
-            node.name,
-            rtt.unwrap_or_default()
-        ));
+/// Writes a record in one zone, and waits for it there and then in all zones.
+async fn spread_a_route(timeline: &Story, nodes: &[Node]) -> Result<(), Box<dyn Error>> {
+    let writer = &nodes[0];
+    writer.cluster.broadcast("routes", "/api", "v1")?;
+    let has_route = |node: &Node| node.has_route("/api", "v1");
+
+    let step = "what fra-1 writes is known in fra";
+    let writer_zone = || nodes.iter().filter(|node| node.zone == writer.zone);
+    timeline.tell(step, || writer_zone().all(has_route)).await?;
+
+    let step = "and everywhere";
+    let is_everywhere = || nodes.iter().all(has_route);
+    timeline.tell(step, is_everywhere).await?;
+    Ok(())
+}
+
+/// Cuts off one zone, and writes a record on each side.
+async fn partition(
+    timeline: &Story,
+    network: &Network,
+    nodes: &[Node],
+) -> Result<(), Box<dyn Error>> {
+    set_isolated_site(network, Some(2));
+    timeline.note("the links of nyc are cut");
+    let (minority, majority): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.zone == "nyc");
+
+    let step = "in fra and sin all know that nyc cannot be reached";
+    let sees_outage = |node: &&Node| node.was_told(EventKind::ZoneUnreachable) == 1;
+    let all_see_outage = || majority.iter().all(sees_outage);
+    timeline.tell(step, all_see_outage).await?;
+
+    let step = "in nyc all know that they are cut off";
+    let is_isolated = |node: &&Node| matches!(node.cluster.view(), ClusterView::Isolated(_));
+    let all_are_isolated = || minority.iter().all(is_isolated);
+    timeline.tell(step, all_are_isolated).await?;
+
+    nodes[0].cluster.broadcast("routes", "/api", "v2")?;
+    minority[0].cluster.broadcast("routes", "/status", "v1")?;
+    timeline.note("both sides go on: fra-1 writes /api, nyc-1 writes /status");
+    Ok(())
+}
+
+/// Restores the links, and waits until the two sides have merged.
+async fn heal(timeline: &Story, network: &Network, nodes: &[Node]) -> Result<(), Box<dyn Error>> {
+    set_isolated_site(network, None);
+    timeline.note("the links are mended");
+
+    let step = "all six see one another again";
+    timeline.tell(step, || all_see_all(nodes)).await?;
+
+    let step = "and all have what both sides wrote";
+    let has_both = |node: &Node| node.has_route("/api", "v2") && node.has_route("/status", "v1");
+    let all_have_both = || nodes.iter().all(has_both);
+    timeline.tell(step, all_have_both).await?;
+    Ok(())
+}
+
+fn set_isolated_site(network: &Network, site: Option<u8>) {
+    let isolated_site = &network.links.cut_off;
+    *isolated_site.lock().unwrap_or_else(PoisonError::into_inner) = site;
+}
+
+fn all_see_all(nodes: &[Node]) -> bool {
+    nodes
+        .iter()
+        .all(|node| node.cluster.cluster_size() == nodes.len())
+}
+
+fn show_round_trips(timeline: &Story, source: &Node, peers: &[Node]) {
+    for peer in peers {
+        let members = source.cluster.all_nodes();
+        let member = members.get(&peer.cluster.node_id());
+        let rtt = member.and_then(|member| member.rtt).unwrap_or_default();
+
+        let line = format!("{} to {} and back: {rtt:.1?}", source.name, peer.name);
+        timeline.note(&line);
     }
 }

@@ -27,16 +27,16 @@ impl Network {
         })
     }
 
-    /// Puts a node at a site, where the other nodes reach it through `door`.
+    /// Puts a node at a site, where the other nodes reach it through `front_socket`.
     pub(crate) fn attach(self: &Arc<Self>, node: SocketAddr, site: u8, front_socket: UdpSocket) {
-        self.sites
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(node, site);
+        let mut sites = self.sites.lock().unwrap_or_else(PoisonError::into_inner);
+        sites.insert(node, site);
+        drop(sites);
+
         tokio::spawn(Arc::clone(self).serve(Arc::new(front_socket), node));
     }
 
-    /// Passes packets on between a node and all that reach it through `door`.
+    /// Relays packets between a node and the clients that reach it through `front_socket`.
     async fn serve(
         self: Arc<Self>,
         front_socket: Arc<UdpSocket>,
@@ -44,29 +44,35 @@ impl Network {
     ) -> io::Result<()> {
         let mut clients: HashMap<SocketAddr, Way> = HashMap::new();
         let mut packet = vec![0; PACKET_MAX];
+
         loop {
             let (len, client) = receive(&front_socket, &mut packet).await?;
+
             // Like a firewall, the relay admits only the nodes' own ports.
             let Some((from, to)) = self.site_of(client).zip(self.site_of(node)) else {
                 continue;
             };
-            if let Entry::Vacant(new) = clients.entry(client) {
+
+            if let Entry::Vacant(entry) = clients.entry(client) {
                 // The node sees another port on the client's host, as behind a NAT.
-                let back = Arc::new(UdpSocket::bind((client.ip(), 0)).await?);
-                back.connect(node).await?;
-                let there = Arc::clone(&back);
-                new.insert(Way::to(move |packet| there.try_send(packet).map(drop)));
-                let front_socket = Arc::clone(&front_socket);
-                let way_back =
-                    Way::to(move |packet| front_socket.try_send_to(packet, client).map(drop));
-                tokio::spawn(Arc::clone(&self).answer(back, (to, from), way_back));
+                let back_socket = Arc::new(UdpSocket::bind((client.ip(), 0)).await?);
+                back_socket.connect(node).await?;
+
+                let socket = Arc::clone(&back_socket);
+                entry.insert(Way::to(move |packet| socket.try_send(packet).map(drop)));
+
+                let socket = Arc::clone(&front_socket);
+                let reply_path =
+                    Way::to(move |packet| socket.try_send_to(packet, client).map(drop));
+                tokio::spawn(Arc::clone(&self).answer(back_socket, (to, from), reply_path));
             }
-            self.links
-                .carry((from, to), &packet[..len], &clients[&client]);
+
+            let path = &clients[&client];
+            self.links.carry((from, to), &packet[..len], path);
         }
     }
 
-    /// Passes the node's answers back to one client.
+    /// Passes the node's replies back to one client.
     async fn answer(
         self: Arc<Self>,
         back_socket: Arc<UdpSocket>,
@@ -81,11 +87,8 @@ impl Network {
     }
 
     fn site_of(&self, node: SocketAddr) -> Option<u8> {
-        self.sites
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&node)
-            .copied()
+        let sites = self.sites.lock().unwrap_or_else(PoisonError::into_inner);
+        sites.get(&node).copied()
     }
 }
 

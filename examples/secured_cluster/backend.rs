@@ -39,9 +39,11 @@ impl Backend {
     pub(crate) async fn start(name: &'static str) -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
+
         let state = watch::Sender::new(State::default());
         let mut server = JoinSet::new();
         server.spawn(serve(listener, state.clone()));
+
         Ok(Self {
             name,
             address,
@@ -54,14 +56,16 @@ impl Backend {
     pub(crate) async fn wait_for_requests(&self, count: usize) -> Result<(), Fault> {
         let total = self.state.borrow().arrivals.len() + count;
         let mut state = self.state.subscribe();
-        let arrived = state.wait_for(|state| state.arrivals.len() >= total);
-        timeout(SOON, arrived)
-            .await
-            .map_err(|_| format!("{} gets too few requests", self.name))??;
+
+        let arrivals = state.wait_for(|state| state.arrivals.len() >= total);
+        let Ok(result) = timeout(SOON, arrivals).await else {
+            return Err(format!("{} gets too few requests", self.name).into());
+        };
+        result?;
         Ok(())
     }
 
-    /// Holds back all answers until [`resume`](Self::resume).
+    /// Delays all answers until [`resume`](Self::resume).
     pub(crate) fn stall(&self) {
         self.state.send_modify(|state| state.is_stalled = true);
     }
@@ -82,9 +86,8 @@ impl Backend {
 
     /// Counts the requests that were answered by `time`.
     pub(crate) fn answers_by(&self, time: u64) -> usize {
-        self.state
-            .borrow()
-            .answers
+        let answer_times = &self.state.borrow().answers;
+        answer_times
             .iter()
             .filter(|answer| **answer <= time)
             .count()
@@ -92,13 +95,12 @@ impl Backend {
 
     /// Counts the requests that arrived before `time`, and those that arrived from then on.
     pub(crate) fn requests_around(&self, time: u64) -> (usize, usize) {
-        let state = self.state.borrow();
-        let before = state
-            .arrivals
+        let arrival_times = &self.state.borrow().arrivals;
+        let before = arrival_times
             .iter()
             .filter(|arrival| **arrival < time)
             .count();
-        (before, state.arrivals.len() - before)
+        (before, arrival_times.len() - before)
     }
 }
 
@@ -110,15 +112,14 @@ async fn serve(listener: TcpListener, state: watch::Sender<State>) {
 }
 
 async fn answer(mut stream: TcpStream, state: watch::Sender<State>) -> Result<(), Fault> {
-    BufReader::new(&mut stream)
-        .read_line(&mut String::new())
-        .await?;
+    let mut request = String::new();
+    BufReader::new(&mut stream).read_line(&mut request).await?;
     state.send_modify(|state| state.arrivals.push(now()));
+
     sleep(WORK).await;
-    state
-        .subscribe()
-        .wait_for(|state| !state.is_stalled)
-        .await?;
+    let mut updates = state.subscribe();
+    updates.wait_for(|state| !state.is_stalled).await?;
+
     state.send_modify(|state| state.answers.push(now()));
     stream.write_all(ANSWER.as_bytes()).await?;
     Ok(())

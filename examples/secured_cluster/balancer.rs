@@ -33,7 +33,7 @@ pub(crate) const POOL: &str = "web";
 pub(crate) const BACKENDS: [&str; 3] = ["web-1", "web-2", "web-3"];
 /// The number of requests that a node has open at a time.
 const CLIENTS: usize = 4;
-/// The pause before a node asks its pool again after a failure.
+/// The delay before a node picks from its pool again after a failure.
 const PAUSE: Duration = Duration::from_millis(10);
 
 pub(crate) struct Balancer {
@@ -54,25 +54,25 @@ impl Balancer {
         })
     }
 
-    /// Carries out a command of the story.
+    /// Handles a `pool` command from the parent process.
     pub(crate) fn obey(&mut self, command: &str) -> Result<(), Error> {
         let words: Vec<_> = command.split_whitespace().collect();
         match words[..] {
             ["add", name, address] => self.add(name, address)?,
             ["send"] => {
                 let pool = self.fleet.pool(POOL);
-                self.tasks.spawn(send_requests(
-                    pool,
-                    Arc::clone(&self.is_stopped),
-                    self.teller,
-                ));
+                let is_stopped = Arc::clone(&self.is_stopped);
+                let task = send_requests(pool, is_stopped, self.teller);
+                self.tasks.spawn(task);
             }
             ["drain", name] => self.drain(name.into())?,
             ["stop"] => self.is_stopped.store(true, Ordering::Relaxed),
-            _ => self.teller.tell(Note::Refused {
-                error: "use add NAME ADDRESS, send, drain NAME or stop".into(),
-            }),
+            _ => {
+                let error = "use add NAME ADDRESS, send, drain NAME or stop".into();
+                self.teller.tell(Note::Refused { error });
+            }
         }
+
         Ok(())
     }
 
@@ -87,6 +87,7 @@ impl Balancer {
     fn drain(&mut self, name: String) -> Result<(), Error> {
         let drains = self.fleet.drains().clone();
         drains.start(&name, Drain::new(POOL, "alice", "update"))?;
+
         let emitter = self.teller;
         self.tasks.spawn(async move {
             match drains.wait_drained(&name, SOON * 2).await {
@@ -94,25 +95,29 @@ impl Balancer {
                     let confirmations = view.nodes.values().filter(|node| node.done).count();
                     emitter.tell(Note::Drained { confirmations });
                 }
-                Err(error) => emitter.tell(Note::Refused {
-                    error: error.to_string(),
-                }),
+                Err(error) => {
+                    let error = error.to_string();
+                    emitter.tell(Note::Refused { error });
+                }
             }
         });
+
         Ok(())
     }
 }
 
 async fn send_requests(pool: Pool, is_stopped: Arc<AtomicBool>, emitter: Teller) {
-    // Another node has listed the backends a moment ago, so they may still be on their way.
+    // Another node has listed the backends a moment ago, so their records may still be in flight.
     for backend in BACKENDS {
         while pool.pick_where(|name, _| name == backend).is_err() {
             sleep(PAUSE).await;
         }
     }
+
     emitter.tell(Note::Sends);
     let clients = (0..CLIENTS).map(|_| client(&pool, &is_stopped, emitter));
     let requests = join_all(clients).await.iter().sum();
+
     emitter.tell(Note::Sent { requests });
 }
 
@@ -122,12 +127,12 @@ async fn client(pool: &Pool, is_stopped: &AtomicBool, emitter: Teller) -> usize 
     while !is_stopped.load(Ordering::Relaxed) {
         requests += 1;
         if let Err(error) = request(pool).await {
-            emitter.tell(Note::Lost {
-                error: error.to_string(),
-            });
+            let error = error.to_string();
+            emitter.tell(Note::Lost { error });
             sleep(PAUSE).await;
         }
     }
+
     requests
 }
 
@@ -136,19 +141,23 @@ async fn request(pool: &Pool) -> Result<(), Fault> {
     let mut stream = TcpStream::connect(picked.address())
         .await
         .inspect_err(|_| picked.unreachable())?;
+
     exchange(&mut stream)
         .await
         .inspect_err(|_| picked.erred())?;
+
     picked.succeeded();
     Ok(()) // a drain waits for this request until `picked` is dropped
 }
 
 async fn exchange(stream: &mut TcpStream) -> Result<(), Fault> {
     stream.write_all(REQUEST.as_bytes()).await?;
+
     let mut answer = String::new();
     timeout(SOON * 2, stream.read_to_string(&mut answer)).await??;
     if answer != ANSWER {
         return Err(format!("the backend answered {answer:?}").into());
     }
+
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Makes what a cluster needs on disk: an authority, an identity and a configuration file for each
-//! node, and what the two intruders bring. Starts nothing.
+//! Writes the files that a cluster needs: an authority, an identity and a configuration file for
+//! each node, and the files of the two intruders.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +11,7 @@ use phalanx::{NodeId, certs::Authority};
 
 use crate::Fault;
 
-/// The folder of the authority below the one of the cluster. Real nodes never see it.
+/// The authority's folder, below the cluster's. Real nodes never see it.
 const AUTHORITY: &str = "authority";
 
 pub(crate) struct Certificates {
@@ -30,14 +30,16 @@ impl Certificates {
             authority.write_to(&authority_dir)?;
             authority
         };
+
         let stored_name = authority.cluster_name();
         if stored_name != cluster {
-            return Err(format!(
+            let message = format!(
                 "{} holds the authority of cluster {stored_name:?}, not of {cluster:?}; name another folder",
                 authority_dir.display()
-            )
-            .into());
+            );
+            return Err(message.into());
         }
+
         Ok(Self { dir, authority })
     }
 
@@ -45,34 +47,41 @@ impl Certificates {
         self.dir.join(AUTHORITY)
     }
 
-    /// An identity and a configuration file for each node. All of them share one list of seeds, the
-    /// first two: a node's own address in it does no harm.
+    /// Writes an identity and a configuration file for each node. All nodes have the first two as
+    /// their seeds: a node's own address in that list does no harm.
     pub(crate) fn make_nodes(
         &self,
         nodes: &[(String, u16)],
     ) -> Result<BTreeMap<String, PathBuf>, Fault> {
         let ids: Vec<_> = nodes.iter().map(|(id, _)| id.as_str()).collect();
         if ids.contains(&AUTHORITY) {
-            return Err(format!(
+            let message = format!(
                 "a node cannot be called {AUTHORITY:?}: the folder {AUTHORITY} is the authority's"
-            )
-            .into());
+            );
+            return Err(message.into());
         }
+
         self.issue(&ids)?;
+
         let seeds = seeds(nodes);
-        let config = |(id, port): &(String, u16)| {
-            Ok((id.clone(), self.write_config(id, id, *port, &seeds)?))
-        };
-        nodes.iter().map(config).collect()
+        let mut configs = BTreeMap::new();
+        for (id, port) in nodes {
+            let path = self.write_config(id, id, *port, &seeds)?;
+            configs.insert(id.clone(), path);
+        }
+
+        Ok(configs)
     }
 
-    /// An identity for each node. The authority has them on record before their files are there, so
-    /// whatever is in use can be renewed and revoked.
+    /// Issues an identity for each node. The authority records them before their files exist, so
+    /// every identity that is in use can be renewed and revoked.
     fn issue(&self, ids: &[&str]) -> Result<(), Fault> {
         let mut identities = Vec::new();
         for id in ids {
-            identities.push(self.authority.issue(&NodeId::new(*id)?)?);
+            let node_id = NodeId::new(*id)?;
+            identities.push(self.authority.issue(&node_id)?);
         }
+
         self.authority.write_to(self.authority_dir())?;
         for (id, identity) in ids.iter().zip(identities) {
             identity.write_to(self.dir.join(id))?;
@@ -80,23 +89,24 @@ impl Certificates {
         Ok(())
     }
 
-    /// A stranger: its certificate has the right cluster's name in it, but is of another authority.
-    /// It trusts both authorities, or it would itself turn away from the cluster before that can
+    /// Writes the files of a stranger, whose certificate has the right cluster name but comes from
+    /// another authority.
+    ///
+    /// The stranger trusts both authorities, or it would reject the cluster before the cluster can
     /// refuse it.
     pub(crate) fn make_stranger(&self, id: &str) -> Result<PathBuf, Fault> {
         let other_authority = Authority::generate(self.authority.cluster_name())?;
-        let paths = other_authority
-            .issue(&NodeId::new(id)?)?
-            .write_to(self.dir.join(id))?;
-        fs::write(
-            paths.ca,
-            [other_authority.ca_pem(), self.authority.ca_pem()].concat(),
-        )?;
+        let identity = other_authority.issue(&NodeId::new(id)?)?;
+        let paths = identity.write_to(self.dir.join(id))?;
+
+        let both_roots = [other_authority.ca_pem(), self.authority.ca_pem()].concat();
+        fs::write(paths.ca, both_roots)?;
+
         self.write_config(id, id, 0, "")
     }
 
-    /// An impostor: the cluster's own authority has issued its certificate, but it says it were
-    /// another node.
+    /// Writes the files of an impostor, which has a certificate from the cluster's own authority
+    /// but claims another node's id.
     pub(crate) fn make_impostor(
         &self,
         id: &str,
@@ -115,10 +125,8 @@ impl Certificates {
         seeds: &str,
     ) -> Result<PathBuf, Fault> {
         let path = self.dir.join(format!("{id}.toml"));
-        write(
-            &path,
-            &format!(
-                "\
+        let text = format!(
+            "\
 # Paths are relative to this file; what is not set has its default.
 [cluster]
 enabled = true
@@ -130,13 +138,14 @@ tls.ca = \"{id}/ca.pem\"
 tls.cert = \"{id}/cert.pem\"
 tls.key = \"{id}/key.pem\"
 "
-            ),
-        )?;
+        );
+
+        write(&path, &text)?;
         Ok(path)
     }
 }
 
-/// The first two nodes, as a list in TOML.
+/// Formats the addresses of the first two nodes as the items of a TOML list.
 pub(crate) fn seeds(nodes: &[(String, u16)]) -> String {
     let seeds: Vec<_> = nodes
         .iter()

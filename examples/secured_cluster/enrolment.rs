@@ -1,4 +1,4 @@
-//! A new host joins with nothing but a token, and a thief who has copied the token comes too late.
+//! A new host joins with only a token. A thief who has copied the token is refused afterwards.
 
 use std::{fs, net::UdpSocket};
 
@@ -10,7 +10,8 @@ use phalanx::{
 use crate::{
     Fault,
     certificates::Certificates,
-    notes::{now, span},
+    fleet::Journal,
+    notes::{now, optional_span, span},
     report::Check,
     story::{SOON, Story},
 };
@@ -32,66 +33,60 @@ impl Story {
     pub(crate) async fn enrolment(&mut self, certificates: &Certificates) -> Result<(), Fault> {
         self.report.act("A new host enrols");
         let issuer = self.start_issuer(certificates).await?;
-        let token = certificates
-            .authority
-            .create_token(&TokenTerms::for_node(NodeId::new(NEWCOMER)?))?;
-        certificates
-            .authority
-            .write_to(certificates.authority_dir())?;
+
+        let authority = &certificates.authority;
+        let params = TokenTerms::for_node(NodeId::new(NEWCOMER)?);
+        let token = authority.create_token(&params)?;
+        authority.write_to(certificates.authority_dir())?;
         token.write_to(self.dir.join("lb-new.token"))?;
         let config = self.dir.join("lb-new.toml");
         fs::write(&config, SETTINGS)?;
 
+        // The first use of the token enrols the host.
         let started_at = self.fleet.start(NEWCOMER, &config)?;
         self.alive.insert(NEWCOMER.into());
-        let alive = self.alive.clone();
-        let sees_it = |view: String| view.contains(NEWCOMER) && view.contains(ISSUER);
-        let joined = self.fleet.until(SOON * 2, |journal| {
-            alive
-                .iter()
-                .all(|node| journal.view(node).is_some_and(sees_it))
-                .then(now)
+        let join = self.fleet.until(SOON * 2, |journal| {
+            let mut nodes = self.alive.iter();
+            nodes.all(|node| sees_new_nodes(journal, node)).then(now)
         });
-        let measured = joined.await.map(|at| span(started_at, at));
-        let text = format!("{NEWCOMER} has only a token: it gets a certificate, and all see it");
-        self.report.check(
-            Check::Enrolled,
-            measured.is_some(),
-            &text,
-            &measured.unwrap_or_default(),
-        );
+        let joined_at = join.await;
 
+        let passed = joined_at.is_some();
+        let text = format!("{NEWCOMER} has only a token: it gets a certificate, and all see it");
+        let measured = optional_span(started_at, joined_at);
+        self.report.check(Check::Enrolled, passed, &text, &measured);
+
+        // The second use is refused.
         let started_at = now();
-        let refusal = token
-            .enrol(self.dir.join("thief"))
-            .await
-            .err()
-            .map(|error| error.to_string());
-        let is_refused = refusal
-            .as_ref()
-            .is_some_and(|words| words.contains("used already"));
-        self.report.check(
-            Check::TokenUsed,
-            is_refused,
-            "a thief shows the same token, and is refused",
-            &span(started_at, now()),
-        );
-        self.report.quote(
-            "thief",
-            &refusal.unwrap_or_else(|| "got a certificate".into()),
-        );
-        Ok(issuer.stop().await?)
+        let outcome = match token.enrol(self.dir.join("thief")).await {
+            Ok(_) => "got a certificate".into(),
+            Err(error) => error.to_string(),
+        };
+
+        let passed = outcome.contains("used already");
+        let text = "a thief shows the same token, and is refused";
+        let measured = span(started_at, now());
+        self.report.check(Check::TokenUsed, passed, text, &measured);
+        self.report.quote("thief", &outcome);
+
+        issuer.stop().await?;
+        Ok(())
     }
 
     /// Runs an issuer in this process. It has an intermediate key, so the root's can stay offline.
     async fn start_issuer(&self, certificates: &Certificates) -> Result<Cluster, Fault> {
-        let (authority, socket) = (&certificates.authority, UdpSocket::bind("127.0.0.1:0")?);
+        let authority = &certificates.authority;
+        let socket = UdpSocket::bind("127.0.0.1:0")?;
         let address = socket.local_addr()?.to_string();
         let issuer = authority.create_issuer("local", &address, Validity::days(400))?;
+
+        let identity = authority.issue(&NodeId::new(ISSUER)?)?;
+        let identity = identity.with_crl_pem(&authority.crl_pem())?;
         let members = self
             .nodes
             .iter()
             .filter(|(name, _)| self.alive.contains(name));
+
         let mut config = Config::default();
         config.enabled = true;
         config.bind_address = [127, 0, 0, 1].into();
@@ -100,18 +95,23 @@ impl Story {
             .take(2)
             .map(|(_, port)| format!("127.0.0.1:{port}"))
             .collect();
-        config.identity = Some(
-            authority
-                .issue(&NodeId::new(ISSUER)?)?
-                .with_crl_pem(&authority.crl_pem())?,
-        );
+        config.identity = Some(identity);
         config.state_dir = Some(self.dir.join(ISSUER));
         config.tags.extend([issuer.tag()]);
+
         let node = Cluster::new(config)?;
         node.start().await?;
         node.serve_issuer(issuer, socket)?;
-        self.report
-            .tell(&format!("an issuer serves at {address}"), "");
+
+        let text = format!("an issuer serves at {address}");
+        self.report.tell(&text, "");
         Ok(node)
     }
+}
+
+/// Whether a node sees both the new host and the issuer alive.
+fn sees_new_nodes(journal: &Journal, node: &str) -> bool {
+    journal
+        .view(node)
+        .is_some_and(|view| view.contains(NEWCOMER) && view.contains(ISSUER))
 }

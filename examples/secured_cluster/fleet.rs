@@ -1,6 +1,7 @@
-//! The processes: starts them, hears what they note, ends them. Whatever becomes of this process,
-//! none outlives it: they are killed when the fleet is dropped, and end by themselves when their
-//! input does.
+//! Starts the node processes, collects their messages, and ends them.
+//!
+//! No node outlives this process: each is killed when the fleet is dropped, and exits by itself
+//! when its input ends.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +13,7 @@ use std::{
 
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
-    process::{Child, ChildStdin, Command},
+    process::{Child, ChildStdin, ChildStdout, Command},
     sync::mpsc,
     time::timeout,
 };
@@ -36,12 +37,18 @@ struct Process {
     input: ChildStdin,
 }
 
-/// Everything that was noted, in the order in which it was heard.
+/// The messages of all nodes, in the order of their arrival.
 #[derive(Default)]
 pub(crate) struct Journal {
     entries: Vec<Entry>,
-    /// Who is alive in each node's view, and since when it sees it so.
-    views: BTreeMap<String, (BTreeSet<String>, u64)>,
+    views: BTreeMap<String, View>,
+}
+
+/// The nodes that one node sees alive.
+#[derive(Default)]
+struct View {
+    alive: BTreeSet<String>,
+    changed_at: u64,
 }
 
 pub(crate) struct Entry {
@@ -50,7 +57,7 @@ pub(crate) struct Entry {
     pub(crate) note: Note,
 }
 
-/// A place in the journal.
+/// A position in the journal.
 #[derive(Clone, Copy)]
 pub(crate) struct Mark(usize);
 
@@ -66,106 +73,105 @@ impl Fleet {
         }
     }
 
-    /// Starts a node in a process of its own: this program, run anew. When that was.
+    /// Starts a node by running this program again in a new process. Returns the start time.
     pub(crate) fn start(&mut self, name: &str, config: &Path) -> Result<u64, Fault> {
         let mut command = (self.node_command)(config)?;
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true);
-        // The story's configuration is its own.
+
+        // The environment must not override the demo's configuration.
         for (variable, _) in std::env::vars_os() {
             if variable.to_string_lossy().starts_with("PHALANX_") {
                 command.env_remove(variable);
             }
         }
-        // Ctrl-C is for this process; it ends the others.
+
+        // Ctrl-C must reach only this process, which then ends the nodes.
         #[cfg(unix)]
         command.process_group(0);
+
         let started_at = now();
         let mut child = command.spawn()?;
         let (Some(input), Some(output)) = (child.stdin.take(), child.stdout.take()) else {
             return Err("a process without input and output".into());
         };
+
         self.journal.views.remove(name);
         self.processes.insert(name.into(), Process { child, input });
 
-        let (name, told) = (name.to_owned(), self.told.clone());
-        tokio::spawn(async move {
-            let mut lines = BufReader::new(output).lines();
-            while let Ok(Some(text)) = lines.next_line().await {
-                let line = serde_json::from_str(&text);
-                let line = line.unwrap_or_else(|_| Line {
-                    at: now(),
-                    note: Note::Log { text },
-                });
-                if told.send((name.clone(), line)).await.is_err() {
-                    return;
-                }
-            }
-            let _ = told
-                .send((
-                    name,
-                    Line {
-                        at: now(),
-                        note: Note::Gone,
-                    },
-                ))
-                .await;
-        });
+        tokio::spawn(read_output(name.to_owned(), output, self.told.clone()));
         Ok(started_at)
     }
 
-    /// Writes a command to a node. One that is gone will be missed elsewhere.
+    /// Writes a command to a node. Errors are ignored, since a later check notices a missing node.
     pub(crate) async fn command(&mut self, name: &str, command: &str) {
         if let Some(process) = self.processes.get_mut(name) {
-            let _ = process
-                .input
-                .write_all(format!("{command}\n").as_bytes())
-                .await;
+            let line = format!("{command}\n");
+            let _ = process.input.write_all(line.as_bytes()).await;
             let _ = process.input.flush().await;
         }
     }
 
-    /// Ends a node with SIGKILL. When that was.
+    /// Ends a node with SIGKILL. Returns the time of the kill.
     pub(crate) fn kill(&mut self, name: &str) -> Result<u64, Fault> {
         let killed_at = now();
         if let Some(process) = self.processes.get_mut(name) {
             process.child.start_kill()?;
         }
+
         Ok(killed_at)
     }
 
-    /// Waits until a node's process has ended; whether it ended by itself and said that all was
-    /// well.
+    /// Waits until a node's process has ended. Returns whether it exited successfully and in time.
     pub(crate) async fn ended(&mut self, name: &str, max_wait: Duration) -> bool {
         let Some(process) = self.processes.get_mut(name) else {
             return false;
         };
+
         match timeout(max_wait, process.child.wait()).await {
             Ok(Ok(status)) => status.success(),
             _ => false,
         }
     }
 
-    /// Listens until `test` finds what it looks for in the journal, `limit` at most.
+    /// Receives messages until `find` returns a value for the journal, for at most `max_wait`.
     pub(crate) async fn until<T>(
         &mut self,
         max_wait: Duration,
         mut find: impl FnMut(&Journal) -> Option<T>,
     ) -> Option<T> {
-        timeout(max_wait, async {
+        let search = async {
             loop {
-                if let Some(found) = find(&self.journal) {
-                    return Some(found);
+                if let Some(value) = find(&self.journal) {
+                    return Some(value);
                 }
+
                 let (node, line) = self.inbox.recv().await?;
                 self.journal.add(node, line);
             }
-        })
-        .await
-        .ok()?
+        };
+
+        timeout(max_wait, search).await.ok()?
     }
+}
+
+/// Forwards each line of a node's output to the fleet, and then reports that the process has ended.
+async fn read_output(name: String, output: ChildStdout, sender: mpsc::Sender<(String, Line)>) {
+    let mut lines = BufReader::new(output).lines();
+    while let Ok(Some(text)) = lines.next_line().await {
+        let line = match serde_json::from_str(&text) {
+            Ok(line) => line,
+            Err(_) => Line::now(Note::Log { text }),
+        };
+
+        if sender.send((name.clone(), line)).await.is_err() {
+            return;
+        }
+    }
+
+    let _ = sender.send((name, Line::now(Note::Gone))).await;
 }
 
 fn node_command(config: &Path) -> io::Result<Command> {
@@ -187,10 +193,12 @@ impl Journal {
     ) {
         if let Note::Started { alive } | Note::Member { alive, .. } = &message {
             let view = self.views.entry(node.clone()).or_default();
-            if view.0 != *alive {
-                *view = (alive.clone(), time);
+            if view.alive != *alive {
+                view.alive.clone_from(alive);
+                view.changed_at = time;
             }
         }
+
         self.entries.push(Entry {
             node,
             at: time,
@@ -210,60 +218,62 @@ impl Journal {
         self.entries.iter()
     }
 
-    /// Since when all of `nodes` see exactly one another alive.
+    /// Returns the time since which all of `nodes` see exactly one another alive.
     pub(crate) fn agreed(&self, nodes: &BTreeSet<String>) -> Option<u64> {
         let mut agreed_at = 0;
         for node in nodes {
-            let (alive, since) = self.views.get(node)?;
-            if alive != nodes {
+            let view = self.views.get(node)?;
+            if view.alive != *nodes {
                 return None;
             }
-            agreed_at = agreed_at.max(*since);
+            agreed_at = agreed_at.max(view.changed_at);
         }
         Some(agreed_at)
     }
 
-    /// Whom a node sees alive, in words.
+    /// Lists the nodes that a node sees alive, separated by spaces.
     pub(crate) fn view(&self, node: &str) -> Option<String> {
-        let (alive, _) = self.views.get(node)?;
-        Some(
-            alive
-                .iter()
-                .map(String::as_str)
-                .collect::<Vec<_>>()
-                .join(" "),
-        )
+        let view = self.views.get(node)?;
+        let names: Vec<_> = view.alive.iter().map(String::as_str).collect();
+        Some(names.join(" "))
     }
 
-    /// When each of `nodes` first noted what `test` looks for; `None` while one has not.
+    /// Returns the sorted times at which each of `nodes` first sent a matching message, or `None`
+    /// while one of them has not.
     pub(crate) fn everywhere(
         &self,
         position: Mark,
         nodes: &BTreeSet<String>,
         is_match: impl Fn(&Note) -> bool,
     ) -> Option<Vec<u64>> {
-        let mut first: BTreeMap<&str, u64> = BTreeMap::new();
-        for entry in self
-            .since(position)
-            .filter(|entry| nodes.contains(&entry.node) && is_match(&entry.note))
-        {
-            first.entry(&entry.node).or_insert(entry.at);
+        let mut first_times: BTreeMap<&str, u64> = BTreeMap::new();
+        for entry in self.since(position) {
+            if nodes.contains(&entry.node) && is_match(&entry.note) {
+                first_times.entry(&entry.node).or_insert(entry.at);
+            }
         }
-        (first.len() == nodes.len()).then(|| {
-            let mut times: Vec<_> = first.into_values().collect();
-            times.sort_unstable();
-            times
-        })
+
+        if first_times.len() != nodes.len() {
+            return None;
+        }
+
+        let mut times: Vec<_> = first_times.into_values().collect();
+        times.sort_unstable();
+        Some(times)
     }
 
-    /// The first note of `node` that `test` makes something of.
+    /// Finds the first message of `node` from which `extract` gets a value. Returns the message's
+    /// time and that value.
     pub(crate) fn first<T>(
         &self,
         position: Mark,
         node: &str,
         extract: impl Fn(&Note) -> Option<T>,
     ) -> Option<(u64, T)> {
-        let mut notes = self.since(position).filter(|entry| entry.node == node);
-        notes.find_map(|entry| Some((entry.at, extract(&entry.note)?)))
+        let mut entries = self.since(position).filter(|entry| entry.node == node);
+        entries.find_map(|entry| {
+            let value = extract(&entry.note)?;
+            Some((entry.at, value))
+        })
     }
 }

@@ -1,7 +1,7 @@
 //! A secured cluster, end to end: certificates, separate processes, shared state, a crash, a
-//! return, a goodbye, two intruders who stay outside, and a host that enrols. At the end the nodes
-//! send requests through a pool, and a backend is drained and shut down without the loss of one.
-//! Narrates what it sees and exits 0 only if it saw all of it.
+//! restart, a graceful leave, two intruders that are refused, and a host that enrols. At the end
+//! the nodes send requests through a pool, and a backend is drained and shut down without a lost
+//! request. The demo prints what it observes, and exits 0 only if every check passed.
 //!
 //! ```sh
 //! cargo demo                                      # builds sooner, with little optimisation
@@ -13,8 +13,8 @@
 //! Where to look: `node.rs` is a whole program around a [`phalanx::Cluster`], and `balancer.rs`
 //! adds a [`phalanx::lb::pool::Pool`] to it. `certificates.rs` makes the authority, the identities
 //! and the configuration files. `story.rs`, `trials.rs`, `enrolment.rs` and `traffic.rs` are the
-//! acts, and `backend.rs` is the server behind the pool. The rest (`fleet.rs`, `notes.rs`,
-//! `report.rs`, `options.rs`) starts processes, hears them and prints.
+//! demo's phases, and `backend.rs` is the server behind the pool. The rest (`fleet.rs`, `notes.rs`,
+//! `report.rs`, `options.rs`) starts processes, reads their output and prints the results.
 
 mod backend;
 mod balancer;
@@ -31,7 +31,7 @@ mod trials;
 
 use std::{
     fs, io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::ExitCode,
     sync::mpsc::{self, RecvTimeoutError},
     thread,
@@ -45,11 +45,12 @@ use crate::{
     story::Story,
 };
 
-/// When the story is cut short, and when the process ends whatever happens.
+/// The time after which the demo is cancelled.
 const STORY_MAX: Duration = Duration::from_secs(56);
+/// The time after which the process exits, even if it hangs.
 const PROCESS_MAX: Duration = Duration::from_secs(59);
 
-/// What keeps the example from doing what it was asked for, in words.
+/// An error that is only printed.
 type Fault = Box<dyn std::error::Error + Send + Sync>;
 
 fn main() -> ExitCode {
@@ -60,21 +61,25 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+
     let result = match task {
         Task::Help => {
             println!("{USAGE}");
             Ok(ExitCode::SUCCESS)
         }
         Task::Story { nodes, certs } => tell_story(nodes, certs),
-        Task::Node { config, control } => runtime()
-            .map(|runtime| runtime.block_on(node::run(&config, control)))
-            .map_err(Fault::from),
+        Task::Node { config, control } => run_node(&config, control),
         Task::MakeCerts { dir, cluster, ids } => make_certificates(dir, &cluster, &ids),
     };
+
     result.unwrap_or_else(|error| {
         eprintln!("{error}");
         ExitCode::FAILURE
     })
+}
+
+fn run_node(config: &Path, control: bool) -> Result<ExitCode, Fault> {
+    Ok(runtime()?.block_on(node::run(config, control)))
 }
 
 fn runtime() -> io::Result<tokio::runtime::Runtime> {
@@ -84,11 +89,13 @@ fn runtime() -> io::Result<tokio::runtime::Runtime> {
         .build()
 }
 
-/// For a cluster by hand: certificates, and a configuration file for each node.
+/// Writes certificates and a configuration file for each node, for a cluster that is started by
+/// hand.
 fn make_certificates(dir: PathBuf, cluster: &str, ids: &[String]) -> Result<ExitCode, Fault> {
     let certificates = Certificates::open(dir, cluster)?;
     let nodes: Vec<_> = ids.iter().cloned().zip(FIRST_PORT..).collect();
     let configs = certificates.make_nodes(&nodes)?;
+
     println!(
         "The authority of cluster {cluster:?} is in {}.",
         certificates.authority_dir().display()
@@ -102,32 +109,34 @@ fn make_certificates(dir: PathBuf, cluster: &str, ids: &[String]) -> Result<Exit
             config.display()
         );
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
 fn tell_story(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, Fault> {
-    // Removed when dropped, whatever happens on the way.
+    // The temporary folder is removed when it is dropped, on every path out of this function.
     let temp_dir = if certs.is_none() {
         Some(tempfile::tempdir()?)
     } else {
         None
     };
-    let dir = certs
-        .or_else(|| temp_dir.as_ref().map(|dir| dir.path().to_path_buf()))
-        .unwrap_or_default();
+    let temp_path = temp_dir.as_ref().map(|dir| dir.path().to_path_buf());
+    let dir = certs.or_else(|| temp_path.clone()).unwrap_or_default();
+
     let report = Report::new(nodes, &dir, temp_dir.is_none());
-    let watchdog = watch_over(
-        report.clone(),
-        temp_dir.as_ref().map(|dir| dir.path().to_path_buf()),
-    );
+    let watchdog = watch_over(report.clone(), temp_path);
+
     let code = runtime()?.block_on(async {
-        // Dropped at the end of this block, and the processes with it.
-        let mut story = Story::new(report.clone(), nodes, dir);
+        // The demo is dropped at the end of this block, which kills its processes.
+        let mut demo = Story::new(report.clone(), nodes, dir);
         tokio::select! {
-            told = tokio::time::timeout(STORY_MAX, story.tell()) => match told {
+            result = tokio::time::timeout(STORY_MAX, demo.tell()) => match result {
                 Ok(Ok(())) => report.verdict(None),
                 Ok(Err(error)) => report.verdict(Some(&error.to_string())),
-                Err(_) => report.verdict(Some(&format!("it took longer than {} s", STORY_MAX.as_secs()))),
+                Err(_) => {
+                    let error = format!("it took longer than {} s", STORY_MAX.as_secs());
+                    report.verdict(Some(&error))
+                }
             },
             () = node::asked_to_end() => {
                 eprintln!("interrupted; every process it started is ended");
@@ -135,12 +144,13 @@ fn tell_story(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, Fault> {
             }
         }
     });
+
     drop(watchdog);
     Ok(code)
 }
 
-/// Ends the process should everything else fail to. The nodes see the end of their input and end as
-/// well.
+/// Starts a thread that ends a hanging process, unless the returned sender is dropped first. The
+/// nodes then see the end of their input, and exit as well.
 fn watch_over(report: Report, temp_dir: Option<PathBuf>) -> mpsc::Sender<()> {
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
@@ -152,5 +162,6 @@ fn watch_over(report: Report, temp_dir: Option<PathBuf>) -> mpsc::Sender<()> {
             std::process::exit(1);
         }
     });
+
     sender
 }

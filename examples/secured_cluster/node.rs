@@ -1,6 +1,6 @@
 //! One node: a whole program around a `Cluster`. It reads its configuration, serves until it is
-//! told to end, tells every event, and takes a few commands on its input. Under control it tells in
-//! JSON lines, else in words.
+//! stopped, prints every event, and accepts a few commands on its input. With `--control` it prints
+//! JSON lines, and otherwise plain text.
 
 use std::{
     collections::BTreeSet,
@@ -38,19 +38,19 @@ commands:
   join ADDRESS               contact one more seed
   leave                      leave the cluster and end (or Ctrl-C)";
 
-/// Runs one node until a signal, `leave`, or under control the end of its input.
+/// Runs one node until a signal, `leave`, or with `control` the end of its input.
 pub(crate) async fn run(config: &Path, control: bool) -> ExitCode {
     let emitter = Teller {
         control,
         begun: now(),
     };
     log(emitter);
+
     match serve(config, emitter).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            emitter.tell(Note::Failed {
-                error: error.to_string(),
-            });
+            let error = error.to_string();
+            emitter.tell(Note::Failed { error });
             ExitCode::FAILURE
         }
     }
@@ -60,6 +60,7 @@ async fn serve(config: &Path, emitter: Teller) -> Result<(), Error> {
     let cluster = Cluster::new(Config::load(config)?)?;
     let mut events = cluster.events(); // before the start, so that its event is seen too
     cluster.register_provider(Arc::new(Weights(emitter)))?;
+
     let mut commands = read_input();
     let mut has_input = true;
     let mut balancer = None;
@@ -67,6 +68,7 @@ async fn serve(config: &Path, emitter: Teller) -> Result<(), Error> {
     let mut shutdown = pin!(asked_to_end());
     let mut start = pin!(cluster.start());
     let mut is_starting = true;
+
     loop {
         tokio::select! {
             started = &mut start, if is_starting => {
@@ -85,19 +87,20 @@ async fn serve(config: &Path, emitter: Teller) -> Result<(), Error> {
                         emitter.tell(Note::Refused { error: error.to_string() });
                     }
                 }
-                None if emitter.control => break, // nobody is left who listens
+                None if emitter.control => break, // the parent has exited
                 None => has_input = false,
             },
             () = &mut shutdown => break,
         }
     }
+
     emitter.tell(Note::Leaves);
     cluster.stop().await?;
     emitter.tell(Note::Stopped);
     Ok(())
 }
 
-/// Does what a line says.
+/// Runs the command on one line of input.
 fn obey(
     line: &str,
     cluster: &Cluster,
@@ -105,70 +108,67 @@ fn obey(
     emitter: Teller,
 ) -> Result<(), Error> {
     if let Some(command) = line.strip_prefix("pool ") {
-        // The earlier acts write plain records, so a node has no fleet until it needs one.
+        // The earlier phases write plain records, so a node has no fleet until it needs one.
         let balancer = match balancer {
             Some(balancer) => balancer,
             None => balancer.insert(Balancer::attach(cluster, emitter)?),
         };
         return balancer.obey(command);
     }
+
     let mut words = line.splitn(4, ' ').map(str::trim);
-    match (
-        words.next().unwrap_or(""),
-        words.next(),
-        words.next(),
-        words.next(),
-    ) {
+    let command = words.next().unwrap_or("");
+    match (command, words.next(), words.next(), words.next()) {
         ("broadcast", Some(state_type), Some(key), Some(value)) => {
-            // JSON, or a text as it is.
+            // A value that is not JSON is sent as a string.
             let value =
                 serde_json::from_str(value).unwrap_or_else(|_| serde_json::Value::from(value));
+
             let time = now();
-            let state = cluster
-                .broadcast(state_type, key, &value)?
-                .ok_or(Error::NotRunning)?;
-            emitter.tell_at(
-                time,
-                Note::Wrote {
-                    record: Record::from(&state),
-                },
-            );
+            let state = cluster.broadcast(state_type, key, &value)?;
+            let record = Record::from(&state.ok_or(Error::NotRunning)?);
+            emitter.tell_at(time, Note::Wrote { record });
         }
         ("members", None, ..) => {
             for id in cluster.all_nodes().keys() {
-                let text = cluster
-                    .explain(id)
-                    .map_or_else(|| id.to_string(), |why| why.to_string());
+                let text = match cluster.explain(id) {
+                    Some(explanation) => explanation.to_string(),
+                    None => id.to_string(),
+                };
                 emitter.tell(Note::Event { text });
             }
         }
-        ("records", None, ..) => emitter.tell(Note::Records {
-            records: records(cluster),
-        }),
+        ("records", None, ..) => {
+            let records = records(cluster);
+            emitter.tell(Note::Records { records });
+        }
         ("refused", None, ..) => {
-            let refused = cluster.stats().net.refused;
-            let refused = refused
+            let counts = cluster.stats().net.refused;
+            let refused = counts
                 .iter()
                 .map(|(cause, count)| ((*cause).into(), *count))
                 .collect();
             emitter.tell(Note::Counted { refused });
         }
         ("join", Some(address), None, _) => {
-            // Beside the loop: it waits for an answer.
-            let (cluster, addresses) = (cluster.clone(), [address.to_owned()]);
-            tokio::spawn(async move {
-                emitter.tell(match cluster.join(&addresses).await {
-                    Ok(answered) => Note::Joined { answered },
-                    Err(error) => Note::Refused {
-                        error: error.to_string(),
-                    },
-                });
-            });
+            // A join waits for an answer, and must not block the event loop.
+            tokio::spawn(join(cluster.clone(), address.to_owned(), emitter));
         }
         ("", ..) => {}
         _ => emitter.tell(Note::Event { text: HELP.into() }),
     }
+
     Ok(())
+}
+
+async fn join(cluster: Cluster, address: String, emitter: Teller) {
+    let message = match cluster.join(&[address]).await {
+        Ok(answered) => Note::Joined { answered },
+        Err(error) => Note::Refused {
+            error: error.to_string(),
+        },
+    };
+    emitter.tell(message);
 }
 
 fn alive(cluster: &Cluster) -> BTreeSet<String> {
@@ -186,11 +186,13 @@ fn records(cluster: &Cluster) -> Vec<Record> {
         StateType::DRAIN,
         StateType::shared(WEIGHTS),
     ];
+
     let mut records: Vec<_> = types
         .iter()
         .flat_map(|state_type| cluster.states(state_type))
         .map(|state| Record::from(&state))
         .collect();
+
     records.sort();
     records
 }
@@ -218,7 +220,7 @@ fn note(event: &ClusterEvent, cluster: &Cluster) -> Note {
     }
 }
 
-/// A part of the program whose state is shared: here it only tells what it is handed.
+/// A provider of shared state. This one only reports the records that it receives.
 struct Weights(Teller);
 
 impl StateProvider for Weights {
@@ -227,15 +229,15 @@ impl StateProvider for Weights {
     }
 
     fn sync_state(&self) -> Vec<SyncableState> {
-        Vec::new() // whoever sets weights broadcasts them, so there is nothing that nobody knows
+        Vec::new() // weights are broadcast when they are set, so there is no unsent state
     }
 
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
         for state in &states {
-            self.0.tell(Note::Applied {
-                record: Record::from(state),
-            });
+            let record = Record::from(state);
+            self.0.tell(Note::Applied { record });
         }
+
         Applied {
             applied: states.len(),
             ..Applied::default()
@@ -261,11 +263,11 @@ pub(crate) async fn asked_to_end() {
             return;
         }
     }
+
     let _ = tokio::signal::ctrl_c().await;
 }
 
-/// The lines of the input. On a thread of its own that nobody waits for: a read cannot be called
-/// off.
+/// Returns the lines of the input. A read cannot be cancelled, so it runs on a detached thread.
 fn read_input() -> mpsc::Receiver<String> {
     let (sender, receiver) = mpsc::channel(64);
     thread::spawn(move || {
@@ -275,10 +277,11 @@ fn read_input() -> mpsc::Receiver<String> {
             }
         }
     });
+
     receiver
 }
 
-/// Tells whoever listens: a program in JSON lines, a reader in words.
+/// Prints a node's messages: as JSON lines for a parent process, and otherwise as plain text.
 #[derive(Clone, Copy)]
 pub(crate) struct Teller {
     control: bool,
@@ -302,7 +305,8 @@ impl Teller {
             let text = in_words(&message).replace('\n', "\n              ");
             format!("{:>6}.{:03} s  {text}", millis / 1_000, millis % 1_000)
         };
-        // A reader who went away is no reason to end.
+
+        // A closed output is no reason to end the node.
         let _ = writeln!(io::stdout().lock(), "{text}");
     }
 }
@@ -333,14 +337,11 @@ fn in_words(message: &Note) -> String {
         Note::Wrote { record } => format!("written: {record}"),
         Note::Refused { error } => format!("not done: {error}"),
         Note::Joined { answered } => format!("{answered} answered"),
-        Note::Records { records } => match records.as_slice() {
-            [] => "no records".into(),
-            records => records
-                .iter()
-                .map(ToString::to_string)
-                .collect::<Vec<_>>()
-                .join("\n"),
-        },
+        Note::Records { records } if records.is_empty() => "no records".into(),
+        Note::Records { records } => {
+            let lines: Vec<_> = records.iter().map(ToString::to_string).collect();
+            lines.join("\n")
+        }
         Note::Counted { refused } if refused.is_empty() => "no connection was refused".into(),
         Note::Counted { refused } => format!("connections refused: {refused:?}"),
         Note::Sends => "sends requests".into(),
@@ -356,15 +357,16 @@ fn list(ids: &BTreeSet<String>) -> String {
     ids.iter().map(String::as_str).collect::<Vec<_>>().join(" ")
 }
 
-/// What the library logs: to the one who listens, or to the terminal.
+/// Sends the library's log to the parent process, or else to the terminal.
 fn log(emitter: Teller) {
-    let filter = EnvFilter::try_from_default_env()
-        .ok()
-        .filter(|_| !emitter.control);
-    let filter = filter.unwrap_or_else(|| EnvFilter::new("phalanx=warn"));
+    let filter = match EnvFilter::try_from_default_env() {
+        Ok(filter) if !emitter.control => filter,
+        _ => EnvFilter::new("phalanx=warn"),
+    };
     let format = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_target(false);
+
     if emitter.control {
         format
             .without_time()
@@ -377,14 +379,13 @@ fn log(emitter: Teller) {
     }
 }
 
-/// Makes a note of each line of the log, which is written in one piece.
+/// Turns each log line into a message. The logger writes each line in one call.
 struct Log(Teller);
 
 impl Write for Log {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.tell(Note::Log {
-            text: String::from_utf8_lossy(bytes).trim().into(),
-        });
+        let text = String::from_utf8_lossy(bytes).trim().into();
+        self.0.tell(Note::Log { text });
         Ok(bytes.len())
     }
 

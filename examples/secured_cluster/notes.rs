@@ -1,5 +1,5 @@
-//! What a node under control tells the process that started it: one JSON line each, with the time
-//! at which it happened. Data only, and the one clock of the example.
+//! The messages that a child node sends to the demo, each as one line of JSON with a timestamp.
+//! This module also has the example's only clock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,8 +8,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// A note, and when: microseconds since 1970. All processes are on one machine, so their times can
-/// be compared.
+/// A message with its time in microseconds since 1970. All processes run on one machine, so their
+/// times can be compared.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Line {
     pub(crate) at: u64,
@@ -17,45 +17,55 @@ pub(crate) struct Line {
     pub(crate) note: Note,
 }
 
+impl Line {
+    pub(crate) fn now(message: Note) -> Self {
+        Self {
+            at: now(),
+            note: message,
+        }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "note", rename_all = "kebab-case")]
 pub(crate) enum Note {
     /// The socket is open; peers are served.
     Serves { address: String },
-    /// `start` has returned: a seed let the node in, or none did.
+    /// `start` has returned, whether or not a seed admitted the node.
     Started { alive: BTreeSet<String> },
     /// The node could not be made or started.
     Failed { error: String },
-    /// Something happened to a member; who is alive in this node's view since.
+    /// A member has changed. `alive` is this node's view after the change.
     Member {
         kind: String,
         about: String,
         cause: String,
         alive: BTreeSet<String>,
     },
-    /// A record of shared state is there, or went.
+    /// A record of shared state was stored or removed.
     Record { record: Record, removed: bool },
-    /// The provider took a record over.
+    /// The provider has applied a record.
     Applied { record: Record },
     /// Any other event.
     Event { text: String },
     /// A record was written here; the time is from before the call.
     Wrote { record: Record },
-    /// What a command asked for could not be done.
+    /// A command has failed.
     Refused { error: String },
-    /// How many of the addresses let the node in.
+    /// A `join` has finished. `answered` counts the addresses that admitted the node.
     Joined { answered: usize },
-    /// Every record the node holds.
+    /// All records that the node stores.
     Records { records: Vec<Record> },
-    /// How many connections were refused, by cause.
+    /// The number of refused connections, by cause.
     Counted { refused: BTreeMap<String, u64> },
     /// The node's pool has all backends, and its clients start.
     Sends,
     /// A request got no answer.
     Lost { error: String },
-    /// The node's clients have ended, after this many requests.
+    /// The node's clients have ended. `requests` is their total.
     Sent { requests: usize },
-    /// A drain that was ordered here is complete, and this many nodes have confirmed it.
+    /// A drain that was ordered here is complete. `confirmations` counts the nodes that confirmed
+    /// it.
     Drained { confirmations: usize },
     /// `stop` was called.
     Leaves,
@@ -63,11 +73,11 @@ pub(crate) enum Note {
     Stopped,
     /// The library logged something.
     Log { text: String },
-    /// Noted by the one who listens: the process has ended.
+    /// The process has ended. The parent adds this message itself.
     Gone,
 }
 
-/// A record of shared state; its value as JSON.
+/// A record of shared state, with its value as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) state_type: String,
@@ -79,13 +89,17 @@ pub(crate) struct Record {
 
 impl From<&phalanx::state::SyncableState> for Record {
     fn from(state: &phalanx::state::SyncableState) -> Self {
-        let value = state.value.decode::<serde_json::Value>();
+        let value = match state.value.decode::<serde_json::Value>() {
+            Ok(json) => json.to_string(),
+            Err(_) => format!("{:?}", state.value),
+        };
+
         Self {
             state_type: state.state_type.to_string(),
             key: state.key.clone(),
             source: state.source_node.to_string(),
             version: state.version,
-            value: value.map_or_else(|_| format!("{:?}", state.value), |value| value.to_string()),
+            value,
         }
     }
 }
@@ -100,7 +114,7 @@ impl std::fmt::Display for Record {
     }
 }
 
-/// Microseconds since 1970.
+/// Returns the microseconds since 1970.
 #[expect(clippy::disallowed_methods, reason = "the example's one clock")]
 pub(crate) fn now() -> u64 {
     let since_epoch = SystemTime::now()
@@ -109,7 +123,7 @@ pub(crate) fn now() -> u64 {
     u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// From one time to another, for people: `0.84 ms`, `183 ms`, `7.21 s`.
+/// Formats the time between two timestamps: `0.84 ms`, `183 ms`, `7.21 s`.
 pub(crate) fn span(from: u64, to: u64) -> String {
     let elapsed = Duration::from_micros(to.saturating_sub(from));
     match elapsed.as_micros() {
@@ -117,4 +131,9 @@ pub(crate) fn span(from: u64, to: u64) -> String {
         10_000..1_000_000 => format!("{:.0} ms", elapsed.as_secs_f64() * 1e3),
         _ => format!("{:.2} s", elapsed.as_secs_f64()),
     }
+}
+
+/// Formats the time until an event, or returns an empty string if the event did not happen.
+pub(crate) fn optional_span(from: u64, to: Option<u64>) -> String {
+    to.map(|to| span(from, to)).unwrap_or_default()
 }

@@ -1,9 +1,8 @@
-//! What the command line asks for. Starts nothing.
+//! Parses the command line.
 
 use std::path::PathBuf;
 
-/// The port of the first node; the next ones follow it. Below the range from which systems pick
-/// ports themselves.
+/// The port of the first node. The other nodes use the next ports, all below the ephemeral range.
 pub(crate) const FIRST_PORT: u16 = 7946;
 
 pub(crate) const USAGE: &str = "\
@@ -18,7 +17,7 @@ usage:
       PHALANX_* variables go over the file; RUST_LOG chooses what is logged.
   secured_cluster --help";
 
-/// What is to be done.
+/// The task that the command line selects.
 #[derive(Debug)]
 pub(crate) enum Task {
     Help,
@@ -37,7 +36,7 @@ pub(crate) enum Task {
     },
 }
 
-/// What was written, before it is known whether it belongs together.
+/// The options as they were written, before their combination is validated.
 #[derive(Default)]
 struct Given {
     help: bool,
@@ -51,25 +50,19 @@ struct Given {
     ids: Vec<String>,
 }
 
-pub(crate) fn parse(arguments: impl Iterator<Item = String>) -> Result<Task, String> {
+pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Task, String> {
     let mut raw = Given::default();
-    let mut arguments = arguments;
+
     while let Some(argument) = arguments.next() {
-        let mut value = || {
-            arguments
-                .next()
-                .ok_or_else(|| format!("{argument} wants a value"))
-        };
+        let missing_value = || format!("{argument} wants a value");
+        let mut value = || arguments.next().ok_or_else(missing_value);
+
         match argument.as_str() {
             "--help" | "-h" => raw.help = true,
             "--node" => raw.node = true,
-            // Hidden: speak JSON lines, and end with the input.
+            // A hidden option: the node prints JSON lines, and exits at the end of its input.
             "--control" => raw.control = true,
-            "--nodes" => {
-                let text = value()?;
-                let nodes = text.parse().ok().filter(|nodes| (3..=32).contains(nodes));
-                raw.nodes = Some(nodes.ok_or(format!("--nodes {text}: use 3 to 32"))?);
-            }
+            "--nodes" => raw.nodes = Some(parse_node_count(&value()?)?),
             "--certs" => raw.certs = Some(value()?.into()),
             "--config" => raw.config = Some(value()?.into()),
             "--make-certs" => raw.make_certs = Some(value()?.into()),
@@ -78,13 +71,22 @@ pub(crate) fn parse(arguments: impl Iterator<Item = String>) -> Result<Task, Str
             unknown => return Err(format!("there is no argument {unknown}")),
         }
     }
+
     raw.task()
+}
+
+fn parse_node_count(text: &str) -> Result<usize, String> {
+    match text.parse() {
+        Ok(count @ 3..=32) => Ok(count),
+        _ => Err(format!("--nodes {text}: use 3 to 32")),
+    }
 }
 
 impl Given {
     fn task(self) -> Result<Task, String> {
         let task = match self {
             Self { help: true, .. } => Task::Help,
+
             Self {
                 node: true,
                 config: Some(config),
@@ -96,11 +98,13 @@ impl Given {
                 ids,
                 ..
             } if ids.is_empty() => Task::Node { config, control },
+
             Self {
                 node: true,
                 config: None,
                 ..
             } => return Err("--node wants --config FILE".into()),
+
             Self {
                 node: false,
                 control: false,
@@ -115,12 +119,14 @@ impl Given {
                 if ids.is_empty() {
                     return Err("--make-certs wants the ids of the nodes".into());
                 }
+
                 Task::MakeCerts {
                     dir,
                     cluster: cluster.unwrap_or_else(|| "edge".into()),
                     ids,
                 }
             }
+
             Self {
                 node: false,
                 control: false,
@@ -135,6 +141,7 @@ impl Given {
                 nodes: nodes.unwrap_or(5),
                 certs,
             },
+
             Self {
                 make_certs: None,
                 ids,
@@ -145,8 +152,10 @@ impl Given {
                     ids.join(" ")
                 ));
             }
+
             _ => return Err("these arguments do not belong together".into()),
         };
+
         Ok(task)
     }
 }

@@ -1,20 +1,19 @@
-//! The timeline, and what has to be seen before the example may say that all is well. Prints,
-//! decides nothing else.
+//! Prints the demo's timeline, and records which of its checks have passed.
 
 use std::{
     collections::BTreeSet,
     io::{self, IsTerminal, Write},
     path::Path,
     process::ExitCode,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use crate::notes::{now, span};
 
-/// How wide the text of a line is, before what was measured.
+/// The width of a line's text, which precedes the measurement.
 const TEXT: usize = 68;
 
-/// What has to be seen.
+/// An observation that the demo must make in order to succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Check {
     Joined,
@@ -104,7 +103,7 @@ impl Check {
     ];
 }
 
-/// Cheap to clone; all clones are one.
+/// The printed report. Clones share the set of passed checks.
 #[derive(Clone)]
 pub(crate) struct Report {
     begun: u64,
@@ -114,105 +113,91 @@ pub(crate) struct Report {
 
 impl Report {
     pub(crate) fn new(nodes: usize, dir: &Path, keeps_dir: bool) -> Self {
-        let colour = io::stdout().is_terminal()
-            && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         let report = Self {
             begun: now(),
-            colour,
+            colour: has_colour(&io::stdout()),
             seen: Arc::default(),
         };
-        let fate = if keeps_dir {
+
+        let retention = if keeps_dir {
             "kept"
         } else {
             "removed at the end"
         };
+        let location = format!(
+            "certificates and configuration in {} ({retention})",
+            dir.display()
+        );
         print(&format!(
             "{}: {nodes} processes, mutual TLS over QUIC on 127.0.0.1, default settings\n{}\n\n",
             report.paint("1", "A secured cluster"),
-            report.paint(
-                "2",
-                &format!(
-                    "certificates and configuration in {} ({fate})",
-                    dir.display()
-                )
-            ),
+            report.paint("2", &location),
         ));
+
         report
     }
 
-    /// The beginning of an act.
+    /// Prints the title of a phase.
     pub(crate) fn act(&self, title: &str) {
         print(&format!("{}\n", self.paint("1", title)));
     }
 
-    /// Something that happened, now.
+    /// Prints an event with the current time.
     pub(crate) fn tell(&self, text: &str, measured: &str) {
         self.line(" ", text, measured);
     }
 
-    /// Something that has to be seen: it was, or it was not.
+    /// Records and prints the result of a check.
     pub(crate) fn check(&self, check: Check, passed: bool, text: &str, measured: &str) {
         if passed {
-            self.seen
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(check);
+            self.lock_passed().insert(check);
             self.line(&self.paint("32", "✓"), text, measured);
         } else {
-            self.line(
-                &self.paint("31", "✗"),
-                &format!("not seen: {text}"),
-                measured,
-            );
+            let text = format!("not seen: {text}");
+            self.line(&self.paint("31", "✗"), &text, measured);
         }
     }
 
-    /// Words that are not this program's: a reason, an error.
+    /// Prints text from another source, such as a node's reason or error.
     pub(crate) fn quote(&self, source: &str, text: &str) {
         for line in wrapped(text, 96) {
-            print(&format!(
-                "{:11}{}\n",
-                "",
-                self.paint("2", &format!("{source:>8} │ {line}"))
-            ));
+            let line = self.paint("2", &format!("{source:>8} │ {line}"));
+            print(&format!("{:11}{line}\n", ""));
         }
     }
 
     fn line(&self, mark: &str, text: &str, measured: &str) {
-        let time = now().saturating_sub(self.begun) / 10_000;
-        let time = self.paint("2", &format!("{:>3}.{:02} s", time / 100, time % 100));
+        let centis = now().saturating_sub(self.begun) / 10_000;
+        let time = self.paint("2", &format!("{:>3}.{:02} s", centis / 100, centis % 100));
         let measured = if measured.is_empty() {
             String::new()
         } else {
             self.paint("36", measured)
         };
-        let text = format!("{text:<TEXT$}");
-        print(&format!(
-            "{}\n",
-            format!("{time}  {mark} {text}  {measured}").trim_end()
-        ));
+
+        let line = format!("{time}  {mark} {text:<TEXT$}  {measured}");
+        print(&format!("{}\n", line.trim_end()));
     }
 
-    /// The end: whether everything was seen, and what was not.
+    /// Prints whether all checks have passed, lists those that have not, and returns the exit code.
     pub(crate) fn verdict(&self, error: Option<&str>) -> ExitCode {
         let missing: Vec<_> = Check::ALL
             .iter()
             .filter(|(check, _)| !self.has_seen(*check))
             .collect();
         let elapsed = span(self.begun, now());
+
         if let Some(error) = error {
-            print(&format!(
-                "\n{} {error}\n",
-                self.paint("31", "the story broke off:")
-            ));
+            let label = self.paint("31", "the story broke off:");
+            print(&format!("\n{label} {error}\n"));
         }
+
         if missing.is_empty() && error.is_none() {
-            print(&format!(
-                "\n{} in {elapsed}\n",
-                self.paint("1;32", &format!("all {} seen", Check::ALL.len()))
-            ));
+            let count = format!("all {} seen", Check::ALL.len());
+            print(&format!("\n{} in {elapsed}\n", self.paint("1;32", &count)));
             return ExitCode::SUCCESS;
         }
+
         let count = format!("{} of {} not seen", missing.len(), Check::ALL.len());
         print(&format!("\n{} in {elapsed}:\n", self.paint("1;31", &count)));
         for (_, text) in missing {
@@ -222,12 +207,14 @@ impl Report {
     }
 
     pub(crate) fn has_seen(&self, check: Check) -> bool {
-        self.seen
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .contains(&check)
+        self.lock_passed().contains(&check)
     }
 
+    fn lock_passed(&self) -> MutexGuard<'_, BTreeSet<Check>> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Wraps a string in an ANSI style, if colours are enabled.
     fn paint(&self, code: &str, text: &str) -> String {
         if self.colour {
             format!("\u{1b}[{code}m{text}\u{1b}[0m")
@@ -237,29 +224,33 @@ impl Report {
     }
 }
 
-/// Whether colours are wanted: on a terminal, unless `NO_COLOR` is set.
+/// Whether to use colours: only on a terminal, and unless `NO_COLOR` is set.
 pub(crate) fn has_colour(out: &impl IsTerminal) -> bool {
     out.is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
-/// A reader who went away is no reason to leave processes behind.
+/// Prints without panicking on a closed output, which must not leave processes behind.
 fn print(text: &str) {
     let mut out = io::stdout().lock();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
 fn wrapped(text: &str, width: usize) -> Vec<String> {
-    let mut lines = vec![String::new()];
+    let mut lines = Vec::new();
+    let mut line = String::new();
+
     for word in text.split_whitespace() {
-        let last = lines.len() - 1;
-        if !lines[last].is_empty() && lines[last].chars().count() + word.chars().count() >= width {
-            lines.push(word.into());
-        } else {
-            if !lines[last].is_empty() {
-                lines[last].push(' ');
+        if !line.is_empty() {
+            let is_full = line.chars().count() + word.chars().count() >= width;
+            if is_full {
+                lines.push(std::mem::take(&mut line));
+            } else {
+                line.push(' ');
             }
-            lines[last].push_str(word);
         }
+        line.push_str(word);
     }
+
+    lines.push(line);
     lines
 }

@@ -1,4 +1,4 @@
-//! The acts of a cluster's life: joining, sharing state, a crash, a return, a goodbye. The
+//! The demo's main phases: joining, sharing state, a crash, a restart and a graceful leave. The
 //! intruders are in `trials`, a new host in `enrolment`, and a drain under traffic in `traffic`.
 
 use std::{
@@ -13,19 +13,56 @@ use crate::{
     certificates::Certificates,
     fleet::{Fleet, Journal, Mark},
     node::WEIGHTS,
-    notes::{Note, Record, now, span},
+    notes::{Note, Record, now, optional_span, span},
     options::FIRST_PORT,
     report::{Check, Report},
 };
 
 const CLUSTER: &str = "edge";
-/// For things that take milliseconds; generous, since machines may be busy.
+/// The timeout of a step that takes milliseconds. It is generous, since machines may be busy.
 pub(crate) const SOON: Duration = Duration::from_secs(5);
-/// All nodes see one another so long after the last start.
+/// The time after the last start within which all nodes must see one another.
 const JOIN_MAX: Duration = Duration::from_secs(5);
-/// For a death to be confirmed: with default settings the suspect has from 3 to 18 s to prove
-/// itself.
+/// The time within which a death must be confirmed. With default settings a suspect has from 3 to
+/// 18 s to refute the suspicion.
 const DEATH_MAX: Duration = Duration::from_secs(22);
+
+/// A record that the demo broadcasts, as a sample of its type.
+struct Sample {
+    check: Check,
+    /// The index of the node that writes it.
+    origin: usize,
+    /// The arguments of `broadcast`: `TYPE KEY VALUE`.
+    record: &'static str,
+    label: &'static str,
+}
+
+const SAMPLES: [Sample; 4] = [
+    Sample {
+        check: Check::Health,
+        origin: 0,
+        record: r#"health backend-7 {"status":"healthy"}"#,
+        label: "health: lb-1 says that backend-7 is up",
+    },
+    Sample {
+        check: Check::CircuitBreaker,
+        origin: 1,
+        record: r#"circuit-breaker backend-7 {"state":"open","period_ms":30000}"#,
+        label: "circuit-breaker: lb-2 opens the one of backend-7",
+    },
+    Sample {
+        check: Check::Drain,
+        origin: 2,
+        record: r#"drain backend-3 {"proxy_name":"web","who":"alice","why":"update"}"#,
+        label: "drain: lb-3 drains backend-3",
+    },
+    Sample {
+        check: Check::Custom,
+        origin: 0,
+        record: "weights pool-a {\"blue\":90,\"green\":10}",
+        label: "weights: a type of this program's own",
+    },
+];
 
 pub(crate) struct Story {
     pub(crate) report: Report,
@@ -33,9 +70,10 @@ pub(crate) struct Story {
     pub(crate) dir: PathBuf,
     pub(crate) nodes: Vec<(String, u16)>,
     configs: BTreeMap<String, PathBuf>,
-    /// Who should be alive now.
+    /// The nodes that should be alive now.
     pub(crate) alive: BTreeSet<String>,
-    /// When the killed node was started anew: from then on nobody may die.
+    /// The journal's position when the killed node was restarted. No node may be declared dead
+    /// after it.
     pub(crate) back: Mark,
     count: usize,
 }
@@ -74,6 +112,7 @@ impl Story {
         let sockets = self.reserve_ports()?;
         let certificates = Certificates::open(self.dir.clone(), CLUSTER)?;
         self.configs = certificates.make_nodes(&self.nodes)?;
+
         self.report.act("The cluster starts");
         let text = format!(
             "an authority for cluster {CLUSTER:?}, certificates for {} nodes",
@@ -85,15 +124,19 @@ impl Story {
         Ok(certificates)
     }
 
-    /// Free ports, held until the nodes take them.
+    /// Finds a free port for each node. The returned sockets reserve the ports until the nodes
+    /// start.
     fn reserve_ports(&mut self) -> Result<Vec<UdpSocket>, Fault> {
-        let free = (FIRST_PORT..FIRST_PORT + 4_000)
-            .filter_map(|port| UdpSocket::bind(("127.0.0.1", port)).ok());
-        let sockets: Vec<_> = free.take(self.count).collect();
+        let sockets: Vec<_> = (FIRST_PORT..FIRST_PORT + 4_000)
+            .filter_map(|port| UdpSocket::bind(("127.0.0.1", port)).ok())
+            .take(self.count)
+            .collect();
+
         for (socket, number) in sockets.iter().zip(1..) {
-            self.nodes
-                .push((format!("lb-{number}"), socket.local_addr()?.port()));
+            let port = socket.local_addr()?.port();
+            self.nodes.push((format!("lb-{number}"), port));
         }
+
         if self.nodes.len() < self.count {
             return Err(format!("no {} free UDP ports from {FIRST_PORT} on", self.count).into());
         }
@@ -102,72 +145,77 @@ impl Story {
 
     async fn join(&mut self, sockets: Vec<UdpSocket>) -> Result<(), Fault> {
         let position = self.fleet.journal.mark();
-        let (mut first, mut last) = (u64::MAX, 0);
         let names: Vec<_> = self.nodes.iter().map(|(name, _)| name.clone()).collect();
+        let mut first_start = u64::MAX;
+        let mut last_start = 0;
+
         for (index, (name, socket)) in names.iter().zip(sockets).enumerate() {
+            // A node that dials the two seeds before they listen has to retry a second later.
             if index == 2 {
-                // The two seeds first: who asks before they listen has to ask again, a second
-                // later.
                 let seeds: BTreeSet<_> = names[..2].iter().cloned().collect();
-                let serves = |message: &Note| matches!(message, Note::Serves { .. });
-                self.fleet
-                    .until(SOON, |journal| journal.everywhere(position, &seeds, serves))
-                    .await;
+                let is_serving = |message: &Note| matches!(message, Note::Serves { .. });
+                let all_serve =
+                    |journal: &Journal| journal.everywhere(position, &seeds, is_serving);
+                self.fleet.until(SOON, all_serve).await;
             }
+
             drop(socket);
-            last = self.fleet.start(name, &self.configs[name])?;
-            first = first.min(last);
+            last_start = self.fleet.start(name, &self.configs[name])?;
+            first_start = first_start.min(last_start);
             self.alive.insert(name.clone());
         }
-        let (report, alive) = (self.report.clone(), self.alive.clone());
-        let agreed = self
-            .fleet
-            .until(JOIN_MAX, |journal| journal.agreed(&alive))
-            .await;
+
+        let agreed_at = self.wait_for_agreement(JOIN_MAX).await;
         for name in &names {
-            let address = self
-                .fleet
-                .journal
-                .first(position, name, |message| match message {
-                    Note::Serves { address } => Some(address.clone()),
-                    _ => None,
-                });
-            match address {
-                Some((at, address)) => {
-                    report.tell(&format!("{name} serves at {address}"), &span(first, at));
-                }
-                None => self.quote_failure(position, name),
-            }
+            self.report_address(position, name, first_start);
         }
-        let measured = agreed
-            .map(|at| format!("{} after the last start", span(last, at)))
-            .unwrap_or_default();
+
+        let passed = agreed_at.is_some();
         let text = format!("all {} see one another alive", self.count);
-        report.check(Check::Joined, agreed.is_some(), &text, &measured);
-        if agreed.is_some() {
+        let measured = match agreed_at {
+            Some(time) => format!("{} after the last start", span(last_start, time)),
+            None => String::new(),
+        };
+        self.report.check(Check::Joined, passed, &text, &measured);
+        if passed {
             return Ok(());
         }
+
         for name in &names {
             let view = self.fleet.journal.view(name);
-            report.quote(
-                name,
-                &format!(
-                    "sees alive: {}",
-                    view.unwrap_or_else(|| "nothing yet".into())
-                ),
-            );
+            let view = view.unwrap_or_else(|| "nothing yet".into());
+            self.report.quote(name, &format!("sees alive: {view}"));
         }
         Err("without a cluster there is nothing to tell".into())
     }
 
-    /// What a node said that did not come up.
+    /// Waits until the nodes that should be alive see exactly one another. Returns the time since
+    /// which they do.
+    pub(crate) async fn wait_for_agreement(&mut self, timeout: Duration) -> Option<u64> {
+        let agreement = |journal: &Journal| journal.agreed(&self.alive);
+        self.fleet.until(timeout, agreement).await
+    }
+
+    /// Prints a node's address, or the reason why it did not start.
+    fn report_address(&self, position: Mark, name: &str, first_start: u64) {
+        let journal = &self.fleet.journal;
+        let announcement = journal.first(position, name, |message| match message {
+            Note::Serves { address } => Some(address.clone()),
+            _ => None,
+        });
+        let Some((time, address)) = announcement else {
+            self.quote_failure(position, name);
+            return;
+        };
+
+        let text = format!("{name} serves at {address}");
+        self.report.tell(&text, &span(first_start, time));
+    }
+
+    /// Prints the errors and log lines of a node that did not start.
     pub(crate) fn quote_failure(&self, position: Mark, name: &str) {
-        for entry in self
-            .fleet
-            .journal
-            .since(position)
-            .filter(|entry| entry.node == name)
-        {
+        let entries = self.fleet.journal.since(position);
+        for entry in entries.filter(|entry| entry.node == name) {
             if let Note::Failed { error: text } | Note::Log { text } = &entry.note {
                 self.report.quote(name, text);
             }
@@ -176,57 +224,24 @@ impl Story {
 
     async fn share(&mut self) {
         self.report.act("State is shared");
-        for (check, origin, record, what) in [
-            (
-                Check::Health,
-                0,
-                r#"health backend-7 {"status":"healthy"}"#,
-                "health: lb-1 says that backend-7 is up",
-            ),
-            (
-                Check::CircuitBreaker,
-                1,
-                r#"circuit-breaker backend-7 {"state":"open","period_ms":30000}"#,
-                "circuit-breaker: lb-2 opens the one of backend-7",
-            ),
-            (
-                Check::Drain,
-                2,
-                r#"drain backend-3 {"proxy_name":"web","who":"alice","why":"update"}"#,
-                "drain: lb-3 drains backend-3",
-            ),
-            (
-                Check::Custom,
-                0,
-                "weights pool-a {\"blue\":90,\"green\":10}",
-                "weights: a type of this program's own",
-            ),
-        ] {
-            let origin = self.nodes[origin].0.clone();
+
+        for sample in SAMPLES {
+            let origin = self.nodes[sample.origin].0.clone();
             let members = self.alive.clone();
-            let spread = self.broadcast(&origin, record, &members).await;
-            self.tell_spread(
-                check,
-                what,
-                &members,
-                spread.as_ref().map(|(took, _)| *took),
-            );
+            let result = self.broadcast(&origin, sample.record, &members).await;
+            let elapsed = result.map(|(elapsed, _)| elapsed);
+
+            let passed = elapsed.is_some();
+            let text = format!("{}; all {} know", sample.label, members.len());
+            let measured = optional_span(0, elapsed);
+            self.report.check(sample.check, passed, &text, &measured);
         }
     }
 
-    fn tell_spread(&self, check: Check, what: &str, members: &BTreeSet<String>, took: Option<u64>) {
-        let measured = took.map(|took| span(0, took)).unwrap_or_default();
-        self.report.check(
-            check,
-            took.is_some(),
-            &format!("{what}; all {} know", members.len()),
-            &measured,
-        );
-    }
-
-    /// Has a node write `TYPE KEY VALUE` and waits until all of `everyone` were told: how long that
-    /// took in microseconds, from before the call to the last node's event, and the record. Of the
-    /// own type the other nodes' providers must have been handed it as well.
+    /// Has a node write `TYPE KEY VALUE`, and waits until all `members` have received it. For the
+    /// example's own type, the other nodes' providers must have applied it as well.
+    ///
+    /// Returns the microseconds from before the call to the last node's event, and the record.
     pub(crate) async fn broadcast(
         &mut self,
         origin: &str,
@@ -234,229 +249,195 @@ impl Story {
         members: &BTreeSet<String>,
     ) -> Option<(u64, Record)> {
         let position = self.fleet.journal.mark();
-        self.fleet
-            .command(origin, &format!("broadcast {record}"))
-            .await;
-        self.fleet
-            .until(SOON, |journal| spread(journal, position, origin, members))
-            .await
+        let command = format!("broadcast {record}");
+        self.fleet.command(origin, &command).await;
+
+        let result = |journal: &Journal| spread(journal, position, origin, members);
+        self.fleet.until(SOON, result).await
     }
 
     async fn hundred(&mut self) {
         let members = self.alive.clone();
         let names: Vec<_> = members.iter().cloned().collect();
+
         let mut times = Vec::with_capacity(100);
         for number in 0..100 {
             let origin = &names[number % names.len()];
-            match self
-                .broadcast(origin, &format!("{WEIGHTS} pool-b {number}"), &members)
-                .await
-            {
-                Some((took, _)) => times.push(took),
+            let record = format!("{WEIGHTS} pool-b {number}");
+            match self.broadcast(origin, &record, &members).await {
+                Some((elapsed, _)) => times.push(elapsed),
                 None => break,
             }
         }
         times.sort_unstable();
+
+        let passed = times.len() == 100;
         let text = format!(
             "{} of 100 broadcasts, one after the other, each known to all",
             times.len()
         );
-        let measured = match times.as_slice() {
-            [.., worst] => {
-                let at = |percent: usize| {
-                    span(0, times[(times.len() * percent / 100).min(times.len() - 1)])
-                };
-                format!(
-                    "median {}, p90 {}, worst {}",
-                    at(50),
-                    at(90),
-                    span(0, *worst)
-                )
-            }
-            [] => String::new(),
-        };
-        self.report
-            .check(Check::Hundred, times.len() == 100, &text, &measured);
+        let measured = format_percentiles(&times);
+        self.report.check(Check::Hundred, passed, &text, &measured);
     }
 
     async fn crash_and_return(&mut self) -> Result<(), Fault> {
         self.report.act("A node crashes, and comes back");
         let victim = self.nodes[self.count - 1].0.clone();
-        let position = self.fleet.journal.mark();
-        let killed = self.fleet.kill(&victim)?;
-        self.report
-            .tell(&format!("{victim} is killed (SIGKILL)"), "");
-        self.fleet.ended(&victim, SOON).await;
-        self.alive.remove(&victim);
-        let rest = self.alive.clone();
         let origin = self.nodes[0].0.clone();
 
-        let mut missed = Vec::new();
-        missed.extend(
-            self.while_away(&origin, &format!("{WEIGHTS} pool-c 50"))
-                .await,
-        );
-        self.mourn(position, killed, &victim, &rest).await;
-        missed.extend(
-            self.while_away(
-                &origin,
-                r#"drain backend-9 {"proxy_name":"web","who":"alice","why":"update"}"#,
-            )
-            .await,
-        );
-        self.come_back(&victim, &missed).await
+        let position = self.fleet.journal.mark();
+        let killed_at = self.fleet.kill(&victim)?;
+        let text = format!("{victim} is killed (SIGKILL)");
+        self.report.tell(&text, "");
+        self.fleet.ended(&victim, SOON).await;
+        self.alive.remove(&victim);
+
+        // The victim misses one record that is written right after the kill, and one that is
+        // written after it is declared dead.
+        let mut missed_records = Vec::new();
+        let weights = format!("{WEIGHTS} pool-c 50");
+        missed_records.extend(self.while_away(&origin, &weights).await);
+
+        self.check_suspicion(position, killed_at, &victim).await;
+        self.check_death(position, killed_at, &victim).await;
+
+        let drain = r#"drain backend-9 {"proxy_name":"web","who":"alice","why":"update"}"#;
+        missed_records.extend(self.while_away(&origin, drain).await);
+
+        self.come_back(&victim, &missed_records).await
     }
 
     async fn while_away(&mut self, origin: &str, record: &str) -> Option<Record> {
-        let rest = self.alive.clone();
-        let (took, record) = self.broadcast(origin, record, &rest).await?;
+        let survivors = self.alive.clone();
+        let (elapsed, record) = self.broadcast(origin, record, &survivors).await?;
+
         let text = format!(
             "while it is away: {} {} = {}",
             record.state_type, record.key, record.value
         );
-        self.report.tell(&text, &span(0, took));
+        self.report.tell(&text, &span(0, elapsed));
         Some(record)
     }
 
-    async fn mourn(&mut self, position: Mark, killed: u64, victim: &str, rest: &BTreeSet<String>) {
-        let suspects = |message: &Note| is_member(message, "node-suspect", victim);
-        let suspected = self.fleet.until(DEATH_MAX / 2, |journal| {
-            let suspicions = journal
+    /// Checks that some node suspects the killed one.
+    async fn check_suspicion(&mut self, position: Mark, killed_at: u64, victim: &str) {
+        let first_suspicion = self.fleet.until(DEATH_MAX / 2, |journal| {
+            journal
                 .since(position)
-                .filter(|entry| suspects(&entry.note));
-            suspicions.map(|entry| (entry.at, entry.node.clone())).min()
+                .filter(|entry| is_member(&entry.note, "node-suspect", victim))
+                .map(|entry| (entry.at, entry.node.clone()))
+                .min()
         });
-        let suspected = suspected.await;
-        let (who, measured) = match &suspected {
-            Some((at, who)) => (
-                who.as_str(),
-                format!("{} after the kill", span(killed, *at)),
-            ),
+        let suspicion = first_suspicion.await;
+
+        let passed = suspicion.is_some();
+        let (accuser, measured) = match &suspicion {
+            Some((time, node)) => {
+                let measured = format!("{} after the kill", span(killed_at, *time));
+                (node.as_str(), measured)
+            }
             None => ("anyone", String::new()),
         };
-        let text = format!("{victim} is suspected, first by {who}");
+        let text = format!("{victim} is suspected, first by {accuser}");
         self.report
-            .check(Check::Suspected, suspected.is_some(), &text, &measured);
+            .check(Check::Suspected, passed, &text, &measured);
+    }
 
-        let buries = |message: &Note| is_member(message, "node-dead", victim);
-        let dead = self
-            .fleet
-            .until(DEATH_MAX, |journal| {
-                journal.everywhere(position, rest, buries)
-            })
-            .await;
-        let others = self.fleet.journal.since(position).any(|entry| {
-            matches!(&entry.note, Note::Member { kind, about, .. } if kind == "node-dead" && about != victim)
-        });
-        let measured = dead.as_ref().map(|times| match times.as_slice() {
-            [first, .., last] => {
-                format!(
-                    "{} to {} after the kill",
-                    span(killed, *first),
-                    span(killed, *last)
-                )
-            }
-            _ => String::new(),
-        });
-        let text = format!("{victim} is dead to all {}, and nobody else is", rest.len());
-        self.report.check(
-            Check::Dead,
-            dead.is_some() && !others,
-            &text,
-            &measured.unwrap_or_default(),
-        );
-        let cause = self
-            .fleet
-            .journal
+    /// Checks that all survivors declare the killed node dead, and no other node.
+    async fn check_death(&mut self, position: Mark, killed_at: u64, victim: &str) {
+        let survivors = &self.alive;
+        let is_victim_death = |message: &Note| is_member(message, "node-dead", victim);
+        let all_declare =
+            |journal: &Journal| journal.everywhere(position, survivors, is_victim_death);
+        let death_times = self.fleet.until(DEATH_MAX, all_declare).await;
+
+        let journal = &self.fleet.journal;
+        let has_other_death = journal
             .since(position)
-            .find_map(|entry| match &entry.note {
-                Note::Member { cause, .. } if buries(&entry.note) => {
-                    Some((entry.node.clone(), cause.clone()))
-                }
-                _ => None,
-            });
-        if let Some((node, cause)) = cause {
-            self.report.quote(&node, &cause);
+            .any(|entry| is_death(&entry.note) && !is_victim_death(&entry.note));
+
+        let passed = death_times.is_some() && !has_other_death;
+        let text = format!(
+            "{victim} is dead to all {}, and nobody else is",
+            survivors.len()
+        );
+        let measured = match death_times.as_deref() {
+            Some([first, .., last]) => format!(
+                "{} to {} after the kill",
+                span(killed_at, *first),
+                span(killed_at, *last)
+            ),
+            _ => String::new(),
+        };
+        self.report.check(Check::Dead, passed, &text, &measured);
+
+        let first_death = journal
+            .since(position)
+            .find(|entry| is_victim_death(&entry.note));
+        if let Some(entry) = first_death
+            && let Note::Member { cause, .. } = &entry.note
+        {
+            self.report.quote(&entry.node, cause);
         }
     }
 
-    async fn come_back(&mut self, victim: &str, missed: &[Record]) -> Result<(), Fault> {
+    /// Restarts the killed node, and checks that it rejoins and catches up.
+    async fn come_back(&mut self, victim: &str, missed_records: &[Record]) -> Result<(), Fault> {
         let position = self.fleet.journal.mark();
         self.back = position;
-        let started = self.fleet.start(victim, &self.configs[victim])?;
+        let started_at = self.fleet.start(victim, &self.configs[victim])?;
         self.alive.insert(victim.into());
-        let members = self.alive.clone();
-        let agreed = self
-            .fleet
-            .until(SOON * 2, |journal| journal.agreed(&members))
-            .await;
-        let measured = agreed
-            .map(|at| format!("{} after its start", span(started, at)))
-            .unwrap_or_default();
+        let since_start = |time| format!("{} after its start", span(started_at, time));
+
+        let agreed_at = self.wait_for_agreement(SOON * 2).await;
+
+        let passed = agreed_at.is_some();
         let text = format!(
             "{victim} is back with the same certificate; all {} agree",
             self.count
         );
-        self.report
-            .check(Check::Returned, agreed.is_some(), &text, &measured);
-        if agreed.is_none() {
+        let measured = agreed_at.map(since_start).unwrap_or_default();
+        self.report.check(Check::Returned, passed, &text, &measured);
+        if !passed {
             self.quote_failure(position, victim);
         }
 
-        let told = self.fleet.until(SOON * 2, |journal| {
-            let when = |missed: &Record| {
-                let is_it = |message: &Note| {
-                    matches!(message, Note::Record { record, .. } if record == missed).then_some(())
-                };
-                journal.first(position, victim, is_it).map(|(at, ())| at)
-            };
-            missed
-                .iter()
-                .map(when)
-                .try_fold(0, |last, at| at.map(|at| last.max(at)))
+        let catch_up = self.fleet.until(SOON * 2, |journal| {
+            received_all_at(journal, position, victim, missed_records)
         });
-        let told = told.await.filter(|_| missed.len() == 2);
-        let equal = self.equal_records().await;
-        let measured = told
-            .map(|at| format!("{} after its start", span(started, at)))
-            .unwrap_or_default();
-        let count = equal.unwrap_or_default();
+        let received_at = catch_up.await;
+        let record_count = self.equal_records().await;
+
+        // The check proves nothing unless both writes during the outage succeeded.
+        let has_both_writes = missed_records.len() == 2;
+        let caught_up_at = if has_both_writes { received_at } else { None };
+
+        let passed = caught_up_at.is_some() && record_count.is_some();
+        let count = record_count.unwrap_or_default();
         let text = format!("{victim} has what it missed; all hold the same {count} records");
-        self.report.check(
-            Check::CaughtUp,
-            told.is_some() && equal.is_some(),
-            &text,
-            &measured,
-        );
+        let measured = caught_up_at.map(since_start).unwrap_or_default();
+        self.report.check(Check::CaughtUp, passed, &text, &measured);
         Ok(())
     }
 
-    /// Asks all nodes for their records until they are equal: how many there are.
+    /// Queries all nodes for their records until these are equal. Returns their number, unless
+    /// there are none.
     pub(crate) async fn equal_records(&mut self) -> Option<usize> {
-        let members = self.alive.clone();
         for _ in 0..20 {
             let position = self.fleet.journal.mark();
-            for name in &members {
+            for name in &self.alive {
                 self.fleet.command(name, "records").await;
             }
-            let answers = self.fleet.until(SOON, |journal| {
-                let records = |name: &String| {
-                    journal.first(position, name, |message| match message {
-                        Note::Records { records } => Some(records.clone()),
-                        _ => None,
-                    })
-                };
-                members
-                    .iter()
-                    .map(|name| records(name).map(|(_, records)| records))
-                    .collect::<Option<Vec<_>>>()
-            });
-            let answers = answers.await?;
+
+            let all_answer = |journal: &Journal| listed_records(journal, position, &self.alive);
+            let answers = self.fleet.until(SOON, all_answer).await?;
             if answers.windows(2).all(|pair| pair[0] == pair[1]) {
                 return answers.first().map(Vec::len).filter(|count| *count > 0);
             }
+
             tokio::time::sleep(SOON / 20).await;
         }
+
         None
     }
 
@@ -464,62 +445,107 @@ impl Story {
         self.report.act("A node leaves");
         let leaver = self.nodes[self.count - 2].0.clone();
         self.alive.remove(&leaver);
-        let (position, rest) = (self.fleet.journal.mark(), self.alive.clone());
+
+        let position = self.fleet.journal.mark();
         let started_at = now();
         self.fleet.command(&leaver, "leave").await;
+
         let is_leave = |message: &Note| is_member(message, "node-leave", &leaver);
-        let left = self
-            .fleet
-            .until(SOON, |journal| {
-                journal.everywhere(position, &rest, is_leave)
-            })
-            .await;
-        let well = self.fleet.ended(&leaver, SOON).await;
-        let ended = now();
-        let is_death = |message: &Note| is_member(message, "node-dead", &leaver);
-        let mourned = self
-            .fleet
-            .journal
-            .since(position)
-            .any(|entry| is_death(&entry.note));
-        let last = left.as_ref().and_then(|times| times.last());
-        let measured = last.map(|at| span(started_at, *at)).unwrap_or_default();
+        let all_see_leave = |journal: &Journal| journal.everywhere(position, &self.alive, is_leave);
+        let leave_times = self.fleet.until(SOON, all_see_leave).await;
+        let exited_cleanly = self.fleet.ended(&leaver, SOON).await;
+        let exited_at = now();
+
+        let mut entries = self.fleet.journal.since(position);
+        let was_declared_dead = entries.any(|entry| is_member(&entry.note, "node-dead", &leaver));
+
+        let passed = leave_times.is_some() && exited_cleanly && !was_declared_dead;
         let text = format!(
             "{leaver} has left, say all {}; its process ended after {}",
-            rest.len(),
-            span(started_at, ended)
+            self.alive.len(),
+            span(started_at, exited_at)
         );
-        self.report.check(
-            Check::Left,
-            left.is_some() && well && !mourned,
-            &text,
-            &measured,
-        );
+        let last_leave_time = leave_times.and_then(|times| times.last().copied());
+        let measured = optional_span(started_at, last_leave_time);
+        self.report.check(Check::Left, passed, &text, &measured);
     }
 
-    /// Everybody goes home.
+    /// Has all remaining nodes leave, and waits for their processes.
     async fn end(&mut self) {
         let started_at = now();
-        for name in self.alive.clone() {
-            self.fleet.command(&name, "leave").await;
+        for name in &self.alive {
+            self.fleet.command(name, "leave").await;
         }
-        let mut well = true;
-        for name in self.alive.clone() {
-            well &= self.fleet.ended(&name, SOON).await;
+
+        let mut all_exited_cleanly = true;
+        for name in &self.alive {
+            all_exited_cleanly &= self.fleet.ended(name, SOON).await;
         }
-        let how = if well {
+
+        let outcome = if all_exited_cleanly {
             "gracefully"
         } else {
             "but not all gracefully"
         };
-        self.report.tell(
-            &format!("the last {} leave, {how}", self.alive.len()),
-            &span(started_at, now()),
-        );
+        let text = format!("the last {} leave, {outcome}", self.alive.len());
+        self.report.tell(&text, &span(started_at, now()));
     }
 }
 
-/// Whether everybody knows what `origin` wrote since the mark: see [`Story::broadcast`].
+fn format_percentiles(sorted_times: &[u64]) -> String {
+    let Some(worst) = sorted_times.last() else {
+        return String::new();
+    };
+
+    let median = sorted_times[sorted_times.len() * 50 / 100];
+    let p90 = sorted_times[sorted_times.len() * 90 / 100];
+    format!(
+        "median {}, p90 {}, worst {}",
+        span(0, median),
+        span(0, p90),
+        span(0, *worst)
+    )
+}
+
+/// Returns the time by which `node` had received all of `records`.
+fn received_all_at(
+    journal: &Journal,
+    position: Mark,
+    node: &str,
+    records: &[Record],
+) -> Option<u64> {
+    let mut last_time = 0;
+    for expected in records {
+        let (time, ()) = journal.first(position, node, |message| match message {
+            Note::Record { record, .. } if record == expected => Some(()),
+            _ => None,
+        })?;
+        last_time = last_time.max(time);
+    }
+
+    Some(last_time)
+}
+
+/// Returns each member's answer to the `records` command, once all have answered.
+fn listed_records(
+    journal: &Journal,
+    position: Mark,
+    members: &BTreeSet<String>,
+) -> Option<Vec<Vec<Record>>> {
+    let mut answers = Vec::new();
+    for name in members {
+        let (_, records) = journal.first(position, name, |message| match message {
+            Note::Records { records } => Some(records.clone()),
+            _ => None,
+        })?;
+        answers.push(records);
+    }
+
+    Some(answers)
+}
+
+/// Returns the result of [`Story::broadcast`], once all members have the record that `origin` wrote
+/// after `position`.
 fn spread(
     journal: &Journal,
     position: Mark,
@@ -530,22 +556,36 @@ fn spread(
         Note::Wrote { record } => Some(record.clone()),
         _ => None,
     })?;
-    let told = |message: &Note| matches!(message, Note::Record { record, removed: false } if *record == written);
-    let times = journal.everywhere(position, members, told)?;
+
+    let times = journal.everywhere(
+        position,
+        members,
+        |message| matches!(message, Note::Record { record, removed: false } if *record == written),
+    )?;
+
     if written.state_type == WEIGHTS {
         let others: BTreeSet<_> = members
             .iter()
             .filter(|name| *name != origin)
             .cloned()
             .collect();
-        let applied =
-            |message: &Note| matches!(message, Note::Applied { record } if *record == written);
-        journal.everywhere(position, &others, applied)?;
+        journal.everywhere(
+            position,
+            &others,
+            |message| matches!(message, Note::Applied { record } if *record == written),
+        )?;
     }
-    Some((times.last()?.saturating_sub(started_at), written))
+
+    let elapsed = times.last()?.saturating_sub(started_at);
+    Some((elapsed, written))
 }
 
-/// Whether a note tells an event of this kind about this node.
+/// Whether a message reports an event of this kind about this node.
 pub(crate) fn is_member(message: &Note, event_kind: &str, name: &str) -> bool {
     matches!(message, Note::Member { kind, about, .. } if kind == event_kind && about == name)
+}
+
+/// Whether a message reports that any node was declared dead.
+pub(crate) fn is_death(message: &Note) -> bool {
+    matches!(message, Note::Member { kind, .. } if kind == "node-dead")
 }

@@ -1,16 +1,16 @@
-//! The intruders: one with a certificate of another authority, one whose certificate names another
-//! node. Both stay outside, and the cluster does not mind.
+//! Two intruders: one has a certificate of another authority, and the other's certificate names
+//! another node. Both are refused, and the cluster is not affected.
 
 use std::collections::BTreeMap;
 
 use crate::{
     Fault,
     certificates::{Certificates, seeds},
-    fleet::Mark,
+    fleet::{Journal, Mark},
     node::WEIGHTS,
-    notes::{Note, now, span},
+    notes::{Note, now, optional_span},
     report::Check,
-    story::{SOON, Story, is_member},
+    story::{SOON, Story, is_death, is_member},
 };
 
 const STRANGER: &str = "mallory";
@@ -34,164 +34,164 @@ impl Story {
     ) -> Result<(), Fault> {
         let config = certificates.make_stranger(STRANGER)?;
         let (member, port) = self.nodes[0].clone();
+
         let position = self.fleet.journal.mark();
         self.fleet.start(STRANGER, &config)?;
-        let started = |message: &Note| matches!(message, Note::Started { .. }).then_some(());
-        self.fleet
-            .until(SOON, |journal| journal.first(position, STRANGER, started))
-            .await;
+        let startup = self.fleet.until(SOON, |journal| {
+            journal.first(position, STRANGER, |message| match message {
+                Note::Started { .. } => Some(()),
+                _ => None,
+            })
+        });
+        startup.await;
+
         let started_at = now();
-        self.fleet
-            .command(STRANGER, &format!("join 127.0.0.1:{port}"))
-            .await;
-        let joined = self.fleet.until(SOON * 2, |journal| {
+        let command = format!("join 127.0.0.1:{port}");
+        self.fleet.command(STRANGER, &command).await;
+        let join = self.fleet.until(SOON * 2, |journal| {
             journal.first(position, STRANGER, |message| match message {
                 Note::Joined { answered } => Some(*answered),
                 _ => None,
             })
         });
-        let joined = joined.await;
-        let refused = self.new_refusals(earlier_refusals).await;
-        let by_member = self.log(position, &member);
-        let measured = joined
-            .map(|(at, _)| span(started_at, at))
-            .unwrap_or_default();
-        let seen = joined.is_some_and(|(_, answered)| answered == 0)
-            && !refused.is_empty()
-            && by_member.is_some();
+        let (finished_at, answered) = join.await.unzip();
+
+        let refusals = self.new_refusals(earlier_refusals).await;
+        let member_log = self.log(position, &member);
+        let stranger_log = self.log(position, STRANGER);
+
+        let passed = answered == Some(0) && !refusals.is_empty() && member_log.is_some();
         let text =
             format!("{STRANGER}, certified by another authority, dials {member} and is refused");
-        self.report.check(Check::Stranger, seen, &text, &measured);
-        self.report.quote(
-            STRANGER,
-            &self
-                .log(position, STRANGER)
-                .unwrap_or_else(|| "said nothing".into()),
-        );
-        self.report
-            .quote(&member, &by_member.unwrap_or_else(|| "said nothing".into()));
-        let counts: Vec<_> = refused
-            .iter()
-            .map(|(cause, count)| format!("{cause} × {count}"))
-            .collect();
-        if !counts.is_empty() {
-            self.report.quote(
-                "counters",
-                &format!("connections refused by the members: {}", counts.join(", ")),
-            );
+        let measured = optional_span(started_at, finished_at);
+        self.report.check(Check::Stranger, passed, &text, &measured);
+
+        for (node, log) in [(STRANGER, stranger_log), (member.as_str(), member_log)] {
+            let line = log.as_deref().unwrap_or("said nothing");
+            self.report.quote(node, line);
         }
+
+        if !refusals.is_empty() {
+            let counts: Vec<_> = refusals
+                .iter()
+                .map(|(cause, count)| format!("{cause} × {count}"))
+                .collect();
+            let text = format!("connections refused by the members: {}", counts.join(", "));
+            self.report.quote("counters", &text);
+        }
+
         self.fleet.kill(STRANGER)?;
         self.fleet.ended(STRANGER, SOON).await;
         Ok(())
     }
 
-    /// Takes a member's name with a certificate that names somebody else.
+    /// Starts a node under a member's name, with a certificate that names another node.
     async fn impostor(&mut self, certificates: &Certificates) -> Result<(), Fault> {
         let member = self.nodes[0].0.clone();
         let config = certificates.make_impostor(IMPOSTOR, &member, &seeds(&self.nodes))?;
+
         let position = self.fleet.journal.mark();
         let started_at = self.fleet.start(IMPOSTOR, &config)?;
-        let failed = self.fleet.until(SOON, |journal| {
+        let failure = self.fleet.until(SOON, |journal| {
             journal.first(position, IMPOSTOR, |message| match message {
                 Note::Failed { error } => Some(error.clone()),
                 _ => None,
             })
         });
-        let failed = failed.await;
-        let well = self.fleet.ended(IMPOSTOR, SOON).await;
-        let seen = !well
-            && failed
-                .as_ref()
-                .is_some_and(|(_, error)| error.contains("certificate names"));
-        let measured = failed
+        let (failed_at, error) = failure.await.unzip();
+        let exited_cleanly = self.fleet.ended(IMPOSTOR, SOON).await;
+
+        let is_name_mismatch = error
             .as_ref()
-            .map(|(at, _)| span(started_at, *at))
-            .unwrap_or_default();
+            .is_some_and(|error| error.contains("certificate names"));
+        let passed = !exited_cleanly && is_name_mismatch;
         let text = format!("{IMPOSTOR} calls itself {member}; its own library refuses to start");
-        self.report.check(Check::Impostor, seen, &text, &measured);
-        if let Some((_, error)) = failed {
+        let measured = optional_span(started_at, failed_at);
+        self.report.check(Check::Impostor, passed, &text, &measured);
+
+        if let Some(error) = error {
             self.report.quote(IMPOSTOR, &error);
         }
         Ok(())
     }
 
-    /// Nobody died of it, nobody came in, and news still spreads.
+    /// Checks that no live node was declared dead, no intruder joined, and broadcasts still arrive.
     async fn whole(&mut self) {
         self.report.act("The cluster afterwards");
-        let everyone = self.alive.clone();
-        let agreed = self
-            .fleet
-            .until(SOON, |journal| journal.agreed(&everyone))
-            .await;
+        let mut problems = Vec::new();
+
+        if self.wait_for_agreement(SOON).await.is_none() {
+            problems.push("the members do not agree on who is alive");
+        }
+
+        let members = self.alive.clone();
         let origin = self.nodes[0].0.clone();
-        let spread = self
-            .broadcast(&origin, &format!("{WEIGHTS} pool-a 100"), &everyone)
-            .await;
-        let equal = self.equal_records().await;
-        let victim = &self.nodes[self.nodes.len() - 1].0;
-        let is_death =
-            |message: &Note| matches!(message, Note::Member { kind, .. } if kind == "node-dead");
-        let journal = &self.fleet.journal;
-        let falsely = journal.since(self.back).any(|entry| is_death(&entry.note))
-            || journal
-                .all()
-                .any(|entry| is_death(&entry.note) && !is_member(&entry.note, "node-dead", victim));
-        let inside = self.fleet.journal.all().any(|entry| match &entry.note {
-            Note::Member { about, alive, .. } => {
-                let outside = |name: &str| name == STRANGER || name == IMPOSTOR;
-                entry.node != STRANGER && (outside(about) || alive.iter().any(|name| outside(name)))
-            }
-            _ => false,
-        });
-        let measured = spread
-            .as_ref()
-            .map(|(took, _)| span(0, *took))
-            .unwrap_or_default();
-        let wrong: Vec<_> = [
-            (agreed.is_none(), "the members do not agree on who is alive"),
-            (spread.is_none(), "a broadcast does not reach all"),
-            (equal.is_none(), "the members hold different records"),
-            (falsely, "a live node was reported dead"),
-            (inside, "an intruder was a member"),
-        ]
-        .into_iter()
-        .filter_map(|(wrong, words)| wrong.then_some(words))
-        .collect();
+        let record = format!("{WEIGHTS} pool-a 100");
+        let result = self.broadcast(&origin, &record, &members).await;
+        let elapsed = result.map(|(elapsed, _)| elapsed);
+        if elapsed.is_none() {
+            problems.push("a broadcast does not reach all");
+        }
+
+        if self.equal_records().await.is_none() {
+            problems.push("the members hold different records");
+        }
+        if self.has_false_death() {
+            problems.push("a live node was reported dead");
+        }
+        if has_admitted_intruder(&self.fleet.journal) {
+            problems.push("an intruder was a member");
+        }
+
+        let passed = problems.is_empty();
         let text = format!(
             "all {} agree, no intruder came in, and news still spreads",
-            everyone.len()
+            members.len()
         );
-        self.report
-            .check(Check::Whole, wrong.is_empty(), &text, &measured);
-        for words in wrong {
-            self.report.quote("why", words);
+        let measured = optional_span(0, elapsed);
+        self.report.check(Check::Whole, passed, &text, &measured);
+
+        for problem in problems {
+            self.report.quote("why", problem);
         }
     }
 
-    /// What a node logged of a refusal since the mark.
-    fn log(&self, position: Mark, node: &str) -> Option<String> {
-        let found = self
-            .fleet
-            .journal
-            .first(position, node, |message| match message {
-                Note::Log { text } if text.contains("refused") => Some(text.clone()),
-                _ => None,
-            });
-        found.map(|(_, text)| text)
+    /// Whether a live node was declared dead: any node after the restart, or at any time a node
+    /// other than the killed one.
+    fn has_false_death(&self) -> bool {
+        let journal = &self.fleet.journal;
+        if journal.since(self.back).any(|entry| is_death(&entry.note)) {
+            return true;
+        }
+
+        let (victim, _) = &self.nodes[self.nodes.len() - 1];
+        journal
+            .all()
+            .filter(|entry| is_death(&entry.note))
+            .any(|entry| !is_member(&entry.note, "node-dead", victim))
     }
 
-    /// How many connections the members have refused, by cause.
+    /// Returns the first line about a refusal that a node logged after `position`.
+    fn log(&self, position: Mark, node: &str) -> Option<String> {
+        let journal = &self.fleet.journal;
+        let (_, text) = journal.first(position, node, |message| match message {
+            Note::Log { text } if text.contains("refused") => Some(text.clone()),
+            _ => None,
+        })?;
+        Some(text)
+    }
+
+    /// Counts the connections that the members have refused, by cause.
     async fn refusals(&mut self) -> BTreeMap<String, u64> {
-        let (position, everyone) = (self.fleet.journal.mark(), self.alive.clone());
-        for name in &everyone {
+        let position = self.fleet.journal.mark();
+        for name in &self.alive {
             self.fleet.command(name, "refused").await;
         }
-        let counted = |message: &Note| matches!(message, Note::Counted { .. });
-        self.fleet
-            .until(SOON, |journal| {
-                journal.everywhere(position, &everyone, counted)
-            })
-            .await;
+
+        let is_reply = |message: &Note| matches!(message, Note::Counted { .. });
+        let all_reply = |journal: &Journal| journal.everywhere(position, &self.alive, is_reply);
+        self.fleet.until(SOON, all_reply).await;
+
         let mut totals = BTreeMap::new();
         for entry in self.fleet.journal.since(position) {
             if let Note::Counted { refused } = &entry.note {
@@ -200,11 +200,12 @@ impl Story {
                 }
             }
         }
+
         totals
     }
 
-    /// Those that came since `before`. Waits for the first: the stranger may hear of it before it
-    /// is counted.
+    /// Returns the refusals beyond `earlier_refusals`. It waits for the first, since the stranger
+    /// may learn of a refusal before the member has counted it.
     async fn new_refusals(
         &mut self,
         earlier_refusals: &BTreeMap<String, u64>,
@@ -212,18 +213,29 @@ impl Story {
         for _ in 0..20 {
             let mut refused = self.refusals().await;
             for (cause, count) in &mut refused {
-                *count -= earlier_refusals
-                    .get(cause)
-                    .copied()
-                    .unwrap_or(0)
-                    .min(*count);
+                let earlier_count = earlier_refusals.get(cause).copied().unwrap_or(0);
+                *count = count.saturating_sub(earlier_count);
             }
             refused.retain(|_, count| *count > 0);
+
             if !refused.is_empty() {
                 return refused;
             }
+
             tokio::time::sleep(SOON / 20).await;
         }
+
         BTreeMap::new()
     }
+}
+
+/// Whether any node, other than the stranger itself, has seen an intruder as a member.
+fn has_admitted_intruder(journal: &Journal) -> bool {
+    let is_intruder = |name: &String| name == STRANGER || name == IMPOSTOR;
+
+    let mut entries = journal.all().filter(|entry| entry.node != STRANGER);
+    entries.any(|entry| match &entry.note {
+        Note::Member { about, alive, .. } => is_intruder(about) || alive.iter().any(is_intruder),
+        _ => false,
+    })
 }

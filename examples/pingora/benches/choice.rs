@@ -2,7 +2,7 @@
 //! of the backends drained. Then compares `pick_by` with Pingora's ketama, in its time and in how
 //! evenly it spreads keys.
 //!
-//! The rounds of the three take turns, and the median counts.
+//! The three alternate from round to round, and the median counts.
 //! `cargo bench --manifest-path examples/pingora/Cargo.toml`
 
 use std::cell::Cell;
@@ -34,9 +34,11 @@ async fn main() -> Outcome {
         "| backends | threads | `pick` | ÷ Pingora | ÷ tower | `pick`, all busy | ÷ Pingora | ÷ tower |"
     );
     println!("|--:|--:|--:|--:|--:|--:|--:|--:|");
+
     for size in [3, 100, 10_000] {
         let (_cluster, pool) = pool(size, is_drained).await?;
         let pingora = pingora(size)?;
+
         // Threads share one balancer, as they share one pool. tower's own way, a `Buffer`, costs
         // more than a lock.
         let tower = Mutex::new(tower(size));
@@ -45,45 +47,46 @@ async fn main() -> Outcome {
             &|| black_box(pingora.select(b"", 256)).is_some(),
             &|| call(&tower),
         ];
+
         for threads in [1, 2] {
             let idle_cells = compare(&choices, threads);
             // An idle backend needs no second draw. The other two do the same work at any load.
             let open_requests: Vec<_> = (0..u32::from(size) * 4).map(|_| pool.pick()).collect();
-            println!(
-                "| {size} | {threads} | {idle_cells} | {} |",
-                compare(&choices, threads)
-            );
+            let busy_cells = compare(&choices, threads);
+            println!("| {size} | {threads} | {idle_cells} | {busy_cells} |");
             drop(open_requests);
         }
     }
+
     println!("\n| backends | threads | `pick_by` | ÷ ketama | spread | ketama's spread |");
     for size in [3, 100, 10_000] {
-        by_key(size).await?;
+        compare_by_key(size).await?;
     }
     Ok(())
 }
 
-/// No backend is drained here, which is ketama's best case.
-async fn by_key(size: u16) -> Outcome {
+/// Compares `pick_by` with ketama. No backend is drained here, which is ketama's best case.
+async fn compare_by_key(size: u16) -> Outcome {
     let (_cluster, pool) = pool(size, |_| false).await?;
     let ketama = LoadBalancer::<Consistent>::try_from_iter((0..size).map(address))?;
+
     let pool_spread = spread(size, |key| Some(pool.pick_by(key).ok()?.address().port()));
     let ketama_spread = spread(size, |key| {
         Some(ketama.select(key, 256)?.addr.as_inet()?.port())
     });
-    let choices: [Choice<'_>; 2] = [&|| black_box(pool.pick_by(next_key())).is_ok(), &|| {
-        black_box(ketama.select(&next_key(), 256)).is_some()
-    }];
+
+    let pool_choice = || black_box(pool.pick_by(next_key())).is_ok();
+    let ketama_choice = || black_box(ketama.select(&next_key(), 256)).is_some();
+    let choices: [Choice<'_>; 2] = [&pool_choice, &ketama_choice];
+
     for threads in [1, 2] {
-        println!(
-            "| {size} | {threads} | {} | {pool_spread:.1} % | {ketama_spread:.1} % |",
-            compare(&choices, threads)
-        );
+        let cells = compare(&choices, threads);
+        println!("| {size} | {threads} | {cells} | {pool_spread:.1} % | {ketama_spread:.1} % |");
     }
     Ok(())
 }
 
-/// Keys that no earlier round has brought into the cache.
+/// Returns a key that no earlier round has brought into the cache.
 fn next_key() -> [u8; 16] {
     thread_local!(static LAST: Cell<u128> = Cell::new(RandomState::new().hash_one(0).into()));
     LAST.replace(LAST.get() + 1).to_le_bytes()
@@ -92,12 +95,13 @@ fn next_key() -> [u8; 16] {
 /// The standard deviation of the backends' numbers of keys, in percent of their mean.
 fn spread(size: u16, port_of: impl Fn(&[u8]) -> Option<u16>) -> f64 {
     const KEYS: u32 = 10_000_000;
+
     let mut counts = HashMap::<_, f64>::new();
     for user in 0..KEYS {
-        *counts
-            .entry(port_of(format!("user-{user}").as_bytes()))
-            .or_default() += 1.0;
+        let port = port_of(format!("user-{user}").as_bytes());
+        *counts.entry(port).or_default() += 1.0;
     }
+
     let mean = f64::from(KEYS) / f64::from(size);
     let squares: f64 = counts.values().map(|count| (count - mean).powi(2)).sum();
     (squares / f64::from(size)).sqrt() / mean * 100.0
@@ -116,60 +120,65 @@ async fn pool(size: u16, is_drained: fn(u16) -> bool) -> Outcome<(Cluster, Pool)
     config.enabled = true;
     config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
     config.bind_port = 0;
-    config.identity = Some(Authority::generate("bench")?.issue(&NodeId::new("lb-1")?)?);
+    let authority = Authority::generate("bench")?;
+    config.identity = Some(authority.issue(&NodeId::new("lb-1")?)?);
+
     let cluster = Cluster::new(config)?;
     let fleet = Fleet::attach(&cluster)?;
     let pool = fleet.pool("web");
     cluster.start().await?;
     pool.wait_ready(std::time::Duration::from_secs(60)).await?;
+
     for number in 0..size {
         let mut entry = Backend::at(address(number));
         entry.pool = Some("web".into());
         fleet.backends().set(format!("web-{number}"), entry)?;
     }
+
     for number in (0..size).filter(|number| is_drained(*number)) {
-        fleet
-            .drains()
-            .start(format!("web-{number}"), Drain::default())?;
+        let name = format!("web-{number}");
+        fleet.drains().start(name, Drain::default())?;
     }
+
     Ok((cluster, pool))
 }
 
 fn pingora(size: u16) -> Outcome<LoadBalancer<RoundRobin>> {
     let balancer = LoadBalancer::try_from_iter((0..size).map(address))?;
     for number in (0..size).filter(|number| is_drained(*number)) {
-        balancer
-            .backends()
-            .set_enable(&pingora::lb::Backend::new(&address(number))?, false);
+        let backend = pingora::lb::Backend::new(&address(number))?;
+        balancer.backends().set_enable(&backend, false);
     }
     Ok(balancer)
 }
 
-/// tower knows no drained backend, so it has only the ready ones.
+/// Builds tower's balancer. It has no notion of a drained backend, so it gets only the ready ones.
 fn tower(size: u16) -> impl Service<()> + Send {
     let backend = |number: u16| service_fn(move |()| ready(Ok::<_, Infallible>(number)));
-    let ready: Vec<_> = (0..size)
+    let ready_backends: Vec<_> = (0..size)
         .filter(|number| !is_drained(*number))
         .map(backend)
         .collect();
-    Balance::new(PendingRequestsDiscover::new(
-        ServiceList::new(ready),
-        CompleteOnResponse::default(),
-    ))
+
+    let services = ServiceList::new(ready_backends);
+    let discover = PendingRequestsDiscover::new(services, CompleteOnResponse::default());
+    Balance::new(discover)
 }
 
 /// Lets tower choose a backend, and ends the request.
 fn call(balance: &Mutex<impl Service<()>>) -> bool {
     let mut context = Context::from_waker(Waker::noop());
     let mut balance = balance.lock().expect("no holder panics");
+
     // The backend of the last call may become ready only at a second poll.
     while balance.poll_ready(&mut context).is_pending() {}
     let response = pin!(balance.call(()));
     drop(balance);
+
     black_box(response.poll(&mut context)).is_ready()
 }
 
-/// The time of the first choice, and its ratios to the others, as cells of a table.
+/// Formats the time of the first choice, and its ratios to the others, as cells of a table.
 fn compare(choices: &[Choice<'_>], threads: usize) -> String {
     let mut times = vec![Vec::new(); choices.len()];
     for _ in 0..ROUNDS {
@@ -177,9 +186,11 @@ fn compare(choices: &[Choice<'_>], threads: usize) -> String {
             times.push(time(*choice, threads));
         }
     }
+
     for times in &mut times {
         times.sort_by(f64::total_cmp);
     }
+
     let first_median = times[0][ROUNDS / 2];
     let ratios: Vec<_> = times[1..]
         .iter()
@@ -188,17 +199,11 @@ fn compare(choices: &[Choice<'_>], threads: usize) -> String {
     format!("{first_median:.0} ns | {}", ratios.join(" | "))
 }
 
-/// The nanoseconds of one choice, on the slowest of the threads.
+/// Measures the nanoseconds of one choice, on the slowest of the threads.
 fn time(choose: Choice<'_>, threads: usize) -> f64 {
     let start = Barrier::new(threads);
-    let round = || {
-        start.wait();
-        let started_at = Instant::now();
-        for _ in 0..CHOICES {
-            assert!(choose(), "a backend takes requests");
-        }
-        started_at.elapsed().as_secs_f64() * 1e9 / f64::from(CHOICES)
-    };
+    let round = || time_round(choose, &start);
+
     thread::scope(|scope| {
         let rounds: Vec<_> = (0..threads).map(|_| scope.spawn(round)).collect();
         rounds
@@ -206,4 +211,14 @@ fn time(choose: Choice<'_>, threads: usize) -> f64 {
             .map(|round| round.join().expect("no choice panics"))
             .fold(0.0, f64::max)
     })
+}
+
+fn time_round(choose: Choice<'_>, start: &Barrier) -> f64 {
+    start.wait();
+
+    let started_at = Instant::now();
+    for _ in 0..CHOICES {
+        assert!(choose(), "a backend takes requests");
+    }
+    started_at.elapsed().as_secs_f64() * 1e9 / f64::from(CHOICES)
 }

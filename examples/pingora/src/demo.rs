@@ -1,4 +1,4 @@
-//! The demo: processes that are killed, drained and replaced, and visitors who should not notice.
+//! The demo: processes that are killed, drained and replaced, and visitors that should not notice.
 
 use std::{fs, mem::take, process::Command, sync::Mutex, time::Instant};
 
@@ -24,6 +24,7 @@ impl ServeHttp for Site {
             _ = fs::write("downloading", "");
             sleep(SECOND).await;
         }
+
         let answer = http::Response::builder()
             .header("Server", &self.0)
             .header("Content-Length", 0);
@@ -35,72 +36,95 @@ pub fn site(name: &str, address: &str) -> Outcome {
     let mut server = proxy::server(&["-d"])?;
     let mut site = Service::new(name.into(), Site(name.into()));
     site.add_tcp(address);
+
     server
         .add_service(site)
         .add_dependency(server.bootstrap_as_a_service());
     server.run_forever()
 }
 
+/// The outcome of one request of a visitor.
 struct Visit {
-    is_repeated: bool, // retried at the other balancer
+    /// The request was retried at the other balancer.
+    is_repeated: bool,
     has_failed: bool,
-    lost: Option<String>, // the backend that had the session, if another one has answered
+    /// The backend that had the session, if it did not answer this request.
+    lost_backend: Option<String>,
 }
+
 static VISITS: Mutex<Vec<Visit>> = Mutex::new(Vec::new());
 
-/// A browser: its connections and its cookie.
-struct Visitor(Connector, String);
+/// A browser, with its connections and its cookie.
+struct Visitor {
+    connector: Connector,
+    cookie: String,
+}
 
 impl Visitor {
+    fn new(cookie: &str) -> Self {
+        let options = ConnectorOptions {
+            ca_file: Some("operator/site.pem".into()),
+            ..ConnectorOptions::new(8)
+        };
+
+        Self {
+            connector: Connector::new(Some(options)),
+            cookie: cookie.into(),
+        }
+    }
+
     /// Requests a page over HTTP/2 and returns the name of the backend.
-    async fn ask(&mut self, balancer: &str, path: &str) -> Outcome<String> {
+    async fn get(&mut self, balancer: &str, path: &str) -> Outcome<String> {
         let mut peer = HttpPeer::new(balancer, true, "localhost".into());
         peer.options.alpn = ALPN::H2;
         let mut request = RequestHeader::build("GET", path.as_bytes(), None)?;
         request.insert_header("Host", "localhost")?;
-        request.insert_header("Cookie", &self.1)?;
-        let (mut session, _) = self.0.get_http_session(&peer).await?;
+        request.insert_header("Cookie", &self.cookie)?;
+
+        let (mut session, _) = self.connector.get_http_session(&peer).await?;
         session.write_request_header(Box::new(request)).await?;
         session.finish_request_body().await?;
+
         session.read_response_header().await?;
-        let answer = session.response_header().cloned().ok_or("no answer")?;
+        let response = session.response_header().cloned().ok_or("no answer")?;
         while session.read_response_body().await?.is_some() {}
-        self.0.release_http_session(session, &peer, None).await;
-        if let Some(cookie) = answer.headers.get("Set-Cookie") {
-            self.1 = cookie
-                .to_str()?
-                .split(';')
-                .next()
-                .unwrap_or_default()
-                .into();
+        self.connector
+            .release_http_session(session, &peer, None)
+            .await;
+
+        if let Some(header) = response.headers.get("Set-Cookie") {
+            let cookie = header.to_str()?.split(';').next().unwrap_or_default();
+            self.cookie = cookie.into();
         }
-        let name = answer
-            .headers
-            .get("Server")
-            .filter(|_| answer.status == 200);
-        Ok(name
-            .ok_or_else(|| format!("status {}", answer.status))?
-            .to_str()?
-            .into())
+
+        match response.headers.get("Server") {
+            Some(name) if response.status == 200 => Ok(name.to_str()?.into()),
+            _ => Err(format!("status {}", response.status).into()),
+        }
     }
 
-    async fn visit(mut self, balancers: [String; 2], mut at: usize) {
-        let mut home = None;
+    /// Requests pages indefinitely. A failed request is retried at the other balancer.
+    async fn visit(mut self, balancers: [String; 2], mut index: usize) {
+        let mut session_backend = None;
+
         loop {
-            let mut answer = self.ask(&balancers[at], "/").await;
-            let is_repeated = answer.is_err();
+            let mut result = self.get(&balancers[index], "/").await;
+            let is_repeated = result.is_err();
             if is_repeated {
-                at = 1 - at;
-                answer = self.ask(&balancers[at], "/").await;
+                index = 1 - index;
+                result = self.get(&balancers[index], "/").await;
             }
-            let (name, has_failed) = (answer.as_ref().ok(), answer.is_err());
-            let lost = home.take_if(|home| name != Some(home));
-            VISITS.lock().expect("no holder panics").push(Visit {
+
+            let backend = result.as_ref().ok();
+            let lost_backend = session_backend.take_if(|previous| backend != Some(previous));
+            let visit = Visit {
                 is_repeated,
-                has_failed,
-                lost,
-            });
-            home = answer.ok();
+                has_failed: result.is_err(),
+                lost_backend,
+            };
+            VISITS.lock().expect("no holder panics").push(visit);
+
+            session_backend = result.ok();
             sleep(SECOND / 100).await;
         }
     }
@@ -115,14 +139,15 @@ impl Process {
             .args(arguments)
             .current_dir(name)
             .status()?;
+
         // No exit code: a fast daemon's ready signal can kill its parent before that has a handler.
         let is_ready = status.code().is_none_or(|code| code == 0);
-        is_ready
-            .then_some(())
-            .ok_or_else(|| format!("{name} does not start: {status}"))?;
-        Ok(Self(Pid::from_raw(
-            fs::read_to_string(format!("{name}/pid"))?.trim().parse()?,
-        )))
+        if !is_ready {
+            return Err(format!("{name} does not start: {status}").into());
+        }
+
+        let pid = fs::read_to_string(format!("{name}/pid"))?;
+        Ok(Self(Pid::from_raw(pid.trim().parse()?)))
     }
 }
 
@@ -132,190 +157,206 @@ impl Drop for Process {
     }
 }
 
-/// Prints an event and its effect. Only visitors of the balancer or backend that is `gone` may
+/// Prints an event and its effect. Only visitors of the balancer or backend named `removed` may
 /// notice anything.
-async fn show(what: &str, gone: &str) -> Outcome {
+async fn report(event: &str, removed: &str) -> Outcome {
     sleep(SECOND).await;
     let visits = take(&mut *VISITS.lock().expect("no holder panics"));
-    let count = |is_so: fn(&&Visit) -> bool| visits.iter().filter(is_so).count();
-    let (repeated, failed) = (
-        count(|visit| visit.is_repeated),
-        count(|visit| visit.has_failed),
-    );
-    let lost: Vec<_> = visits
+
+    let repeated = visits.iter().filter(|visit| visit.is_repeated).count();
+    let failed = visits.iter().filter(|visit| visit.has_failed).count();
+    let lost_backends: Vec<_> = visits
         .iter()
-        .filter_map(|visit| visit.lost.as_ref())
+        .filter_map(|visit| visit.lost_backend.as_ref())
         .collect();
     println!(
-        "{what}\n    {} requests, {repeated} sent again, {failed} failed",
+        "{event}\n    {} requests, {repeated} sent again, {failed} failed",
         visits.len()
     );
-    println!("    {} of 20 sessions lost", lost.len());
-    let is_well = !visits.is_empty() && failed == 0 && (repeated == 0 || gone.starts_with("lb"));
-    (is_well && lost.iter().all(|name| *name == gone))
-        .then_some(())
-        .ok_or("visitors notice too much".into())
+    println!("    {} of 20 sessions lost", lost_backends.len());
+
+    let all_were_served = !visits.is_empty() && failed == 0;
+    let repeats_are_expected = repeated == 0 || removed.starts_with("lb");
+    let losses_are_expected = lost_backends.iter().all(|name| *name == removed);
+    if all_were_served && repeats_are_expected && losses_are_expected {
+        Ok(())
+    } else {
+        Err("visitors notice too much".into())
+    }
 }
 
 /// Runs the demo, and kills its processes however it ends.
 pub async fn run() -> Outcome {
-    let home = std::env::current_exe()?.with_file_name("demo"); // the logs stay there
-    _ = fs::remove_dir_all(&home);
-    fs::create_dir(&home)?;
-    std::env::set_current_dir(&home)?;
-    let mut ended = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    let dir = std::env::current_exe()?.with_file_name("demo"); // the logs stay there
+    _ = fs::remove_dir_all(&dir);
+    fs::create_dir(&dir)?;
+    std::env::set_current_dir(&dir)?;
+
+    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     tokio::select! {
-        outcome = play() => outcome,
+        outcome = run_scenario() => outcome,
         _ = tokio::signal::ctrl_c() => Err("interrupted".into()),
-        _ = ended.recv() => Err("terminated".into()),
+        _ = terminate.recv() => Err("terminated".into()),
     }
 }
 
-async fn play() -> Outcome {
-    let authority = Authority::generate("demo")?;
-    let https = rcgen::generate_simple_self_signed(["localhost".into()])?;
-    let settle = |name: &str, seeds: &[String]| -> Outcome<Config> {
-        authority.issue(&NodeId::new(name)?)?.write_to(name)?;
-        let home = fs::canonicalize(name)?;
-        let files =
-            "pid_file: pid\nerror_log: log\nupgrade_sock: pingora.upgrade\ngrace_period_seconds: 2";
-        let daemon = format!("daemon_wait_for_ready: true\nworking_directory: {home:?}");
-        fs::write(
-            home.join("pingora.yaml"),
-            format!("version: 1\n{daemon}\n{files}\n"),
-        )?;
-        fs::write(format!("{name}/site.pem"), https.cert.pem())?;
-        fs::write(
-            format!("{name}/site.key"),
-            https.signing_key.serialize_pem(),
-        )?;
-        let files = "ca = 'ca.pem', cert = 'cert.pem', key = 'key.pem'";
-        let node =
-            format!("enabled = true, bind-address = '127.0.0.1', bind-port = 0, seeds = {seeds:?}");
-        fs::write(
-            format!("{name}/cluster.toml"),
-            format!("cluster = {{ {node}, tls = {{ {files} }} }}"),
-        )?;
-        Ok(Config::load(format!("{name}/cluster.toml"))?)
-    };
-    let address = || -> Outcome<String> {
-        // Never listens, but keeps the port reserved.
-        let socket = Box::leak(Box::new(TcpSocket::new_v4()?));
-        socket
-            .set_reuseaddr(true)
-            .and_then(|()| socket.bind(([127, 0, 0, 1], 0).into()))?;
-        Ok(socket.local_addr()?.to_string())
-    };
+async fn run_scenario() -> Outcome {
+    let credentials = Credentials::generate()?;
 
     // This process is a node, too: it sees what the balancers see, and gives an operator's orders.
-    let cluster = Cluster::new(settle("operator", &[])?)?;
+    let cluster = Cluster::new(credentials.prepare_dir("operator", &[])?)?;
     let fleet = Fleet::attach(&cluster)?;
-    let seeds = [cluster
-        .start()
-        .await?
-        .ok_or("it is enabled")?
-        .address
-        .to_string()];
+    let started = cluster.start().await?.ok_or("it is enabled")?;
+    let seeds = [started.address.to_string()];
+
     let mut sites = Vec::new();
     for name in ["web-1", "web-2", "web-3"] {
-        let address = address()?;
-        settle(name, &[])?;
-        sites.push(Process::start(name, &["site", name, &address])?);
-        fleet.backends().set(name, in_pool(address))?;
+        sites.push(add_site(&credentials, &fleet, name)?);
     }
-    settle("lb-1", &seeds)?;
-    settle("lb-2", &seeds)?;
-    let balancers = [address()?, address()?];
-    let start =
-        |name, at: usize, option| Process::start(name, &["serve", &balancers[at], "-d", option]);
-    let (lb_1, lb_2) = (start("lb-1", 0, "")?, start("lb-2", 1, "")?);
-    let trust = ConnectorOptions {
-        ca_file: Some("operator/site.pem".into()),
-        ..ConnectorOptions::new(8)
-    };
-    let visitor = |cookie: &str| Visitor(Connector::new(Some(trust.clone())), cookie.into());
-    // A daemon may report that it is ready just before it listens.
-    let begun = Instant::now();
-    for balancer in &balancers {
-        while visitor("").ask(balancer, "/").await.is_err() && begun.elapsed() < 30 * SECOND {
-            sleep(SECOND / 100).await;
-        }
-    }
+
+    credentials.prepare_dir("lb-1", &seeds)?;
+    credentials.prepare_dir("lb-2", &seeds)?;
+    let balancers = [reserve_address()?, reserve_address()?];
+    let lb_1 = start_balancer("lb-1", &balancers[0], "")?;
+    let lb_2 = start_balancer("lb-2", &balancers[1], "")?;
+    wait_until_listening(&balancers).await;
+
     let mut visitors = JoinSet::new();
     for number in 0..20 {
-        visitors.spawn(visitor("").visit(balancers.clone(), number % 2));
+        visitors.spawn(Visitor::new("").visit(balancers.clone(), number % 2));
     }
-    show(
-        "2 balancers and 3 backends serve 20 visitors, by TLS and HTTP/2.",
-        "",
-    )
-    .await?;
+    let event = "2 balancers and 3 backends serve 20 visitors, by TLS and HTTP/2.";
+    report(event, "").await?;
 
     drop(lb_1);
-    show(
-        "lb-1 is killed: lb-2 sends its visitors to the backends that know them.",
-        "lb-1",
-    )
-    .await?;
-    let _lb_1 = start("lb-1", 0, "")?;
+    let event = "lb-1 is killed: lb-2 sends its visitors to the backends that know them.";
+    report(event, "lb-1").await?;
+    let _lb_1 = start_balancer("lb-1", &balancers[0], "")?;
 
-    let begun = Instant::now();
+    let started_at = Instant::now();
     drop(sites.remove(0));
-    while fleet.view("web-1").state == BackendState::Ready && begun.elapsed() < 30 * SECOND {
+    while fleet.view("web-1").state == BackendState::Ready && started_at.elapsed() < 30 * SECOND {
         sleep(SECOND / 1_000).await;
     }
-    let took = begun.elapsed().as_millis();
-    show(
-        &format!("web-1 is killed: {took} ms later no balancer sends it anything."),
-        "web-1",
-    )
-    .await?;
+    let elapsed = started_at.elapsed().as_millis();
+    let event = format!("web-1 is killed: {elapsed} ms later no balancer sends it anything.");
+    report(&event, "web-1").await?;
 
-    hang_up((0..8).map(|_| visitor("backend=web-3")), &balancers[0]).await?;
-    show(
-        "8 clients hang up on a download: that does not count against the backend.",
-        "",
-    )
-    .await?;
+    let downloaders = (0..8).map(|_| Visitor::new("backend=web-3"));
+    hang_up(downloaders, &balancers[0]).await?;
+    let event = "8 clients hang up on a download: that does not count against the backend.";
+    report(event, "").await?;
 
-    let (mut download, balancer) = (visitor("backend=web-2"), balancers[1].clone());
-    let download = tokio::spawn(async move { download.ask(&balancer, "/download").await });
+    let mut downloader = Visitor::new("backend=web-2");
+    let balancer = balancers[1].clone();
+    let download = tokio::spawn(async move { downloader.get(&balancer, "/download").await });
     while !fs::exists("web-2/downloading")? && !download.is_finished() {
         sleep(SECOND / 100).await;
     }
-    let begun = Instant::now();
-    fleet
-        .drains()
-        .start("web-2", Drain::new("demo", "operator", "kernel update"))?;
+
+    let started_at = Instant::now();
+    let drain = Drain::new("demo", "operator", "kernel update");
+    fleet.drains().start("web-2", drain)?;
     fleet.drains().wait_drained("web-2", 30 * SECOND).await?;
-    let took = begun.elapsed().as_millis();
+    let elapsed = started_at.elapsed().as_millis();
+
     drop(sites.remove(0));
     assert_eq!(download.await??, "web-2");
-    show(
-        &format!("web-2 is drained: {took} ms later its last download ends."),
-        "web-2",
-    )
-    .await?;
+    let event = format!("web-2 is drained: {elapsed} ms later its last download ends.");
+    report(&event, "web-2").await?;
 
-    let web_4 = address()?;
-    settle("web-4", &[])?;
-    sites.push(Process::start("web-4", &["site", "web-4", &web_4])?);
-    fleet.backends().set("web-4", in_pool(web_4))?;
+    sites.push(add_site(&credentials, &fleet, "web-4")?);
     sleep(SECOND).await;
     fleet.backends().remove("web-3")?;
-    show("web-4 is added, and web-3 is removed.", "web-3").await?;
+    report("web-4 is added, and web-3 is removed.", "web-3").await?;
 
-    let _new = start("lb-2", 1, "-u")?;
+    let _new_lb_2 = start_balancer("lb-2", &balancers[1], "-u")?;
     kill(lb_2.0, Signal::SIGQUIT)?;
     sleep(8 * SECOND).await; // the old process goes on for 5 s, and then for its grace period
-    show(
-        "lb-2 is replaced: a new process has its sockets, and its place in the cluster.",
-        "lb-2",
-    )
-    .await?;
+    let event = "lb-2 is replaced: a new process has its sockets, and its place in the cluster.";
+    report(event, "lb-2").await?;
 
     visitors.shutdown().await;
-    show_limit(&cluster, visitor(""), &balancers).await
+    show_limit(&cluster, Visitor::new(""), &balancers).await
+}
+
+/// The cluster's authority, and the certificate and key that the balancers present to visitors.
+struct Credentials {
+    authority: Authority,
+    site_cert: String,
+    site_key: String,
+}
+
+impl Credentials {
+    fn generate() -> Outcome<Self> {
+        let authority = Authority::generate("demo")?;
+        let https = rcgen::generate_simple_self_signed(["localhost".into()])?;
+
+        Ok(Self {
+            authority,
+            site_cert: https.cert.pem(),
+            site_key: https.signing_key.serialize_pem(),
+        })
+    }
+
+    /// Writes the directory of one process, and returns the configuration of its node.
+    fn prepare_dir(&self, name: &str, seeds: &[String]) -> Outcome<Config> {
+        self.authority.issue(&NodeId::new(name)?)?.write_to(name)?;
+
+        let dir = fs::canonicalize(name)?;
+        let files =
+            "pid_file: pid\nerror_log: log\nupgrade_sock: pingora.upgrade\ngrace_period_seconds: 2";
+        let daemon = format!("daemon_wait_for_ready: true\nworking_directory: {dir:?}");
+        let yaml = format!("version: 1\n{daemon}\n{files}\n");
+        fs::write(dir.join("pingora.yaml"), yaml)?;
+
+        fs::write(format!("{name}/site.pem"), &self.site_cert)?;
+        fs::write(format!("{name}/site.key"), &self.site_key)?;
+
+        let files = "ca = 'ca.pem', cert = 'cert.pem', key = 'key.pem'";
+        let node =
+            format!("enabled = true, bind-address = '127.0.0.1', bind-port = 0, seeds = {seeds:?}");
+        let toml = format!("cluster = {{ {node}, tls = {{ {files} }} }}");
+        fs::write(format!("{name}/cluster.toml"), toml)?;
+
+        Ok(Config::load(format!("{name}/cluster.toml"))?)
+    }
+}
+
+/// Starts a backend, and lists it in the pool.
+fn add_site(credentials: &Credentials, fleet: &Fleet, name: &str) -> Outcome<Process> {
+    let address = reserve_address()?;
+    credentials.prepare_dir(name, &[])?;
+
+    let process = Process::start(name, &["site", name, &address])?;
+    fleet.backends().set(name, in_pool(address))?;
+    Ok(process)
+}
+
+fn reserve_address() -> Outcome<String> {
+    // The socket never listens, but keeps the port reserved.
+    let socket = Box::leak(Box::new(TcpSocket::new_v4()?));
+    socket.set_reuseaddr(true)?;
+    socket.bind(([127, 0, 0, 1], 0).into())?;
+    Ok(socket.local_addr()?.to_string())
+}
+
+fn start_balancer(name: &str, address: &str, option: &str) -> Outcome<Process> {
+    Process::start(name, &["serve", address, "-d", option])
+}
+
+/// Waits until both balancers answer. A daemon may report that it is ready just before it listens.
+async fn wait_until_listening(balancers: &[String; 2]) {
+    let started_at = Instant::now();
+    for balancer in balancers {
+        loop {
+            let has_answered = Visitor::new("").get(balancer, "/").await.is_ok();
+            if has_answered || started_at.elapsed() >= 30 * SECOND {
+                break;
+            }
+            sleep(SECOND / 100).await;
+        }
+    }
 }
 
 fn in_pool(address: String) -> Backend {
@@ -324,33 +365,40 @@ fn in_pool(address: String) -> Backend {
     entry
 }
 
-/// Begins downloads, and closes their connections once web-3 works on one.
+/// Starts downloads, and closes their connections once web-3 works on one.
 async fn hang_up(visitors: impl Iterator<Item = Visitor>, balancer: &str) -> Outcome {
     let mut downloads = JoinSet::new();
     for mut visitor in visitors {
         let balancer = balancer.to_owned();
-        downloads.spawn(async move { visitor.ask(&balancer, "/download").await });
+        downloads.spawn(async move { visitor.get(&balancer, "/download").await });
     }
+
     while !fs::exists("web-3/downloading")? && downloads.try_join_next().is_none() {
         sleep(SECOND / 100).await;
     }
+
     downloads.shutdown().await;
     Ok(())
 }
 
 /// Sets a limit for each client, and has one visitor exceed it over both balancers.
 async fn show_limit(cluster: &Cluster, mut visitor: Visitor, balancers: &[String; 2]) -> Outcome {
-    LimitRules::attach(cluster)?.set("per-client", LimitRule::new("*", Rate::per_hour(20)))?;
+    let rule = LimitRule::new("*", Rate::per_hour(20));
+    LimitRules::attach(cluster)?.set("per-client", rule)?;
     sleep(SECOND).await;
+
     let mut served = 0;
     for request in 0..60 {
-        served += u32::from(visitor.ask(&balancers[request % 2], "/").await.is_ok());
+        let result = visitor.get(&balancers[request % 2], "/").await;
+        served += u32::from(result.is_ok());
     }
+
     println!(
         "Each client is limited to 20 an hour: {served} of 60 requests to both balancers are served."
     );
-    (18..=20)
-        .contains(&served)
-        .then_some(())
-        .ok_or("the balancers do not share the limit".into())
+    if (18..=20).contains(&served) {
+        Ok(())
+    } else {
+        Err("the balancers do not share the limit".into())
+    }
 }

@@ -13,7 +13,7 @@ use pingora::{listeners::tls::TlsSettings, prelude::*, server::ShutdownWatch};
 
 use crate::tunnels::{Drainable, end_at_drain};
 
-/// The most backends that one request tries.
+/// The maximum number of backends that one request tries.
 const ATTEMPTS_MAX: usize = 3;
 
 struct Proxy {
@@ -22,11 +22,12 @@ struct Proxy {
     limits: limits::Limits,
 }
 
-/// A request's current backend, whose drain waits for it, and the backends that have failed it.
-/// Pingora drops it after the last byte.
+/// The state of one request. Pingora drops it after the last byte.
 #[derive(Default)]
 struct Ctx {
+    /// The current backend, whose drain waits for this request.
     at: Option<Picked>,
+    /// The names of the backends that have failed this request.
     tried: Vec<String>,
     /// A backend may have processed the request already.
     may_have_arrived: bool,
@@ -34,11 +35,12 @@ struct Ctx {
 
 impl Ctx {
     /// Reports the end of a failed attempt. Returns whether another may follow.
-    fn give_up(&mut self, report: fn(&Picked)) -> bool {
+    fn end_attempt(&mut self, report: fn(&Picked)) -> bool {
         if let Some(picked) = self.at.take() {
             report(&picked);
             self.tried.push(picked.name().into());
         }
+
         self.tried.len() < ATTEMPTS_MAX
     }
 }
@@ -53,40 +55,48 @@ impl ProxyHttp for Proxy {
 
     async fn request_filter(&self, session: &mut Session, _: &mut Ctx) -> Result<bool> {
         let Self { rules, limits, .. } = self;
-        let client = session
-            .client_addr()
-            .and_then(|at| at.as_inet())
-            .map(|at| limits::client_key(at.ip()));
-        let Some(key) = client.map(|ip| format!("edge/remote_address={ip}")) else {
+        let Some(client) = session.client_addr().and_then(|address| address.as_inet()) else {
             return Ok(false);
         };
+        let key = format!("edge/remote_address={}", limits::client_key(client.ip()));
         let rules = rules.applying(&key);
+
+        // Rules in a dry run are charged separately, so that they cannot deny the request.
         for dry_run in [false, true] {
-            let rules = rules
+            let charges: Vec<_> = rules
                 .iter()
-                .filter(|(_, rule)| rule.dry_run == dry_run && !rule.is_unlimited());
-            let charges: Vec<_> = rules.map(|(name, rule)| rule.charge(name, &key)).collect();
+                .filter(|(_, rule)| rule.dry_run == dry_run && !rule.is_unlimited())
+                .map(|(name, rule)| rule.charge(name, &key))
+                .collect();
+
             for decision in limits.check_all(&charges, limits.usual_wait()).await {
-                if let (limits::Decision::Denied { retry_after }, false) = (decision, dry_run) {
-                    return refuse(session, retry_after).await.map(|()| true);
+                if !dry_run && let limits::Decision::Denied { retry_after } = decision {
+                    refuse(session, retry_after).await?;
+                    return Ok(true);
                 }
             }
         }
+
         Ok(false)
     }
 
     async fn upstream_peer(&self, session: &mut Session, ctx: &mut Ctx) -> Result<Box<HttpPeer>> {
-        let is_new = |name: &str| ctx.tried.iter().all(|tried| tried != name);
-        let home = home(session).filter(|home| is_new(home));
-        let sticky = home.and_then(|home| self.pool.pick_where(|name, _| name == home).ok());
-        let picked = sticky.map_or_else(|| self.pool.pick_where(|name, _| is_new(name)), Ok);
-        let picked = ctx
-            .at
-            .insert(picked.or_err(HTTPStatus(503), "no backend is ready")?);
+        let is_untried = |name: &str| ctx.tried.iter().all(|tried| tried != name);
+
+        // The backend that has the client's session comes first.
+        let sticky_name = home(session).filter(|name| is_untried(name));
+        let sticky_pick =
+            sticky_name.and_then(|sticky| self.pool.pick_where(|name, _| name == sticky).ok());
+        let picked = match sticky_pick {
+            Some(picked) => Ok(picked),
+            None => self.pool.pick_where(|name, _| is_untried(name)),
+        };
+        let picked = picked.or_err(HTTPStatus(503), "no backend is ready")?;
+        let picked = ctx.at.insert(picked);
+
         let mut peer = HttpPeer::new(picked.address(), false, String::new());
         peer.options.connection_timeout = Some(Duration::from_secs(1));
-        // Without these, a backend that hangs would never fail a request, and so never be set
-        // aside.
+        // Without these, a backend that hangs would never fail a request, and so never be ejected.
         peer.options.read_timeout = Some(Duration::from_secs(60));
         peer.options.write_timeout = Some(Duration::from_secs(60));
         peer.options.idle_timeout = Some(Duration::from_secs(4)); // shorter than a backend's own
@@ -100,16 +110,18 @@ impl ProxyHttp for Proxy {
         ctx: &mut Ctx,
         mut error: BError,
     ) -> BError {
-        // Other errors are this host's own, such as a lack of file descriptors.
+        // Other errors are this host's own, such as exhausted file descriptors.
         let is_unreachable = matches!(
             error.etype,
             ConnectRefused | ConnectNoRoute | ConnectTimedout
         );
-        error.set_retry(ctx.give_up(if is_unreachable {
-            Picked::unreachable
+        let may_retry = if is_unreachable {
+            ctx.end_attempt(Picked::unreachable)
         } else {
-            Picked::erred
-        }));
+            ctx.end_attempt(Picked::erred)
+        };
+
+        error.set_retry(may_retry);
         error
     }
 
@@ -123,14 +135,20 @@ impl ProxyHttp for Proxy {
     ) -> BError {
         let has_started = session.response_written().is_some() || session.retry_buffer_truncated();
         let is_upstream = error.esource == ErrorSource::Upstream;
-        // Only once, so that a request that kills its backend does not go on to all.
-        let is_safe = !has_started
-            && is_upstream
-            && session.req_header().method.is_idempotent()
-            && !ctx.may_have_arrived;
+        let is_idempotent = session.req_header().method.is_idempotent();
+
+        // A request is repeated only once, so that one that kills its backend does not go on to
+        // all.
+        let is_safe = !has_started && is_upstream && is_idempotent && !ctx.may_have_arrived;
         ctx.may_have_arrived = true;
-        // A visitor who hangs up says nothing against the backend.
-        let may_retry = ctx.give_up(if is_upstream { Picked::erred } else { |_| {} });
+
+        // A client that disconnects does not count against the backend.
+        let may_retry = if is_upstream {
+            ctx.end_attempt(Picked::erred)
+        } else {
+            ctx.end_attempt(|_| {})
+        };
+
         error.set_retry(is_safe && may_retry);
         error
     }
@@ -142,29 +160,30 @@ impl ProxyHttp for Proxy {
         ctx: &mut Ctx,
     ) -> Result<()> {
         let Some(picked) = &ctx.at else { return Ok(()) };
+
         if head.status == 101 {
             picked.succeeded(); // a trial must not last as long as the WebSocket
             end_at_drain(picked);
         }
-        let fits_cookie = picked
-            .name()
+
+        let name = picked.name();
+        let fits_cookie = name
             .bytes()
             .all(|byte| byte.is_ascii_graphic() && byte != b';');
-        if fits_cookie && home(session) != Some(picked.name()) {
-            let cookie = format!(
-                "backend={}; Path=/; Secure; HttpOnly; SameSite=Lax",
-                picked.name()
-            );
+        if fits_cookie && home(session) != Some(name) {
+            let cookie = format!("backend={name}; Path=/; Secure; HttpOnly; SameSite=Lax");
             head.append_header("Set-Cookie", cookie)?;
         }
+
         Ok(())
     }
 
-    /// Judges a request at its end, since a backend can also fail within the body.
+    /// Reports a request's outcome at its end, since a backend can also fail within the body.
     async fn logging(&self, session: &mut Session, error: Option<&Error>, ctx: &mut Ctx) {
         let Some((picked, head)) = ctx.at.as_ref().zip(session.response_written()) else {
             return;
         };
+
         if head.status.is_server_error() {
             picked.erred();
         } else if error.is_none() {
@@ -181,16 +200,13 @@ async fn refuse(session: &mut Session, retry_after: Duration) -> Result<()> {
     session.write_response_header(Box::new(head), true).await
 }
 
-/// The backend that has the client's session. The client remembers it, so every process knows.
+/// Returns the backend that has the client's session. It is in a cookie, so every process knows it.
 fn home(session: &Session) -> Option<&str> {
-    let cookies = session
-        .req_header()
-        .headers
-        .get_all("Cookie")
+    let headers = session.req_header().headers.get_all("Cookie");
+    headers
         .iter()
-        .filter_map(|all| all.to_str().ok());
-    cookies
-        .flat_map(|all| all.split("; "))
+        .filter_map(|header| header.to_str().ok())
+        .flat_map(|header| header.split("; "))
         .find_map(|cookie| cookie.strip_prefix("backend="))
 }
 
@@ -213,60 +229,68 @@ impl BackgroundService for Node {
             .take_over("phalanx.upgrade")
             .await
             .expect("it starts, or takes the old process's place");
+
         tokio::spawn(checks(&self.pool));
-        while self.pool.wait_ready(Duration::from_secs(1)).await.is_err() && !*shutdown.borrow() {}
+        loop {
+            let is_ready = self.pool.wait_ready(Duration::from_secs(1)).await.is_ok();
+            if is_ready || *shutdown.borrow() {
+                break;
+            }
+        }
+
         let control = control::Control::new(&self.cluster)
             .with_fleet(&self.fleet)
             .with_limit_rules(&self.rules);
         let _control = control.serve("phalanx.sock").await.expect("a free socket");
+
         ready.notify_ready();
+
         _ = shutdown.changed().await;
         _ = self.cluster.stop().await;
     }
 }
 
-/// Pingora's own check, run by two processes of each zone, which share the result.
+/// Runs Pingora's own health check. Two processes of each zone run it, and share the result.
 fn checks(pool: &Pool) -> impl Future<Output = ()> + use<> {
     let check = Arc::new(HttpHealthCheck::new("localhost", false));
     pool.check_every(Duration::from_secs(1), move |address| {
         let check = Arc::clone(&check);
         async move {
-            check
-                .check(&pingora::lb::Backend::new(&address.to_string())?)
-                .await
+            let backend = pingora::lb::Backend::new(&address.to_string())?;
+            check.check(&backend).await
         }
     })
 }
 
-/// Pingora's server, as `pingora.yaml` describes it: in the background with `-d`, in place of the
-/// running one with `-u`.
+/// Builds Pingora's server from `pingora.yaml`. With `-d` it runs in the background, and with `-u`
+/// it replaces the running one.
 pub fn server(options: &[&str]) -> Result<Server> {
-    let (daemon, upgrade) = (options.contains(&"-d"), options.contains(&"-u"));
     Server::new(Opt {
-        daemon,
-        upgrade,
+        daemon: options.contains(&"-d"),
+        upgrade: options.contains(&"-u"),
         conf: Some("pingora.yaml".into()),
         ..Opt::default()
     })
 }
 
-fn values<'a>(options: &'a [&str], flag: &'a str) -> impl Iterator<Item = &'a str> {
+fn option_values<'a>(options: &'a [&str], flag: &'a str) -> impl Iterator<Item = &'a str> {
     options
         .iter()
         .filter_map(move |option| option.strip_prefix(flag))
 }
 
-/// Other processes' checks always leave half of a pool. `--min-ready=50%` holds orders too, and
-/// `--network=10.0.0.0/8` limits the backends' addresses.
+/// Builds the fleet's rules. Other processes' checks always leave half of a pool in use.
+/// `--min-ready=50%` applies that floor to orders too, and `--network=10.0.0.0/8` limits the
+/// backends' addresses.
 fn fleet_rules(options: &[&str]) -> crate::Outcome<lb::FleetRules> {
     let mut rules = lb::FleetRules::default();
-    let min_ready = values(options, "--min-ready=")
-        .next()
-        .map(str::parse)
-        .transpose()?;
+
+    let min_ready = option_values(options, "--min-ready=").next();
+    let min_ready = min_ready.map(str::parse).transpose()?;
     rules.min_ready.health = min_ready.unwrap_or_default();
     rules.min_ready.orders = min_ready.unwrap_or_default();
-    rules.backend_networks = values(options, "--network=")
+
+    rules.backend_networks = option_values(options, "--network=")
         .map(str::parse)
         .collect::<Result<_, _>>()?;
     rules.memory_file = Some("phalanx.steering".into());
@@ -277,14 +301,15 @@ fn fleet_rules(options: &[&str]) -> crate::Outcome<lb::FleetRules> {
 /// working directory.
 pub fn serve(listen: &str, options: &[&str]) -> crate::Outcome {
     let mut server = server(options)?;
+
     // No thread runs before the node starts, so Pingora can still daemonize.
     let cluster = Cluster::new(Config::load("cluster.toml")?)?;
     let fleet = Fleet::attach_with(&cluster, fleet_rules(options)?)?;
-    let pool = fleet.pool(values(options, "--pool=").next().unwrap_or("web"));
-    let (rules, limits) = (
-        limits::LimitRules::attach(&cluster)?,
-        limits::Limits::attach(&cluster)?,
-    );
+    let pool_name = option_values(options, "--pool=").next().unwrap_or("web");
+    let pool = fleet.pool(pool_name);
+    let rules = limits::LimitRules::attach(&cluster)?;
+    let limits = limits::Limits::attach(&cluster)?;
+
     let proxy = Proxy {
         pool: pool.clone(),
         rules: rules.clone(),
@@ -292,6 +317,7 @@ pub fn serve(listen: &str, options: &[&str]) -> crate::Outcome {
     };
     let proxy = pingora::proxy::http_proxy(&server.configuration, proxy);
     let mut proxy = Service::new("proxy".into(), Drainable(Arc::new(proxy)));
+
     if options.contains(&"--no-tls") {
         proxy.add_tcp(listen);
     } else {
@@ -300,16 +326,15 @@ pub fn serve(listen: &str, options: &[&str]) -> crate::Outcome {
         proxy.add_tls_with_settings(listen, None, tls);
     }
 
+    let node = Node {
+        cluster,
+        fleet,
+        pool,
+        rules,
+    };
+
     // Sync with the fleet, then take over the old process's sockets, then serve.
-    let node = server.add_service(background_service(
-        "node",
-        Node {
-            cluster,
-            fleet,
-            pool,
-            rules,
-        },
-    ));
+    let node = server.add_service(background_service("node", node));
     let sockets = server.bootstrap_as_a_service();
     sockets.add_dependency(&node);
     server.add_service(proxy).add_dependency(&sockets);

@@ -9,16 +9,18 @@ use pingora::{apps::ServerApp, protocols::Stream, server::ShutdownWatch};
 use tokio::sync::mpsc;
 
 tokio::task_local! {
+    /// Receives the future that completes when the current connection's backend starts to drain.
     static DRAINS: mpsc::Sender<Pin<Box<dyn Future<Output = ()> + Send>>>;
 }
 
-/// Lets a drain of this backend end the current connection. The visitor's script then connects
+/// Lets a drain of this backend end the current connection. The client's script then connects
 /// again.
 pub fn end_at_drain(picked: &Picked) {
     // A stream of HTTP/2 runs in a task of its own, and is never upgraded.
     _ = DRAINS.try_with(|drains| drains.try_send(Box::pin(picked.draining())));
 }
 
+/// A server application whose connections [`end_at_drain`] can end.
 pub struct Drainable<A>(pub Arc<A>);
 
 #[async_trait]
@@ -30,9 +32,11 @@ impl<A: ServerApp + Send + Sync> ServerApp for Drainable<A> {
     ) -> Option<Stream> {
         let (sender, mut drains) = mpsc::channel(1);
         let drained = async {
-            drains.recv().await?.await;
+            let draining = drains.recv().await?;
+            draining.await;
             Some(())
         };
+
         tokio::select! {
             reusable = DRAINS.scope(sender, self.0.process_new(stream, shutdown)) => reusable,
             Some(()) = drained => None,
