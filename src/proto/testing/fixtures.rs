@@ -49,8 +49,8 @@ impl CoreCrypto for Seal {
         message: &[u8],
         signature: &[u8],
     ) -> bool {
-        let stands = !chain.ends_with(b"#revoked");
-        stands && self.has_issued(node, chain) && self.is_by(chain, message, signature)
+        let is_unrevoked = !chain.ends_with(b"#revoked");
+        is_unrevoked && self.has_issued(node, chain) && self.is_by(chain, message, signature)
     }
 
     fn digest(&self, bytes: &[u8]) -> Bytes {

@@ -50,10 +50,10 @@ impl Protocol {
     /// Saves all types, except one that is being purged.
     pub(crate) fn save(&self, now: Now) -> SavedSlices {
         let mut slices = Vec::new();
-        for of in self.kept_types() {
-            let mut written = Written::default();
+        for state_type in self.kept_types() {
+            let mut progress = Written::default();
             loop {
-                match self.snapshot_slice(&of, &mut written, now) {
+                match self.snapshot_slice(&state_type, &mut progress, now) {
                     Slice::Some(slice) => slices.push(slice),
                     Slice::Last(slice) => break slices.push(slice),
                     Slice::Void => break,
@@ -73,9 +73,9 @@ impl Protocol {
         if (self.epoch_and_clock().0..now.wall_ms + AHEAD_MAX_MS).contains(&saved.epoch) {
             self.raise_epoch(saved.epoch);
         }
-        let mut refused = Refused::default();
+        let mut failures = Refused::default();
         for slice in &saved.slices {
-            self.restore(slice, saved.wall_ms, &mut refused, now)
+            self.restore(slice, saved.wall_ms, &mut failures, now)
                 .expect("a core reads what a core wrote");
         }
     }

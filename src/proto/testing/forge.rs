@@ -33,14 +33,16 @@ impl Protocol {
     }
 
     /// All records and tombstones of a type, to be replayed.
-    pub(crate) fn stored_batches(&self, of: &StateType, now: Now) -> Vec<RecordBatch> {
-        self.store.delta(of, &Vector::new(), usize::MAX, now).0
+    pub(crate) fn stored_batches(&self, state_type: &StateType, now: Now) -> Vec<RecordBatch> {
+        self.store
+            .delta(state_type, &Vector::new(), usize::MAX, now)
+            .0
     }
 
     /// The digest of a guarded type, if this node is synced and has found no orphan in it.
-    pub(crate) fn settled_digest(&self, of: &StateType) -> Option<u64> {
-        (self.is_synced() && self.guard.orphans.of_type(of).is_none())
-            .then(|| self.store.digest(of))
+    pub(crate) fn settled_digest(&self, state_type: &StateType) -> Option<u64> {
+        (self.is_synced() && self.guard.orphans.of_type(state_type).is_none())
+            .then(|| self.store.digest(state_type))
     }
 
     /// A member's claim, as this node would pass it on.

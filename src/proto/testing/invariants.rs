@@ -25,8 +25,8 @@ impl Protocol {
         self.check_paths();
         self.check_timers();
         self.store.check();
-        for ((name, len), (_, most)) in self.queues().into_iter().zip(QUEUES_MAX) {
-            assert!(len <= most, "{len} {name} wait, {most} at most");
+        for ((name, len), (_, max)) in self.queues().into_iter().zip(QUEUES_MAX) {
+            assert!(len <= max, "{len} {name} wait, {max} at most");
         }
     }
 
@@ -45,7 +45,7 @@ impl Protocol {
     }
 
     fn check_members(&self) {
-        let linked = self
+        let connected = self
             .cx
             .members
             .others()
@@ -53,7 +53,7 @@ impl Protocol {
             .count();
         assert_eq!(
             self.swim.dials.links(),
-            linked,
+            connected,
             "connections counted and connections marked"
         );
         let live = self

@@ -47,8 +47,8 @@ impl Lockstep {
         at(self.ms)
     }
 
-    pub(crate) fn pass(&mut self, span: Duration) {
-        self.ms += u64::try_from(span.as_millis()).expect("less than millions of years");
+    pub(crate) fn pass(&mut self, duration: Duration) {
+        self.ms += u64::try_from(duration.as_millis()).expect("less than millions of years");
     }
 
     /// Replaces a node by a new process without state.
@@ -58,15 +58,21 @@ impl Lockstep {
     }
 
     /// Writes a number under a key, or removes the key.
-    pub(crate) fn write(&mut self, node: usize, of: &StateType, key: &str, number: Option<u64>) {
+    pub(crate) fn write(
+        &mut self,
+        node: usize,
+        state_type: &StateType,
+        key: &str,
+        number: Option<u64>,
+    ) {
         self.ms += 1;
         let (now, core) = (self.now(), &mut self.cores[node]);
         if let Some(number) = number {
             let value = Value::encode(&number).expect("a number can be encoded");
-            core.broadcast(of, key, value, Options::default(), now)
+            core.broadcast(state_type, key, value, Options::default(), now)
                 .expect("there is room");
         } else {
-            core.remove(of, key, now);
+            core.remove(state_type, key, now);
         }
         while core.store.take_unspread(usize::MAX, now).is_some() {}
     }
@@ -88,11 +94,11 @@ impl Lockstep {
 
     /// Connects two nodes for one push-pull, after which the first counts as synced. Returns the
     /// bytes of all frames.
-    pub(crate) fn exchange(&mut self, one: usize, other: usize) -> usize {
+    pub(crate) fn exchange(&mut self, initiator: usize, responder: usize) -> usize {
         let now = self.now();
         let mut ends = self
             .cores
-            .get_disjoint_mut([one, other])
+            .get_disjoint_mut([initiator, responder])
             .expect("two different nodes");
         let ids = [ends[1].me.clone(), ends[0].me.clone()];
         let hellos = [
@@ -107,8 +113,8 @@ impl Lockstep {
         ends[0].begin_exchange(&ids[0]);
         let mut bytes = 0;
         while ends.iter().any(|core| core.cx.io.has_output()) {
-            let [one, other] = &mut ends;
-            bytes += deliver(one, other, now) + deliver(other, one, now);
+            let [initiator, responder] = &mut ends;
+            bytes += deliver(initiator, responder, now) + deliver(responder, initiator, now);
         }
         if !ends[0].is_synced() {
             ends[0].sync_state.set_synced();
@@ -126,12 +132,12 @@ impl Lockstep {
 
 /// Passes one core's stream outputs to the other, and returns their bytes.
 fn deliver(from: &mut Protocol, to: &mut Protocol, now: Now) -> usize {
-    let mut sent = 0;
+    let mut bytes_sent = 0;
     for output in drain(from) {
         let (stream, event) = match output {
             Output::OpenStream { stream, .. } => (stream, StreamEvent::Opened),
             Output::Frame { stream, bytes } => {
-                sent += bytes.len();
+                bytes_sent += bytes.len();
                 from.handle_stream(&to.me, stream, StreamEvent::Sent, now);
                 (stream, StreamEvent::Frame(bytes))
             }
@@ -142,5 +148,5 @@ fn deliver(from: &mut Protocol, to: &mut Protocol, now: Now) -> usize {
         // A core numbers its own streams oddly and its peers' evenly.
         to.handle_stream(&from.me, StreamId(stream.0 ^ 1), event, now);
     }
-    sent
+    bytes_sent
 }

@@ -30,14 +30,23 @@ impl Protocol {
         self.cx.members.me().signed.chain_hash
     }
 
-    pub(crate) fn has_entry(&self, of: &crate::StateType, source: &NodeId, epoch: u64) -> bool {
-        !self.store.ranges(of, source, epoch).is_empty()
+    pub(crate) fn has_entry(
+        &self,
+        state_type: &crate::StateType,
+        source: &NodeId,
+        epoch: u64,
+    ) -> bool {
+        !self.store.ranges(state_type, source, epoch).is_empty()
     }
 
     /// All records of a type, as the answer to a pull.
-    pub(crate) fn packet_of(&self, of: &crate::StateType, now: Now) -> Bytes {
+    pub(crate) fn packet_of(&self, state_type: &crate::StateType, now: Now) -> Bytes {
         let mut packet = Packet::new();
-        for batch in self.store.delta(of, &BTreeMap::new(), usize::MAX, now).0 {
+        for batch in self
+            .store
+            .delta(state_type, &BTreeMap::new(), usize::MAX, now)
+            .0
+        {
             packet.push(kind::RECORDS, &batch);
         }
         packet.into_bytes()
@@ -119,7 +128,7 @@ impl Wire<'_> {
             self.cores[1 - end].id().clone(),
         );
         for output in &outputs {
-            let (stream, input) = match output {
+            let (stream, event) = match output {
                 Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
                     let mut kinds = codec::parts(bytes)
                         .into_iter()
@@ -132,9 +141,9 @@ impl Wire<'_> {
                     continue;
                 }
                 Output::OpenStream { stream, .. } => {
-                    let theirs = StreamId(1_000 + 2 * self.streams.len() as u64);
-                    self.streams.insert((end, *stream), theirs);
-                    self.streams.insert((1 - end, theirs), *stream);
+                    let remote_stream = StreamId(1_000 + 2 * self.streams.len() as u64);
+                    self.streams.insert((end, *stream), remote_stream);
+                    self.streams.insert((1 - end, remote_stream), *stream);
                     (*stream, StreamEvent::Opened)
                 }
                 Output::Frame { stream, bytes } => (*stream, StreamEvent::Frame(bytes.clone())),
@@ -142,11 +151,11 @@ impl Wire<'_> {
                 Output::Reset { stream } => (*stream, StreamEvent::Lost),
                 _ => continue,
             };
-            if matches!(input, StreamEvent::Frame(_)) {
+            if matches!(event, StreamEvent::Frame(_)) {
                 self.cores[end].handle_stream(&peer, stream, StreamEvent::Sent, at(ms));
             }
-            if let Some(theirs) = self.streams.get(&(end, stream)) {
-                self.cores[1 - end].handle_stream(&me, *theirs, input, at(ms));
+            if let Some(remote_stream) = self.streams.get(&(end, stream)) {
+                self.cores[1 - end].handle_stream(&me, *remote_stream, event, at(ms));
             }
         }
         !outputs.is_empty()

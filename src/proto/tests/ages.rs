@@ -29,15 +29,15 @@ fn leave_of_b() -> SignedClaim {
 }
 
 /// Has `c` report in a push-pull that `b` went 23 hours ago.
-fn report(a: &mut Protocol, standing: RowStatus) {
-    let has_left = standing == RowStatus::Left;
+fn report(a: &mut Protocol, row_status: RowStatus) {
+    let has_left = row_status == RowStatus::Left;
     let (incarnation, since_ms) = (u64::from(has_left), 23 * HOUR_MS);
     let row = MemberRow {
         node_id: id("b"),
         epoch: WALL_MS,
         incarnation,
         claim: 0,
-        standing,
+        standing: row_status,
         since_ms,
     };
     let open = ExchangeOpen {
@@ -80,9 +80,9 @@ fn assert_forgotten_after_an_hour(mut a: Protocol) {
 
 #[test]
 fn a_newcomer_keeps_a_gone_member_only_for_the_rest_of_its_time() {
-    for standing in [RowStatus::Dead, RowStatus::Left, RowStatus::Closed] {
+    for row_status in [RowStatus::Dead, RowStatus::Left, RowStatus::Closed] {
         let mut a = a_with_c();
-        report(&mut a, standing);
+        report(&mut a, row_status);
         assert_forgotten_after_an_hour(a);
     }
 }
@@ -188,7 +188,7 @@ fn the_last_node_keeps_nothing_of_forgotten_members() {
     assert!(matches!(a.view(), ClusterView::Isolated(_)));
     assert!(run(&mut a, 500_000).contains(&Output::Forgotten(id("pod-1"))));
     assert_eq!(a.view(), ClusterView::Connected);
-    let kept = format!(
+    let debug_text = format!(
         "{:?}",
         (
             &a.cx.members,
@@ -199,5 +199,5 @@ fn the_last_node_keeps_nothing_of_forgotten_members() {
             &a.cx.io.timers
         )
     );
-    assert!(!kept.contains("pod-"), "{kept}");
+    assert!(!debug_text.contains("pod-"), "{debug_text}");
 }

@@ -63,12 +63,12 @@ fn batches_in_the_stream_are_repeated_neither_by_retries_nor_by_a_push_pull() {
     assert!(queued.concat().len() < KEYS * 1_200);
     b.as_of(at(200)).begin_exchange(&id("a"));
     let completed = b.cx.io.counters.exchanges_completed;
-    let mut between = wire(&mut a, &mut b, &[]);
-    between.run(200, 1_000); // QUIC is slow after an outage
+    let mut link = wire(&mut a, &mut b, &[]);
+    link.run(200, 1_000); // QUIC is slow after an outage
     for message in &queued {
-        between.cores[1].handle_message(&id("a"), message, at(1_000));
+        link.cores[1].handle_message(&id("a"), message, at(1_000));
     }
-    between.run(1_000, 2_000);
+    link.run(1_000, 2_000);
     assert_eq!(
         (b.states(&routes()).len(), b.cx.io.counters.records_synced),
         (KEYS, 0)

@@ -107,7 +107,7 @@ fn every_message_cut_at_every_byte_is_refused_or_harmless() {
 #[test]
 fn a_message_that_cannot_be_read_closes_its_connection_with_the_reason() {
     let (mut a, _) = talk_quickly();
-    for (bytes, says) in [
+    for (bytes, expected_reason) in [
         (Bytes::from_static(b"\x09"), "version"),
         (Bytes::from_static(b"\x01\x63\x00"), "kind"),
         (Bytes::from_static(b"\x01\x01\x7f"), "claims more"),
@@ -119,7 +119,7 @@ fn a_message_that_cannot_be_read_closes_its_connection_with_the_reason() {
         match &drain(&mut a)[..] {
             [Output::Close { peer, code, reason }] => {
                 assert_eq!((peer.as_str(), *code), ("b", CloseCode::PROTOCOL_VIOLATION));
-                assert!(reason.contains(says), "{reason}");
+                assert!(reason.contains(expected_reason), "{reason}");
             }
             other => panic!("{other:?}"),
         }
@@ -156,7 +156,7 @@ fn a_peer_has_one_exchange_here_at_a_time_and_all_peers_have_two() {
     assert_eq!(refused, [0, 1, 1, 2]);
     let resets: Vec<_> = drain(&mut a)
         .into_iter()
-        .filter(|o| matches!(o, Output::Reset { .. }))
+        .filter(|output| matches!(output, Output::Reset { .. }))
         .collect();
     assert_eq!(
         resets,
@@ -294,10 +294,10 @@ fn an_exchange_that_had_to_wait_to_ask_asks_before_its_stream_ends() {
         Output::Finish { stream } if *stream == c.1 => Some(None),
         _ => None,
     };
-    let mut said: Vec<_> = drain(&mut a).iter().filter_map(of_c).collect();
-    said.dedup(); // members and vectors come in frames of their own
+    let mut kinds: Vec<_> = drain(&mut a).iter().filter_map(of_c).collect();
+    kinds.dedup(); // members and vectors come in frames of their own
     assert_eq!(
-        said,
+        kinds,
         [Some(kind::OPEN), Some(kind::DONE), Some(kind::WANTS), None]
     );
 }

@@ -55,20 +55,20 @@ fn accusations_from_one_sender_degrade_local_health_once() {
 #[test]
 fn a_peer_that_remembers_an_epoch_at_the_bound_is_not_followed() {
     let day = 24 * 3_600 * 1_000;
-    for (ahead, follows) in [(day - 1, true), (day, false), (u64::MAX - WALL_MS, false)] {
+    for (ahead_ms, is_followed) in [(day - 1, true), (day, false), (u64::MAX - WALL_MS, false)] {
         let (mut a, mut b) = (core("a"), core("b"));
         let mut introduction = a.introduction(Some(&id("b")));
-        introduction.your_epoch = WALL_MS + ahead;
+        introduction.your_epoch = WALL_MS + ahead_ms;
         let (address, rtt) = (a.local_node().address, Duration::from_millis(1));
         b.handle_connected(&id("a"), &introduction, Some(address), rtt, at(0));
         let expected = b.local_node().epoch;
-        if follows {
+        if is_followed {
             assert!(
-                (1..=1_024).contains(&(expected - WALL_MS - ahead)),
-                "{ahead}: {expected}"
+                (1..=1_024).contains(&(expected - WALL_MS - ahead_ms)),
+                "{ahead_ms}: {expected}"
             );
         } else {
-            assert_eq!(expected, config("b").epoch, "{ahead}");
+            assert_eq!(expected, config("b").epoch, "{ahead_ms}");
         }
         // Peers accept its claim in either case.
         connect(&mut a, &mut b, at(0));
@@ -107,8 +107,8 @@ fn a_leave_by_an_earlier_run_with_the_same_epoch_raises_the_epoch() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     let epoch = b.local_node().epoch;
-    let goodbye = claim(|body| (body.incarnation, body.left) = (3, true), "b");
-    b.handle_message(&id("a"), &message(kind::CLAIM, &goodbye), at(1));
+    let leave = claim(|body| (body.incarnation, body.left) = (3, true), "b");
+    b.handle_message(&id("a"), &message(kind::CLAIM, &leave), at(1));
     assert!((epoch + 1..=epoch + 1_024).contains(&b.local_node().epoch));
     assert_eq!(b.counters().conflicts, 0);
 }
@@ -264,13 +264,13 @@ fn only_a_chosen_helper_can_acknowledge_an_indirect_ping() {
 #[test]
 fn a_nack_for_an_indirect_ping_spares_local_health() {
     // Only a nack from a chosen helper counts (Lifeguard, LHA-Probe).
-    for (teller_is_helper, worse) in [(true, 0), (false, 1)] {
+    for (sender_is_helper, score_increase) in [(true, 0), (false, 1)] {
         let (mut a, helper, request, ms) = asking();
         let other = ["b", "c", "d"]
             .map(id)
             .into_iter()
             .find(|peer| *peer != helper && *peer != request.target);
-        let sender = if teller_is_helper {
+        let sender = if sender_is_helper {
             helper
         } else {
             other.unwrap()
@@ -281,13 +281,17 @@ fn a_nack_for_an_indirect_ping_spares_local_health() {
             &message(kind::NACK, &Nack { seq: request.seq }),
             at(ms),
         );
-        let mut later = ms;
+        let mut now_ms = ms;
         while a.counters().probes_failed == failed {
-            later += 1;
-            assert!(later < ms + 2_000, "the probe never ended");
-            a.handle_timeout(at(later));
+            now_ms += 1;
+            assert!(now_ms < ms + 2_000, "the probe never ended");
+            a.handle_timeout(at(now_ms));
         }
-        assert_eq!(a.counters().health_score - before, worse, "{sender}");
+        assert_eq!(
+            a.counters().health_score - before,
+            score_increase,
+            "{sender}"
+        );
     }
 }
 
@@ -295,23 +299,23 @@ fn a_nack_for_an_indirect_ping_spares_local_health() {
 fn the_timeout_and_nack_of_an_indirect_ping_follow_the_round_trip_times() {
     let took = |ms: u64| Duration::from_millis(ms);
     for (rtt_ms, shortest, longest) in [(1, 150, 150), (40, 240, 250), (400, 500, 500)] {
-        let (mut a, helper, request, asked_ms) = asking_over(took(rtt_ms));
+        let (mut a, helper, request, requested_ms) = asking_over(took(rtt_ms));
         a.handle_message(
             &helper,
             &message(kind::NACK, &Nack { seq: request.seq }),
-            at(asked_ms),
+            at(requested_ms),
         );
         // A period may begin in between, so that other probes end as well.
         let runs = |a: &Protocol| a.cx.io.timers.at(&Timer::ProbeEnd(request.seq)).is_some();
-        let mut later = asked_ms;
+        let mut now_ms = requested_ms;
         while runs(&a) {
-            later += 1;
-            a.handle_timeout(at(later));
+            now_ms += 1;
+            a.handle_timeout(at(now_ms));
         }
-        let given = later - asked_ms;
+        let timeout_ms = now_ms - requested_ms;
         assert!(
-            (shortest..=longest).contains(&given),
-            "{given} ms where a round trip takes {rtt_ms}"
+            (shortest..=longest).contains(&timeout_ms),
+            "{timeout_ms} ms where a round trip takes {rtt_ms}"
         );
 
         // The helper has time for its own round trip, and its nack still arrives in time.
@@ -320,16 +324,16 @@ fn the_timeout_and_nack_of_an_indirect_ping_follow_the_round_trip_times() {
         connect(&mut b, &mut core(request.target.as_str()), at(0));
         b.handle_message(&id("a"), &message(kind::PING_REQ, &request), at(1));
         drain(&mut b);
-        let mut nacked = 1;
+        let mut nack_ms = 1;
         while !kinds(&sent(&drain(&mut b))).contains(&kind::NACK) {
-            nacked += 1;
-            b.handle_timeout(at(nacked));
+            nack_ms += 1;
+            b.handle_timeout(at(nack_ms));
         }
         assert!(
-            nacked + rtt_ms.min(100) < given,
-            "nacked after {nacked} ms of {given}"
+            nack_ms + rtt_ms.min(100) < timeout_ms,
+            "nacked after {nack_ms} ms of {timeout_ms}"
         );
-        assert!(nacked > rtt_ms.min(200), "{nacked}");
+        assert!(nack_ms > rtt_ms.min(200), "{nack_ms}");
     }
 }
 
@@ -530,14 +534,14 @@ mod slow {
             tell(&mut a, &format!("m{number:03}"), 70);
         }
         drain(&mut a);
-        let mut told = Vec::new();
+        let mut sources = Vec::new();
         for ms in 71..1_000 {
             a.handle_timeout(at(ms));
             for (_, bytes) in sent(&drain(&mut a)) {
                 for (kind, body) in codec::parts(&bytes).unwrap() {
-                    if kind == kind::NEWS && told.is_empty() {
+                    if kind == kind::NEWS && sources.is_empty() {
                         let list: DotList = codec::decode(&body).unwrap();
-                        told = list
+                        sources = list
                             .dots
                             .iter()
                             .map(|dots| dots.source.to_string())
@@ -546,8 +550,12 @@ mod slow {
                 }
             }
         }
-        assert_eq!(told.first().map(String::as_str), Some("zz"), "{told:?}");
-        assert!(told.len() < 200, "all fitted: nothing was shown");
+        assert_eq!(
+            sources.first().map(String::as_str),
+            Some("zz"),
+            "{sources:?}"
+        );
+        assert!(sources.len() < 200, "all fitted: nothing was shown");
     }
 
     #[test]
@@ -574,17 +582,20 @@ mod slow {
         for drive in [by_news, by_hello] {
             let (mut a, mut b) = (core("a"), core("b"));
             connect(&mut a, &mut b, at(0));
-            let mut begun = Vec::new();
+            let mut raised_at = Vec::new();
             for ms in (0..400_000).step_by(100) {
                 let epoch = b.local_node().epoch;
                 drive(&mut a, &mut b, epoch, ms);
                 b.handle_timeout(at(ms));
                 drain(&mut b);
                 if b.local_node().epoch > epoch {
-                    begun.push(ms / 1_000);
+                    raised_at.push(ms / 1_000);
                 }
             }
-            assert!(begun.len() <= 18 && begun[..4] == [0, 1, 3, 7], "{begun:?}");
+            assert!(
+                raised_at.len() <= 18 && raised_at[..4] == [0, 1, 3, 7],
+                "{raised_at:?}"
+            );
             // The remembered epoch is still exceeded, only later.
             let epoch = b.local_node().epoch;
             by_hello(&mut a, &mut b, epoch, 400_000);

@@ -14,11 +14,11 @@ use crate::{
 fn until(
     a: &mut Protocol,
     path: impl Fn(u64) -> Option<PathReport>,
-    is_so: impl Fn(&Protocol) -> bool,
+    condition: impl Fn(&Protocol) -> bool,
 ) -> u64 {
     for ms in (100..60_000).step_by(5) {
         a.handle_timeout_on(&|_| path(ms), at(ms));
-        if is_so(a) {
+        if condition(a) {
             return ms;
         }
     }
@@ -47,22 +47,22 @@ fn a_peer_whose_packets_arrive_is_neither_accused_nor_redialled_until_its_grace_
             .iter()
             .any(|it| matches!(it, Output::Redial { .. }))
     };
-    let blamed = until(
+    let blamed_at = until(
         &mut a,
         |_| Some(busy()),
         |a| status(a) != NodeStatus::Alive || is_redialled(a),
     );
-    assert!((10_000..12_000).contains(&blamed), "{blamed}");
+    assert!((10_000..12_000).contains(&blamed_at), "{blamed_at}");
 }
 
 #[test]
 fn a_hung_core_above_a_running_transport_dies() {
-    let dead = until(
+    let dead_at = until(
         &mut pair().0,
         |_| Some(busy()),
         |a| status(a) == NodeStatus::Dead,
     );
-    assert!((13_000..16_000).contains(&dead), "{dead}");
+    assert!((13_000..16_000).contains(&dead_at), "{dead_at}");
 }
 
 #[test]
@@ -90,34 +90,34 @@ fn a_streamed_hand_off_to_a_hung_core_times_out_although_packets_are_delivered()
     a.broadcast(&routes(), "large", value, Options::default(), at(100))
         .unwrap();
     let before = a.cx.io.counters.handoffs_lost;
-    let lost = until(
+    let lost_at = until(
         &mut a,
         |_| Some(busy()),
         |a| a.cx.io.counters.handoffs_lost > before,
     );
-    assert!((2_000..2_500).contains(&lost), "{lost}");
+    assert!((2_000..2_500).contains(&lost_at), "{lost_at}");
 }
 
 #[test]
 fn endless_notices_of_a_backlog_do_not_end_repairs() {
     let (mut a, _) = pair();
-    let place = a.cx.members.me().place;
+    let position = a.cx.members.me().place;
     let notice = message(
         kind::IN_TRANSIT,
         &Span {
             zone: None,
-            lo: place,
-            hi: place,
+            lo: position,
+            hi: position,
         },
     );
-    let mut free = Vec::new();
+    let mut unblocked_seconds = Vec::new();
     for second in 1..=200 {
         a.handle_message(&id("b"), &notice, at(second * 1_000));
         if !a.spreader.in_transit.separates(&a.cx, &id("b")) {
-            free.push(second);
+            unblocked_seconds.push(second);
         }
     }
-    assert_eq!(free, (121..=150).collect::<Vec<_>>());
+    assert_eq!(unblocked_seconds, (121..=150).collect::<Vec<_>>());
     a.cx.now = at(203_000);
     assert!(
         !a.spreader.in_transit.separates(&a.cx, &id("b")),

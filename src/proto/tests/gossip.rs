@@ -110,7 +110,7 @@ impl QuietMesh {
             .members
             .ring()
             .iter()
-            .map(|place| place.node_id.clone())
+            .map(|entry| entry.node_id.clone())
             .collect()
     }
 }
@@ -134,9 +134,9 @@ fn a_delivered_update_costs_each_node_one_tick_and_about_one_digest() {
 
 #[test]
 fn one_tick_repairs_every_node_of_a_lost_range() {
-    let mut before = QuietMesh::new();
-    for range in before.ring().chunks(8) {
-        let mut mesh = QuietMesh(before.0.clone());
+    let mut template = QuietMesh::new();
+    for range in template.ring().chunks(8) {
+        let mut mesh = QuietMesh(template.0.clone());
         mesh.write("k", WRITTEN);
         mesh.deliver(range, WRITTEN);
         assert_eq!(mesh.holders(), NODES - range.len());
@@ -149,9 +149,9 @@ fn one_tick_repairs_every_node_of_a_lost_range() {
 #[test]
 fn an_update_that_no_relay_got_spreads_by_gossip_alone() {
     let mut mesh = QuietMesh::new();
-    let all = mesh.ring();
+    let receivers = mesh.ring();
     mesh.write("k", WRITTEN);
-    mesh.deliver(&all, WRITTEN);
+    mesh.deliver(&receivers, WRITTEN);
     for interval in 1..=8 {
         mesh.tick(interval);
     }

@@ -35,13 +35,13 @@ fn helper() -> Protocol {
 }
 
 /// The bodies of the parts of a kind that a core has sent to a peer.
-fn parts_to(core: &mut Protocol, peer: &str, wanted: u8) -> Vec<Bytes> {
+fn parts_to(core: &mut Protocol, peer: &str, part_kind: u8) -> Vec<Bytes> {
     let messages = sent(&drain(core))
         .into_iter()
         .filter(|(to, _)| *to == id(peer));
     let parts = messages.flat_map(|(_, bytes)| codec::parts(&bytes).unwrap());
     parts
-        .filter(|(kind, _)| *kind == wanted)
+        .filter(|(kind, _)| *kind == part_kind)
         .map(|(_, body)| body)
         .collect()
 }
@@ -51,21 +51,21 @@ fn an_origin_takes_back_a_range_of_its_own_batch_but_relays_no_forgery_in_its_na
     let mut a = helper();
     let (head, payload) =
         codec::head_and_rest(&parts_to(&mut a, "b", kind::SPREAD).pop().unwrap()).unwrap();
-    let place = a.cx.members.place_of(&id("c"));
+    let position = a.cx.members.place_of(&id("c"));
     let span = Span {
         zone: None,
-        lo: place,
-        hi: place,
+        lo: position,
+        hi: position,
     };
     let head = codec::encode(&SpreadHead {
         span,
         ..codec::decode(&head).unwrap()
     });
-    for (more, relayed) in [(&[codec::OPTIONAL_FROM, 0][..], 0), (&[], 1)] {
+    for (suffix, relayed) in [(&[codec::OPTIONAL_FROM, 0][..], 0), (&[], 1)] {
         let mut packet = Packet::new();
         packet.push_raw(
             kind::SPREAD,
-            &[&codec::prefix(head.len()), &head, &payload, more],
+            &[&codec::prefix(head.len()), &head, &payload, suffix],
         );
         a.handle_message(&id("b"), &packet.into_bytes(), at(11));
         assert_eq!(parts_to(&mut a, "c", kind::SPREAD).len(), relayed);
@@ -83,12 +83,12 @@ fn a_second_hand_answer_that_was_not_asked_for_confirms_nothing() {
         at(10),
     );
     a.handle_timeout(at(14));
-    let lie = HeldBy {
+    let unsolicited = HeldBy {
         ticket: 7,
         node_id: id("c"),
         holds: true,
     };
-    a.handle_message(&id("b"), &message(kind::HELD_BY, &lie), at(14));
+    a.handle_message(&id("b"), &message(kind::HELD_BY, &unsolicited), at(14));
     a.handle_timeout(at(15));
     let is_silent = |output: &Output| matches!(output, Output::Confirmed { holders, .. } if holders.silent.contains("c"));
     assert!(drain(&mut a).iter().any(is_silent));

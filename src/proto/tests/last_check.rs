@@ -12,9 +12,10 @@ use crate::{
 fn a_node_that_misses_messages_needs_repeated_acks_from_its_control_group() {
     for (delivered, expected) in [(1, NodeStatus::Suspect), (3, NodeStatus::Dead)] {
         let mut a = a_knowing_b(0);
-        let mut others = BTreeMap::from(["c", "d"].map(|name| (id(name), (core(name), delivered))));
-        for (other, _) in others.values_mut() {
-            connect(&mut a, other, at(0));
+        let mut control_group =
+            BTreeMap::from(["c", "d"].map(|name| (id(name), (core(name), delivered))));
+        for (peer, _) in control_group.values_mut() {
+            connect(&mut a, peer, at(0));
         }
         a.cx.io.timers.clear(&Timer::Period);
         accuse(&mut a, 0, true, "c", 1);
@@ -22,13 +23,13 @@ fn a_node_that_misses_messages_needs_repeated_acks_from_its_control_group() {
         assert_eq!(a.counters().self_checks_void, 1);
         a.as_of(at(700)).begin_check(&id("b"));
         for (to, ping) in sent(&drain(&mut a)) {
-            let Some((other, left @ 1..)) = others.get_mut(&to) else {
+            let Some((peer, pings_to_deliver @ 1..)) = control_group.get_mut(&to) else {
                 continue;
             };
-            *left -= 1;
-            drain(other);
-            other.handle_message(&id("a"), &ping, at(700));
-            for (_, ack) in sent(&drain(other)) {
+            *pings_to_deliver -= 1;
+            drain(peer);
+            peer.handle_message(&id("a"), &ping, at(700));
+            for (_, ack) in sent(&drain(peer)) {
                 a.handle_message(&to, &ack, at(701));
             }
         }

@@ -96,11 +96,11 @@ pub(super) fn accuse(a: &mut Protocol, incarnation: u64, dead: bool, accuser: &s
 
 pub(super) fn run(a: &mut Protocol, to_ms: u64) -> Vec<Output> {
     let mut outputs = drain(a);
-    while let Some(due) = a
+    while let Some(deadline) = a
         .poll_timeout()
-        .filter(|due| due.as_micros() <= to_ms * 1_000)
+        .filter(|deadline| deadline.as_micros() <= to_ms * 1_000)
     {
-        a.handle_timeout(at(due.as_micros().div_ceil(1_000)));
+        a.handle_timeout(at(deadline.as_micros().div_ceil(1_000)));
         outputs.extend(drain(a));
     }
     outputs
@@ -127,17 +127,17 @@ fn a_claim_whose_certificate_is_not_known_is_asked_for() {
     let (mut a, mut c) = (core("a"), core("c"));
     connect(&mut a, &mut c, at(0));
     drain(&mut a);
-    let bare = SignedClaim {
+    let without_chain = SignedClaim {
         chain: None,
         ..claim(|_| (), "b")
     };
-    tell(&mut a, &bare, 1);
+    tell(&mut a, &without_chain, 1);
     assert_eq!(status(&a), None);
-    let asked = sent(&drain(&mut a));
-    assert_eq!(asked.len(), 1);
-    assert_eq!(codec::parts(&asked[0].1).unwrap()[0].0, kind::NEED_CLAIM);
+    let requests = sent(&drain(&mut a));
+    assert_eq!(requests.len(), 1);
+    assert_eq!(codec::parts(&requests[0].1).unwrap()[0].0, kind::NEED_CLAIM);
     // At most two requests a second, however often the claim arrives.
-    tell(&mut a, &bare, 2);
+    tell(&mut a, &without_chain, 2);
     assert!(sent(&drain(&mut a)).is_empty());
     tell(&mut a, &claim(|_| (), "b"), 3);
     assert_eq!(status(&a), Some(NodeStatus::Alive));
@@ -161,13 +161,13 @@ fn claims_are_ordered_by_epoch_then_incarnation_then_leave() {
             "b",
         )
     };
-    for (at_first, first) in claims.iter().enumerate() {
-        for (at_second, second) in claims.iter().enumerate() {
+    for (first_index, first) in claims.iter().enumerate() {
+        for (second_index, second) in claims.iter().enumerate() {
             let (mut a, mut c) = (core("a"), core("c"));
             connect(&mut a, &mut c, at(0));
             tell(&mut a, &signed(*first), 1);
             tell(&mut a, &signed(*second), 2);
-            let (life, incarnation, left) = claims[at_first.max(at_second)];
+            let (epoch_offset, incarnation, left) = claims[first_index.max(second_index)];
             let node = a.node(&id("b")).unwrap();
             let expected = if left {
                 NodeStatus::Left
@@ -176,7 +176,7 @@ fn claims_are_ordered_by_epoch_then_incarnation_then_leave() {
             };
             assert_eq!(
                 (node.epoch, node.incarnation, node.status),
-                (epoch + life, incarnation, expected),
+                (epoch + epoch_offset, incarnation, expected),
                 "{first:?} {second:?}"
             );
         }
@@ -194,11 +194,12 @@ fn no_earlier_claim_supersedes_a_leave() {
     assert_eq!(events(&drain(&mut a)), [(EventKind::NodeLeave, "b".into())]);
     tell(&mut a, &claim(|body| body.incarnation = 7, "b"), 2);
     accuse(&mut a, 7, true, "c", 3);
-    let told = events(&run(&mut a, 30_000));
+    let later_events = events(&run(&mut a, 30_000));
     assert!(
-        told.iter()
+        later_events
+            .iter()
             .all(|(kind, node)| node != "b" || *kind == EventKind::NodeConflict),
-        "{told:?}"
+        "{later_events:?}"
     );
     assert_eq!(status(&a), Some(NodeStatus::Left));
     tell(&mut a, &claim(|body| body.epoch += 1, "b"), 30_001);
@@ -255,19 +256,19 @@ fn an_epoch_or_incarnation_more_than_a_day_ahead_is_refused() {
 
 #[test]
 fn an_accusation_counts_by_its_incarnation() {
-    for (said, expected) in [
+    for (incarnation, expected) in [
         (4, NodeStatus::Alive),
         (5, NodeStatus::Suspect),
         (6, NodeStatus::Alive),
     ] {
         let mut a = a_knowing_b(5);
-        accuse(&mut a, said, false, "c", 1);
-        assert_eq!(status(&a), Some(expected), "incarnation {said}");
+        accuse(&mut a, incarnation, false, "c", 1);
+        assert_eq!(status(&a), Some(expected), "incarnation {incarnation}");
         let kinds: Vec<_> = sent(&drain(&mut a))
             .iter()
             .map(|(_, m)| codec::parts(m).unwrap()[0].0)
             .collect();
-        match said {
+        match incarnation {
             4 => assert!(
                 kinds.contains(&kind::CLAIM),
                 "the accuser is told the newer claim"
@@ -303,12 +304,15 @@ fn an_accusation_never_outweighs_a_packet_just_received() {
     accuse(&mut a, 0, true, "c", 500);
     assert_eq!(status(&a), Some(NodeStatus::Alive));
     // The accusation is forwarded, so that the member can refute it.
-    let told = sent(&drain(&mut a));
+    let forwarded = sent(&drain(&mut a));
     assert_eq!(
-        told.iter().map(|(to, _)| to.as_str()).collect::<Vec<_>>(),
+        forwarded
+            .iter()
+            .map(|(to, _)| to.as_str())
+            .collect::<Vec<_>>(),
         ["b"]
     );
-    b.handle_message(&id("a"), &told[0].1, at(501));
+    b.handle_message(&id("a"), &forwarded[0].1, at(501));
     assert_eq!(b.local_node().incarnation, 1);
     accuse(&mut a, 0, false, "c", 5_000);
     assert_eq!(status(&a), Some(NodeStatus::Suspect));
@@ -370,7 +374,7 @@ fn a_silent_member_is_suspected_then_declared_dead_then_dialled() {
     let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
-    let mut all = Vec::new();
+    let mut all_outputs = Vec::new();
     for ms in (0..40_000).step_by(10) {
         a.handle_timeout(at(ms));
         let outputs = drain(&mut a);
@@ -389,29 +393,33 @@ fn a_silent_member_is_suspected_then_declared_dead_then_dialled() {
             // The connection times out long after.
             a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, at(ms));
         }
-        all.extend(outputs);
+        all_outputs.extend(outputs);
     }
-    let of_b: Vec<_> = events(&all)
+    let events_of_b: Vec<_> = events(&all_outputs)
         .into_iter()
         .filter(|(_, node)| node == "b")
         .map(|(kind, _)| kind)
         .collect();
     assert_eq!(
-        of_b,
+        events_of_b,
         [
             EventKind::NodeJoin,
             EventKind::NodeSuspect,
             EventKind::NodeDead
         ]
     );
-    assert!(all.contains(&Output::NodeFailed(id("b"))));
-    let dials = all
+    assert!(all_outputs.contains(&Output::NodeFailed(id("b"))));
+    let dials = all_outputs
         .iter()
         .filter(|output| matches!(output, Output::Dial { to, .. } if to.as_str() == "b"))
         .count();
     assert!(dials >= 2, "dialled {dials} times");
-    let why = a.explain(&id("b")).unwrap();
-    assert!(why.cause.contains("reported by a"), "{}", why.cause);
+    let explanation = a.explain(&id("b")).unwrap();
+    assert!(
+        explanation.cause.contains("reported by a"),
+        "{}",
+        explanation.cause
+    );
 }
 
 #[test]
@@ -427,9 +435,9 @@ fn a_member_falsely_reported_dead_survives_a_short_pause() {
             assert_eq!(status(&a), Some(NodeStatus::Suspect));
         }
         for (to, bytes) in sent(&drain(&mut a)) {
-            let asked = if to == id("c") { &mut c } else { &mut b };
+            let receiver = if to == id("c") { &mut c } else { &mut b };
             if ms < 1_000 || to == id("c") {
-                asked.handle_message(&id("a"), &bytes, at(ms));
+                receiver.handle_message(&id("a"), &bytes, at(ms));
             }
         }
         for (from, other) in [("b", &mut b), ("c", &mut c)] {
@@ -462,9 +470,9 @@ fn a_probe_without_any_sign_of_life_accuses_nobody() {
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
     // No peer answers, so the fault is local.
-    let all = run(&mut a, 15_000);
+    let all_outputs = run(&mut a, 15_000);
     assert!(
-        !events(&all)
+        !events(&all_outputs)
             .iter()
             .any(|(kind, _)| *kind == EventKind::NodeSuspect)
     );
@@ -501,8 +509,8 @@ fn a_node_that_hears_no_peer_reports_isolation_and_dials_the_dead() {
         1
     );
     assert!(a.is_isolated());
-    let mut again = core_with("b", |config| config.epoch += 100);
-    connect(&mut a, &mut again, at(91_000));
+    let mut restarted = core_with("b", |config| config.epoch += 100);
+    connect(&mut a, &mut restarted, at(91_000));
     assert!(!a.is_isolated(), "two of three are there");
 }
 
@@ -851,18 +859,18 @@ fn a_peer_is_judged_by_its_introduction() {
 #[test]
 fn a_second_process_must_find_the_incumbent_silent_whatever_address_it_claims() {
     let a = a_knowing_b(0);
-    let known = a.node(&id("b")).unwrap();
-    for port in [9, known.address.port()] {
+    let incumbent = a.node(&id("b")).unwrap();
+    for port in [9, incumbent.address.port()] {
         let twin = core_with("b", |config| {
             config.epoch += 7;
             config.address.set_port(port);
         });
-        let verdict = a.judge(&twin.introduction(None), at(10));
+        let decision = a.judge(&twin.introduction(None), at(10));
         assert_eq!(
-            verdict,
+            decision,
             Judgement::Incumbent {
-                epoch: known.epoch,
-                address: known.address
+                epoch: incumbent.epoch,
+                address: incumbent.address
             }
         );
     }
@@ -874,15 +882,15 @@ fn an_address_change_spreads_without_suspicion() {
     connect(&mut a, &mut b, at(0));
     drain(&mut a);
     drain(&mut b);
-    let elsewhere = ([10, 0, 9, 9], 7_946).into();
-    a.move_to(elsewhere, at(1_000));
+    let new_address = ([10, 0, 9, 9], 7_946).into();
+    a.move_to(new_address, at(1_000));
     for (_, bytes) in sent(&drain(&mut a)) {
         b.handle_datagram(&id("a"), &bytes, at(1_001));
     }
-    assert_eq!(b.node(&id("a")).unwrap().address, elsewhere);
-    let told = events(&drain(&mut b));
-    assert_eq!(told, [(EventKind::NodeUpdate, "a".into())]);
-    a.move_to(elsewhere, at(1_002));
+    assert_eq!(b.node(&id("a")).unwrap().address, new_address);
+    let new_events = events(&drain(&mut b));
+    assert_eq!(new_events, [(EventKind::NodeUpdate, "a".into())]);
+    a.move_to(new_address, at(1_002));
     assert!(sent(&drain(&mut a)).is_empty(), "it is there already");
 }
 
@@ -929,10 +937,10 @@ fn how_the_last_probe_of_a_member_ended_is_kept_though_it_was_heard_since() {
     wire(&mut a, &mut b, &[kind::ACK]).run(3_000, 6_000); // pings still come
     let failed = last(&a).unwrap();
     assert_eq!(failed.outcome, ProbeOutcome::Failed);
-    let heard = a.node(&id("b")).unwrap().last_seen;
+    let last_seen = a.node(&id("b")).unwrap().last_seen;
     assert!(
-        answered.at < failed.at && failed.at <= heard,
-        "{failed:?}, heard {heard:?}"
+        answered.at < failed.at && failed.at <= last_seen,
+        "{failed:?}, heard {last_seen:?}"
     );
 }
 
@@ -971,8 +979,8 @@ fn a_forgotten_node_that_is_still_connected_must_say_hello_again() {
         |output: &Output| matches!(output, Output::Close { peer, .. } if peer.as_str() == "b");
     assert!(drain(&mut a).iter().any(closes));
     a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, at(3));
-    let mut again = core_with("b", |config| config.epoch += 10);
-    connect(&mut a, &mut again, at(4));
+    let mut restarted = core_with("b", |config| config.epoch += 10);
+    connect(&mut a, &mut restarted, at(4));
     assert_eq!(status(&a), Some(NodeStatus::Alive));
 }
 
@@ -989,7 +997,7 @@ fn solicited_peers_ping_a_suspect_and_confirm_the_suspicion() {
             .map(|(kind, _)| kind)
             .collect()
     };
-    let (mut asked, mut accused) = (false, false);
+    let (mut is_solicited, mut has_accused) = (false, false);
     // `c` is silent, and only solicitations pass from `a` to `b`.
     for ms in (2..6_000).step_by(5) {
         // A probe counts only if some peer is heard meanwhile.
@@ -998,15 +1006,15 @@ fn solicited_peers_ping_a_suspect_and_confirm_the_suspicion() {
         for (to, bytes) in sent(&drain(&mut a)) {
             let kind = codec::parts(&bytes).unwrap()[0].0;
             if to.as_str() == "b" && [kind::SOLICIT, kind::PING, kind::PING_REQ].contains(&kind) {
-                asked |= kind == kind::SOLICIT;
+                is_solicited |= kind == kind::SOLICIT;
                 b.handle_message(&id("a"), &bytes, at(ms));
             }
         }
-        if asked {
+        if is_solicited {
             b.handle_timeout(at(ms));
         }
         let outputs = drain(&mut b);
-        accused |= kinds(&outputs).contains(&kind::SPREAD)
+        has_accused |= kinds(&outputs).contains(&kind::SPREAD)
             && b.node(&id("c")).unwrap().status != NodeStatus::Alive;
         for (to, bytes) in sent(&outputs) {
             if to.as_str() == "a" {
@@ -1014,7 +1022,7 @@ fn solicited_peers_ping_a_suspect_and_confirm_the_suspicion() {
             }
         }
     }
-    assert!(asked && accused, "{asked} {accused}");
+    assert!(is_solicited && has_accused, "{is_solicited} {has_accused}");
 }
 
 #[test]
@@ -1027,17 +1035,17 @@ fn a_peer_that_dials_from_an_unadvertised_address_is_informed() {
     let (from_a, from_b) = (a.introduction(None), b.introduction(None));
     a.handle_connected(&id("b"), &from_b, None, rtt, at(0));
     b.handle_connected(&id("a"), &from_a, Some(outside), rtt, at(0));
-    let mut seen = Vec::new();
+    let mut reports = Vec::new();
     for (_, bytes) in sent(&drain(&mut b)) {
         a.handle_datagram(&id("b"), &bytes, at(1));
-        seen.extend(
+        reports.extend(
             drain(&mut a)
                 .into_iter()
                 .filter(|output| matches!(output, Output::SeenAt { .. })),
         );
     }
     assert_eq!(
-        seen,
+        reports,
         [Output::SeenAt {
             by: id("b"),
             address: outside

@@ -101,7 +101,7 @@ fn a_provider_learns_of_the_deletion_from_a_node_that_never_saw_the_tombstone() 
     meet(&mut a, &mut c, LATER + 5_000);
     assert_eq!(a.broadcast_many(stored.clone(), at(ms)).unwrap(), 0);
     assert!(drain(&mut a).contains(&Output::Apply(stored[0].gone().into())));
-    let again = SyncableState {
+    let rewritten = SyncableState {
         version: 1,
         timestamp: at(ms).wall(),
         ..stored[0].clone()
@@ -111,7 +111,8 @@ fn a_provider_learns_of_the_deletion_from_a_node_that_never_saw_the_tombstone() 
         ..stored[0].clone()
     };
     assert_eq!(
-        a.broadcast_many(vec![again, other_type], at(ms)).unwrap(),
+        a.broadcast_many(vec![rewritten, other_type], at(ms))
+            .unwrap(),
         2
     );
 }
@@ -119,14 +120,14 @@ fn a_provider_learns_of_the_deletion_from_a_node_that_never_saw_the_tombstone() 
 #[test]
 fn a_cluster_that_restarts_from_its_providers_keeps_its_data_even_of_a_late_node() {
     let mut earlier = started("a", 0);
-    let of_a = (0..5_000)
+    let records_of_a = (0..5_000)
         .map(|key| write(&mut earlier, &key.to_string(), 0))
         .collect();
-    let of_b = vec![write(&mut started("b", 0), "late", 0)];
+    let records_of_b = vec![write(&mut started("b", 0), "late", 0)];
     let (mut a, mut b) = (started("a", LATER), started("b", 2 * LATER));
-    a.broadcast_many(of_a, at(LATER)).unwrap();
+    a.broadcast_many(records_of_a, at(LATER)).unwrap();
     idle(&mut a, LATER, 2 * LATER);
-    b.broadcast_many(of_b, at(2 * LATER)).unwrap();
+    b.broadcast_many(records_of_b, at(2 * LATER)).unwrap();
     meet(&mut a, &mut b, 2 * LATER);
     assert_eq!([keys(&a).len(), keys(&b).len()], [5_001; 2]);
 }

@@ -64,21 +64,18 @@ fn a_push_pull_delta_includes_records_that_arrive_below_those_already_sent() {
     a.as_of(at(100))
         .take_records(&id("b"), of_the_gone((1..=600).filter(|seq| *seq != LATE)));
     b.as_of(at(100)).begin_exchange(&id("a"));
-    let mut between = wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]);
-    while between.cores[1].states(&routes()).is_empty() {
+    let mut link = wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]);
+    while link.cores[1].states(&routes()).is_empty() {
         assert!(
-            between.pass(0, 100) | between.pass(1, 100),
+            link.pass(0, 100) | link.pass(1, 100),
             "it ends without a record"
         );
     }
-    assert!(
-        between.cores[1].states(&routes()).len() < 500,
-        "it has begun"
-    );
-    between.cores[0]
+    assert!(link.cores[1].states(&routes()).len() < 500, "it has begun");
+    link.cores[0]
         .as_of(at(100))
         .take_records(&id("b"), of_the_gone([LATE].into_iter()));
-    while between.pass(0, 100) | between.pass(1, 100) {}
+    while link.pass(0, 100) | link.pass(1, 100) {}
     assert_eq!(
         (b.states(&routes()).len(), known(&b, "gone").to_wire()),
         (600, vec![(1, 600)])
@@ -159,7 +156,7 @@ fn a_joiner_learns_of_dead_members_from_a_busy_seed() {
         member.status = NodeStatus::Dead;
     });
     // It has just asked another, and asks the joiner later.
-    let asked = *a
+    let stream = *a
         .running_exchanges()
         .next()
         .expect("it began one when it connected");
@@ -172,7 +169,7 @@ fn a_joiner_learns_of_dead_members_from_a_busy_seed() {
     };
     a.handle_stream(
         &id("c"),
-        asked,
+        stream,
         StreamEvent::Frame(message(kind::OPEN, &open)),
         at(2),
     );
@@ -278,21 +275,25 @@ fn open_from(a: &mut Protocol, peer: &str, stream: StreamId, ms: u64) {
 
 #[test]
 fn a_peer_that_sends_useless_bytes_slowly_loses_its_turn() {
-    let (mut a, first) = fetching_from_b();
+    let (mut a, first_stream) = fetching_from_b();
     a.sync_state.set_synced();
     let useless = || StreamEvent::Frame(message(kind::NEXT + 73, &"x".repeat(5_000)));
-    let (mut rival, mut trials) = (StreamId(100), 0);
+    let (mut rival_stream, mut trials) = (StreamId(100), 0);
     let lost_at = (1..200).find(|second| {
-        if rival == first || a.running_exchanges().all(|stream| *stream != rival) {
-            rival = StreamId(rival.0 + 2);
+        if rival_stream == first_stream
+            || a.running_exchanges().all(|stream| *stream != rival_stream)
+        {
+            rival_stream = StreamId(rival_stream.0 + 2);
             trials += 1;
-            open_from(&mut a, "c", rival, second * 1_000);
+            open_from(&mut a, "c", rival_stream, second * 1_000);
         }
         // The honest peer is no faster.
-        for (peer, stream) in [("b", first), ("c", rival)] {
+        for (peer, stream) in [("b", first_stream), ("c", rival_stream)] {
             a.handle_stream(&id(peer), stream, useless(), at(second * 1_000));
         }
-        drain(&mut a).contains(&Output::Reset { stream: first })
+        drain(&mut a).contains(&Output::Reset {
+            stream: first_stream,
+        })
     });
     assert!(
         lost_at.is_some_and(|second| (120..190).contains(&second)),
@@ -303,21 +304,31 @@ fn a_peer_that_sends_useless_bytes_slowly_loses_its_turn() {
 
 #[test]
 fn a_slow_transfer_keeps_its_place_and_an_idle_exchange_yields() {
-    let (mut a, slow) = fetching_from_b();
+    let (mut a, slow_stream) = fetching_from_b();
     open_from(&mut a, "c", StreamId(102), 1);
-    a.handle_stream(&id("b"), slow, StreamEvent::Receiving(50_000), at(31_000));
+    a.handle_stream(
+        &id("b"),
+        slow_stream,
+        StreamEvent::Receiving(50_000),
+        at(31_000),
+    );
     open_from(&mut a, "d", StreamId(104), 31_000);
     assert_eq!(
         a.running_exchanges().copied().collect::<Vec<_>>(),
-        [slow, StreamId(104)]
+        [slow_stream, StreamId(104)]
     );
 }
 
 #[test]
 fn a_joiner_stops_a_slow_delta_that_a_complete_one_has_overtaken() {
-    for (partial, is_stopped) in [(2_000, true), (20_000, false)] {
-        let (mut a, slow) = fetching_from_b();
-        a.handle_stream(&id("b"), slow, StreamEvent::Receiving(partial), at(2_000));
+    for (bytes_received, is_stopped) in [(2_000, true), (20_000, false)] {
+        let (mut a, slow_stream) = fetching_from_b();
+        a.handle_stream(
+            &id("b"),
+            slow_stream,
+            StreamEvent::Receiving(bytes_received),
+            at(2_000),
+        );
         open_from(&mut a, "c", StreamId(102), 2_000);
         for frame in [
             message(kind::NEXT + 73, &"x".repeat(5_000)),
@@ -331,7 +342,9 @@ fn a_joiner_stops_a_slow_delta_that_a_complete_one_has_overtaken() {
             );
         }
         assert_eq!(
-            drain(&mut a).contains(&Output::Reset { stream: slow }),
+            drain(&mut a).contains(&Output::Reset {
+                stream: slow_stream
+            }),
             is_stopped
         );
     }

@@ -37,15 +37,15 @@ fn a_shorter_interval_begins_at_once_and_a_longer_one_with_the_next_tick() {
         new.ping_interval = Duration::from_millis(200);
     });
     b.handle_timeout(at(100));
-    let quick = pings(&run(&mut a, 300));
+    let early_pings = pings(&run(&mut a, 300));
     assert!(
-        quick >= 1,
+        early_pings >= 1,
         "a ping within the new interval, not within the old one's hour"
     );
     reconfigured(&mut a, 300, slow);
-    let last = pings(&run(&mut a, 1_000));
+    let last_pings = pings(&run(&mut a, 1_000));
     run(&mut a, 60_000);
-    assert!(last >= 1, "the period that was due still comes");
+    assert!(last_pings >= 1, "the period that was due still comes");
     assert!(
         a.counters().probes <= 4,
         "{} probes within a minute",
@@ -63,19 +63,19 @@ fn a_running_suspicion_goes_by_the_new_settings() {
             new.ping_interval = Duration::from_millis(interval_ms);
             new.ping_timeout = Duration::from_millis(interval_ms / 2);
         });
-        let ends = a.explain(&id("b")).unwrap().suspicion_ends_in.unwrap();
+        let remaining = a.explain(&id("b")).unwrap().suspicion_ends_in.unwrap();
         // Three nodes: the longest suspicion is 6 · 3 intervals.
         assert_eq!(
-            ends.as_millis().div_ceil(10),
+            remaining.as_millis().div_ceil(10),
             u128::from(interval_ms * 18).div_ceil(10),
-            "{ends:?}"
+            "{remaining:?}"
         );
-        let looked =
+        let deadline =
             a.cx.io
                 .timers
                 .at(&crate::proto::timers::Timer::Suspicion(id("b")))
                 .unwrap();
-        assert!(looked <= at(dead_by_ms).time, "{looked:?}");
+        assert!(deadline <= at(dead_by_ms).time, "{deadline:?}");
     }
 }
 

@@ -72,11 +72,11 @@ fn broadcast(fleet: &mut BTreeMap<NodeId, Protocol>) -> (BTreeSet<NodeId>, u64) 
             waiting.push(to);
         }
     }
-    let got = fleet
+    let receivers = fleet
         .iter()
         .filter(|(_, core)| core.get(&StateType::DRAIN, "x").is_some());
     (
-        got.map(|(id, _)| id.clone()).collect(),
+        receivers.map(|(id, _)| id.clone()).collect(),
         handoffs(fleet) - before,
     )
 }
@@ -85,8 +85,8 @@ fn broadcast(fleet: &mut BTreeMap<NodeId, Protocol>) -> (BTreeSet<NodeId>, u64) 
 fn with_equal_views_the_chosen_relays_give_each_node_one_copy() {
     for nodes in [2, 3, 9, 10, 40] {
         let mut fleet = fleet(&vec![0; nodes], &BTreeSet::new());
-        let (got, copies) = broadcast(&mut fleet);
-        assert_eq!((got.len(), copies), (nodes, nodes as u64 - 1));
+        let (receivers, copies) = broadcast(&mut fleet);
+        assert_eq!((receivers.len(), copies), (nodes, nodes as u64 - 1));
     }
 }
 
@@ -94,8 +94,8 @@ fn with_equal_views_the_chosen_relays_give_each_node_one_copy() {
 fn an_update_crosses_to_each_other_zone_once() {
     let zones: Vec<u8> = (0..30).map(|number| number % 3).collect();
     let mut fleet = fleet(&zones, &BTreeSet::new());
-    let (got, copies) = broadcast(&mut fleet);
-    assert_eq!((got.len(), copies), (30, 29));
+    let (receivers, copies) = broadcast(&mut fleet);
+    assert_eq!((receivers.len(), copies), (30, 29));
 }
 
 /// A partial cut: some pairs see one another only through third parties.
@@ -104,9 +104,9 @@ fn a_connected_neighbour_is_chosen_as_relay_for_an_unconnected_range() {
     for cut in 1..9 {
         let mut fleet = fleet(&[0; 9], &BTreeSet::new());
         let names: Vec<_> = fleet.keys().cloned().collect();
-        for (one, other) in [(0, cut), (cut, 0)] {
-            let core = fleet.get_mut(&names[one]).unwrap();
-            core.handle_disconnected(&names[other], CloseCode::UNSPECIFIED, false, at(900));
+        for (node, peer) in [(0, cut), (cut, 0)] {
+            let core = fleet.get_mut(&names[node]).unwrap();
+            core.handle_disconnected(&names[peer], CloseCode::UNSPECIFIED, false, at(900));
             drain(core);
         }
         let before: u64 = fleet.values().map(|core| core.counters().handoffs).sum();
@@ -129,13 +129,13 @@ fn a_connected_neighbour_is_chosen_as_relay_for_an_unconnected_range() {
                 }
             }
         }
-        let got = fleet
+        let receivers = fleet
             .values()
             .filter(|core| core.get(&StateType::DRAIN, "x").is_some())
             .count();
         let sum = |of: fn(&Protocol) -> u64| fleet.values().map(of).sum::<u64>();
         assert_eq!(
-            (got, sum(|core| core.counters().detours)),
+            (receivers, sum(|core| core.counters().detours)),
             (9, 1),
             "{} is cut off",
             names[cut]
@@ -158,8 +158,8 @@ fn a_detour_is_not_detoured_again() {
         core.handle_disconnected(&names[8], CloseCode::UNSPECIFIED, false, at(900));
         drain(core);
     }
-    let (got, copies) = broadcast(&mut fleet);
-    assert_eq!((got.len(), copies), (9, 9));
+    let (receivers, copies) = broadcast(&mut fleet);
+    assert_eq!((receivers.len(), copies), (9, 9));
     assert_eq!(
         fleet
             .values()
@@ -220,10 +220,10 @@ mod slow {
             let zones = &zones[..nodes];
             let strangers = pairs.into_iter().filter(|(low, high)| low < high && *high < nodes).collect();
             let mut fleet = fleet(zones, &strangers);
-            let (got, copies) = broadcast(&mut fleet);
+            let (receivers, copies) = broadcast(&mut fleet);
             // A node that the only relay of its range does not know must wait for gossip; that is
             // rare.
-            prop_assert!(got.len() + strangers.len() >= nodes, "{} of {nodes}, {strangers:?}", got.len());
+            prop_assert!(receivers.len() + strangers.len() >= nodes, "{} of {nodes}, {strangers:?}", receivers.len());
             prop_assert!(copies <= nodes as u64 + 2 * strangers.len() as u64, "{copies} copies for {nodes} nodes");
         });
     }
@@ -271,7 +271,7 @@ mod slow {
         let names: Vec<_> = (0..17).map(|number| id(&format!("n{number:02}"))).collect();
         for dead in &names[1..] {
             let mut fleet = fleet(&[0; 17], &BTreeSet::new());
-            let mut has_lost = BTreeSet::from([names[0].clone()]);
+            let mut lost_first_packet = BTreeSet::from([names[0].clone()]);
             let value = Value::encode(&1).unwrap();
             let origin = fleet.get_mut(&names[0]).unwrap();
             origin
@@ -281,7 +281,7 @@ mod slow {
                 for name in &names {
                     fleet.get_mut(name).unwrap().handle_timeout(at(ms));
                     for (to, bytes) in sent(&drain(fleet.get_mut(name).unwrap())) {
-                        if to != *dead && name != dead && !has_lost.insert(to.clone()) {
+                        if to != *dead && name != dead && !lost_first_packet.insert(to.clone()) {
                             fleet
                                 .get_mut(&to)
                                 .unwrap()

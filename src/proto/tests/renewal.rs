@@ -26,16 +26,16 @@ fn after_a_new_certificate_live_records_are_signed_anew_under_the_same_dots() {
     );
     let (held, signed) = (b.counters().records_held, a.counters().records_signed);
     assert_eq!((held, signed), (1_500, 1_500));
-    let old = a.own_chain_hash();
+    let old_chain = a.own_chain_hash();
     keys.renew();
     a.on_new_certificate(at(400));
-    assert_ne!(a.own_chain_hash(), old);
+    assert_ne!(a.own_chain_hash(), old_chain);
     wire(&mut a, &mut b, &[]).run(400, 2_000);
     assert_eq!(a.counters().records_signed, 3_000);
     for core in [&a, &b] {
         assert!(core.store.has_signer(&id("a"), a.own_chain_hash()));
         assert!(
-            !core.store.has_signer(&id("a"), old),
+            !core.store.has_signer(&id("a"), old_chain),
             "nothing is left that was signed by the old one"
         );
     }
@@ -65,14 +65,17 @@ fn an_unsent_record_is_sent_once_under_the_new_certificate() {
     a.on_new_certificate(at(12));
     a.handle_timeout(at(12));
     a.handle_timeout(at(14));
-    let mut told: Vec<RecordBatch> = Vec::new();
+    let mut distinct_batches: Vec<RecordBatch> = Vec::new();
     for batch in batches(&drain(&mut a)) {
         // Nobody acknowledges, so the same is handed over again.
-        if !told.contains(&batch) {
-            told.push(batch);
+        if !distinct_batches.contains(&batch) {
+            distinct_batches.push(batch);
         }
     }
-    let records: Vec<_> = told.iter().flat_map(|batch| &batch.records).collect();
+    let records: Vec<_> = distinct_batches
+        .iter()
+        .flat_map(|batch| &batch.records)
+        .collect();
     assert_eq!(records.iter().filter(|record| record.key == "y").count(), 1);
     let by_new = |record: &&&WireRecord| {
         codec::decode::<Proof>(&record.proof).unwrap().chain_hash == a.own_chain_hash()
@@ -83,8 +86,10 @@ fn an_unsent_record_is_sent_once_under_the_new_certificate() {
         "the other two were told before, and are told again"
     );
     assert!(
-        told.iter().all(|batch| batch.carried.is_empty()),
-        "no dot was superseded: {told:?}"
+        distinct_batches
+            .iter()
+            .all(|batch| batch.carried.is_empty()),
+        "no dot was superseded: {distinct_batches:?}"
     );
 }
 
@@ -98,15 +103,15 @@ fn renewed_at_400(records: u64) -> (Protocol, Protocol, u64) {
         put(&mut a, &format!("k{key}"), key, 50);
     }
     wire(&mut a, &mut b, &[]).run(50, 400);
-    let old = a.own_chain_hash();
+    let old_chain = a.own_chain_hash();
     keys.renew();
     a.on_new_certificate(at(400));
-    (a, b, old)
+    (a, b, old_chain)
 }
 
 #[test]
 fn a_record_that_is_signed_again_for_one_peer_is_still_spread() {
-    let (mut a, mut b, old) = renewed_at_400(10);
+    let (mut a, mut b, old_chain) = renewed_at_400(10);
     let dots = Dots {
         state_type: (&routes()).into(),
         source: id("a"),
@@ -120,7 +125,7 @@ fn a_record_that_is_signed_again_for_one_peer_is_still_spread() {
     );
     assert_eq!(a.counters().records_signed, 14);
     wire(&mut a, &mut b, &[kind::RECORDS]).run(400, 500);
-    assert!(!b.has_records_by(&id("a"), old));
+    assert!(!b.has_records_by(&id("a"), old_chain));
     assert_eq!(
         (a.counters().records_signed, b.counters().records_renewed),
         (20, 10)
@@ -129,12 +134,12 @@ fn a_record_that_is_signed_again_for_one_peer_is_still_spread() {
 
 #[test]
 fn lost_signatures_are_pulled_page_by_page_and_then_no_more() {
-    let (mut a, mut b, old) = renewed_at_400(1_500);
+    let (mut a, mut b, old_chain) = renewed_at_400(1_500);
     wire(&mut a, &mut b, &[kind::SPREAD, kind::PULL]).run(400, 5_000);
     assert_eq!(b.counters().records_renewed, 0);
     let before = a.counters().pulls_served;
     wire(&mut a, &mut b, &[]).run(5_000, 13_000);
-    assert!(!b.has_records_by(&id("a"), old));
+    assert!(!b.has_records_by(&id("a"), old_chain));
     wire(&mut a, &mut b, &[]).run(13_000, 25_000);
     assert_eq!(a.counters().pulls_served - before, 1_500_u64.div_ceil(64));
     b.check();
@@ -142,7 +147,7 @@ fn lost_signatures_are_pulled_page_by_page_and_then_no_more() {
 
 #[test]
 fn an_old_signature_is_found_behind_pages_of_new_ones() {
-    let (mut a, mut b, old) = renewed_at_400(1_500);
+    let (mut a, mut b, old_chain) = renewed_at_400(1_500);
     b.handle_message(
         &id("a"),
         &message(
@@ -168,5 +173,5 @@ fn an_old_signature_is_found_behind_pages_of_new_ones() {
     wire(&mut a, &mut b, &[kind::SPREAD, kind::PULL]).run(400, 5_000);
     assert_eq!(b.counters().records_renewed, 1_499);
     wire(&mut a, &mut b, &[]).run(5_000, 13_000);
-    assert!(!b.has_records_by(&id("a"), old));
+    assert!(!b.has_records_by(&id("a"), old_chain));
 }

@@ -187,14 +187,14 @@ fn dots(per_node: bool, source: &Protocol, ranges: &[(u64, u64)]) -> Dots {
 #[test]
 fn a_record_whose_dot_was_falsely_covered_is_resent() {
     let (mut a, mut b) = pair();
-    let mut liar = core("c");
-    connect(&mut b, &mut liar, at(50));
+    let mut malicious = core("c");
+    connect(&mut b, &mut malicious, at(50));
     let covers = Covers {
         vectors: vec![dots(false, &a, &[(1, 1)])],
         floors: vec![0],
     };
     hear(&mut b, "c", 3_000, vec![message(kind::COVERS, &covers)], 60);
-    drain(&mut liar);
+    drain(&mut malicious);
     b.handle_disconnected(&id("c"), crate::wire::CloseCode::LEFT, true, at(70));
     put(&mut a, 7, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
@@ -211,11 +211,15 @@ fn a_record_whose_dot_was_falsely_covered_is_resent() {
 fn compares(
     core: &mut Protocol,
     (peer, stream): (&str, u64),
-    of: &StateType,
+    state_type: &StateType,
     told: (Vec<Dots>, Vec<u64>),
     ms: u64,
 ) -> bool {
-    let (peer, stream, types) = (id(peer), StreamId(stream), vec![(TypeName::from(of), 99)]);
+    let (peer, stream, types) = (
+        id(peer),
+        StreamId(stream),
+        vec![(TypeName::from(state_type), 99)],
+    );
     let open = ExchangeOpen {
         clock: 0,
         members: 0,
@@ -223,7 +227,7 @@ fn compares(
         disabled: Vec::new(),
     };
     let wants = Wants {
-        types: vec![of.into()],
+        types: vec![state_type.into()],
         digests: vec![99],
         vectors: told.0,
         ..Wants::default()
@@ -282,12 +286,12 @@ fn a_lasting_divergence_of_one_source_is_found_while_others_keep_writing() {
 
 #[test]
 fn a_divergent_register_is_found_at_once_however_fast_its_owner_writes() {
-    let of = StateType::per_node("routes");
+    let state_type = StateType::per_node("routes");
     let (mut a, mut b) = pair();
     let mut answers = Vec::new();
     for number in 1..4 {
         a.broadcast(
-            &of,
+            &state_type,
             "x",
             Value::encode(&number).unwrap(),
             Options::default(),
@@ -299,7 +303,7 @@ fn a_divergent_register_is_found_at_once_however_fast_its_owner_writes() {
         answers.push(compares(
             &mut b,
             ("a", 3_000 + 2 * number),
-            &of,
+            &state_type,
             told,
             100 * number + 60,
         ));
@@ -322,8 +326,8 @@ fn a_full_comparison_with_a_liar_does_not_prevent_others() {
     )]
     .into();
     b.store.cover(&routes(), &known, at(200));
-    let mut liar = core("c");
-    connect(&mut b, &mut liar, at(200));
+    let mut malicious = core("c");
+    connect(&mut b, &mut malicious, at(200));
     let answers = [3_001, 3_003].map(|stream| {
         compares(
             &mut b,
@@ -340,10 +344,10 @@ fn a_full_comparison_with_a_liar_does_not_prevent_others() {
 
 #[test]
 fn only_its_live_owner_repairs_a_register() {
-    let of = StateType::per_node("routes");
+    let state_type = StateType::per_node("routes");
     let (mut a, mut b) = pair();
     a.broadcast(
-        &of,
+        &state_type,
         "x",
         Value::encode(&1).unwrap(),
         Options::default(),
@@ -352,40 +356,44 @@ fn only_its_live_owner_repairs_a_register() {
     .unwrap();
     wire(&mut a, &mut b, &[]).run(100, 400);
     // The owner removes it, and a liar has already covered that dot at `b`.
-    a.remove(&of, "x", at(500));
+    a.remove(&state_type, "x", at(500));
     drain(&mut a);
     let gone = [(
         (a.id().clone(), a.local_node().epoch),
         Ranges::from_wire(&[(2, 2)]).unwrap(),
     )]
     .into();
-    b.store.cover(&of, &gone, at(500));
+    b.store.cover(&state_type, &gone, at(500));
     a.store.collect(at(200_000_000));
     let mut c = core("c");
     connect(&mut b, &mut c, at(600));
     wire(&mut b, &mut c, &[]).run(600, 2_000);
     assert_eq!(
         (
-            a.states(&of).len(),
-            b.states(&of).len(),
-            c.states(&of).len()
+            a.states(&state_type).len(),
+            b.states(&state_type).len(),
+            c.states(&state_type).len()
         ),
         (0, 1, 1)
     );
     connect(&mut a, &mut c, at(2_000));
     wire(&mut a, &mut c, &[]).run(2_000, 40_000);
-    assert_eq!(c.states(&of).len(), 0, "its owner has told it");
+    assert_eq!(c.states(&state_type).len(), 0, "its owner has told it");
     wire(&mut b, &mut c, &[]).run(40_000, 44_000);
-    assert_eq!(c.states(&of).len(), 0, "and nobody else takes that back");
+    assert_eq!(
+        c.states(&state_type).len(),
+        0,
+        "and nobody else takes that back"
+    );
 }
 
 #[test]
 fn an_owner_restores_a_register_hidden_by_a_forged_tombstone() {
-    let of = StateType::per_node("routes");
+    let state_type = StateType::per_node("routes");
     let (mut a, mut b) = pair();
     for (key, ms) in [("x", 100), ("y", 200), ("y", 300)] {
         a.broadcast(
-            &of,
+            &state_type,
             key,
             Value::encode(&ms).unwrap(),
             Options::default(),
@@ -405,25 +413,29 @@ fn an_owner_restores_a_register_hidden_by_a_forged_tombstone() {
         value: Bytes::new(),
         proof: Bytes::new(),
     };
-    let (state_type, source, epoch) = (TypeName::from(&of), a.id().clone(), a.local_node().epoch);
+    let (type_name, source, epoch) = (
+        TypeName::from(&state_type),
+        a.id().clone(),
+        a.local_node().epoch,
+    );
     let batch = RecordBatch {
-        state_type,
+        state_type: type_name,
         source,
         epoch,
         records: vec![record],
         carried: Vec::new(),
     };
     b.store.heal(&batch, at(400), &mut Vec::new());
-    assert_eq!(b.states(&of).len(), 1);
+    assert_eq!(b.states(&state_type).len(), 1);
     wire(&mut a, &mut b, &[]).run(400, 80_000);
-    assert_eq!(b.states(&of).len(), 2);
+    assert_eq!(b.states(&state_type).len(), 2);
 }
 
 #[test]
 fn a_forged_later_epoch_hides_none_of_a_members_writes() {
     let (mut a, mut b) = pair();
-    let mut liar = core("c");
-    connect(&mut b, &mut liar, at(50));
+    let mut malicious = core("c");
+    connect(&mut b, &mut malicious, at(50));
     let record: WireRecord = WireRecord {
         seq: 1,
         key: "x".into(),
@@ -434,11 +446,11 @@ fn a_forged_later_epoch_hides_none_of_a_members_writes() {
         value: Value::encode(&0).unwrap().into_bytes(),
         proof: Bytes::new(),
     };
-    let of = StateType::per_node("routes");
+    let state_type = StateType::per_node("routes");
     let epoch = a.local_node().epoch + 1;
-    let (state_type, source) = (TypeName::from(&of), a.id().clone());
+    let (type_name, source) = (TypeName::from(&state_type), a.id().clone());
     let batch = RecordBatch {
-        state_type,
+        state_type: type_name,
         source,
         epoch,
         records: vec![record],
@@ -461,9 +473,9 @@ fn a_forged_later_epoch_hides_none_of_a_members_writes() {
         ],
         60,
     );
-    assert!(b.store.ranges(&of, a.id(), epoch).is_empty());
+    assert!(b.store.ranges(&state_type, a.id(), epoch).is_empty());
     a.broadcast(
-        &of,
+        &state_type,
         "x",
         Value::encode(&7).unwrap(),
         Options::default(),
@@ -472,7 +484,7 @@ fn a_forged_later_epoch_hides_none_of_a_members_writes() {
     .unwrap();
     wire(&mut a, &mut b, &[]).run(100, 400);
     let values: Vec<u32> = b
-        .states(&of)
+        .states(&state_type)
         .iter()
         .map(|record| record.value.decode().unwrap())
         .collect();
@@ -484,8 +496,8 @@ fn an_own_shared_record_falsely_reported_as_deleted_is_restored() {
     let (mut a, mut b) = pair();
     put(&mut a, 7, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
-    let mut liar = core("c");
-    connect(&mut a, &mut liar, at(400));
+    let mut malicious = core("c");
+    connect(&mut a, &mut malicious, at(400));
     let bygone = Bygone {
         dots: vec![dots(false, &a, &[(1, 1)])],
     };
@@ -505,22 +517,22 @@ fn an_own_shared_record_falsely_reported_as_deleted_is_restored() {
 #[test]
 fn only_its_live_owner_can_report_a_register_as_bygone() {
     let (mut a, mut b) = pair();
-    let of = StateType::per_node("routes");
+    let state_type = StateType::per_node("routes");
     let value = || Value::encode(&1).unwrap();
-    a.broadcast(&of, "x", value(), Options::default(), at(100))
+    a.broadcast(&state_type, "x", value(), Options::default(), at(100))
         .unwrap();
-    b.broadcast(&of, "x", value(), Options::default(), at(100))
+    b.broadcast(&state_type, "x", value(), Options::default(), at(100))
         .unwrap();
     wire(&mut a, &mut b, &[]).run(100, 400);
-    let mut liar = core("c");
-    connect(&mut b, &mut liar, at(400));
+    let mut malicious = core("c");
+    connect(&mut b, &mut malicious, at(400));
     drain(&mut b);
     let both = Bygone {
         dots: vec![dots(true, &a, &[(1, 1)]), dots(true, &b, &[(1, 1)])],
     };
     hear(&mut b, "c", 3_000, vec![message(kind::BYGONE, &both)], 500);
     b.handle_timeout(at(600));
-    assert_eq!(b.states(&of).len(), 2, "both owners live");
+    assert_eq!(b.states(&state_type).len(), 2, "both owners live");
     assert_eq!(
         (b.counters().bygone_refused, b.counters().records_bygone),
         (2, 0)
@@ -530,7 +542,10 @@ fn only_its_live_owner_can_report_a_register_as_bygone() {
     };
     hear(&mut b, "a", 3_002, vec![message(kind::BYGONE, &own)], 700);
     b.handle_timeout(at(800));
-    assert_eq!((b.states(&of).len(), b.counters().records_bygone), (1, 1));
+    assert_eq!(
+        (b.states(&state_type).len(), b.counters().records_bygone),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -558,9 +573,9 @@ fn a_purge_up_to_the_greatest_dot_terminates() {
 #[test]
 fn an_owner_learns_dots_of_its_earlier_epochs_from_peers() {
     let (mut a, mut b) = pair();
-    let of = StateType::per_node("routes");
+    let state_type = StateType::per_node("routes");
     let value = Value::encode(&1).unwrap();
-    b.broadcast(&of, "x", value, Options::default(), at(100))
+    b.broadcast(&state_type, "x", value, Options::default(), at(100))
         .unwrap();
     wire(&mut a, &mut b, &[]).run(100, 400);
     let earlier = Dots {
@@ -585,8 +600,8 @@ fn an_owner_learns_dots_of_its_earlier_epochs_from_peers() {
         500,
     );
     b.handle_timeout(at(600));
-    assert_eq!(b.store.ranges(&of, &id("b"), 5).to_wire(), [(1, 9)]);
-    assert_eq!(b.states(&of).len(), 1, "what it wrote is its own");
+    assert_eq!(b.store.ranges(&state_type, &id("b"), 5).to_wire(), [(1, 9)]);
+    assert_eq!(b.states(&state_type).len(), 1, "what it wrote is its own");
 }
 
 #[test]
@@ -600,14 +615,14 @@ fn bygone_dots_apply_only_when_the_peer_is_done() {
             dots: vec![dots(false, &a, &[(1, 1)])],
         },
     );
-    let more = Dots {
+    let other_source = Dots {
         source: id("c"),
         ..dots(false, &a, &[(1, 9)])
     };
     let covers = message(
         kind::COVERS,
         &Covers {
-            vectors: vec![more.clone()],
+            vectors: vec![other_source.clone()],
             floors: vec![u64::MAX],
         },
     );
@@ -624,7 +639,11 @@ fn bygone_dots_apply_only_when_the_peer_is_done() {
     }
     b.handle_stream(&id("a"), stream, StreamEvent::Lost, at(510));
     b.handle_timeout(at(600));
-    let known = |b: &Protocol| b.store.ranges(&routes(), &id("c"), more.epoch).to_wire();
+    let known = |b: &Protocol| {
+        b.store
+            .ranges(&routes(), &id("c"), other_source.epoch)
+            .to_wire()
+    };
     assert_eq!(
         (number(&b), known(&b)),
         (Some(1), Vec::new()),
@@ -634,7 +653,7 @@ fn bygone_dots_apply_only_when_the_peer_is_done() {
     b.handle_timeout(at(800));
     assert_eq!((number(&b), known(&b)), (None, vec![(1, 9)]));
     assert_eq!(
-        b.store.floor(&routes(), &id("c"), more.epoch),
+        b.store.floor(&routes(), &id("c"), other_source.epoch),
         9,
         "no floor beyond what is known"
     );
@@ -792,7 +811,7 @@ mod slow {
 
     #[test]
     fn a_long_removed_register_stays_removed_when_its_owner_restarts_with_a_stale_peer() {
-        let of = StateType::per_node("routes");
+        let state_type = StateType::per_node("routes");
         let set = |config: &mut crate::proto::ProtocolConfig| {
             config.tombstone_ttl = Duration::from_secs(5);
         };
@@ -803,7 +822,7 @@ mod slow {
         );
         connect(&mut a, &mut c, at(0));
         a.broadcast(
-            &of,
+            &state_type,
             "x",
             Value::encode(&1).unwrap(),
             Options::default(),
@@ -811,14 +830,14 @@ mod slow {
         )
         .unwrap();
         wire(&mut a, &mut c, &[]).run(10, 500);
-        assert_eq!(c.states(&of).len(), 1);
+        assert_eq!(c.states(&state_type).len(), 1);
         // From here on the third is away.
         connect(&mut a, &mut b, at(500));
         wire(&mut a, &mut b, &[]).run(500, 1_000);
-        assert_eq!(b.states(&of).len(), 1);
-        a.remove(&of, "x", at(1_000)).unwrap();
+        assert_eq!(b.states(&state_type).len(), 1);
+        a.remove(&state_type, "x", at(1_000)).unwrap();
         wire(&mut a, &mut b, &[]).run(1_000, 20_000);
-        assert_eq!(b.states(&of).len(), 0);
+        assert_eq!(b.states(&state_type).len(), 0);
         let later = |config: &mut crate::proto::ProtocolConfig| {
             set(config);
             config.epoch += 20_000;
@@ -826,11 +845,14 @@ mod slow {
         let mut a = core_with("a", later);
         connect(&mut a, &mut c, at(20_000));
         wire(&mut a, &mut c, &[]).run(20_000, 21_000);
-        assert_eq!(a.states(&of).len(), 1, "nobody there knows better");
+        assert_eq!(a.states(&state_type).len(), 1, "nobody there knows better");
         connect(&mut a, &mut b, at(21_000));
         wire(&mut a, &mut b, &[]).run(21_000, 60_000);
-        assert_eq!((a.states(&of).len(), b.states(&of).len()), (0, 0));
+        assert_eq!(
+            (a.states(&state_type).len(), b.states(&state_type).len()),
+            (0, 0)
+        );
         wire(&mut a, &mut c, &[]).run(60_000, 120_000);
-        assert_eq!(c.states(&of).len(), 0);
+        assert_eq!(c.states(&state_type).len(), 0);
     }
 }

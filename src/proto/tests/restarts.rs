@@ -64,8 +64,8 @@ fn a_node_is_the_first_only_if_nobody_comes_and_no_seed_could_lead_to_anybody() 
 fn a_peer_that_is_not_in_sync_puts_nobody_in_sync() {
     let (mut a, mut b) = (looking("a", 0), looking("b", 0));
     connect(&mut a, &mut b, at(0));
-    let mut wired = wire(&mut a, &mut b, &[]);
-    wired.run(0, 2_500);
+    let mut link = wire(&mut a, &mut b, &[]);
+    link.run(0, 2_500);
     assert!(!a.sync_state.is_synced() && !b.sync_state.is_synced());
     // No other peer has appeared, so the two found the cluster.
     wire(&mut a, &mut b, &[]).run(2_500, 4_000);
@@ -88,11 +88,11 @@ fn a_peer_in_sync_puts_a_newcomer_in_sync_at_once() {
 
 #[test]
 fn a_half_synced_node_waits_for_its_lost_peer() {
-    for (code, is_told) in [(CloseCode::UNSPECIFIED, false), (CloseCode::LEFT, true)] {
+    for (code, by_peer) in [(CloseCode::UNSPECIFIED, false), (CloseCode::LEFT, true)] {
         let (mut a, mut b) = (core("a"), looking("b", 0));
         a.sync_state.set_synced();
         connect(&mut a, &mut b, at(0)); // and nothing more arrives
-        b.handle_disconnected(&id("a"), code, is_told, at(1));
+        b.handle_disconnected(&id("a"), code, by_peer, at(1));
         run(&mut b, 2);
         assert!(synced_at(&mut b, 0).is_none(), "{code:?}");
     }
@@ -139,10 +139,10 @@ fn the_last_synced_node_leaves_once_a_newcomer_has_the_state() {
     a.sync_state.set_synced();
     put(&mut a, 7, 0);
     connect(&mut a, &mut b, at(0));
-    let mut wired = wire(&mut a, &mut b, &[]);
-    wired.pass(1, 0); // it has asked
-    wired.cores[0].leave(at(0));
-    wired.run(0, 1_000);
+    let mut link = wire(&mut a, &mut b, &[]);
+    link.pass(1, 0); // it has asked
+    link.cores[0].leave(at(0));
+    link.run(0, 1_000);
     assert!(
         b.sync_state.is_synced() && a.has_left(),
         "it waits no longer than that takes"
@@ -168,7 +168,7 @@ fn a_member_that_left_is_called_at_once_and_every_second_until_it_is_forgotten()
     a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(10));
     let calls = calls(&mut a, "b", 10, 120_000);
     assert!(
-        calls[0] <= 100 && calls.windows(2).all(|two| two[1] - two[0] <= 1_060),
+        calls[0] <= 100 && calls.windows(2).all(|pair| pair[1] - pair[0] <= 1_060),
         "{calls:?}"
     );
     assert!((118..=122).contains(&calls.len()), "{calls:?}");
@@ -211,8 +211,8 @@ fn of_many_members_few_call_one_that_is_gone() {
     }
     a.handle_disconnected(&id("n7"), CloseCode::LEFT, true, at(10));
     // Each of 40 calls every ten seconds: four a second in all.
-    let calls = calls(&mut a, "n7", 10, 60_000);
-    assert!((5..=7).contains(&calls.len()), "{calls:?}");
+    let times = calls(&mut a, "n7", 10, 60_000);
+    assert!((5..=7).contains(&times.len()), "{times:?}");
 }
 
 /// The times at which a seed is contacted, if it always gives this answer at once.
@@ -237,7 +237,7 @@ fn a_seed_that_is_silent_is_asked_every_second_and_one_that_refuses_ever_less() 
     assert!(
         silent
             .windows(2)
-            .all(|two| (1_000..=1_270).contains(&(two[1] - two[0]))),
+            .all(|pair| (1_000..=1_270).contains(&(pair[1] - pair[0]))),
         "{silent:?}"
     );
     let refused = asked(&Answer::Refused, 120);
@@ -266,10 +266,10 @@ fn a_seeds_member_is_pinged_often_enough_to_find_a_restart_at_once() {
     a.seed_answered(0, Answer::Member(id("b")), at(1));
     run(&mut a, 1);
     let to_b = |ms: &u64| !sent(&run(&mut a, *ms)).is_empty();
-    let looks: Vec<_> = (10..1_000).step_by(10).filter(to_b).collect();
+    let ping_times: Vec<_> = (10..1_000).step_by(10).filter(to_b).collect();
     assert!(
-        looks.windows(2).all(|two| two[1] - two[0] <= 500),
-        "{looks:?}"
+        ping_times.windows(2).all(|two| two[1] - two[0] <= 500),
+        "{ping_times:?}"
     );
 }
 
@@ -289,10 +289,10 @@ fn a_sole_survivor_calls_members_that_it_cannot_suspect_yet() {
         connect(&mut a, &mut core(other), at(0));
     }
     a.as_of(at(1)).probe_now(&id("b"));
-    let calls = calls(&mut a, "b", 10, 10_000);
+    let times = calls(&mut a, "b", 10, 10_000);
     assert!(
-        a.alive().contains(&id("b")) && calls.len() >= 9,
-        "{calls:?}"
+        a.alive().contains(&id("b")) && times.len() >= 9,
+        "{times:?}"
     );
 }
 

@@ -38,11 +38,11 @@ impl Lockstep {
     }
 
     /// Has two groups lose sight of each other.
-    fn part(&mut self, one: &[usize], other: &[usize]) {
+    fn part(&mut self, first_group: &[usize], second_group: &[usize]) {
         let now = self.now();
-        for (a, b) in one
+        for (a, b) in first_group
             .iter()
-            .flat_map(|a| other.iter().flat_map(move |b| [(*a, *b), (*b, *a)]))
+            .flat_map(|a| second_group.iter().flat_map(move |b| [(*a, *b), (*b, *a)]))
         {
             let gone = self.cores[b].me.clone();
             self.cores[a].as_of(now).note_left(&gone, "out of reach");
@@ -76,25 +76,25 @@ impl Lockstep {
         self.cores[node].store.footprint().0
     }
 
-    fn values(&self, node: usize, of: &StateType) -> BTreeMap<String, u64> {
-        let records = self.cores[node].states(of).into_iter();
+    fn values(&self, node: usize, state_type: &StateType) -> BTreeMap<String, u64> {
+        let records = self.cores[node].states(state_type).into_iter();
         records
             .map(|record| (record.key, record.value.decode().unwrap()))
             .collect()
     }
 
-    fn assert_keys(&self, of: &StateType, keys: &[&str]) {
+    fn assert_keys(&self, state_type: &StateType, keys: &[&str]) {
         for (node, core) in self.cores.iter().enumerate() {
             core.store.check();
             assert_eq!(
-                self.values(node, of).keys().collect::<Vec<_>>(),
+                self.values(node, state_type).keys().collect::<Vec<_>>(),
                 keys,
-                "{of} at node {node}"
+                "{state_type} at node {node}"
             );
             assert_eq!(
-                core.store.digest(of),
-                self.cores[0].store.digest(of),
-                "{of} at node {node}"
+                core.store.digest(state_type),
+                self.cores[0].store.digest(state_type),
+                "{state_type} at node {node}"
             );
         }
     }
@@ -126,11 +126,11 @@ fn a_sentinel_has_a_floor_only_if_a_tombstone_was_collected() {
 
 #[test]
 fn a_node_that_cannot_reach_the_owner_of_a_deleted_register_does_not_spread_it() {
-    let (mut cluster, of) = (cluster(3), StateType::per_node("weights"));
-    cluster.write(1, &of, "deleted", Some(1));
+    let (mut cluster, state_type) = (cluster(3), StateType::per_node("weights"));
+    cluster.write(1, &state_type, "deleted", Some(1));
     cluster.agree(&[0, 1, 2]);
     cluster.rejoin(1, 0);
-    cluster.write(1, &of, "deleted", None);
+    cluster.write(1, &state_type, "deleted", None);
     cluster.part(&[0], &[2]);
     cluster.live(2, &[&[0, 1]]);
     cluster.restart_from_file(2);
@@ -139,7 +139,7 @@ fn a_node_that_cannot_reach_the_owner_of_a_deleted_register_does_not_spread_it()
         cluster.exchange(2, 0);
     }
     cluster.reunite();
-    cluster.assert_keys(&of, &[]);
+    cluster.assert_keys(&state_type, &[]);
 }
 
 #[test]
@@ -231,15 +231,20 @@ fn steps() -> impl Strategy<Value = Vec<(usize, Step)>> {
     prop::collection::vec((0..4_usize, step), 0..90)
 }
 
-fn lie(cluster: &mut Lockstep, node: usize, of: &StateType, wall_ms: u64) {
+fn lie(cluster: &mut Lockstep, node: usize, state_type: &StateType, wall_ms: u64) {
     let (now, core) = (cluster.now(), &mut cluster.cores[node]);
     let dots = |(source, epoch)| Dots {
-        state_type: of.into(),
+        state_type: state_type.into(),
         source,
         epoch,
         ranges: Vec::new(),
     };
-    let vectors: Vec<_> = core.store.vector(of).into_keys().map(dots).collect();
+    let vectors: Vec<_> = core
+        .store
+        .vector(state_type)
+        .into_keys()
+        .map(dots)
+        .collect();
     core.retirement.on_absence(
         &mut core.store,
         Absence {
@@ -259,7 +264,7 @@ fn lie(cluster: &mut Lockstep, node: usize, of: &StateType, wall_ms: u64) {
 
 /// Each key is written once, so the model is the set of keys that nobody has removed.
 fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
-    let of = if per_node {
+    let state_type = if per_node {
         StateType::per_node("weights")
     } else {
         routes()
@@ -269,15 +274,15 @@ fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
     for (number, (node, step)) in (0..).zip(steps) {
         match step {
             Step::Write => {
-                cluster.write(node, &of, &number.to_string(), Some(number));
+                cluster.write(node, &state_type, &number.to_string(), Some(number));
                 model.insert(number.to_string(), node);
             }
             Step::Remove(rank) => {
                 let own = model
                     .iter()
-                    .filter(|(key, _)| cluster.cores[node].get(&of, key).is_some());
+                    .filter(|(key, _)| cluster.cores[node].get(&state_type, key).is_some());
                 if let Some(key) = own.map(|(key, _)| key.clone()).cycle().nth(rank) {
-                    cluster.write(node, &of, &key, None);
+                    cluster.write(node, &state_type, &key, None);
                     model.remove(&key);
                 }
             }
@@ -295,7 +300,7 @@ fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
                 groups = &[&[0, 1, 2, 3]];
                 cluster.reunite();
             }
-            Step::Lie(wall_ms) => lie(&mut cluster, node, &of, wall_ms),
+            Step::Lie(wall_ms) => lie(&mut cluster, node, &state_type, wall_ms),
         }
         for group in groups {
             cluster.agree(group);
@@ -303,7 +308,10 @@ fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
     }
     cluster.reunite();
     cluster.live(2, &[&[0, 1, 2, 3]]);
-    cluster.assert_keys(&of, &model.keys().map(String::as_str).collect::<Vec<_>>());
+    cluster.assert_keys(
+        &state_type,
+        &model.keys().map(String::as_str).collect::<Vec<_>>(),
+    );
 }
 
 mod slow {
@@ -321,8 +329,8 @@ mod slow {
                     cluster.restart(node);
                 }
                 cluster.exchange(node, 1 - node);
-                for of in [routes(), StateType::HEALTH, StateType::CONNTRACK] {
-                    cluster.write(node, &of, "k", Some(run));
+                for state_type in [routes(), StateType::HEALTH, StateType::CONNTRACK] {
+                    cluster.write(node, &state_type, "k", Some(run));
                 }
                 cluster.agree(&[0, 1]);
                 cluster.pass(DAY / 4);
@@ -363,19 +371,19 @@ mod slow {
     #[test]
     fn types_without_records_make_room_and_can_be_used_again() {
         let mut cluster = cluster(2);
-        let of = |number: u32| StateType::shared(format!("routes {number:03}"));
+        let numbered_type = |number: u32| StateType::shared(format!("routes {number:03}"));
         for number in 0..400 {
-            cluster.write(0, &of(number), "k", Some(1));
-            cluster.write(0, &of(number), "k", None);
+            cluster.write(0, &numbered_type(number), "k", Some(1));
+            cluster.write(0, &numbered_type(number), "k", None);
             if number % 50 == 49 {
                 cluster.agree(&[0, 1]);
                 cluster.live(1, &[&[0, 1]]);
             }
         }
-        assert!(!cluster.cores[0].store.has_type(&of(0)));
-        cluster.write(0, &of(0), "again", Some(1));
+        assert!(!cluster.cores[0].store.has_type(&numbered_type(0)));
+        cluster.write(0, &numbered_type(0), "again", Some(1));
         cluster.live(1, &[&[0, 1]]);
-        cluster.assert_keys(&of(0), &["again"]);
+        cluster.assert_keys(&numbered_type(0), &["again"]);
         assert_eq!(
             cluster.cores[0].fingerprint(),
             cluster.cores[1].fingerprint()
@@ -391,23 +399,23 @@ mod slow {
 
     #[test]
     fn a_deletion_reaches_a_node_that_was_away_while_the_deleting_epoch_came_and_went() {
-        for of in [routes(), StateType::per_node("weights")] {
+        for state_type in [routes(), StateType::per_node("weights")] {
             for has_restarted in [false, true] {
                 let mut cluster = cluster(3);
                 cluster.rejoin(1, 0);
-                cluster.write(1, &of, "alone in its epoch", Some(1));
+                cluster.write(1, &state_type, "alone in its epoch", Some(1));
                 cluster.agree(&[0, 1, 2]);
                 cluster.rejoin(1, 0);
-                cluster.write(1, &of, "deleted", Some(1));
-                cluster.write(1, &of, "kept", Some(1));
+                cluster.write(1, &state_type, "deleted", Some(1));
+                cluster.write(1, &state_type, "kept", Some(1));
                 cluster.agree(&[0, 1, 2]);
                 cluster.part(&[0, 1], &[2]);
-                cluster.write(2, &of, "unsent", Some(1));
+                cluster.write(2, &state_type, "unsent", Some(1));
                 for key in ["deleted", "alone in its epoch", "x", "y", "z"] {
                     cluster.live(9, &[&[0, 1]]);
                     cluster.rejoin(1, 0);
-                    cluster.write(1, &of, key, Some(2));
-                    cluster.write(1, &of, key, None);
+                    cluster.write(1, &state_type, key, Some(2));
+                    cluster.write(1, &state_type, key, None);
                     cluster.agree(&[0, 1]);
                 }
                 cluster.rejoin(1, 0);
@@ -421,7 +429,7 @@ mod slow {
                     cluster.restart_from_file(2);
                 }
                 cluster.reunite();
-                cluster.assert_keys(&of, &["kept", "unsent"]);
+                cluster.assert_keys(&state_type, &["kept", "unsent"]);
             }
         }
     }

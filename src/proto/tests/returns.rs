@@ -18,12 +18,12 @@ use crate::{
 use super::membership::{a_knowing_b, claim, revoked_claim, run, status, tell};
 
 /// Has `c` send `a` a row of `b` with this status in a push-pull, then its claim.
-fn told_on_a_stream(a: &mut Protocol, epochs: u64, standing: RowStatus, ms: u64) {
-    let epoch = config("b").epoch + epochs;
+fn told_on_a_stream(a: &mut Protocol, epoch_offset: u64, row_status: RowStatus, ms: u64) {
+    let epoch = config("b").epoch + epoch_offset;
     tell_on_a_stream(
         a,
         epoch,
-        standing,
+        row_status,
         &claim(|body| body.epoch = epoch, "b"),
         ms,
     );
@@ -32,7 +32,7 @@ fn told_on_a_stream(a: &mut Protocol, epochs: u64, standing: RowStatus, ms: u64)
 fn tell_on_a_stream(
     a: &mut Protocol,
     epoch: u64,
-    standing: RowStatus,
+    row_status: RowStatus,
     claim: &SignedClaim,
     ms: u64,
 ) {
@@ -42,7 +42,7 @@ fn tell_on_a_stream(
         epoch,
         incarnation: 0,
         claim: 0,
-        standing,
+        standing: row_status,
         since_ms: 700,
     };
     let open = ExchangeOpen {
@@ -143,9 +143,9 @@ fn an_established_member_is_not_announced_by_every_new_peer() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     a.handle_timeout(at(50));
-    for (name, ms, knows) in [("c", 100, true), ("d", 200, false)] {
+    for (name, ms, knows_a) in [("c", 100, true), ("d", 200, false)] {
         let mut newcomer = core(name);
-        if knows {
+        if knows_a {
             let claim = a.cx.members.claim_with_chain(&id("a")).unwrap();
             newcomer
                 .as_of(at(ms))
@@ -156,7 +156,7 @@ fn an_established_member_is_not_announced_by_every_new_peer() {
         a.handle_timeout(at(ms + 2));
         assert_eq!(
             a.counters().batches_spread - before,
-            u64::from(!knows),
+            u64::from(!knows_a),
             "{name}"
         );
     }
@@ -214,11 +214,11 @@ fn the_last_claim_of_a_revoked_node_is_stored_without_reviving_it() {
     a.sync_state.set_synced();
     run(&mut a, 40); // flush earlier updates
     let epoch = config("b").epoch;
-    let hears = |a: &mut Protocol, epochs, standing, left, ms| {
+    let hears = |a: &mut Protocol, epochs, row_status, left, ms| {
         tell_on_a_stream(
             a,
             epoch + epochs,
-            standing,
+            row_status,
             &revoked(epoch + epochs, left),
             ms,
         );
@@ -301,7 +301,7 @@ fn an_unsigned_leave_corrects_a_peer_that_declared_the_node_dead() {
     let mut a = a_knowing_b(0);
     kill(&mut a, &id("b"), 5);
     run(&mut a, 6);
-    let dead = a.cx.members.hash();
+    let hash_while_dead = a.cx.members.hash();
     told_on_a_stream(&mut a, 0, RowStatus::Closed, 10);
     let outputs = run(&mut a, 20);
     assert_eq!(
@@ -313,7 +313,7 @@ fn an_unsigned_leave_corrects_a_peer_that_declared_the_node_dead() {
     );
     assert_ne!(
         a.cx.members.hash(),
-        dead,
+        hash_while_dead,
         "who holds it dead still must see that there is something to tell"
     );
     // Nobody takes it back.
@@ -347,27 +347,27 @@ fn a_leave_that_nobody_has_signed_ends_when_the_node_is_heard() {
 #[test]
 fn the_status_of_the_latest_epoch_wins() {
     use NodeStatus::{Alive, Dead, Left};
-    for (was, standing, becomes, told) in [
+    for (before, row_status, after, expected_event) in [
         (Dead, RowStatus::Dead, Dead, None),
         (Dead, RowStatus::Closed, Left, Some(EventKind::NodeLeave)),
         (Left, RowStatus::Closed, Left, None),
         (Left, RowStatus::Dead, Alive, Some(EventKind::NodeJoin)), // until it is found silent
     ] {
         let mut a = a_knowing_b(0);
-        match was {
+        match before {
             Dead => kill(&mut a, &id("b"), 5),
             _ => a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(5)),
         }
         run(&mut a, 6);
-        told_on_a_stream(&mut a, 1, standing, 10);
+        told_on_a_stream(&mut a, 1, row_status, 10);
         let events: Vec<_> = events(&run(&mut a, 20))
             .into_iter()
             .map(|(kind, _)| kind)
             .collect();
         assert_eq!(
             (status(&a), events),
-            (Some(becomes), Vec::from_iter(told)),
-            "{was} {standing:?}"
+            (Some(after), Vec::from_iter(expected_event)),
+            "{before} {row_status:?}"
         );
         assert_eq!(a.node(&id("b")).unwrap().epoch, config("b").epoch + 1);
     }
@@ -406,12 +406,12 @@ fn a_probe_of_a_node_that_leaves_is_forgotten() {
 #[test]
 fn a_solicited_ping_does_not_accuse_a_later_epoch() {
     let mut a = a_knowing_b(0);
-    let asked = Solicit {
+    let solicit = Solicit {
         node_id: id("b"),
         epoch: config("b").epoch,
         incarnation: 0,
     };
-    a.handle_message(&id("c"), &message(kind::SOLICIT, &asked), at(10));
+    a.handle_message(&id("c"), &message(kind::SOLICIT, &solicit), at(10));
     tell(&mut a, &claim(|body| body.epoch += 1_000, "b"), 100);
     run(&mut a, 100);
     for ms in (110..1_000).step_by(10) {
@@ -446,13 +446,13 @@ fn lonely() -> Protocol {
 #[test]
 fn a_node_that_lost_the_others_is_no_longer_cut_off_once_half_are_back_or_all_are_forgotten() {
     let mut a = lonely();
-    for (number, still) in [(0, true), (1, true), (2, true), (3, false)] {
+    for (number, is_isolated) in [(0, true), (1, true), (2, true), (3, false)] {
         connect(
             &mut a,
             &mut core_with(&format!("n{number}"), |config| config.epoch += 9),
             at(1_000),
         );
-        assert_eq!(a.is_isolated(), still, "after {number}");
+        assert_eq!(a.is_isolated(), is_isolated, "after {number}");
     }
     let mut a = lonely();
     for number in 0..8 {
@@ -481,13 +481,13 @@ fn the_end_of_an_isolation_is_reported_once_with_the_live_count() {
             .collect::<Vec<_>>()
     };
     let mut a = lonely();
-    for (number, told) in [(0, false), (1, false), (2, false), (3, true), (4, false)] {
+    for (number, is_reported) in [(0, false), (1, false), (2, false), (3, true), (4, false)] {
         connect(
             &mut a,
             &mut core_with(&format!("n{number}"), |config| config.epoch += 9),
             at(1_000),
         );
-        let expected: &[_] = if told {
+        let expected: &[_] = if is_reported {
             &[EventData::Isolation {
                 alive: 5,
                 before: 9,
@@ -529,9 +529,9 @@ fn an_exchange_with_a_forgotten_member_ends_with_its_connection() {
     );
     a.forget(&id("b"), at(3)).unwrap();
     a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, at(4));
-    let with_c = a.running_exchanges().len();
+    let exchanges_with_c = a.running_exchanges().len();
     a.handle_disconnected(&id("c"), CloseCode::UNSPECIFIED, false, at(4));
-    assert_eq!(a.running_exchanges().len(), 0, "{with_c} before");
+    assert_eq!(a.running_exchanges().len(), 0, "{exchanges_with_c} before");
 }
 
 #[test]

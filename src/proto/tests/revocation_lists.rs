@@ -47,12 +47,12 @@ fn brought(number: u8) -> Bytes {
 }
 
 /// The receivers of parts of a kind.
-fn told(outputs: &[Output], wanted: u8) -> Vec<String> {
+fn told(outputs: &[Output], part_kind: u8) -> Vec<String> {
     let is = |bytes: &Bytes| {
         codec::parts(bytes)
             .unwrap()
             .iter()
-            .any(|(kind, _)| *kind == wanted)
+            .any(|(kind, _)| *kind == part_kind)
     };
     sent(outputs)
         .iter()
@@ -181,15 +181,15 @@ fn a_second_crl_does_not_wait_behind_a_request_that_another_peer_has_met() {
 fn endless_crl_advertisements_do_not_shut_out_other_peers() {
     let mut a = of_three();
     a.take_lists(vec![list(7)], at(1));
-    let mut asked = Vec::new();
+    let mut requested_from = Vec::new();
     for ms in (10..90_000).step_by(10) {
         a.handle_message(&id("b"), &heads(&[(1, 255)]), at(ms));
         if ms % 1_000 == 600 {
             a.handle_message(&id("c"), &heads(&[(1, 8)]), at(ms));
         }
-        asked.extend(told(&drain(&mut a), kind::NEED_LIST));
+        requested_from.extend(told(&drain(&mut a), kind::NEED_LIST));
     }
-    let of = |peer: &str| asked.iter().filter(|asked| *asked == peer).count();
+    let of = |peer: &str| requested_from.iter().filter(|asked| *asked == peer).count();
     assert!(of("c") >= 1 && of("b") <= 4, "b {}, c {}", of("b"), of("c"));
 }
 
@@ -229,12 +229,12 @@ fn the_sender_of_a_bad_crl_is_not_asked_for_a_minute() {
 fn an_unanswered_crl_request_is_retried_a_few_times() {
     let mut a = of_three();
     a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
-    let mut asked = told(&drain(&mut a), kind::NEED_LIST).len();
+    let mut requests = told(&drain(&mut a), kind::NEED_LIST).len();
     for ms in (2..6_000).step_by(50) {
         a.handle_timeout(at(ms));
-        asked += told(&drain(&mut a), kind::NEED_LIST).len();
+        requests += told(&drain(&mut a), kind::NEED_LIST).len();
     }
-    assert_eq!(asked, 4);
+    assert_eq!(requests, 4);
     a.handle_message(&id("b"), &brought(8), at(6_000));
     assert_eq!(handed(&drain(&mut a)).len(), 1);
 }

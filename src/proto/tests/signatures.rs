@@ -68,12 +68,12 @@ impl CoreCrypto for Renewable {
 
     fn verify(
         &self,
-        who: (&NodeId, Option<&str>),
+        signer: (&NodeId, Option<&str>),
         chain: &[u8],
         message: &[u8],
         signature: &[u8],
     ) -> bool {
-        self.seal.verify(who, chain, message, signature)
+        self.seal.verify(signer, chain, message, signature)
     }
 
     fn digest(&self, bytes: &[u8]) -> Bytes {
@@ -240,28 +240,28 @@ fn a_signed_record_is_accepted_from_any_peer_and_an_altered_one_from_none() {
             batch.records[0].proof = codec::encode(&proof).into();
         }),
     ];
-    for (what, alter) in alterations {
+    for (field, alter) in alterations {
         let (mut a, mut b, _) = three();
         let good = written(&mut a, "x", 5, 10);
         let mut bad = good.clone();
         alter(&mut bad);
         tell(&mut b, "m", &bad, 20);
         let counters = b.counters();
-        assert_eq!(counters.records_accepted, 0, "{what}");
-        if what == "source" {
+        assert_eq!(counters.records_accepted, 0, "{field}");
+        if field == "source" {
             // The certificate that it names is not the other's: that one's is asked for.
             assert_eq!((counters.records_unproved, counters.records_forged), (1, 0));
         } else {
             assert_eq!(
                 (counters.records_unproved, counters.records_forged),
                 (0, 1),
-                "{what}"
+                "{field}"
             );
-            assert_eq!(named(&mut b), ["m"], "{what}");
+            assert_eq!(named(&mut b), ["m"], "{field}");
         }
-        assert_eq!(number(&b, "x"), None, "{what}");
+        assert_eq!(number(&b, "x"), None, "{field}");
         tell(&mut b, "m", &good, 21);
-        assert_eq!(number(&b, "x"), Some(5), "{what}: its dot stayed unknown");
+        assert_eq!(number(&b, "x"), Some(5), "{field}: its dot stayed unknown");
         b.check();
     }
 }
@@ -284,14 +284,16 @@ fn a_record_without_a_signature_is_refused_only_of_a_type_that_wants_one() {
     let ((mut a, _), (mut b, _)) = (renewable("a", signed.clone()), renewable("b", signed));
     connect(&mut a, &mut b, at(0));
     drain(&mut b);
-    let mut bare = written(&mut a, "x", 5, 10);
-    assert!(!bare.records[0].proof.is_empty());
-    bare.records[0].proof = Bytes::new();
-    bare.carried = vec![(7, 9)];
-    tell(&mut b, "a", &bare, 20);
+    let mut unsigned = written(&mut a, "x", 5, 10);
+    assert!(!unsigned.records[0].proof.is_empty());
+    unsigned.records[0].proof = Bytes::new();
+    unsigned.carried = vec![(7, 9)];
+    tell(&mut b, "a", &unsigned, 20);
     assert_eq!((b.counters().records_unsigned, number(&b, "x")), (1, None));
     assert!(
-        b.store.ranges(&routes(), &id("a"), bare.epoch).is_empty(),
+        b.store
+            .ranges(&routes(), &id("a"), unsigned.epoch)
+            .is_empty(),
         "nor is what it carries known"
     );
     assert_eq!(named(&mut b), ["a"]);
@@ -327,7 +329,7 @@ fn unsigned_types_cost_no_cryptography() {
         value: Bytes::from_static(b"\x01"),
         proof: Bytes::new(),
     };
-    let before = (
+    let fields = (
         1_u64,
         "k",
         2_u64,
@@ -336,15 +338,15 @@ fn unsigned_types_cost_no_cryptography() {
         None::<u64>,
         Bytes::from_static(b"\x01"),
     );
-    assert_eq!(codec::encode(&record), codec::encode(&before));
+    assert_eq!(codec::encode(&record), codec::encode(&fields));
     assert_eq!(
-        codec::decode::<WireRecord>(&codec::encode(&before)),
+        codec::decode::<WireRecord>(&codec::encode(&fields)),
         Ok(record)
     );
     let (a, _) = renewable("a", Signed::None);
     let hello: crate::wire::message::CoreHello = codec::decode(&a.introduction(None).core).unwrap();
-    let before = (hello.claim.clone(), hello.clock, hello.disabled.clone());
-    assert_eq!(codec::encode(&hello), codec::encode(&before));
+    let fields = (hello.claim.clone(), hello.clock, hello.disabled.clone());
+    assert_eq!(codec::encode(&hello), codec::encode(&fields));
 }
 
 #[test]
@@ -356,11 +358,11 @@ fn known_records_are_not_verified_and_forgeries_are_rate_limited() {
     let good = written(&mut a, "x", 5, 10);
     tell(&mut c, "a", &good, 20);
     let verified = keys.verified.load(SeqCst);
-    let mut again = good.clone();
-    again.records[0].value = Bytes::from_static(b"\x06");
+    let mut altered = good.clone();
+    altered.records[0].value = Bytes::from_static(b"\x06");
     for ms in 21..40 {
         tell(&mut c, "a", &good, ms);
-        tell(&mut c, "a", &again, ms);
+        tell(&mut c, "a", &altered, ms);
     }
     assert_eq!(
         (keys.verified.load(SeqCst), c.counters().records_forged),
@@ -547,10 +549,10 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
         node_id: id("a"),
         chain_hash: a.own_chain_hash(),
     };
-    let asked = sent(&drain(&mut c));
+    let requests = sent(&drain(&mut c));
     let in_version_2 = |packet: Bytes| Bytes::from([&[2], &packet[1..]].concat());
     assert_eq!(
-        asked,
+        requests,
         [(id("b"), in_version_2(message(kind::NEED_CHAIN, &need)))],
         "the one not asked for was not kept"
     );
@@ -665,15 +667,15 @@ fn leased(a: &mut Protocol, ttl: Duration, ms: u64) -> RecordBatch {
 fn a_relay_cannot_have_a_record_live_longer_than_its_writer_said_nor_end_sooner() {
     let (mut a, mut b, _) = three();
     let batch = leased(&mut a, Duration::from_secs(10), 100);
-    for (told, lives_until) in [(u64::MAX, 10_200), (10_000, 10_200), (1, 10_100)] {
+    for (relayed_ttl, lives_until) in [(u64::MAX, 10_200), (10_000, 10_200), (1, 10_100)] {
         let mut b = b.clone();
         let mut batch = batch.clone();
-        batch.records[0].ttl_ms = Some(told);
+        batch.records[0].ttl_ms = Some(relayed_ttl);
         tell(&mut b, "m", &batch, 200);
         b.handle_timeout(at(lives_until - 1));
-        assert_eq!(number(&b, "x"), Some(5), "{told}");
+        assert_eq!(number(&b, "x"), Some(5), "{relayed_ttl}");
         b.handle_timeout(at(lives_until));
-        assert_eq!(number(&b, "x"), None, "{told}");
+        assert_eq!(number(&b, "x"), None, "{relayed_ttl}");
     }
     let mut bad = batch.clone();
     bad.records[0].value = Value::encode(&6).unwrap().into_bytes();
@@ -687,13 +689,13 @@ fn a_relay_cannot_have_a_record_live_longer_than_its_writer_said_nor_end_sooner(
     a.handle_timeout(at(10_150));
     drain(&mut a);
     let ranges = a.store.ranges(&routes(), &id("a"), batch.epoch);
-    let ended = a
+    let expired = a
         .store
         .records_at(&routes(), &id("a"), batch.epoch, ranges, 9_999, at(10_150))
         .0
         .unwrap();
-    assert!(ended.records[0].deleted && ended.records[0].value.is_empty());
-    tell(&mut b, "m", &ended, 10_099);
+    assert!(expired.records[0].deleted && expired.records[0].value.is_empty());
+    tell(&mut b, "m", &expired, 10_099);
     assert!(
         b.store.ranges(&routes(), &id("a"), batch.epoch).is_empty(),
         "not yet"
@@ -702,9 +704,9 @@ fn a_relay_cannot_have_a_record_live_longer_than_its_writer_said_nor_end_sooner(
         (b.counters().records_unproved, b.counters().records_forged),
         (1, 1)
     );
-    tell(&mut b, "m", &ended, 10_100);
+    tell(&mut b, "m", &expired, 10_100);
     assert_eq!(b.store.ranges(&routes(), &id("a"), batch.epoch), ranges);
-    let mut other = ended.clone();
+    let mut other = expired.clone();
     other.records[0].key = "y".into();
     other.records[0].seq += 1;
     tell(&mut b, "m", &other, 10_200);
@@ -740,12 +742,12 @@ fn a_record_from_a_clock_far_ahead_expires_at_its_signed_time() {
     b.handle_timeout(at(61_100));
     assert_eq!(number(&b, "x"), None);
     let ranges = b.store.ranges(&routes(), &id("a"), batch.epoch);
-    let ended = b
+    let expired = b
         .store
         .records_at(&routes(), &id("a"), batch.epoch, ranges, 9_999, at(61_100))
         .0
         .unwrap();
-    tell(&mut m, "b", &ended, 61_100);
+    tell(&mut m, "b", &expired, 61_100);
     assert_eq!(m.store.ranges(&routes(), &id("a"), batch.epoch), ranges);
 }
 
@@ -805,11 +807,11 @@ fn a_disabled_type_is_relayed_unverified_and_without_blame() {
     }
     let verified = keys.verified.load(SeqCst);
     c.handle_message(&id("a"), &handoff(&[&bad], 1), at(20));
-    let passed = sent(&drain(&mut c))
+    let relayed = sent(&drain(&mut c))
         .into_iter()
         .filter(|(to, _)| *to == id("b"));
     assert_eq!(keys.verified.load(SeqCst), verified);
-    for (_, bytes) in passed {
+    for (_, bytes) in relayed {
         b.handle_message(&id("c"), &bytes, at(21));
     }
     assert_eq!(
@@ -882,9 +884,9 @@ fn an_unsigned_forgery_does_not_raise_this_nodes_epoch() {
     let (mut a, _, _) = three();
     let before = a.local_node().epoch;
     let good = written(&mut a, "x", 5, 10);
-    let mut lie = good.clone();
-    lie.records[0].seq += 7;
-    tell(&mut a, "m", &lie, 20);
+    let mut forged = good.clone();
+    forged.records[0].seq += 7;
+    tell(&mut a, "m", &forged, 20);
     assert_eq!(
         (a.local_node().epoch, a.counters().impersonations),
         (before, 0)
@@ -952,7 +954,7 @@ fn a_resent_record_is_verified_although_its_dot_is_known() {
 fn no_bytes_prove_a_record() {
     let (mut a, b, _) = three();
     let good = written(&mut a, "x", 5, 10);
-    let cut = good.records[0].proof.clone();
+    let valid_proof = good.records[0].proof.clone();
     proptest!(ProptestConfig::with_cases(64), |(bytes: Vec<u8>, at in 0..cut.len(), with: u8)| {
         let mut b = b.clone();
         let mut flipped = cut.to_vec();

@@ -127,16 +127,16 @@ impl World {
         &mut self.cores[node]
     }
 
-    fn is_linked(&self, one: usize, other: usize) -> bool {
-        self.cores[one]
+    fn is_linked(&self, node: usize, peer: usize) -> bool {
+        self.cores[node]
             .cx
             .members
-            .get(&id(NAMES[other]))
+            .get(&id(NAMES[peer]))
             .is_some_and(|member| member.linked)
     }
 
-    fn connect(&mut self, one: usize, other: usize) {
-        let (low, high) = (one.min(other), one.max(other));
+    fn connect(&mut self, node: usize, peer: usize) {
+        let (low, high) = (node.min(peer), node.max(peer));
         if self.is_linked(low, high) || self.is_linked(high, low) {
             return;
         }
@@ -146,17 +146,17 @@ impl World {
     }
 
     fn connect_all(&mut self) {
-        for (one, other) in [(A, B), (A, C), (B, C)] {
-            if !self.gone.contains(&one) && !self.gone.contains(&other) {
-                self.connect(one, other);
+        for (node, peer) in [(A, B), (A, C), (B, C)] {
+            if !self.gone.contains(&node) && !self.gone.contains(&peer) {
+                self.connect(node, peer);
             }
         }
     }
 
-    fn disconnect(&mut self, by: usize, peer: usize, code: CloseCode) {
+    fn disconnect(&mut self, closer: usize, peer: usize, code: CloseCode) {
         let now = self.now();
-        self.cores[by].handle_disconnected(&id(NAMES[peer]), code, false, now);
-        self.cores[peer].handle_disconnected(&id(NAMES[by]), code, true, now);
+        self.cores[closer].handle_disconnected(&id(NAMES[peer]), code, false, now);
+        self.cores[peer].handle_disconnected(&id(NAMES[closer]), code, true, now);
     }
 
     fn deliver(&mut self, from: usize, to: usize, bytes: &Bytes) {
@@ -188,10 +188,10 @@ impl World {
                 self.connect(from, place(&to));
             }
             Output::OpenStream { to, stream } => {
-                let there = (place(&to), StreamId(1_000 + 2 * self.streams.len() as u64));
+                let remote_end = (place(&to), StreamId(1_000 + 2 * self.streams.len() as u64));
                 if !self.exploring {
-                    self.streams.insert((from, stream), there);
-                    self.streams.insert(there, (from, stream));
+                    self.streams.insert((from, stream), remote_end);
+                    self.streams.insert(remote_end, (from, stream));
                 }
                 self.stream(from, stream, StreamEvent::Opened);
             }
@@ -217,11 +217,11 @@ impl World {
         }
     }
 
-    fn stream(&mut self, from: usize, stream: StreamId, input: StreamEvent) {
+    fn stream(&mut self, from: usize, stream: StreamId, event: StreamEvent) {
         let now = self.now();
         match self.streams.get(&(from, stream)) {
-            Some((to, there)) => {
-                self.cores[*to].handle_stream(&id(NAMES[from]), *there, input, now);
+            Some((to, remote_end)) => {
+                self.cores[*to].handle_stream(&id(NAMES[from]), *remote_end, event, now);
             }
             None => {
                 self.cores[from].handle_stream(&id(NAMES[from]), stream, StreamEvent::Lost, now);
@@ -250,15 +250,15 @@ impl World {
     }
 
     /// All successor states.
-    fn courses(&self, deeds: &[Deed]) -> Vec<Self> {
+    fn courses(&self, actions: &[Deed]) -> Vec<Self> {
         let mut courses = Vec::new();
         for node in 0..NAMES.len() {
-            let next = |deed: &usize| deeds[*deed].0 == node && !self.done.contains(deed);
-            if let Some(deed) = (0..deeds.len()).find(next) {
+            let next = |deed: &usize| actions[*deed].0 == node && !self.done.contains(deed);
+            if let Some(deed) = (0..actions.len()).find(next) {
                 let mut world = self.clone();
                 world.done.insert(deed);
                 world.course.push(Event::Deed(deed));
-                deeds[deed].1(&mut world);
+                actions[deed].1(&mut world);
                 courses.push(world);
             }
         }
@@ -330,7 +330,7 @@ impl World {
     }
 
     /// Hashes the state without times and counters, and optionally the messages sent.
-    fn state(&self, letters: bool) -> u64 {
+    fn state(&self, with_messages: bool) -> u64 {
         let mut hasher = DefaultHasher::new();
         for core in &self.cores {
             for (id, member) in core.cx.members.iter() {
@@ -359,7 +359,7 @@ impl World {
                 (source, epoch, ranges.to_wire()).hash(&mut hasher);
             }
         }
-        (&self.done, letters.then_some(&self.letters)).hash(&mut hasher);
+        (&self.done, with_messages.then_some(&self.letters)).hash(&mut hasher);
         hasher.finish()
     }
 
@@ -390,8 +390,8 @@ impl World {
         self.exploring = false;
         self.connect_all();
         self.pass();
-        let mut since = None;
-        while since.is_none_or(|since| self.ms < since + REST_MS) {
+        let mut converged_at = None;
+        while converged_at.is_none_or(|since| self.ms < since + REST_MS) {
             let running: Vec<_> = (0..NAMES.len())
                 .filter(|node| !self.gone.contains(node))
                 .collect();
@@ -412,8 +412,8 @@ impl World {
             }
             self.pass();
             self.check();
-            since = if self.is_agreed() {
-                since.or(Some(self.ms))
+            converged_at = if self.is_agreed() {
+                converged_at.or(Some(self.ms))
             } else {
                 None
             };
@@ -440,27 +440,27 @@ impl World {
 
 /// Explores a scenario, which must reach the given number of states. Plain `cargo test` explores
 /// only a part.
-fn tell(states_min: usize, deeds: &[Deed]) {
-    let (mut seen, mut ended) = (BTreeSet::new(), BTreeSet::new());
+fn tell(states_min: usize, actions: &[Deed]) {
+    let (mut states, mut end_states) = (BTreeSet::new(), BTreeSet::new());
     let mut worlds = vec![World::new()];
-    let enough = if cases::all() {
+    let states_max = if cases::all() {
         usize::MAX
     } else {
         states_min.min(250)
     };
-    while let Some(world) = worlds.pop().filter(|_| seen.len() < enough) {
-        if seen.insert(world.state(true)) {
-            worlds.extend(world.courses(deeds));
-            if ended.insert(world.state(false)) {
+    while let Some(world) = worlds.pop().filter(|_| states.len() < states_max) {
+        if states.insert(world.state(true)) {
+            worlds.extend(world.courses(actions));
+            if end_states.insert(world.state(false)) {
                 world.end();
             }
         }
     }
     assert!(
-        seen.len() >= states_min.min(enough),
+        states.len() >= states_min.min(states_max),
         "only {} states and {} ends",
-        seen.len(),
-        ended.len()
+        states.len(),
+        end_states.len()
     );
 }
 

@@ -15,8 +15,8 @@ fn value(number: u32) -> Value {
     Value::encode(&number).unwrap()
 }
 
-fn put(core: &mut Protocol, of: &StateType, key: &str, number: u32, ms: u64) {
-    core.broadcast(of, key, value(number), Options::default(), at(ms))
+fn put(core: &mut Protocol, state_type: &StateType, key: &str, number: u32, ms: u64) {
+    core.broadcast(state_type, key, value(number), Options::default(), at(ms))
         .unwrap();
 }
 
@@ -76,15 +76,15 @@ fn a_batch_with_one_bad_record_is_refused_whole() {
         .broadcast_many(vec![state("x", 1, "a"), state("y", bound + 1, "a")], at(0))
         .unwrap_err();
     assert!(
-        matches!(error, Error::VersionTooHigh { bound: told, .. } if told == bound),
+        matches!(error, Error::VersionTooHigh { bound: reported, .. } if reported == bound),
         "{error}"
     );
     assert_eq!(a.states(&"routes".into()), []);
-    let taken = a.broadcast_many(
+    let accepted = a.broadcast_many(
         vec![state("x", 5, "a"), state("x", 4, "a"), state("y", 1, "a")],
         at(0),
     );
-    assert_eq!(taken.unwrap(), 2);
+    assert_eq!(accepted.unwrap(), 2);
     assert_eq!(a.states(&"routes".into()).len(), 2);
 }
 
@@ -94,13 +94,13 @@ fn an_owners_death_hides_its_observations_but_not_its_orders() {
     let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
-    for of in [
+    for state_type in [
         StateType::HEALTH,
         StateType::CIRCUIT_BREAKER,
         StateType::DRAIN,
         StateType::per_node("own"),
     ] {
-        put(&mut b, &of, "x", 1, 1);
+        put(&mut b, &state_type, "x", 1, 1);
     }
     for ms in 1..8 {
         b.handle_timeout(at(ms));
@@ -149,11 +149,11 @@ fn an_isolated_node_keeps_the_registers_of_the_lost_majority() {
     }
     assert_eq!(a.states(&StateType::HEALTH).len(), 4);
     // Only `e` answers; the other three are lost together.
-    let mut isolated = 0;
+    let mut isolation_events = 0;
     for ms in (10..60_000).step_by(10) {
         a.handle_timeout(at(ms));
         let outputs = drain(&mut a);
-        isolated += events(&outputs)
+        isolation_events += events(&outputs)
             .iter()
             .filter(|(kind, _)| *kind == EventKind::IsolationSuspected)
             .count();
@@ -169,7 +169,7 @@ fn an_isolated_node_keeps_the_registers_of_the_lost_majority() {
         .values()
         .filter(|node| node.status == NodeStatus::Dead)
         .count();
-    assert_eq!((dead, isolated), (3, 1));
+    assert_eq!((dead, isolation_events), (3, 1));
     assert_eq!(a.states(&StateType::HEALTH).len(), 4);
     // One of them is heard again: most are there, so the rest are taken for dead after all.
     a.handle_message(
@@ -251,7 +251,7 @@ fn a_confirmation_separates_confirmed_lacking_and_silent_members() {
         7,
         at(10),
     );
-    let mut confirmed = None;
+    let mut outcome = None;
     for ms in 10..400 {
         a.handle_timeout(at(ms));
         let outputs = drain(&mut a);
@@ -270,14 +270,14 @@ fn a_confirmation_separates_confirmed_lacking_and_silent_members() {
                 pass(&mut d, &mut a, ms);
             }
         }
-        confirmed = confirmed.or_else(|| {
+        outcome = outcome.or_else(|| {
             outputs.into_iter().find_map(|output| match output {
                 Output::Confirmed { ticket: 7, holders } => Some((ms, holders)),
                 _ => None,
             })
         });
     }
-    let (ms, holders) = confirmed.expect("it ends");
+    let (ms, holders) = outcome.expect("it ends");
     assert_eq!(ms, 310);
     assert_eq!(holders.confirmed, [id("a"), id("b")].into());
     assert_eq!(
@@ -312,7 +312,7 @@ fn foreign_records_under_this_nodes_id_raise_its_epoch() {
     let (mut a, mut b) = pair();
     put(&mut a, &StateType::HEALTH, "x", 1, 10);
     drain(&mut a);
-    let used = WALL_MS + 3_600_000;
+    let forged_epoch = WALL_MS + 3_600_000;
     let records: Vec<WireRecord> = vec![WireRecord {
         seq: 1,
         key: "x".into(),
@@ -327,12 +327,12 @@ fn foreign_records_under_this_nodes_id_raise_its_epoch() {
     let forged = RecordBatch {
         state_type,
         source: id("a"),
-        epoch: used,
+        epoch: forged_epoch,
         records,
         carried: Vec::new(),
     };
     a.handle_message(&id("b"), &message(kind::RECORDS, &forged), at(20));
-    assert!((used + 1..=used + 1_024).contains(&a.local_node().epoch));
+    assert!((forged_epoch + 1..=forged_epoch + 1_024).contains(&a.local_node().epoch));
     assert_eq!(
         (a.counters().impersonations, a.counters().epochs_begun),
         (1, 1)
@@ -354,7 +354,7 @@ fn foreign_records_under_this_nodes_id_raise_its_epoch() {
         ..forged
     };
     a.handle_message(&id("b"), &message(kind::RECORDS, &forged), at(5_000));
-    assert!((used + 1..=used + 1_024).contains(&a.local_node().epoch));
+    assert!((forged_epoch + 1..=forged_epoch + 1_024).contains(&a.local_node().epoch));
 }
 
 mod slow {
@@ -391,9 +391,9 @@ mod slow {
         assert!(b.local_node().epoch > epoch, "{}", b.local_node().epoch);
         assert_eq!(a.fingerprint().1, b.fingerprint().1);
         for core in [&a, &b] {
-            let held = core.store.ranges(&StateType::CONNTRACK, &id("b"), epoch);
+            let known_dots = core.store.ranges(&StateType::CONNTRACK, &id("b"), epoch);
             assert_eq!(
-                (held.count(), core.states(&StateType::CONNTRACK).len()),
+                (known_dots.count(), core.states(&StateType::CONNTRACK).len()),
                 (1, 1),
                 "{}",
                 core.id()

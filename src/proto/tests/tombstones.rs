@@ -88,55 +88,67 @@ fn a_newcomer_forgets_expired_flows_as_soon_as_the_others() {
 
 #[test]
 fn observations_are_withdrawn_although_their_type_was_disabled_during_a_cut() {
-    let (mut a, mut b, of) = (core("a"), core("b"), StateType::HEALTH);
+    let (mut a, mut b, state_type) = (core("a"), core("b"), StateType::HEALTH);
     connect(&mut a, &mut b, at(0));
-    a.broadcast(&of, "web-1", Value::NIL, Options::default(), at(1))
+    a.broadcast(&state_type, "web-1", Value::NIL, Options::default(), at(1))
         .unwrap();
     wire(&mut a, &mut b, &[]).run(1, 5_000);
-    a.set_sync(&of, false, at(5_000));
+    a.set_sync(&state_type, false, at(5_000));
     for ms in 5_000..7_000 {
         for core in [&mut a, &mut b] {
             core.handle_timeout(at(ms));
             drain(core);
         }
     }
-    assert_eq!(b.states(&of).len(), 1);
+    assert_eq!(b.states(&state_type).len(), 1);
     wire(&mut a, &mut b, &[]).run(7_000, 30_000);
-    assert_eq!(b.states(&of).len(), 0);
+    assert_eq!(b.states(&state_type).len(), 0);
 
-    a.set_sync(&of, true, at(30_000));
-    a.broadcast(&of, "web-2", Value::NIL, Options::default(), at(30_000))
-        .unwrap();
+    a.set_sync(&state_type, true, at(30_000));
+    a.broadcast(
+        &state_type,
+        "web-2",
+        Value::NIL,
+        Options::default(),
+        at(30_000),
+    )
+    .unwrap();
     wire(&mut a, &mut b, &[]).run(30_000, 45_000);
-    assert_eq!((b.states(&of).len(), b.fingerprint()), (1, a.fingerprint()));
+    assert_eq!(
+        (b.states(&state_type).len(), b.fingerprint()),
+        (1, a.fingerprint())
+    );
 }
 
 #[test]
 fn a_key_removed_while_its_writer_had_the_type_off_stays_removed() {
-    let (of, mut a, mut b) = (StateType::DRAIN, core("a"), core("b"));
+    let (state_type, mut a, mut b) = (StateType::DRAIN, core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
-    a.broadcast(&of, "k", Value::NIL, Options::default(), at(1))
+    a.broadcast(&state_type, "k", Value::NIL, Options::default(), at(1))
         .unwrap();
     wire(&mut a, &mut b, &[]).run(1, 5_000);
-    a.set_sync(&of, false, at(5_000));
-    assert_eq!(a.drop_page(&of, 0, at(5_000)), None);
+    a.set_sync(&state_type, false, at(5_000));
+    assert_eq!(a.drop_page(&state_type, 0, at(5_000)), None);
     wire(&mut a, &mut b, &[]).run(5_000, 10_000);
-    b.remove(&of, "k", at(10_000)).unwrap();
+    b.remove(&state_type, "k", at(10_000)).unwrap();
     wire(&mut a, &mut b, &[]).run(10_000, 15_000);
     for core in [&mut a, &mut b] {
         core.store.collect(at(2 * 86_400_000));
     }
-    a.set_sync(&of, true, at(15_000));
+    a.set_sync(&state_type, true, at(15_000));
     wire(&mut a, &mut b, &[]).run(15_000, 80_000);
-    assert_eq!([a.get(&of, "k"), b.get(&of, "k")], [None, None]);
+    assert_eq!(
+        [a.get(&state_type, "k"), b.get(&state_type, "k")],
+        [None, None]
+    );
 }
 
 #[test]
 fn an_absent_node_does_not_restore_a_value_whose_successor_has_expired() {
-    let of = StateType::from("routes");
+    let state_type = StateType::from("routes");
     for writer in 0..3 {
         let mut cluster = Lockstep::new(3, |_| ());
-        cluster.write(writer, &of, "k", Some(1));
+        cluster.write(writer, &state_type, "k", Some(1));
         cluster.agree(&[0, 1, 2]);
         let (now, options) = (
             cluster.now(),
@@ -146,20 +158,20 @@ fn an_absent_node_does_not_restore_a_value_whose_successor_has_expired() {
             },
         );
         cluster.cores[1]
-            .broadcast(&of, "k", Value::NIL, options, now)
+            .broadcast(&state_type, "k", Value::NIL, options, now)
             .unwrap();
         cluster.agree(&[0, 1]);
         for seconds in [20, 1_000] {
             cluster.pass(Duration::from_secs(seconds));
             (0..3).for_each(|node| cluster.sweep(node));
         }
-        assert!(cluster.cores[2].get(&of, "k").is_some());
+        assert!(cluster.cores[2].get(&state_type, "k").is_some());
         cluster.agree(&[0, 1, 2]);
         assert!(
             cluster
                 .cores
                 .iter()
-                .all(|core| core.get(&of, "k").is_none()),
+                .all(|core| core.get(&state_type, "k").is_none()),
             "writer {writer}"
         );
     }
@@ -167,8 +179,8 @@ fn an_absent_node_does_not_restore_a_value_whose_successor_has_expired() {
 
 #[test]
 fn with_equal_vectors_an_old_unsigned_record_counts_as_deleted_and_a_young_or_signed_one_as_lost() {
-    let of = StateType::from("routes");
-    for (signed, age, is_kept) in [
+    let state_type = StateType::from("routes");
+    for (signed, age, is_restored) in [
         (Signed::None, HOUR, false),
         (Signed::All, HOUR, true),
         (Signed::None, HOUR / 60, true),
@@ -176,27 +188,27 @@ fn with_equal_vectors_an_old_unsigned_record_counts_as_deleted_and_a_young_or_si
         let mut cluster = Lockstep::new(2, |config| {
             (config.signed, config.tombstone_ttl) = (signed.clone(), HOUR / 2);
         });
-        cluster.write(0, &of, "other", Some(1));
-        cluster.write(0, &of, "other", None);
+        cluster.write(0, &state_type, "other", Some(1));
+        cluster.write(0, &state_type, "other", None);
         cluster.agree(&[0, 1]);
         cluster.pass(HOUR);
-        cluster.write(0, &of, "k", Some(1));
+        cluster.write(0, &state_type, "k", Some(1));
         cluster.agree(&[0, 1]);
         cluster.pass(age);
         (0..2).for_each(|node| cluster.sweep(node));
-        let (source, epoch, seq, _) = cluster.cores[1].store.held(&of, "k").unwrap();
+        let (source, epoch, seq, _) = cluster.cores[1].store.held(&state_type, "k").unwrap();
         cluster.cores[1]
             .store
-            .drop_bygone(&of, (&source, epoch), (seq, seq), false);
+            .drop_bygone(&state_type, (&source, epoch), (seq, seq), false);
         cluster.agree(&[0, 1]);
         cluster.agree(&[0, 1]);
         assert_eq!(
             cluster
                 .cores
                 .iter()
-                .filter(|core| core.get(&of, "k").is_some())
+                .filter(|core| core.get(&state_type, "k").is_some())
                 .count(),
-            2 * usize::from(is_kept)
+            2 * usize::from(is_restored)
         );
     }
 }

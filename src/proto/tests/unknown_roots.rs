@@ -81,9 +81,9 @@ fn a_member_that_left_under_a_removed_root_is_forgotten() {
     );
     a.on_new_certificate(at(2));
     assert!(status(&a).is_some(), "its root is there");
-    let signed = a.cx.members.get(&id("b")).unwrap().signed.chain_hash;
+    let chain_hash = a.cx.members.get(&id("b")).unwrap().signed.chain_hash;
     a.cx.members
-        .keep_chain(signed, &Bytes::from_static(b"b.gone"));
+        .keep_chain(chain_hash, &Bytes::from_static(b"b.gone"));
     a.on_new_certificate(at(3));
     assert_eq!(status(&a), None);
     a.check();

@@ -35,9 +35,9 @@ fn members() -> Members {
         zone: Some("fra".into()),
         tags: BTreeMap::from([("rack".into(), "r1".into())]),
     };
-    let text = codec::encode(&body).into();
+    let encoded = codec::encode(&body).into();
     let signed = SignedClaim {
-        body: text,
+        body: encoded,
         signature: Bytes::new(),
         chain_hash: 0,
         chain: None,

@@ -38,22 +38,22 @@ fn the_wire_version_of_an_unconnected_member_follows_upgrades_and_downgrades() {
 
 #[test]
 fn a_claim_with_unknown_fields_is_relayed_as_signed_unless_it_is_too_long() {
-    for (len, is_taken) in [(100, true), (CLAIM_LEN_MAX, false)] {
-        let known = claim(|body| body.incarnation = 1, "b");
-        let mut body = with_more_fields(&codec::decode::<ClaimBody>(&known.body).unwrap());
+    for (len, is_accepted) in [(100, true), (CLAIM_LEN_MAX, false)] {
+        let plain = claim(|body| body.incarnation = 1, "b");
+        let mut body = with_more_fields(&codec::decode::<ClaimBody>(&plain.body).unwrap());
         body[2] += 1;
         body.extend(codec::encode(&"x".repeat(len)));
         let signature = Seal(id("b")).sign(&signed_message("edge", &body)).unwrap();
-        let later = SignedClaim {
+        let extended = SignedClaim {
             body: body.into(),
             signature,
-            ..known
+            ..plain
         };
         let mut a = a_knowing_b(0);
-        tell(&mut a, &later, 1);
+        tell(&mut a, &extended, 1);
         assert_eq!(
-            a.cx.members.claim_with_chain(&id("b")) == Some(later),
-            is_taken
+            a.cx.members.claim_with_chain(&id("b")) == Some(extended),
+            is_accepted
         );
     }
 }
