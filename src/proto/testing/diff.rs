@@ -1,7 +1,8 @@
 //! Describes how two nodes' stores differ, to explain a simulation that did not converge.
 
-use crate::SyncableState;
 use crate::proto::{Now, Protocol, Ranges, Vector};
+use crate::wire::WireRecord;
+use crate::{NodeId, StateType, SyncableState};
 
 impl Protocol {
     /// Whether the stored record has a time to live.
@@ -10,61 +11,97 @@ impl Protocol {
             .ends(&record.state_type, &record.key, &record.source_node)
     }
 
-    /// The first difference in version vectors or records.
+    /// Describes the first difference in version vectors or records.
     pub(crate) fn differs_from(&self, other: &Self) -> Option<String> {
         let mut types = self.store.types();
         types.extend(other.store.types());
-        let of = types
+        let state_type = types
             .into_iter()
-            .find(|of| self.store.digest(of) != other.store.digest(of))?;
-        let (mine, theirs) = (self.store.vector(&of), other.store.vector(&of));
-        let lives = mine.keys().chain(theirs.keys());
-        if let Some(life) = lives
-            .into_iter()
-            .find(|life| mine.get(*life) != theirs.get(*life))
-        {
-            let known = |vector: &Vector| vector.get(life).cloned().unwrap_or_default();
-            let (mine, theirs) = (known(&mine), known(&theirs));
-            let lacking = [theirs.minus(&mine), mine.minus(&theirs)];
-            let now = Now {
-                time: self.cx.io.entered,
-                wall_ms: 0,
-            };
-            let held = [other, self].map(|core| {
-                let wanted = &lacking[usize::from(std::ptr::eq(core, self))];
-                core.store
-                    .records_at(&of, &life.0, life.1, wanted, 1, now)
-                    .0
-            });
-            return Some(format!(
-                "{of:?}: of {life:?} they do not know {lacking:?}, which is {held:?}"
-            ));
-        }
-        let [mine, theirs] = [self, other].map(|core| core.store.holdings(&of).sums);
-        let lives = mine.keys().chain(theirs.keys());
-        let life = lives
-            .into_iter()
-            .find(|life| mine.get(*life) != theirs.get(*life))?;
-        let all = Ranges::from_wire(&[(1, u64::MAX)]).unwrap_or_default();
+            .find(|state_type| self.store.digest(state_type) != other.store.digest(state_type))?;
+
         let now = Now {
             time: self.cx.io.entered,
             wall_ms: 0,
         };
-        let held = [self, other].map(|core| {
-            let (batch, _) = core
-                .store
-                .records_at(&of, &life.0, life.1, &all, usize::MAX, now);
-            batch.map(|batch| batch.records).unwrap_or_default()
-        });
-        let only = [0, 1].map(|at| {
-            let others = &held[1 - at];
-            held[at]
-                .iter()
-                .filter(|record| !others.contains(record))
-                .collect::<Vec<_>>()
-        });
-        Some(format!(
-            "{of:?}: of {life:?} they know the same, and hold {only:?}"
-        ))
+        vector_difference(self, other, &state_type, now)
+            .or_else(|| record_difference(self, other, &state_type, now))
     }
+}
+
+/// Describes the first source epoch of which the two nodes know different dots.
+fn vector_difference(
+    local: &Protocol,
+    remote: &Protocol,
+    state_type: &StateType,
+    now: Now,
+) -> Option<String> {
+    let local_vector = local.store.vector(state_type);
+    let remote_vector = remote.store.vector(state_type);
+    let mut sources = local_vector.keys().chain(remote_vector.keys());
+    let source = sources.find(|source| local_vector.get(*source) != remote_vector.get(*source))?;
+
+    let dots_in = |vector: &Vector| vector.get(source).cloned().unwrap_or_default();
+    let local_dots = dots_in(&local_vector);
+    let remote_dots = dots_in(&remote_vector);
+    let missing = [
+        remote_dots.minus(&local_dots),
+        local_dots.minus(&remote_dots),
+    ];
+
+    // Each node stores the records that the other is missing.
+    let (writer, epoch) = source;
+    let samples = [(remote, &missing[0]), (local, &missing[1])].map(|(core, dots)| {
+        let (batch, _) = core
+            .store
+            .records_at(state_type, writer, *epoch, dots, 1, now);
+        batch
+    });
+
+    Some(format!(
+        "{state_type:?}: of {source:?} they do not know {missing:?}, which is {samples:?}"
+    ))
+}
+
+/// Describes the first source epoch of which the two nodes store different records.
+fn record_difference(
+    local: &Protocol,
+    remote: &Protocol,
+    state_type: &StateType,
+    now: Now,
+) -> Option<String> {
+    let local_hashes = local.store.holdings(state_type).sums;
+    let remote_hashes = remote.store.holdings(state_type).sums;
+    let mut sources = local_hashes.keys().chain(remote_hashes.keys());
+    let source = sources.find(|source| local_hashes.get(*source) != remote_hashes.get(*source))?;
+
+    let local_records = all_records(local, state_type, source, now);
+    let remote_records = all_records(remote, state_type, source, now);
+    let exclusive = [
+        records_not_in(&local_records, &remote_records),
+        records_not_in(&remote_records, &local_records),
+    ];
+
+    Some(format!(
+        "{state_type:?}: of {source:?} they know the same, and hold {exclusive:?}"
+    ))
+}
+
+fn all_records(
+    core: &Protocol,
+    state_type: &StateType,
+    (writer, epoch): &(NodeId, u64),
+    now: Now,
+) -> Vec<WireRecord> {
+    let all_dots = Ranges::from_wire(&[(1, u64::MAX)]).unwrap_or_default();
+    let (batch, _) = core
+        .store
+        .records_at(state_type, writer, *epoch, &all_dots, usize::MAX, now);
+    batch.map(|batch| batch.records).unwrap_or_default()
+}
+
+fn records_not_in<'a>(records: &'a [WireRecord], others: &[WireRecord]) -> Vec<&'a WireRecord> {
+    records
+        .iter()
+        .filter(|record| !others.contains(record))
+        .collect()
 }

@@ -28,6 +28,7 @@ pub(crate) fn seal(node: &str, message: &[u8]) -> u64 {
     let mut hasher = SipHasher13::new_with_keys(7, 7);
     hasher.write(node.as_bytes());
     hasher.write(message);
+
     hasher.finish()
 }
 
@@ -37,9 +38,8 @@ impl CoreCrypto for Seal {
     }
 
     fn sign(&self, message: &[u8]) -> Option<Bytes> {
-        Some(Bytes::copy_from_slice(
-            &seal(self.0.as_str(), message).to_be_bytes(),
-        ))
+        let signature = seal(self.0.as_str(), message).to_be_bytes();
+        Some(Bytes::copy_from_slice(&signature))
     }
 
     fn verify(
@@ -58,7 +58,8 @@ impl CoreCrypto for Seal {
     }
 
     fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool {
-        chain.split(|byte| *byte == b'#').next() == Some(node.as_str().as_bytes())
+        let name = chain.split(|byte| *byte == b'#').next();
+        name == Some(node.as_str().as_bytes())
     }
 
     fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
@@ -84,11 +85,12 @@ impl CoreCrypto for Seal {
     allow(dead_code, reason = "benchmarks make no claims")
 )]
 pub(crate) fn signed(body: &ClaimBody) -> SignedClaim {
-    let (seal, encoded) = (Seal(body.node_id.clone()), body.encode(VERSION_MAX));
-    let signature = seal
-        .sign(&signed_message("edge", &encoded))
-        .unwrap_or_default();
-    let chain = seal.chain();
+    let crypto = Seal(body.node_id.clone());
+    let encoded = body.encode(VERSION_MAX);
+    let message = signed_message("edge", &encoded);
+    let signature = crypto.sign(&message).unwrap_or_default();
+    let chain = crypto.chain();
+
     SignedClaim {
         body: encoded,
         signature,
@@ -100,6 +102,7 @@ pub(crate) fn signed(body: &ClaimBody) -> SignedClaim {
 /// The wall clock at the start of tests: 2026-01-01.
 pub(crate) const WALL_MS: u64 = 1_767_225_600_000;
 
+/// The time `ms` milliseconds after the start of a test.
 pub(crate) fn at(ms: u64) -> Now {
     Now {
         time: Time::from_micros(ms * 1_000),
@@ -108,18 +111,20 @@ pub(crate) fn at(ms: u64) -> Now {
 }
 
 pub(crate) fn core_with(name: &str, change: impl FnOnce(&mut ProtocolConfig)) -> Protocol {
-    made(name, name.bytes().map(u64::from).sum(), change)
+    let seed = name.bytes().map(u64::from).sum();
+    made(name, seed, change)
 }
 
 pub(crate) fn made(name: &str, seed: u64, change: impl FnOnce(&mut ProtocolConfig)) -> Protocol {
     let mut config = config(name);
-    config
-        .address
-        .set_port(7_000 + u16::from(name.bytes().fold(0_u8, u8::wrapping_add)));
+    let port_offset = name.bytes().fold(0_u8, u8::wrapping_add);
+    config.address.set_port(7_000 + u16::from(port_offset));
     change(&mut config);
+
     Protocol::new(config, Arc::new(Seal(id(name))), seed, at(0))
 }
 
+/// Removes and returns all pending outputs.
 pub(crate) fn drain(core: &mut Protocol) -> Vec<Output> {
     std::iter::from_fn(|| core.cx.next_output()).collect()
 }

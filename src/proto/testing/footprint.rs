@@ -1,4 +1,4 @@
-//! Measures what a core keeps, and carries its state over a restart as the state file does.
+//! Measures the size of a core's state, and saves and restores it as the state file does.
 
 use bytes::Bytes;
 
@@ -28,6 +28,7 @@ impl Protocol {
     pub(crate) fn footprint(&self, now: Now) -> Footprint {
         let (entries, stored) = self.store.footprint();
         let file_bytes = self.save(now).slices.iter().map(Bytes::len).sum();
+
         Footprint {
             members: self.cx.members.len(),
             entries,
@@ -36,14 +37,13 @@ impl Protocol {
         }
     }
 
-    /// The bytes of the claims that a joiner receives. It receives the records as the state file
-    /// has them.
+    /// The bytes of the claims that a joiner receives. The records that it receives have the same
+    /// size as in the state file.
     pub(crate) fn membership_bytes(&self) -> usize {
-        let claims = self
-            .cx
-            .members
+        let members = &self.cx.members;
+        let claims = members
             .iter()
-            .filter_map(|(id, _)| self.cx.members.claim_with_chain(id));
+            .filter_map(|(id, _)| members.claim_with_chain(id));
         claims.map(|claim| codec::encode(&claim).len()).sum()
     }
 
@@ -55,12 +55,16 @@ impl Protocol {
             loop {
                 match self.snapshot_slice(&state_type, &mut progress, now) {
                     Slice::Some(slice) => slices.push(slice),
-                    Slice::Last(slice) => break slices.push(slice),
+                    Slice::Last(slice) => {
+                        slices.push(slice);
+                        break;
+                    }
                     Slice::Void => break,
                 }
             }
         }
         slices.push(self.closing_slice(now));
+
         SavedSlices {
             slices,
             wall_ms: now.wall_ms,
@@ -70,9 +74,12 @@ impl Protocol {
 
     pub(crate) fn load(&mut self, saved: &SavedSlices, now: Now) {
         self.cx.now = now;
-        if (self.epoch_and_clock().0..now.wall_ms + AHEAD_MAX_MS).contains(&saved.epoch) {
+
+        let plausible_epochs = self.epoch_and_clock().0..now.wall_ms + AHEAD_MAX_MS;
+        if plausible_epochs.contains(&saved.epoch) {
             self.raise_epoch(saved.epoch);
         }
+
         let mut failures = Refused::default();
         for slice in &saved.slices {
             self.restore(slice, saved.wall_ms, &mut failures, now)

@@ -25,7 +25,7 @@ impl Protocol {
         self.sign_batch(batch);
     }
 
-    /// Stores records without looking at their signatures.
+    /// Stores records without verifying their signatures.
     pub(crate) fn store_unchecked(&mut self, batch: &RecordBatch, now: Now) {
         let mut effects = Vec::new();
         self.store.merge(batch, now, &mut effects);
@@ -41,11 +41,14 @@ impl Protocol {
 
     /// The digest of a guarded type, if this node is synced and has found no orphan in it.
     pub(crate) fn settled_digest(&self, state_type: &StateType) -> Option<u64> {
-        (self.is_synced() && self.guard.orphans.of_type(state_type).is_none())
-            .then(|| self.store.digest(state_type))
+        if !self.is_synced() || self.guard.orphans.of_type(state_type).is_some() {
+            return None;
+        }
+
+        Some(self.store.digest(state_type))
     }
 
-    /// A member's claim, as this node would pass it on.
+    /// A member's claim, as this node would forward it.
     pub(crate) fn claim_heard_of(&self, node: &NodeId) -> Option<SignedClaim> {
         self.cx.members.claim_with_chain(node)
     }

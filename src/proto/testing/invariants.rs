@@ -25,6 +25,7 @@ impl Protocol {
         self.check_paths();
         self.check_timers();
         self.store.check();
+
         for ((name, len), (_, max)) in self.queues().into_iter().zip(QUEUES_MAX) {
             assert!(len <= max, "{len} {name} wait, {max} at most");
         }
@@ -32,42 +33,34 @@ impl Protocol {
 
     /// The numbers of the latest pings, hand-offs and confirmations that await an answer.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = u64> {
-        let (pings, tickets) = (
-            self.swim.prober.pending_pings().rev().take(3),
-            self.running_confirms().rev().take(2),
-        );
-        self.spreader
-            .waits()
-            .0
-            .rev()
-            .take(3)
-            .chain(pings.chain(tickets).copied())
+        let pings = self.swim.prober.pending_pings().rev().take(3);
+        let tickets = self.running_confirms().rev().take(2);
+        let (handoffs, _) = self.spreader.waits();
+
+        handoffs.rev().take(3).chain(pings.chain(tickets).copied())
     }
 
     fn check_members(&self) {
-        let connected = self
-            .cx
-            .members
-            .others()
-            .filter(|(_, member)| member.linked)
-            .count();
+        let members = &self.cx.members;
+
+        let connected = members.others().filter(|(_, member)| member.linked).count();
         assert_eq!(
             self.swim.dials.links(),
             connected,
             "connections counted and connections marked"
         );
-        let live = self
-            .cx
-            .members
+
+        let live = members
             .iter()
             .filter(|(_, member)| member.is_live())
             .count();
         assert_eq!(
-            self.cx.members.live(),
+            members.live(),
             live,
             "live members counted and live members in the table"
         );
-        let me = self.cx.members.me();
+
+        let me = members.me();
         assert!(
             matches!(me.status, NodeStatus::Alive | NodeStatus::Left),
             "this node takes itself for dead"
@@ -78,7 +71,8 @@ impl Protocol {
             self.swim.leave.has_begun(),
             "left without leaving"
         );
-        for (id, member) in self.cx.members.iter() {
+
+        for (id, member) in members.iter() {
             assert_eq!(*id, member.body.node_id, "a row under another's name");
             assert_eq!(
                 member.suspicion.is_some(),
@@ -86,14 +80,21 @@ impl Protocol {
                 "{id}"
             );
             assert!(
-                self.cx.members.forgotten(id).is_none(),
+                members.forgotten(id).is_none(),
                 "{id} is a member and also forgotten"
             );
         }
     }
 
     fn check_timers(&self) {
-        let is_set = |timer: Timer| self.cx.io.timers.at(&timer).is_some();
+        self.check_periodic_timers();
+        self.check_suspicion_timers();
+        self.check_operation_timers();
+        self.check_expiry_timer();
+        self.check_dissemination_timers();
+    }
+
+    fn check_periodic_timers(&self) {
         for timer in [
             Timer::Period,
             Timer::PushPull,
@@ -101,36 +102,46 @@ impl Protocol {
             Timer::Sweep,
         ] {
             assert!(
-                is_set(timer.clone()),
+                self.is_timer_set(&timer),
                 "{timer:?} runs for a node's whole life"
             );
         }
-        let has_news = self.gossip.waiting_for() > 0 && !self.swim.leave.has_begun();
+
+        let has_gossip = self.gossip.waiting_for() > 0 && !self.swim.leave.has_begun();
         assert!(
-            !has_news || is_set(Timer::Gossip),
+            !has_gossip || self.is_timer_set(&Timer::Gossip),
             "news would never be gossiped"
         );
-        for (id, _) in self
-            .cx
-            .members
-            .others()
-            .filter(|(_, member)| member.status == NodeStatus::Suspect)
-        {
-            let waits =
-                is_set(Timer::Suspicion(id.clone())) || is_set(Timer::EarlyCheck(id.clone()));
+    }
+
+    fn check_suspicion_timers(&self) {
+        for (id, member) in self.cx.members.others() {
+            if member.status != NodeStatus::Suspect {
+                continue;
+            }
+
+            let has_timer = self.is_timer_set(&Timer::Suspicion(id.clone()))
+                || self.is_timer_set(&Timer::EarlyCheck(id.clone()));
             assert!(
-                waits || self.swim.checks.suspects().any(|of| of == id),
+                has_timer || self.swim.checks.suspects().any(|suspect| suspect == id),
                 "{id} would be suspected for ever"
             );
         }
+
         for id in self.swim.checks.suspects() {
             assert!(
-                is_set(Timer::CheckEnd(id.clone())),
+                self.is_timer_set(&Timer::CheckEnd(id.clone())),
                 "the check of {id} never ends"
             );
             let status = self.cx.members.get(id).map(|member| member.status);
             assert_eq!(status, Some(NodeStatus::Suspect), "{id} is checked");
         }
+    }
+
+    /// Checks that every operation in progress has a timer that ends or continues it.
+    fn check_operation_timers(&self) {
+        let is_set = |timer: Timer| self.is_timer_set(&timer);
+
         for seq in self.swim.prober.running_probes() {
             assert!(is_set(Timer::ProbeEnd(*seq)), "probe {seq} never ends");
         }
@@ -146,6 +157,7 @@ impl Protocol {
                 "confirmation {ticket} never ends"
             );
         }
+
         if self.has_purges() {
             assert!(is_set(Timer::Purge), "what is bygone is never dropped");
         }
@@ -155,28 +167,43 @@ impl Protocol {
         if self.swim.leave.has_begun() && !self.has_left() {
             assert!(is_set(Timer::Leave), "a leave never ends");
         }
-        if let Some(at) = self.store.next_expiry() {
-            let at = at.max(self.cx.io.entered + crate::proto::records::cleanup::PAUSE);
-            let set = self.cx.io.timers.at(&Timer::Expire);
-            assert!(
-                set.is_some_and(|set| set <= at),
-                "a record outlives its time: {at:?}, {set:?}"
-            );
-        }
-        let (handoffs, waits) = self.spreader.waits();
+    }
+
+    fn check_expiry_timer(&self) {
+        let Some(next_expiry) = self.store.next_expiry() else {
+            return;
+        };
+
+        let earliest_cleanup = self.cx.io.entered + crate::proto::records::cleanup::PAUSE;
+        let latest = next_expiry.max(earliest_cleanup);
+        let deadline = self.cx.io.timers.at(&Timer::Expire);
+        assert!(
+            deadline.is_some_and(|deadline| deadline <= latest),
+            "a record outlives its time: {latest:?}, {deadline:?}"
+        );
+    }
+
+    fn check_dissemination_timers(&self) {
+        let (handoffs, has_queued_updates) = self.spreader.waits();
+
         let mut pending = 0;
         for number in handoffs {
             pending += 1;
             assert!(
-                is_set(Timer::Handoff(number)),
+                self.is_timer_set(&Timer::Handoff(number)),
                 "hand-off {number} is never repeated"
             );
         }
-        if waits || self.store.has_unspread() {
+
+        if has_queued_updates || self.store.has_unspread() {
             assert!(
-                pending > 0 || is_set(Timer::Flush),
+                pending > 0 || self.is_timer_set(&Timer::Flush),
                 "what was written is never spread"
             );
         }
+    }
+
+    fn is_timer_set(&self, timer: &Timer) -> bool {
+        self.cx.io.timers.at(timer).is_some()
     }
 }

@@ -1,6 +1,6 @@
-//! A cluster of real cores in which only push-pulls and sweeps run, each when the caller says so.
+//! A cluster of real cores in which only push-pulls and sweeps run, each on the caller's request.
 //!
-//! Without probes and relays, days and restarts cost next to nothing. The caller is the failure
+//! Without probes and relays, days and restarts cost very little. The caller is the failure
 //! detector.
 
 use std::{sync::Arc, time::Duration};
@@ -17,18 +17,22 @@ pub(crate) struct Lockstep {
 }
 
 impl Lockstep {
-    /// Founds a cluster in which all know one another.
+    /// Creates a cluster in which all nodes know one another.
     pub(crate) fn new(nodes: usize, change: impl FnOnce(&mut ProtocolConfig)) -> Self {
         let mut settings = config("n0");
         change(&mut settings);
+
         let mut cluster = Self {
             cores: Vec::new(),
             settings,
             ms: 0,
         };
-        cluster.cores = (0..nodes)
-            .map(|node| cluster.core(&format!("n{node}")))
-            .collect();
+
+        for node in 0..nodes {
+            let core = cluster.core(&format!("n{node}"));
+            cluster.cores.push(core);
+        }
+
         cluster.cores[0].sync_state.set_synced();
         cluster.agree(&(0..nodes).collect::<Vec<_>>());
         cluster
@@ -66,7 +70,9 @@ impl Lockstep {
         number: Option<u64>,
     ) {
         self.ms += 1;
-        let (now, core) = (self.now(), &mut self.cores[node]);
+        let now = self.now();
+        let core = &mut self.cores[node];
+
         if let Some(number) = number {
             let value = Value::encode(&number).expect("a number can be encoded");
             core.broadcast(state_type, key, value, Options::default(), now)
@@ -74,19 +80,23 @@ impl Lockstep {
         } else {
             core.remove(state_type, key, now);
         }
-        while core.store.take_unspread(usize::MAX, now).is_some() {}
+
+        discard_unsent(core, now);
     }
 
     pub(crate) fn sweep(&mut self, node: usize) {
-        let (now, core) = (self.now(), &mut self.cores[node]);
+        let now = self.now();
+        let core = &mut self.cores[node];
+
         core.enter(now);
         core.expire();
         core.sweep();
         drain(core);
     }
 
-    /// Has a group exchange until each node has what any had.
+    /// Runs push-pulls within a group until each node has the state of all.
     pub(crate) fn agree(&mut self, group: &[usize]) {
+        // The first round collects all state at the first node, and the second distributes it.
         for node in group[1..].iter().chain(&group[1..]) {
             self.exchange(*node, group[0]);
         }
@@ -100,34 +110,44 @@ impl Lockstep {
             .cores
             .get_disjoint_mut([initiator, responder])
             .expect("two different nodes");
-        let ids = [ends[1].me.clone(), ends[0].me.clone()];
+
+        let peers = [ends[1].me.clone(), ends[0].me.clone()];
         let hellos = [
-            ends[1].introduction(Some(&ids[1])),
-            ends[0].introduction(Some(&ids[0])),
+            ends[1].introduction(Some(&peers[1])),
+            ends[0].introduction(Some(&peers[0])),
         ];
-        for ((core, peer), hello) in ends.iter_mut().zip(&ids).zip(&hellos) {
+        for ((core, peer), hello) in ends.iter_mut().zip(&peers).zip(&hellos) {
             core.handle_connected(peer, hello, None, Duration::from_millis(1), now);
             core.sync.reset_all(&mut core.cx.io);
             drain(core);
         }
-        ends[0].begin_exchange(&ids[0]);
+
+        ends[0].begin_exchange(&peers[0]);
         let mut bytes = 0;
         while ends.iter().any(|core| core.cx.io.has_output()) {
             let [initiator, responder] = &mut ends;
-            bytes += deliver(initiator, responder, now) + deliver(responder, initiator, now);
+            bytes += deliver(initiator, responder, now);
+            bytes += deliver(responder, initiator, now);
         }
+
         if !ends[0].is_synced() {
             ends[0].sync_state.set_synced();
             ends[0].adopt_records();
         }
-        for (core, peer) in ends.iter_mut().zip(&ids) {
+
+        for (core, peer) in ends.iter_mut().zip(&peers) {
             core.purge();
             core.handle_disconnected(peer, CloseCode::UNSPECIFIED, false, now);
-            while core.store.take_unspread(usize::MAX, now).is_some() {}
+            discard_unsent(core, now);
             drain(core);
         }
         bytes
     }
+}
+
+/// Empties the outbox, so that records travel by push-pull only.
+fn discard_unsent(core: &mut Protocol, now: Now) {
+    while core.store.take_unspread(usize::MAX, now).is_some() {}
 }
 
 /// Passes one core's stream outputs to the other, and returns their bytes.
@@ -145,7 +165,8 @@ fn deliver(from: &mut Protocol, to: &mut Protocol, now: Now) -> usize {
             Output::Reset { stream } => (stream, StreamEvent::Lost),
             _ => continue,
         };
-        // A core numbers its own streams oddly and its peers' evenly.
+
+        // A core gives odd numbers to its own streams, and even numbers to its peers'.
         to.handle_stream(&from.me, StreamId(stream.0 ^ 1), event, now);
     }
     bytes_sent

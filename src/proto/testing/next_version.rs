@@ -9,12 +9,14 @@ fn is_next(version: Option<&u8>) -> bool {
     version.is_some_and(|version| u16::from(*version) == VERSION_NEXT)
 }
 
+/// Appends the marker part to a packet of the next version.
 pub(crate) fn write(packet: &mut Packet) {
     if is_next(packet.as_ref().first()) {
         packet.push_raw(kind::NEXT, &[]);
     }
 }
 
+/// Asserts that a packet of the next version ends with the marker part, and removes it.
 pub(crate) fn read(packet: &Bytes, mut parts: Vec<(u8, Bytes)>) -> Vec<(u8, Bytes)> {
     if is_next(packet.first()) {
         assert_eq!(

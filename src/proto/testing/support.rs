@@ -7,10 +7,11 @@ use bytes::Bytes;
 use super::fixtures::made;
 pub(crate) use super::fixtures::{Seal, WALL_MS, at, config, core_with, drain, id};
 use crate::proto::{Now, Output, Protocol};
+use crate::wire::message::{ExchangeOpen, Wants};
 use crate::wire::{Packet, StreamEvent, StreamId, codec, kind};
-use crate::{EventKind, NodeId};
+use crate::{EventKind, NodeId, Options, StateType, SyncableState, Value};
 
-/// A core of that name, at an address of its own.
+/// A core with the given name, at an address of its own.
 pub(crate) fn core(name: &str) -> Protocol {
     core_with(name, |_| ())
 }
@@ -30,23 +31,18 @@ impl Protocol {
         self.cx.members.me().signed.chain_hash
     }
 
-    pub(crate) fn has_entry(
-        &self,
-        state_type: &crate::StateType,
-        source: &NodeId,
-        epoch: u64,
-    ) -> bool {
+    pub(crate) fn has_entry(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> bool {
         !self.store.ranges(state_type, source, epoch).is_empty()
     }
 
     /// All records of a type, as the answer to a pull.
-    pub(crate) fn packet_of(&self, state_type: &crate::StateType, now: Now) -> Bytes {
-        let mut packet = Packet::new();
-        for batch in self
+    pub(crate) fn packet_of(&self, state_type: &StateType, now: Now) -> Bytes {
+        let (batches, _) = self
             .store
-            .delta(state_type, &BTreeMap::new(), usize::MAX, now)
-            .0
-        {
+            .delta(state_type, &BTreeMap::new(), usize::MAX, now);
+
+        let mut packet = Packet::new();
+        for batch in batches {
             packet.push(kind::RECORDS, &batch);
         }
         packet.into_bytes()
@@ -60,28 +56,69 @@ impl Protocol {
 
 /// The messages among the outputs, by receiver.
 pub(crate) fn sent(outputs: &[Output]) -> Vec<(NodeId, Bytes)> {
-    let send = |output: &Output| match output {
-        Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
-            Some((to.clone(), bytes.clone()))
-        }
-        _ => None,
-    };
-    outputs.iter().filter_map(send).collect()
+    outputs
+        .iter()
+        .filter_map(|output| match output {
+            Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
+                Some((to.clone(), bytes.clone()))
+            }
+            _ => None,
+        })
+        .collect()
 }
 
+/// Drains a core's outputs, and returns the messages for one peer.
+pub(crate) fn drain_sent_to(core: &mut Protocol, peer: &str) -> Vec<Bytes> {
+    sent(&drain(core))
+        .into_iter()
+        .filter(|(to, _)| to.as_str() == peer)
+        .map(|(_, bytes)| bytes)
+        .collect()
+}
+
+/// The kinds of all parts of the messages among the outputs.
+pub(crate) fn sent_kinds(outputs: &[Output]) -> Vec<u8> {
+    sent(outputs)
+        .iter()
+        .flat_map(|(_, bytes)| part_kinds(bytes))
+        .collect()
+}
+
+/// The kinds of a message's parts, in order.
+pub(crate) fn part_kinds(message: &Bytes) -> Vec<u8> {
+    let parts = codec::parts(message).unwrap();
+    parts.into_iter().map(|(kind, _)| kind).collect()
+}
+
+/// The bodies of a message's parts of one kind.
+pub(crate) fn part_bodies(message: &Bytes, part_kind: u8) -> Vec<Bytes> {
+    let parts = codec::parts(message).unwrap();
+    parts
+        .into_iter()
+        .filter(|(kind, _)| *kind == part_kind)
+        .map(|(_, body)| body)
+        .collect()
+}
+
+/// The events among the outputs, each with the name of its node, or an empty string.
 pub(crate) fn events(outputs: &[Output]) -> Vec<(EventKind, String)> {
-    let event = |output: &Output| match output {
-        Output::Event(event) => Some((
-            event.kind,
-            event
-                .node_id
-                .as_ref()
-                .map(ToString::to_string)
-                .unwrap_or_default(),
-        )),
-        _ => None,
-    };
-    outputs.iter().filter_map(event).collect()
+    let mut events = Vec::new();
+    for output in outputs {
+        if let Output::Event(event) = output {
+            let node = event.node_id.as_ref().map(ToString::to_string);
+            events.push((event.kind, node.unwrap_or_default()));
+        }
+    }
+    events
+}
+
+/// The nodes named by the events of one kind among the outputs.
+pub(crate) fn event_nodes(outputs: &[Output], event_kind: EventKind) -> Vec<String> {
+    events(outputs)
+        .into_iter()
+        .filter(|(kind, _)| *kind == event_kind)
+        .map(|(_, node)| node)
+        .collect()
 }
 
 /// Connects two cores, as the transport does once both have admitted one another.
@@ -89,6 +126,7 @@ pub(crate) fn connect(a: &mut Protocol, b: &mut Protocol, now: Now) {
     let (from_a, from_b) = (a.introduction(Some(b.id())), b.introduction(Some(a.id())));
     let (a_id, b_id) = (a.id().clone(), b.id().clone());
     let rtt = Duration::from_micros(500);
+
     a.handle_connected(&b_id, &from_b, Some(b.local_node().address), rtt, now);
     b.handle_connected(&a_id, &from_a, Some(a.local_node().address), rtt, now);
 }
@@ -98,6 +136,59 @@ pub(crate) fn message<T: serde::Serialize>(kind: u8, body: &T) -> Bytes {
     let mut packet = Packet::new();
     packet.push(kind, body);
     packet.into_bytes()
+}
+
+/// Delivers a message of one part to a core.
+pub(crate) fn receive_part<T: serde::Serialize>(
+    core: &mut Protocol,
+    sender: &str,
+    kind: u8,
+    body: &T,
+    ms: u64,
+) {
+    core.handle_message(&id(sender), &message(kind, body), at(ms));
+}
+
+/// Delivers a frame of a stream to a core.
+pub(crate) fn receive_frame(
+    core: &mut Protocol,
+    sender: &str,
+    stream: StreamId,
+    frame: Bytes,
+    ms: u64,
+) {
+    core.handle_stream(&id(sender), stream, StreamEvent::Frame(frame), at(ms));
+}
+
+/// The opening of a push-pull that lists no types.
+pub(crate) fn empty_open() -> ExchangeOpen {
+    ExchangeOpen {
+        clock: 0,
+        members: 0,
+        types: Vec::new(),
+        disabled: Vec::new(),
+    }
+}
+
+/// A last `Wants` frame that requests nothing.
+pub(crate) fn last_wants() -> Wants {
+    Wants {
+        last: true,
+        ..Wants::default()
+    }
+}
+
+/// Broadcasts a value with the default options.
+pub(crate) fn publish<T: serde::Serialize>(
+    core: &mut Protocol,
+    state_type: &StateType,
+    key: &str,
+    value: &T,
+    ms: u64,
+) -> SyncableState {
+    let value = Value::encode(value).unwrap();
+    core.broadcast(state_type, key, value, Options::default(), at(ms))
+        .unwrap()
 }
 
 /// Two cores joined by a connection without delay.
@@ -123,19 +214,13 @@ impl Wire<'_> {
     /// Delivers one end's outputs to the other, and returns whether there were any.
     pub(crate) fn pass(&mut self, end: usize, ms: u64) -> bool {
         let outputs = drain(self.cores[end]);
-        let (me, peer) = (
-            self.cores[end].id().clone(),
-            self.cores[1 - end].id().clone(),
-        );
+        let me = self.cores[end].id().clone();
+        let peer = self.cores[1 - end].id().clone();
+
         for output in &outputs {
             let (stream, event) = match output {
                 Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
-                    let mut kinds = codec::parts(bytes)
-                        .into_iter()
-                        .flatten()
-                        .map(|(kind, _)| kind);
-                    let kind = kinds.next();
-                    if *to == peer && kind.is_some_and(|kind| !self.lost.contains(&kind)) {
+                    if *to == peer && self.lets_through(bytes) {
                         self.cores[1 - end].handle_message(&me, bytes, at(ms));
                     }
                     continue;
@@ -151,6 +236,7 @@ impl Wire<'_> {
                 Output::Reset { stream } => (*stream, StreamEvent::Lost),
                 _ => continue,
             };
+
             if matches!(event, StreamEvent::Frame(_)) {
                 self.cores[end].handle_stream(&peer, stream, StreamEvent::Sent, at(ms));
             }
@@ -158,7 +244,19 @@ impl Wire<'_> {
                 self.cores[1 - end].handle_stream(&me, *remote_stream, event, at(ms));
             }
         }
+
         !outputs.is_empty()
+    }
+
+    /// Whether a message arrives. Its first part decides.
+    fn lets_through(&self, message: &Bytes) -> bool {
+        let Ok(parts) = codec::parts(message) else {
+            return false;
+        };
+
+        parts
+            .first()
+            .is_some_and(|(kind, _)| !self.lost.contains(kind))
     }
 }
 

@@ -1,8 +1,8 @@
-//! The ages of members that are gone, what they cost meanwhile, and what remains of them.
+//! The ages of dead and left members, what those members cost, and what remains of them.
 
 use std::time::Duration;
 
-use super::membership::{a_knowing_b, claim, run, status, tell};
+use super::member_fixtures::{a_knowing_b, claim, leave_claim, run, status, tell};
 use crate::{
     ClusterView, NodeStatus,
     proto::{
@@ -12,7 +12,7 @@ use crate::{
     },
     wire::{
         CloseCode, StreamEvent, StreamId,
-        message::{ClaimBody, ExchangeOpen, MemberRow, RowStatus, SignedClaim, Wants, kind},
+        message::{ClaimBody, ExchangeOpen, MemberRow, RowStatus, Wants, kind},
     },
 };
 
@@ -24,45 +24,38 @@ fn a_with_c() -> Protocol {
     a
 }
 
-fn leave_of_b() -> SignedClaim {
-    claim(|body| (body.left, body.incarnation) = (true, 1), "b")
-}
-
-/// Has `c` report in a push-pull that `b` went 23 hours ago.
+/// Has `c` report in a push-pull that `b` died or left 23 hours ago.
 fn report(a: &mut Protocol, row_status: RowStatus) {
     let has_left = row_status == RowStatus::Left;
-    let (incarnation, since_ms) = (u64::from(has_left), 23 * HOUR_MS);
     let row = MemberRow {
         node_id: id("b"),
         epoch: WALL_MS,
-        incarnation,
+        incarnation: u64::from(has_left),
         claim: 0,
         standing: row_status,
-        since_ms,
+        since_ms: 23 * HOUR_MS,
     };
     let open = ExchangeOpen {
-        clock: 0,
         members: 1,
-        types: Vec::new(),
-        disabled: Vec::new(),
+        ..empty_open()
     };
     let wants = Wants {
         members: Some(vec![row]),
-        last: true,
-        ..Wants::default()
+        ..last_wants()
     };
     let claim = if has_left {
-        leave_of_b()
+        leave_claim(1)
     } else {
         claim(|_| (), "b")
     };
+
     a.handle_stream(&id("c"), StreamId(2), StreamEvent::Opened, at(10));
     for frame in [
         message(kind::OPEN, &open),
         message(kind::WANTS, &wants),
         message(kind::CLAIM, &claim),
     ] {
-        a.handle_stream(&id("c"), StreamId(2), StreamEvent::Frame(frame), at(10));
+        receive_frame(a, "c", StreamId(2), frame, 10);
     }
     a.handle_stream(&id("c"), StreamId(2), StreamEvent::Lost, at(10));
 }
@@ -74,6 +67,7 @@ fn assert_forgotten_after_an_hour(mut a: Protocol) {
         status(&a),
         Some(NodeStatus::Dead | NodeStatus::Left)
     ));
+
     a.as_of(at(HOUR_MS + 1_000)).sweep();
     assert_eq!(status(&a), None);
 }
@@ -94,7 +88,7 @@ fn a_leave_that_is_learnt_late_keeps_its_age() {
     assert_forgotten_after_an_hour(a);
 
     let mut a = a_with_c();
-    tell(&mut a, &leave_of_b(), 0);
+    tell(&mut a, &leave_claim(1), 0);
     report(&mut a, RowStatus::Left);
     assert_forgotten_after_an_hour(a);
 }
@@ -104,8 +98,10 @@ fn a_death_that_turns_out_to_be_a_leave_keeps_its_age() {
     let mut a = a_with_c();
     report(&mut a, RowStatus::Dead);
     let mut closed = a.clone();
-    tell(&mut a, &leave_of_b(), 20);
+
+    tell(&mut a, &leave_claim(1), 20);
     assert_forgotten_after_an_hour(a);
+
     report(&mut closed, RowStatus::Closed);
     assert_forgotten_after_an_hour(closed);
 }
@@ -114,8 +110,10 @@ fn a_death_that_turns_out_to_be_a_leave_keeps_its_age() {
 fn a_member_is_not_older_than_its_last_message() {
     let mut a = a_with_c();
     connect(&mut a, &mut core("b"), at(0));
-    tell(&mut a, &leave_of_b(), 5);
+
+    tell(&mut a, &leave_claim(1), 5);
     report(&mut a, RowStatus::Left);
+
     assert!(a.explain(&id("b")).unwrap().since < Duration::from_secs(1));
 }
 
@@ -123,25 +121,23 @@ fn a_member_is_not_older_than_its_last_message() {
 fn a_full_table_gives_the_place_of_the_longest_gone_to_a_live_newcomer() {
     let mut a = a_with_c();
     report(&mut a, RowStatus::Dead);
+
     let mut pod = a.cx.members.get(&id("b")).unwrap().clone();
     pod.since = at(0).time;
     for number in a.cx.members.len()..MEMBERS_MAX {
         pod.body.node_id = id(&format!("pod-{number}"));
         a.cx.members.insert(pod.clone(), at(10).time);
     }
-    tell(
-        &mut a,
-        &signed(&ClaimBody {
-            node_id: id("left"),
-            left: true,
-            ..pod.body
-        }),
-        20,
-    );
-    assert_eq!(
-        (a.node(&id("left")), status(&a)),
-        (None, Some(NodeStatus::Dead))
-    );
+
+    let leave = signed(&ClaimBody {
+        node_id: id("left"),
+        left: true,
+        ..pod.body
+    });
+    tell(&mut a, &leave, 20);
+    assert_eq!(a.node(&id("left")), None);
+    assert_eq!(status(&a), Some(NodeStatus::Dead));
+
     connect(&mut a, &mut core("new"), at(20));
     assert!(a.cx.members.is_live(&id("new")));
     assert_eq!((a.cx.members.len(), status(&a)), (MEMBERS_MAX, None));
@@ -151,25 +147,32 @@ fn a_full_table_gives_the_place_of_the_longest_gone_to_a_live_newcomer() {
 fn calls_to_absent_members_are_bounded_and_end_at_a_refusal() {
     let mut a = a_with_c();
     for number in 0..50 {
-        let (node_id, address) = (id(&format!("pod-{number}")), ([10, 1, 0, number], 1).into());
         let body = ClaimBody {
-            node_id,
-            address,
+            node_id: id(&format!("pod-{number}")),
+            address: ([10, 1, 0, number], 1).into(),
             left: true,
             ..a.cx.members.me().body.clone()
         };
         tell(&mut a, &signed(&body), number.into());
     }
     a.handle_dial_failed(&id("pod-49"), Some(CloseCode::IDENTITY_MISMATCH), at(49));
-    let called = |output| match output {
-        Output::DialMissing { to, .. } => to.as_str().strip_prefix("pod-")?.parse::<u8>().ok(),
-        _ => None,
-    };
-    let called: Vec<_> = run(&mut a, 10_000).into_iter().filter_map(called).collect();
+
+    let outputs = run(&mut a, 10_000);
+    let dialled: Vec<_> = outputs.iter().filter_map(dialled_pod).collect();
+    assert_eq!(dialled.len(), 40, "{dialled:?}");
     assert!(
-        called.len() == 40 && called.iter().all(|pod| (41..49).contains(pod)),
-        "{called:?}"
+        dialled.iter().all(|pod| (41..49).contains(pod)),
+        "{dialled:?}"
     );
+}
+
+/// The number of the absent pod that an output dials.
+fn dialled_pod(output: &Output) -> Option<u8> {
+    let Output::DialMissing { to, .. } = output else {
+        return None;
+    };
+
+    to.as_str().strip_prefix("pod-")?.parse().ok()
 }
 
 #[test]
@@ -184,20 +187,21 @@ fn the_last_node_keeps_nothing_of_forgotten_members() {
         super::repair::put(&mut pod, 1, 0);
         wire(&mut a, &mut pod, &[]).run(0, 1);
     }
+
     run(&mut a, 90_000);
     assert!(matches!(a.view(), ClusterView::Isolated(_)));
+
     assert!(run(&mut a, 500_000).contains(&Output::Forgotten(id("pod-1"))));
     assert_eq!(a.view(), ClusterView::Connected);
-    let debug_text = format!(
-        "{:?}",
-        (
-            &a.cx.members,
-            &a.swim,
-            &a.spreader,
-            &a.gossip,
-            &a.bootstrap,
-            &a.cx.io.timers
-        )
+
+    let state = (
+        &a.cx.members,
+        &a.swim,
+        &a.spreader,
+        &a.gossip,
+        &a.bootstrap,
+        &a.cx.io.timers,
     );
+    let debug_text = format!("{state:?}");
     assert!(!debug_text.contains("pod-"), "{debug_text}");
 }

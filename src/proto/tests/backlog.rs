@@ -4,7 +4,6 @@ use bytes::Bytes;
 
 use super::repair::{pair, routes};
 use crate::{
-    Options, Value,
     proto::{Protocol, testing::support::*},
     wire::message::kind,
 };
@@ -14,18 +13,15 @@ const KEYS: usize = 250;
 /// Writes more than the bulk window holds, and returns the messages of the next `ms`, none of which
 /// is answered.
 fn write_unheard(core: &mut Protocol, ms: u64) -> Vec<Bytes> {
-    let value = Value::encode(&"x".repeat(1_024)).unwrap();
+    let value = "x".repeat(1_024);
     for key in 0..KEYS {
-        core.broadcast(
-            &routes(),
-            &key.to_string(),
-            value.clone(),
-            Options::default(),
-            at(100),
-        )
-        .unwrap();
+        publish(core, &routes(), &key.to_string(), &value, 100);
     }
-    (100..100 + ms).for_each(|ms| core.handle_timeout(at(ms)));
+
+    for now_ms in 100..100 + ms {
+        core.handle_timeout(at(now_ms));
+    }
+
     sent(&drain(core))
         .into_iter()
         .map(|(_, bytes)| bytes)
@@ -35,24 +31,24 @@ fn write_unheard(core: &mut Protocol, ms: u64) -> Vec<Bytes> {
 #[test]
 fn a_flush_goes_on_at_the_first_timeout_of_a_silent_relay() {
     let (mut a, _) = pair();
+
     write_unheard(&mut a, 10);
-    assert_eq!(
-        (a.cx.io.counters.handoffs_given_up, a.store.has_unspread()),
-        (0, false)
-    );
+
+    assert_eq!(a.cx.io.counters.handoffs_given_up, 0);
+    assert!(!a.store.has_unspread());
 }
 
 #[test]
 fn an_outage_that_a_stream_outlasts_is_no_round_trip() {
     let (mut a, mut b) = pair();
+    let queued = write_unheard(&mut a, 100);
+
     // The first message is a datagram, and lost.
-    for message in write_unheard(&mut a, 100)
-        .iter()
-        .filter(|message| message.len() > 2_048)
-    {
+    for message in queued.iter().filter(|message| message.len() > 2_048) {
         b.handle_message(&id("a"), message, at(3_000));
     }
     wire(&mut a, &mut b, &[]).pass(1, 3_000);
+
     assert!(a.node(&id("b")).unwrap().rtt.unwrap().as_millis() < 10);
 }
 
@@ -61,6 +57,7 @@ fn batches_in_the_stream_are_repeated_neither_by_retries_nor_by_a_push_pull() {
     let (mut a, mut b) = pair();
     let queued = write_unheard(&mut a, 100);
     assert!(queued.concat().len() < KEYS * 1_200);
+
     b.as_of(at(200)).begin_exchange(&id("a"));
     let completed = b.cx.io.counters.exchanges_completed;
     let mut link = wire(&mut a, &mut b, &[]);
@@ -69,10 +66,9 @@ fn batches_in_the_stream_are_repeated_neither_by_retries_nor_by_a_push_pull() {
         link.cores[1].handle_message(&id("a"), message, at(1_000));
     }
     link.run(1_000, 2_000);
-    assert_eq!(
-        (b.states(&routes()).len(), b.cx.io.counters.records_synced),
-        (KEYS, 0)
-    );
+
+    assert_eq!(b.states(&routes()).len(), KEYS);
+    assert_eq!(b.cx.io.counters.records_synced, 0);
     assert!(b.cx.io.counters.exchanges_completed > completed);
 }
 
@@ -82,15 +78,12 @@ fn an_exchange_whose_opening_was_caught_in_the_outage_does_not_repeat_the_backlo
     a.as_of(at(99)).begin_exchange(&id("b"));
     let opening = drain(&mut a);
     write_unheard(&mut a, 1_000);
+
     a.cx.io.outputs.extend(opening);
     wire(&mut a, &mut b, &[kind::PULL]).run(1_100, 1_110);
-    assert_eq!(
-        (
-            a.cx.io.counters.exchanges_refused,
-            b.cx.io.counters.records_synced
-        ),
-        (1, 0)
-    );
+    assert_eq!(a.cx.io.counters.exchanges_refused, 1);
+    assert_eq!(b.cx.io.counters.records_synced, 0);
+
     wire(&mut a, &mut b, &[kind::PULL]).run(1_110, 6_000);
     assert_eq!(
         b.states(&routes()).len(),
@@ -102,24 +95,17 @@ fn an_exchange_whose_opening_was_caught_in_the_outage_does_not_repeat_the_backlo
 #[test]
 fn a_backlog_of_small_records_takes_few_bytes_beyond_their_values() {
     let (mut a, _) = pair();
-    let value = Value::encode(&"x".repeat(30)).unwrap();
+    let value = "x".repeat(30);
     for key in 0..3_000 {
-        a.broadcast(
-            &routes(),
-            &format!("{key:016x}"),
-            value.clone(),
-            Options::default(),
-            at(100),
-        )
-        .unwrap();
+        publish(&mut a, &routes(), &format!("{key:016x}"), &value, 100);
     }
+
     for ms in 101..=103 {
         a.handle_timeout(at(ms));
     }
+
     assert!(!a.store.has_unspread());
-    let bytes: usize = sent(&drain(&mut a))
-        .iter()
-        .map(|(_, bytes)| bytes.len())
-        .sum();
+    let messages = sent(&drain(&mut a));
+    let bytes: usize = messages.iter().map(|(_, bytes)| bytes.len()).sum();
     assert!(bytes < 3_000 * 346 / 10, "{bytes}");
 }

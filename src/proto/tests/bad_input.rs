@@ -6,7 +6,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use crate::{
-    Options, StateType, Value,
+    StateType,
     proto::{Output, Protocol, testing::support::*},
     wire::{
         CloseCode, StreamEvent, StreamId,
@@ -14,19 +14,12 @@ use crate::{
     },
 };
 
-/// Two connected cores, and real messages that went from `b` to `a`.
+/// Node `a`, and real messages that its connected peer `b` sent to it.
 fn talk() -> (Protocol, Vec<Bytes>) {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
-    let value = Value::encode("x").unwrap();
-    b.broadcast(
-        &StateType::shared("routes"),
-        "k",
-        value,
-        Options::default(),
-        at(1),
-    )
-    .unwrap();
+    publish(&mut b, &StateType::shared("routes"), "k", &"x", 1);
+
     let mut messages = Vec::new();
     for ms in 1..3_000 {
         b.handle_timeout(at(ms));
@@ -39,20 +32,15 @@ fn talk() -> (Protocol, Vec<Bytes>) {
             }
         }
     }
+
     drain(&mut a);
     (a, messages)
 }
 
+/// Asserts that the node still accepts writes and still knows its peer.
 fn is_well(a: &mut Protocol) {
-    let value = Value::encode(&1).unwrap();
-    a.broadcast(
-        &StateType::shared("still"),
-        "here",
-        value,
-        Options::default(),
-        at(9_000),
-    )
-    .unwrap();
+    publish(a, &StateType::shared("still"), "here", &1, 9_000);
+
     assert!(a.get(&StateType::shared("still"), "here").is_some());
     assert!(a.node(&id("b")).is_some());
 }
@@ -61,25 +49,28 @@ fn is_well(a: &mut Protocol) {
 fn no_bytes_make_the_core_panic() {
     let (_, messages) = talk();
     assert!(messages.len() > 5);
+
     proptest!(crate::dev::cases::proptest(2_000), |(
-        which in 0..messages.len(),
+        message_index in 0..messages.len(),
         cut in any::<prop::sample::Index>(),
         flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
         tail: Vec<u8>,
     )| {
         let (mut a, _) = talk_quickly();
-        let mut bytes = messages[which].to_vec();
-        for (place, value) in flips {
-            let place = place.index(bytes.len());
-            bytes[place] = value;
+        let mut bytes = messages[message_index].to_vec();
+        for (index, value) in flips {
+            let offset = index.index(bytes.len());
+            bytes[offset] = value;
         }
         bytes.truncate(cut.index(bytes.len()) + 1);
         bytes.extend(tail);
         let bytes = Bytes::from(bytes);
+
         a.handle_message(&id("b"), &bytes, at(10));
         a.handle_stream(&id("b"), StreamId(2), StreamEvent::Opened, at(10));
         a.handle_stream(&id("b"), StreamId(2), StreamEvent::Frame(bytes), at(10));
         drain(&mut a);
+
         is_well(&mut a);
     });
 }
@@ -94,12 +85,14 @@ fn talk_quickly() -> (Protocol, Protocol) {
 #[test]
 fn every_message_cut_at_every_byte_is_refused_or_harmless() {
     let (mut a, messages) = talk();
+
     for bytes in messages.iter().take(12) {
         for cut in 0..bytes.len() {
             a.handle_message(&id("b"), &bytes.slice(..cut), at(10));
             drain(&mut a);
         }
     }
+
     assert!(a.counters().malformed > 0);
     is_well(&mut a);
 }
@@ -107,6 +100,7 @@ fn every_message_cut_at_every_byte_is_refused_or_harmless() {
 #[test]
 fn a_message_that_cannot_be_read_closes_its_connection_with_the_reason() {
     let (mut a, _) = talk_quickly();
+
     for (bytes, expected_reason) in [
         (Bytes::from_static(b"\x09"), "version"),
         (Bytes::from_static(b"\x01\x63\x00"), "kind"),
@@ -114,7 +108,9 @@ fn a_message_that_cannot_be_read_closes_its_connection_with_the_reason() {
         (message(kind::PING, &"no ping"), "not the message"),
     ] {
         let before = a.counters().malformed;
+
         a.handle_message(&id("b"), &bytes, at(10));
+
         assert_eq!(a.counters().malformed, before + 1);
         match &drain(&mut a)[..] {
             [Output::Close { peer, code, reason }] => {
@@ -124,20 +120,26 @@ fn a_message_that_cannot_be_read_closes_its_connection_with_the_reason() {
             other => panic!("{other:?}"),
         }
     }
+
     is_well(&mut a);
 }
 
 #[test]
 fn a_part_of_a_later_version_is_skipped() {
     let (mut a, _) = talk_quickly();
+
     a.handle_message(&id("b"), &Bytes::from_static(b"\x01\xc8\x02hi"), at(10));
-    assert_eq!((a.counters().malformed, drain(&mut a)), (0, Vec::new()));
+
+    assert_eq!(a.counters().malformed, 0);
+    assert_eq!(drain(&mut a), []);
 }
 
 #[test]
 fn messages_from_non_members_are_ignored() {
     let (mut a, _) = talk_quickly();
+
     a.handle_message(&id("stranger"), &Bytes::from_static(b"\x01"), at(10));
+
     assert_eq!(a.counters().messages_from_strangers, 1);
     assert_eq!(drain(&mut a), []);
 }
@@ -148,28 +150,25 @@ fn a_peer_has_one_exchange_here_at_a_time_and_all_peers_have_two() {
     for peer in ["b", "c", "d"] {
         connect(&mut a, &mut core(peer), at(0));
     }
-    let mut open = |peer, stream| {
+
+    for (peer, stream, refused) in [("b", 2, 0), ("b", 4, 1), ("c", 6, 1), ("d", 8, 2)] {
         a.handle_stream(&id(peer), StreamId(stream), StreamEvent::Opened, at(10));
-        a.counters().exchanges_refused
-    };
-    let refused = [("b", 2), ("b", 4), ("c", 6), ("d", 8)].map(|(peer, stream)| open(peer, stream));
-    assert_eq!(refused, [0, 1, 1, 2]);
+        assert_eq!(a.counters().exchanges_refused, refused);
+    }
+
     let resets: Vec<_> = drain(&mut a)
         .into_iter()
         .filter(|output| matches!(output, Output::Reset { .. }))
         .collect();
-    assert_eq!(
-        resets,
-        [4, 8].map(|stream| Output::Reset {
-            stream: StreamId(stream)
-        })
-    );
+    let streams = [StreamId(4), StreamId(8)];
+    assert_eq!(resets, streams.map(|stream| Output::Reset { stream }));
     is_well(&mut a);
 }
 
 #[test]
 fn an_exchange_that_stalls_is_given_up() {
     let (mut a, _) = talk_quickly();
+
     a.handle_stream(&id("b"), StreamId(2), StreamEvent::Opened, at(10));
     a.handle_timeout(at(10_009));
     assert_eq!(
@@ -177,124 +176,107 @@ fn an_exchange_that_stalls_is_given_up() {
         1,
         "the one that `a` began itself"
     );
+
     a.handle_timeout(at(10_011));
     assert_eq!(a.counters().exchanges_stalled, 2);
-    assert!(drain(&mut a).contains(&Output::Reset {
-        stream: StreamId(2)
-    }));
+    let stream = StreamId(2);
+    assert!(drain(&mut a).contains(&Output::Reset { stream }));
     is_well(&mut a);
 }
 
 /// The streams on which the core sends its wants.
 fn asked(core: &mut Protocol) -> Vec<u64> {
-    let wants = message(kind::WANTS, &Wants::default())[1];
-    let stream = |output: Output| match output {
-        Output::Frame { stream, bytes } if bytes[1] == wants => Some(stream.0),
-        _ => None,
-    };
-    let streams: BTreeSet<u64> = drain(core).into_iter().filter_map(stream).collect();
+    let mut streams = BTreeSet::new();
+    for output in drain(core) {
+        if let Output::Frame { stream, bytes } = output
+            && bytes[1] == kind::WANTS
+        {
+            streams.insert(stream.0);
+        }
+    }
     Vec::from_iter(streams)
+}
+
+const STREAM_OF_B: StreamId = StreamId(2);
+const STREAM_OF_C: StreamId = StreamId(6);
+
+/// A node with which `b` and then `c` have opened an exchange. Both offer new records of one type.
+fn with_two_offers() -> Protocol {
+    let mut a = core("a");
+    for (peer, stream) in [("b", STREAM_OF_B), ("c", STREAM_OF_C)] {
+        let state_type = TypeName {
+            name: "routes".into(),
+            per_node: false,
+        };
+        let open = ExchangeOpen {
+            types: vec![(state_type, stream.0)],
+            ..empty_open()
+        };
+
+        connect(&mut a, &mut core(peer), at(0));
+        a.handle_stream(&id(peer), stream, StreamEvent::Opened, at(0));
+        receive_frame(&mut a, peer, stream, message(kind::OPEN, &open), 0);
+    }
+    a
+}
+
+/// A node with two offers, which has requested the delta of `b` only.
+fn waiting_for_b() -> Protocol {
+    let mut a = with_two_offers();
+    assert_eq!(asked(&mut a), [2], "both would send the same");
+    a
 }
 
 #[test]
 fn deltas_are_requested_from_one_peer_at_a_time_and_a_slow_peer_blocks_none() {
-    let drip = Bytes::from_static(b"\x01\xc8\x02hi");
-    let news = |digest| ExchangeOpen {
-        types: vec![(
-            TypeName {
-                name: "routes".into(),
-                per_node: false,
-            },
-            digest,
-        )],
-        clock: 0,
-        members: 0,
-        disabled: Vec::new(),
-    };
-    let [b, c] = [("b", StreamId(2)), ("c", StreamId(6))];
-    let opened = || {
-        let mut a = core("a");
-        for (peer, stream) in [b, c] {
-            connect(&mut a, &mut core(peer), at(0));
-            a.handle_stream(&id(peer), stream, StreamEvent::Opened, at(0));
-            let open = message(kind::OPEN, &news(stream.0));
-            a.handle_stream(&id(peer), stream, StreamEvent::Frame(open), at(0));
-        }
-        assert_eq!(asked(&mut a), [2], "both would send the same");
-        a
-    };
-    let mut a = opened();
-    a.handle_stream(
-        &id(b.0),
-        b.1,
-        StreamEvent::Frame(message(kind::DONE, &())),
-        at(500),
-    );
+    // `b` finishes.
+    let mut a = waiting_for_b();
+    receive_frame(&mut a, "b", STREAM_OF_B, message(kind::DONE, &()), 500);
     assert_eq!(asked(&mut a), [6]);
-    let mut a = opened();
-    a.handle_stream(&id(b.0), b.1, StreamEvent::Lost, at(500));
+
+    // The stream of `b` is lost.
+    let mut a = waiting_for_b();
+    a.handle_stream(&id("b"), STREAM_OF_B, StreamEvent::Lost, at(500));
     assert_eq!(asked(&mut a), [6]);
-    let mut a = opened();
-    a.handle_stream(&id(b.0), b.1, StreamEvent::Frame(drip.clone()), at(900));
+
+    // `b` sends tiny frames.
+    let mut a = waiting_for_b();
+    let tiny_frame = Bytes::from_static(b"\x01\xc8\x02hi");
+    receive_frame(&mut a, "b", STREAM_OF_B, tiny_frame.clone(), 900);
     assert_eq!(asked(&mut a), [0; 0]);
-    a.handle_stream(&id(b.0), b.1, StreamEvent::Frame(drip), at(1_100));
+    receive_frame(&mut a, "b", STREAM_OF_B, tiny_frame, 1_100);
     assert_eq!(asked(&mut a), [6]);
-    let mut a = opened();
+
+    // `b` sends nothing.
+    let mut a = waiting_for_b();
     a.handle_timeout(at(900));
     assert_eq!(asked(&mut a), [0; 0]);
     a.handle_timeout(at(1_300));
     assert_eq!(asked(&mut a), [6], "it said nothing at all");
-    let mut a = opened();
+
+    // `b` disconnects.
+    let mut a = waiting_for_b();
     a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, at(500));
     assert_eq!(asked(&mut a), [6]);
 }
 
 #[test]
 fn an_exchange_that_had_to_wait_to_ask_asks_before_its_stream_ends() {
-    let [b, c] = [("b", StreamId(2)), ("c", StreamId(6))];
-    let mut a = core("a");
-    let open = |digest| ExchangeOpen {
-        types: vec![(
-            TypeName {
-                name: "routes".into(),
-                per_node: false,
-            },
-            digest,
-        )],
-        clock: 0,
-        members: 0,
-        disabled: Vec::new(),
-    };
-    for (peer, stream) in [b, c] {
-        connect(&mut a, &mut core(peer), at(0));
-        a.handle_stream(&id(peer), stream, StreamEvent::Opened, at(0));
-        a.handle_stream(
-            &id(peer),
-            stream,
-            StreamEvent::Frame(message(kind::OPEN, &open(stream.0))),
-            at(0),
-        );
+    let mut a = with_two_offers();
+
+    let wants = message(kind::WANTS, &last_wants());
+    receive_frame(&mut a, "c", STREAM_OF_C, wants, 0);
+    receive_frame(&mut a, "b", STREAM_OF_B, message(kind::DONE, &()), 1);
+
+    // `None` is the end of the stream.
+    let mut kinds = Vec::new();
+    for output in drain(&mut a) {
+        match output {
+            Output::Frame { stream, bytes } if stream == STREAM_OF_C => kinds.push(Some(bytes[1])),
+            Output::Finish { stream } if stream == STREAM_OF_C => kinds.push(None),
+            _ => {}
+        }
     }
-    let wants = message(
-        kind::WANTS,
-        &Wants {
-            last: true,
-            ..Wants::default()
-        },
-    );
-    a.handle_stream(&id(c.0), c.1, StreamEvent::Frame(wants), at(0));
-    a.handle_stream(
-        &id(b.0),
-        b.1,
-        StreamEvent::Frame(message(kind::DONE, &())),
-        at(1),
-    );
-    let of_c = |output: &Output| match output {
-        Output::Frame { stream, bytes } if *stream == c.1 => Some(Some(bytes[1])),
-        Output::Finish { stream } if *stream == c.1 => Some(None),
-        _ => None,
-    };
-    let mut kinds: Vec<_> = drain(&mut a).iter().filter_map(of_c).collect();
     kinds.dedup(); // members and vectors come in frames of their own
     assert_eq!(
         kinds,
@@ -310,18 +292,8 @@ mod slow {
         let (mut a, _) = talk_quickly();
         let stream = StreamId(2);
         a.handle_stream(&id("b"), stream, StreamEvent::Opened, at(10));
-        let open = ExchangeOpen {
-            clock: 0,
-            members: 0,
-            types: Vec::new(),
-            disabled: Vec::new(),
-        };
-        a.handle_stream(
-            &id("b"),
-            stream,
-            StreamEvent::Frame(message(kind::OPEN, &open)),
-            at(10),
-        );
+        receive_frame(&mut a, "b", stream, message(kind::OPEN, &empty_open()), 10);
+
         let state_type = TypeName {
             name: "routes".into(),
             per_node: false,
@@ -338,17 +310,15 @@ mod slow {
             ..Wants::default()
         };
         let frame = message(kind::WANTS, &wants);
-        let closes = |outputs: &[Output]| {
-            outputs
-                .iter()
-                .any(|output| matches!(output, Output::Close { .. }))
-        };
+
+        let is_close = |output: &Output| matches!(output, Output::Close { .. });
         let mut frames = 0;
-        while !closes(&drain(&mut a)) {
-            a.handle_stream(&id("b"), stream, StreamEvent::Frame(frame.clone()), at(10));
+        while !drain(&mut a).iter().any(is_close) {
+            receive_frame(&mut a, "b", stream, frame.clone(), 10);
             frames += 1;
             assert!(frames < 100, "it would go on for ever");
         }
+
         assert_eq!(a.counters().malformed, 1);
         is_well(&mut a);
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::signatures::{batches, routes, signing};
+use super::signing_fixtures::{batches, routes, signing};
 use crate::{
     Options, Value,
     proto::{
@@ -15,8 +15,9 @@ use crate::{
 /// Writes records of 80 bytes within one millisecond, so that they wait in the outbox.
 fn fill(core: &mut Protocol, count: u64, options: Options, ms: u64) {
     for number in 0..count {
+        let key = format!("{number:016}");
         let value = Value::encode(&format!("{number:031}")).unwrap();
-        core.broadcast(&routes(), &format!("{number:016}"), value, options, at(ms))
+        core.broadcast(&routes(), &key, value, options, at(ms))
             .unwrap();
     }
 }
@@ -26,11 +27,13 @@ fn a_slice_of_the_state_file_has_no_more_records_than_a_frame() {
     let mut a = core("a");
     let mut b = core("b");
     fill(&mut a, 2_000, Options::default(), 0);
+
     let Slice::Some(slice) = a.snapshot_slice(&routes(), &mut Written::default(), at(0)) else {
         panic!("one slice has all records");
     };
     b.restore(&slice, at(0).wall_ms, &mut Refused::default(), at(0))
         .unwrap();
+
     assert!((1..=820).contains(&b.store.len()));
 }
 
@@ -50,16 +53,14 @@ fn counts<const N: usize>(
 #[test]
 fn records_expire_and_tombstones_are_collected_a_page_at_a_time() {
     let mut a = core("a");
-    fill(
-        &mut a,
-        1_200,
-        Options {
-            ttl: Some(Duration::from_secs(1)),
-            urgent: false,
-        },
-        0,
-    );
+    let options = Options {
+        ttl: Some(Duration::from_secs(1)),
+        urgent: false,
+    };
+    fill(&mut a, 1_200, options, 0);
+
     assert_eq!(counts(&mut a, 999, |a| a.store.len()), [1_200, 688, 176, 0]);
+
     let floor = |a: &Protocol| a.store.floor(&routes(), a.id(), a.cx.config.epoch);
     assert_eq!(counts(&mut a, 700_000, floor), [512, 1_024, 1_200]);
 }
@@ -68,6 +69,7 @@ fn records_expire_and_tombstones_are_collected_a_page_at_a_time() {
 fn a_flush_ends_after_about_a_thousand_records() {
     let mut a = core("a");
     fill(&mut a, 5_000, Options::default(), 0);
+
     let [first, .., last] = counts::<6>(&mut a, 1, |a| a.counters().records_spread);
     assert!(first < 2_000 && last == 5_000, "{first}, {last}");
 }
@@ -78,16 +80,13 @@ fn a_bulk_batch_is_signed_in_steps_and_sent_whole() {
     let mut b = signing("b");
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 10);
+
     fill(&mut a, 151, Options::default(), 10);
-    assert_eq!(
-        counts(&mut a, 11, |a| a.counters().records_signed),
-        [33, 65, 97, 129, 151]
-    );
-    assert!(
-        batches(&drain(&mut a))
-            .iter()
-            .any(|batch| batch.records.len() == 150)
-    );
+
+    let signed = counts(&mut a, 11, |a| a.counters().records_signed);
+    assert_eq!(signed, [33, 65, 97, 129, 151]);
+    let sent_batches = batches(&drain(&mut a));
+    assert!(sent_batches.iter().any(|batch| batch.records.len() == 150));
 }
 
 #[test]
@@ -96,6 +95,7 @@ fn keys_that_change_faster_than_they_are_signed_are_still_sent() {
     for ms in 0..12 {
         fill(&mut a, 100, Options::default(), ms);
     }
+
     assert!(a.counters().records_spread >= 100);
 }
 
@@ -105,24 +105,26 @@ fn a_delta_of_unsigned_records_is_signed_in_steps() {
     let mut b = signing("b");
     fill(&mut a, 1_000, Options::default(), 0);
     connect(&mut a, &mut b, at(0));
+
     let mut wire = wire(&mut a, &mut b, &[]);
     let mut outputs = VecDeque::new();
     // Each output is passed alone, and so causes one input at most.
     loop {
         for end in [0, 1] {
-            outputs.extend(
-                drain(wire.cores[end])
-                    .into_iter()
-                    .map(|output| (end, output)),
-            );
+            for output in drain(wire.cores[end]) {
+                outputs.push_back((end, output));
+            }
         }
+
         let Some((end, output)) = outputs.pop_front() else {
             break;
         };
+
         let before = wire.cores[0].counters().records_signed;
         wire.cores[end].cx.io.outputs.push_back(output);
         wire.pass(end, 0);
         assert!(wire.cores[0].counters().records_signed - before <= 32);
     }
+
     assert_eq!(b.store.len(), 1_000);
 }

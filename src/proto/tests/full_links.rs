@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use super::repair::{pair, routes};
 use crate::{
-    NodeStatus, Options, Value,
+    NodeStatus,
     proto::{Output, Protocol, testing::support::*},
     wire::{Span, kind, path::PathReport},
 };
 
-/// Runs the timers beside a peer whose core says nothing. Returns the first millisecond at which a
+/// Runs the timers beside a peer whose core sends nothing. Returns the first millisecond at which a
 /// condition holds.
 fn until(
     a: &mut Protocol,
@@ -38,63 +38,61 @@ fn status(a: &Protocol) -> NodeStatus {
     a.node(&id("b")).unwrap().status
 }
 
+fn is_dead(a: &Protocol) -> bool {
+    status(a) == NodeStatus::Dead
+}
+
+fn is_accused_or_redialled(a: &Protocol) -> bool {
+    let is_redial = |output: &Output| matches!(output, Output::Redial { .. });
+    status(a) != NodeStatus::Alive || a.cx.io.outputs.iter().any(is_redial)
+}
+
 #[test]
 fn a_peer_whose_packets_arrive_is_neither_accused_nor_redialled_until_its_grace_ends() {
     let (mut a, _) = pair();
-    let is_redialled = |a: &Protocol| {
-        a.cx.io
-            .outputs
-            .iter()
-            .any(|it| matches!(it, Output::Redial { .. }))
-    };
-    let blamed_at = until(
-        &mut a,
-        |_| Some(busy()),
-        |a| status(a) != NodeStatus::Alive || is_redialled(a),
-    );
+
+    let blamed_at = until(&mut a, |_| Some(busy()), is_accused_or_redialled);
+
     assert!((10_000..12_000).contains(&blamed_at), "{blamed_at}");
 }
 
 #[test]
 fn a_hung_core_above_a_running_transport_dies() {
-    let dead_at = until(
-        &mut pair().0,
-        |_| Some(busy()),
-        |a| status(a) == NodeStatus::Dead,
-    );
+    let (mut a, _) = pair();
+
+    let dead_at = until(&mut a, |_| Some(busy()), is_dead);
+
     assert!((13_000..16_000).contains(&dead_at), "{dead_at}");
 }
 
 #[test]
 fn a_silent_host_gets_no_grace() {
-    let silent = |ms| {
-        let since = Duration::from_millis(ms);
-        Some(PathReport {
-            since_arrival: since,
-            since_ack: since,
-            since_delivery: since,
-            ..busy()
-        })
-    };
-    let is_dead = |a: &Protocol| status(a) == NodeStatus::Dead;
-    assert_eq!(
-        until(&mut pair().0, silent, is_dead),
-        until(&mut pair().0, |_| None, is_dead)
-    );
+    let with_reports = until(&mut pair().0, |ms| Some(silent_for(ms)), is_dead);
+    let without_reports = until(&mut pair().0, |_| None, is_dead);
+
+    assert_eq!(with_reports, without_reports);
+}
+
+/// A transport on which nothing has arrived for `ms` milliseconds.
+fn silent_for(ms: u64) -> PathReport {
+    let since = Duration::from_millis(ms);
+    PathReport {
+        since_arrival: since,
+        since_ack: since,
+        since_delivery: since,
+        ..busy()
+    }
 }
 
 #[test]
 fn a_streamed_hand_off_to_a_hung_core_times_out_although_packets_are_delivered() {
     let (mut a, _) = pair();
-    let value = Value::encode(&"x".repeat(8_000)).unwrap();
-    a.broadcast(&routes(), "large", value, Options::default(), at(100))
-        .unwrap();
+    publish(&mut a, &routes(), "large", &"x".repeat(8_000), 100);
     let before = a.cx.io.counters.handoffs_lost;
-    let lost_at = until(
-        &mut a,
-        |_| Some(busy()),
-        |a| a.cx.io.counters.handoffs_lost > before,
-    );
+
+    let has_lost_handoff = |a: &Protocol| a.cx.io.counters.handoffs_lost > before;
+    let lost_at = until(&mut a, |_| Some(busy()), has_lost_handoff);
+
     assert!((2_000..2_500).contains(&lost_at), "{lost_at}");
 }
 
@@ -102,14 +100,13 @@ fn a_streamed_hand_off_to_a_hung_core_times_out_although_packets_are_delivered()
 fn endless_notices_of_a_backlog_do_not_end_repairs() {
     let (mut a, _) = pair();
     let position = a.cx.members.me().place;
-    let notice = message(
-        kind::IN_TRANSIT,
-        &Span {
-            zone: None,
-            lo: position,
-            hi: position,
-        },
-    );
+    let span = Span {
+        zone: None,
+        lo: position,
+        hi: position,
+    };
+    let notice = message(kind::IN_TRANSIT, &span);
+
     let mut unblocked_seconds = Vec::new();
     for second in 1..=200 {
         a.handle_message(&id("b"), &notice, at(second * 1_000));
@@ -118,6 +115,7 @@ fn endless_notices_of_a_backlog_do_not_end_repairs() {
         }
     }
     assert_eq!(unblocked_seconds, (121..=150).collect::<Vec<_>>());
+
     a.cx.now = at(203_000);
     assert!(
         !a.spreader.in_transit.separates(&a.cx, &id("b")),

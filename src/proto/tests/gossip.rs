@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::relays::fleet;
+use crate::NodeId;
 use crate::proto::{Protocol, Timer, testing::support::*};
 use crate::wire::{Took, kind};
-use crate::{NodeId, Options, Value};
 
 const NODES: usize = 32;
 /// The time of the write, at which no node counts as just started.
@@ -19,16 +19,17 @@ impl QuietMesh {
     fn new() -> Self {
         let mut cores = fleet(&[0; NODES], &BTreeSet::new());
         let ids: Vec<_> = cores.keys().cloned().collect();
+
         for (seed, core) in (0..).zip(cores.values_mut()) {
-            let took = message(
-                kind::TOOK,
-                &Took {
-                    handoffs: core.spreader.waits().0.collect(),
-                },
-            );
+            let (pending_handoffs, _) = core.spreader.waits();
+            let acks = Took {
+                handoffs: pending_handoffs.collect(),
+            };
+            let acks = message(kind::TOOK, &acks);
             for id in &ids {
-                core.handle_message(id, &took, at(3));
+                core.handle_message(id, &acks, at(3));
             }
+
             core.cx.io.rng.seed(seed);
             core.cx.io.timers.clear(&Timer::Gossip);
             drain(core);
@@ -40,27 +41,18 @@ impl QuietMesh {
     fn write(&mut self, key: &str, ms: u64) -> u64 {
         let writer = self.0.values_mut().next().unwrap();
         let before = writer.counters().handoffs;
-        writer
-            .broadcast(
-                &"t".into(),
-                key,
-                Value::encode(&1).unwrap(),
-                Options::default(),
-                at(ms),
-            )
-            .unwrap();
+        publish(writer, &"t".into(), key, &1, ms);
         writer.counters().handoffs - before
     }
 
+    /// Delivers messages until none is left. Those for `except_to` are lost.
     fn deliver(&mut self, except_to: &[NodeId], ms: u64) {
         let mut senders: Vec<_> = self.0.keys().cloned().collect();
         while let Some(from) = senders.pop() {
             for (to, bytes) in sent(&drain(self.0.get_mut(&from).unwrap())) {
                 if !except_to.contains(&to) {
-                    self.0
-                        .get_mut(&to)
-                        .unwrap()
-                        .handle_message(&from, &bytes, at(ms));
+                    let receiver = self.0.get_mut(&to).unwrap();
+                    receiver.handle_message(&from, &bytes, at(ms));
                     senders.push(to);
                 }
             }
@@ -72,18 +64,14 @@ impl QuietMesh {
         let ms = WRITTEN + 200 * interval;
         let mut ticks = 0;
         for core in self.0.values_mut() {
-            if core
-                .cx
-                .io
-                .timers
-                .at(&Timer::Gossip)
-                .is_some_and(|due| due <= at(ms).time)
-            {
+            let deadline = core.cx.io.timers.at(&Timer::Gossip);
+            if deadline.is_some_and(|deadline| deadline <= at(ms).time) {
                 core.cx.io.timers.clear(&Timer::Gossip);
                 core.as_of(at(ms)).gossip();
                 ticks += 1;
             }
         }
+
         self.deliver(&[], ms);
         ticks
     }
@@ -105,13 +93,8 @@ impl QuietMesh {
     /// The nodes other than the writer, in the order of the ring.
     fn ring(&mut self) -> Vec<NodeId> {
         let writer = self.0.values_mut().next().unwrap();
-        writer
-            .cx
-            .members
-            .ring()
-            .iter()
-            .map(|entry| entry.node_id.clone())
-            .collect()
+        let ring = writer.cx.members.ring();
+        ring.iter().map(|entry| entry.node_id.clone()).collect()
     }
 }
 
@@ -127,6 +110,7 @@ fn a_delivered_update_costs_each_node_one_tick_and_about_one_digest() {
     let mut mesh = QuietMesh::new();
     mesh.write("k", WRITTEN);
     mesh.deliver(&[], WRITTEN);
+
     assert_eq!(mesh.tick(1), NODES);
     assert_eq!(mesh.tick(2), 0);
     assert!((32..=38).contains(&mesh.digests()), "{}", mesh.digests());
@@ -138,8 +122,10 @@ fn one_tick_repairs_every_node_of_a_lost_range() {
     for range in template.ring().chunks(8) {
         let mut mesh = QuietMesh(template.0.clone());
         mesh.write("k", WRITTEN);
+
         mesh.deliver(range, WRITTEN);
         assert_eq!(mesh.holders(), NODES - range.len());
+
         mesh.tick(1);
         assert_eq!(mesh.holders(), NODES);
     }
@@ -152,8 +138,10 @@ fn an_update_that_no_relay_got_spreads_by_gossip_alone() {
     let receivers = mesh.ring();
     mesh.write("k", WRITTEN);
     mesh.deliver(&receivers, WRITTEN);
+
     for interval in 1..=8 {
         mesh.tick(interval);
     }
+
     assert!(mesh.holders() >= NODES * 7 / 8, "{}", mesh.holders());
 }

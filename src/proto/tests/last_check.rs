@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::membership::{a_knowing_b, accuse, run, status};
+use super::member_fixtures::{a_knowing_b, accuse, run, status};
 use crate::{
     NodeStatus,
     proto::{testing::support::*, timers::Timer},
@@ -18,21 +18,25 @@ fn a_node_that_misses_messages_needs_repeated_acks_from_its_control_group() {
             connect(&mut a, peer, at(0));
         }
         a.cx.io.timers.clear(&Timer::Period);
+
         accuse(&mut a, 0, true, "c", 1);
         run(&mut a, 700);
         assert_eq!(a.counters().self_checks_void, 1);
+
         a.as_of(at(700)).begin_check(&id("b"));
         for (to, ping) in sent(&drain(&mut a)) {
             let Some((peer, pings_to_deliver @ 1..)) = control_group.get_mut(&to) else {
                 continue;
             };
             *pings_to_deliver -= 1;
+
             drain(peer);
             peer.handle_message(&id("a"), &ping, at(700));
             for (_, ack) in sent(&drain(peer)) {
                 a.handle_message(&to, &ack, at(701));
             }
         }
+
         run(&mut a, 1_300);
         assert_eq!(status(&a), Some(expected));
     }

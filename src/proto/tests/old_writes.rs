@@ -1,9 +1,9 @@
-//! Records that a program stored while its node was off, and removals before the initial sync.
+//! Records that an application stored while its node was off, and removals before the initial sync.
 
 use std::time::Duration;
 
 use crate::{
-    Options, StateType, SyncableState, Value,
+    StateType, SyncableState,
     proto::{Output, Protocol, testing::support::*},
     wire::CloseCode,
 };
@@ -32,29 +32,19 @@ fn meet(a: &mut Protocol, b: &mut Protocol, ms: u64) {
 }
 
 fn idle(core: &mut Protocol, from: u64, to: u64) {
-    (from..to)
-        .step_by(50)
-        .for_each(|ms| core.handle_timeout(at(ms)));
+    for ms in (from..to).step_by(50) {
+        core.handle_timeout(at(ms));
+    }
     drain(core);
 }
 
 fn write(core: &mut Protocol, key: &str, ms: u64) -> SyncableState {
-    core.broadcast(
-        &weights(),
-        key,
-        Value::encode(&ms).unwrap(),
-        Options::default(),
-        at(ms),
-    )
-    .unwrap()
+    publish(core, &weights(), key, &ms, ms)
 }
 
 fn keys(core: &Protocol) -> Vec<String> {
-    let mut keys: Vec<_> = core
-        .states(&weights())
-        .into_iter()
-        .map(|record| record.key)
-        .collect();
+    let records = core.states(&weights());
+    let mut keys: Vec<_> = records.into_iter().map(|record| record.key).collect();
     keys.sort();
     keys
 }
@@ -65,6 +55,7 @@ fn after_a_deletion(keys: &[&str]) -> (Protocol, Vec<SyncableState>) {
     let (mut a, mut b) = (started("a", 0), started("b", 0));
     let stored = keys.iter().map(|key| write(&mut a, key, 0)).collect();
     meet(&mut a, &mut b, 0);
+
     b.handle_disconnected(&id("a"), CloseCode::LEFT, true, at(5_000));
     b.remove(&weights(), keys[0], at(5_000)).unwrap();
     idle(&mut b, 5_000, LATER);
@@ -78,12 +69,17 @@ fn a_provider_does_not_bring_back_what_was_deleted_while_its_node_was_off() {
         |record| record.timestamp = at(LATER).wall(),
         |record| record.version = 7,
     ];
+
     for load in loaders {
         let (mut b, mut stored) = after_a_deletion(&["deleted", "kept"]);
-        stored.iter_mut().for_each(load);
+        for record in &mut stored {
+            load(record);
+        }
+
         let mut a = started("a", LATER);
         assert_eq!(a.broadcast_many(stored, at(LATER)).unwrap(), 2);
         meet(&mut a, &mut b, LATER);
+
         assert_eq!([keys(&a), keys(&b)], [["kept"], ["kept"]]);
     }
 }
@@ -91,16 +87,16 @@ fn a_provider_does_not_bring_back_what_was_deleted_while_its_node_was_off() {
 #[test]
 fn a_provider_learns_of_the_deletion_from_a_node_that_never_saw_the_tombstone() {
     let (mut b, stored) = after_a_deletion(&["only"]);
-    let (mut c, mut a, ms) = (
-        started("c", LATER),
-        started("a", LATER + 5_000),
-        LATER + 10_000,
-    );
+    let mut c = started("c", LATER);
+    let mut a = started("a", LATER + 5_000);
+    let ms = LATER + 10_000;
     meet(&mut c, &mut b, LATER);
     c.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(LATER + 5_000));
     meet(&mut a, &mut c, LATER + 5_000);
+
     assert_eq!(a.broadcast_many(stored.clone(), at(ms)).unwrap(), 0);
     assert!(drain(&mut a).contains(&Output::Apply(stored[0].gone().into())));
+
     let rewritten = SyncableState {
         version: 1,
         timestamp: at(ms).wall(),
@@ -110,11 +106,8 @@ fn a_provider_learns_of_the_deletion_from_a_node_that_never_saw_the_tombstone() 
         state_type: "routes".into(),
         ..stored[0].clone()
     };
-    assert_eq!(
-        a.broadcast_many(vec![rewritten, other_type], at(ms))
-            .unwrap(),
-        2
-    );
+    let accepted = a.broadcast_many(vec![rewritten, other_type], at(ms));
+    assert_eq!(accepted.unwrap(), 2);
 }
 
 #[test]
@@ -124,11 +117,13 @@ fn a_cluster_that_restarts_from_its_providers_keeps_its_data_even_of_a_late_node
         .map(|key| write(&mut earlier, &key.to_string(), 0))
         .collect();
     let records_of_b = vec![write(&mut started("b", 0), "late", 0)];
+
     let (mut a, mut b) = (started("a", LATER), started("b", 2 * LATER));
     a.broadcast_many(records_of_a, at(LATER)).unwrap();
     idle(&mut a, LATER, 2 * LATER);
     b.broadcast_many(records_of_b, at(2 * LATER)).unwrap();
     meet(&mut a, &mut b, 2 * LATER);
+
     assert_eq!([keys(&a).len(), keys(&b).len()], [5_001; 2]);
 }
 
@@ -137,11 +132,13 @@ fn a_removal_before_the_initial_sync_applies_to_older_records_only() {
     let (mut a, mut b) = (started("a", 5_000), started("b", 0));
     write(&mut b, "older", 0);
     idle(&mut b, 0, 5_000);
+
     for key in ["older", "newer", "rewritten"] {
         assert_eq!(a.remove_or_defer(&weights(), key, at(5_000)), None);
     }
     write(&mut a, "rewritten", 5_000);
     write(&mut b, "newer", 5_001);
     meet(&mut a, &mut b, 5_001);
+
     assert_eq!([keys(&a), keys(&b)], [["newer", "rewritten"]; 2]);
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::membership::{a_knowing_b, claim, run, status, tell};
+use super::member_fixtures::{a_knowing_b, claim, run, status, tell};
 use crate::{
     NodeStatus,
     proto::{Protocol, testing::support::*, timers::Timer},
@@ -13,10 +13,11 @@ use crate::{
     },
 };
 
-/// A node without probes of its own, which `c` has asked to ping the silent `b`.
+/// A node without probes of its own, which `c` has solicited to ping the silent `b`.
 fn solicited() -> Protocol {
     let mut a = a_knowing_b(0);
     a.cx.io.timers.clear(&Timer::Period);
+
     let solicit = Solicit {
         node_id: id("b"),
         epoch: config("b").epoch,
@@ -31,12 +32,11 @@ fn solicited() -> Protocol {
 fn a_ping_sent_before_a_refutation_does_not_accuse_the_new_incarnation() {
     for (incarnation, expected) in [(0, NodeStatus::Suspect), (1, NodeStatus::Alive)] {
         let mut a = solicited();
-        tell(
-            &mut a,
-            &claim(|body| body.incarnation = incarnation, "b"),
-            3,
-        );
+
+        let claim = claim(|body| body.incarnation = incarnation, "b");
+        tell(&mut a, &claim, 3);
         run(&mut a, 600);
+
         assert_eq!(status(&a), Some(expected));
     }
 }
@@ -45,13 +45,14 @@ fn a_ping_sent_before_a_refutation_does_not_accuse_the_new_incarnation() {
 fn a_solicited_ping_waits_longer_while_acks_are_slow() {
     let mut a = solicited();
     connect(&mut a, &mut core("d"), at(3));
+    let ack_delay = Duration::from_millis(200);
     for peer in ["c", "d"] {
-        a.swim
-            .timeouts
-            .note_ack(&mut a.cx, &id(peer), Duration::from_millis(200));
+        a.swim.timeouts.note_ack(&mut a.cx, &id(peer), ack_delay);
     }
+
     run(&mut a, 700);
     assert_eq!(status(&a), Some(NodeStatus::Alive));
+
     run(&mut a, 2_200);
     assert_eq!(status(&a), Some(NodeStatus::Suspect));
 }

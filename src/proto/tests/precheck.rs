@@ -1,6 +1,6 @@
 //! Signatures that the host verifies in advance spare the core that work, and change no verdict.
 
-use super::signatures::{number, renewable, three, written};
+use super::signing_fixtures::{number, renewable, three, written};
 use crate::{
     Value,
     proto::{Protocol, Signed, SignedRecords, VerifiedSignatures, testing::support::*},
@@ -12,6 +12,7 @@ fn precheck(core: &mut Protocol, batch: &RecordBatch) -> (VerifiedSignatures, us
     let records = SignedRecords::find(&message(kind::RECORDS, batch)).unwrap();
     let checks = records.select(core, &id("a"), at(20));
     let selected = checks.len();
+
     let mut verified = VerifiedSignatures::default();
     for check in checks {
         verified.verify(&*core.crypto, "edge", check);
@@ -34,8 +35,10 @@ fn forged(mut batch: RecordBatch) -> RecordBatch {
 fn a_prechecked_signature_is_not_verified_again() {
     let (mut a, mut b, _) = three();
     let batch = written(&mut a, "x", 5, 10);
+
     let (verified, _) = precheck(&mut b, &batch);
     deliver(&mut b, &batch, verified);
+
     assert_eq!((number(&b, "x"), b.verified_in_core()), (Some(5), 0));
     assert_eq!(precheck(&mut b, &batch).1, 0, "the record is known");
 }
@@ -45,10 +48,12 @@ fn a_forgery_is_refused_after_a_precheck_of_itself_or_of_its_original() {
     let (mut a, mut b, _) = three();
     let good = written(&mut a, "x", 5, 10);
     let bad = forged(good.clone());
+
     for checked in [&good, &bad] {
         let (verified, _) = precheck(&mut b, checked);
         deliver(&mut b, &bad, verified);
     }
+
     assert_eq!((number(&b, "x"), b.counters().records_forged), (None, 2));
 }
 
@@ -57,20 +62,18 @@ fn a_record_is_refused_if_its_root_is_distrusted_after_the_precheck() {
     let (mut a, ..) = three();
     let (mut c, keys) = renewable("c", Signed::All);
     connect(&mut a, &mut c, at(0));
-    deliver(
-        &mut c,
-        &written(&mut a, "x", 4, 5),
-        VerifiedSignatures::default(),
-    );
+    let first_batch = written(&mut a, "x", 4, 5);
+    deliver(&mut c, &first_batch, VerifiedSignatures::default());
     let batch = written(&mut a, "x", 5, 10);
+
     let (verified, selected) = precheck(&mut c, &batch);
     keys.distrust_all();
     c.on_new_certificate(at(20));
     deliver(&mut c, &batch, verified);
-    assert_eq!(
-        (selected, number(&c, "x"), c.counters().records_unproved),
-        (1, Some(4), 1)
-    );
+
+    assert_eq!(selected, 1);
+    assert_eq!(number(&c, "x"), Some(4));
+    assert_eq!(c.counters().records_unproved, 1);
 }
 
 #[test]
@@ -78,6 +81,7 @@ fn a_sender_over_its_rate_limit_gets_no_precheck() {
     let (mut a, mut b, _) = three();
     let bad = forged(written(&mut a, "x", 5, 10));
     assert_eq!(precheck(&mut b, &bad).1, 1);
+
     for _ in 0..limits::HEARSAY.burst {
         deliver(&mut b, &bad, VerifiedSignatures::default());
     }

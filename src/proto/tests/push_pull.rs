@@ -3,21 +3,32 @@
 use bytes::Bytes;
 
 use super::{
-    membership::a_knowing_b,
+    member_fixtures::a_knowing_b,
     repair::{hear, number, pair, put, routes},
 };
 use crate::{
-    NodeStatus, Options, Value,
-    proto::{Output, Protocol, store::ranges::Ranges, testing::support::*},
+    NodeStatus, Value,
+    proto::{Output, Protocol, store::ranges::Ranges, testing::support::*, timers::Timer},
     wire::{
         StreamEvent, StreamId,
         message::{Bygone, Covers, Dots, ExchangeOpen, RecordBatch, TypeName, WireRecord, kind},
     },
 };
 
-/// Records of a node that is gone, a kibibyte each.
+/// Records of a departed node, a kibibyte each.
 fn of_the_gone(seqs: impl Iterator<Item = u64>) -> RecordBatch {
-    let record = |seq| WireRecord {
+    let records = seqs.map(large_record).collect();
+    RecordBatch {
+        state_type: name(),
+        source: id("gone"),
+        epoch: 5,
+        records,
+        carried: Vec::new(),
+    }
+}
+
+fn large_record(seq: u64) -> WireRecord {
+    WireRecord {
         seq,
         key: format!("k{seq}").into(),
         version: seq,
@@ -26,14 +37,6 @@ fn of_the_gone(seqs: impl Iterator<Item = u64>) -> RecordBatch {
         ttl_ms: None,
         value: Value::encode(&"x".repeat(1_024)).unwrap().into_bytes(),
         proof: Bytes::new(),
-    };
-    let records = seqs.map(record).collect();
-    RecordBatch {
-        state_type: name(),
-        source: id("gone"),
-        epoch: 5,
-        records,
-        carried: Vec::new(),
     }
 }
 
@@ -61,25 +64,31 @@ fn known(core: &Protocol, source: &str) -> Ranges {
 fn a_push_pull_delta_includes_records_that_arrive_below_those_already_sent() {
     const LATE: u64 = 5;
     let (mut a, mut b) = pair();
-    a.as_of(at(100))
-        .take_records(&id("b"), of_the_gone((1..=600).filter(|seq| *seq != LATE)));
+    let batch = of_the_gone((1..=600).filter(|seq| *seq != LATE));
+    a.as_of(at(100)).take_records(&id("b"), batch);
+
     b.as_of(at(100)).begin_exchange(&id("a"));
     let mut link = wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]);
     while link.cores[1].states(&routes()).is_empty() {
-        assert!(
-            link.pass(0, 100) | link.pass(1, 100),
-            "it ends without a record"
-        );
+        assert!(pass_both_ways(&mut link, 100), "it ends without a record");
     }
     assert!(link.cores[1].states(&routes()).len() < 500, "it has begun");
+
+    let late_batch = of_the_gone([LATE].into_iter());
     link.cores[0]
         .as_of(at(100))
-        .take_records(&id("b"), of_the_gone([LATE].into_iter()));
-    while link.pass(0, 100) | link.pass(1, 100) {}
-    assert_eq!(
-        (b.states(&routes()).len(), known(&b, "gone").to_wire()),
-        (600, vec![(1, 600)])
-    );
+        .take_records(&id("b"), late_batch);
+    while pass_both_ways(&mut link, 100) {}
+
+    assert_eq!(b.states(&routes()).len(), 600);
+    assert_eq!(known(&b, "gone").to_wire(), [(1, 600)]);
+}
+
+/// Delivers the outputs of both ends, and returns whether there were any.
+fn pass_both_ways(link: &mut Wire<'_>, ms: u64) -> bool {
+    let has_sent = link.pass(0, ms);
+    let has_answered = link.pass(1, ms);
+    has_sent || has_answered
 }
 
 #[test]
@@ -87,66 +96,50 @@ fn bygone_dots_without_records_block_no_exchange() {
     let (mut a, mut b) = pair();
     put(&mut a, 1, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
+
     connect(&mut b, &mut core("c"), at(400));
-    let (other, open) = (
-        StreamId(2_000),
-        ExchangeOpen {
-            clock: 0,
-            members: 0,
-            types: Vec::new(),
-            disabled: Vec::new(),
-        },
-    );
-    b.handle_stream(&id("c"), other, StreamEvent::Opened, at(400));
-    b.handle_stream(
-        &id("c"),
-        other,
-        StreamEvent::Frame(message(kind::OPEN, &open)),
-        at(400),
-    );
+    let stream = StreamId(2_000);
+    b.handle_stream(&id("c"), stream, StreamEvent::Opened, at(400));
+    receive_frame(&mut b, "c", stream, message(kind::OPEN, &empty_open()), 400);
     drain(&mut b);
+
     let invented = (0..1_000)
         .map(|number| dots(&format!("n{number:04}"), &[(1, 9)]))
         .collect();
-    hear(
-        &mut b,
-        "a",
-        3_000,
-        vec![message(kind::BYGONE, &Bygone { dots: invented })],
-        500,
-    );
+    let bygone = message(kind::BYGONE, &Bygone { dots: invented });
+    hear(&mut b, "a", 3_000, vec![bygone], 500);
+
     assert!(!b.sync_state.is_purging(&routes()));
-    assert!(!drain(&mut b).contains(&Output::Reset { stream: other }));
+    assert!(!drain(&mut b).contains(&Output::Reset { stream }));
 }
 
 #[test]
 fn invented_types_cause_no_violation_between_honest_peers() {
     let (mut a, mut b) = pair();
-    put(&mut a, 6, 50); // a type of which there is a record has room
+    put(&mut a, 6, 50); // a type that already has a record stays within the limit
+
     for (core, peer, first) in [(&mut a, "b", 0), (&mut b, "a", 1_000)] {
         for number in first..first + 300 {
             let state_type = TypeName {
                 name: format!("t{number}"),
                 per_node: false,
             };
-            core.as_of(at(100)).take_records(
-                &id(peer),
-                RecordBatch {
-                    state_type,
-                    ..of_the_gone([1].into_iter())
-                },
-            );
+            let batch = RecordBatch {
+                state_type,
+                ..of_the_gone([1].into_iter())
+            };
+            core.as_of(at(100)).take_records(&id(peer), batch);
         }
     }
+
     a.as_of(at(200)).begin_exchange(&id("b"));
     wire(&mut a, &mut b, &[]).run(200, 400);
     assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
+
     put(&mut a, 7, 400);
     wire(&mut a, &mut b, &[]).run(400, 5_000);
-    assert_eq!(
-        a.counters().exchanges_stalled + b.counters().exchanges_stalled,
-        0
-    );
+    assert_eq!(a.counters().exchanges_stalled, 0);
+    assert_eq!(b.counters().exchanges_stalled, 0);
 }
 
 #[test]
@@ -155,27 +148,18 @@ fn a_joiner_learns_of_dead_members_from_a_busy_seed() {
     a.cx.members.update(&id("b"), at(0).time, |member| {
         member.status = NodeStatus::Dead;
     });
-    // It has just asked another, and asks the joiner later.
+
+    // The seed has just requested a delta from another peer, and requests the joiner's later.
     let stream = *a
         .running_exchanges()
         .next()
         .expect("it began one when it connected");
-    let types = vec![(name(), 7)];
-    let open = ExchangeOpen {
-        clock: 0,
-        members: 0,
-        types,
-        disabled: Vec::new(),
-    };
-    a.handle_stream(
-        &id("c"),
-        stream,
-        StreamEvent::Frame(message(kind::OPEN, &open)),
-        at(2),
-    );
+    receive_frame(&mut a, "c", stream, open_with_routes(), 2);
+
     let mut joiner = core("joiner");
     connect(&mut a, &mut joiner, at(3));
     wire(&mut a, &mut joiner, &[]).run(3, 500);
+
     assert_eq!(
         joiner.node(&id("b")).map(|node| node.status),
         Some(NodeStatus::Dead)
@@ -190,19 +174,14 @@ fn only_ascending_parts_of_a_coverage_count() {
         dots("n", &[(1, 2)]),
         dots("n", &[(11, 12)]),
     ];
-    hear(
-        &mut b,
-        "a",
-        3_000,
-        vec![message(
-            kind::COVERS,
-            &Covers {
-                vectors,
-                floors: vec![0; 3],
-            },
-        )],
-        100,
-    );
+    let covers = Covers {
+        vectors,
+        floors: vec![0; 3],
+    };
+
+    let frames = vec![message(kind::COVERS, &covers)];
+    hear(&mut b, "a", 3_000, frames, 100);
+
     assert_eq!(known(&b, "n").to_wire(), [(5, 9), (11, 12)]);
 }
 
@@ -214,63 +193,73 @@ fn peers_that_never_finish_do_not_keep_a_node_to_themselves() {
         connect(&mut a, peer, at(0));
     }
     drain(&mut a);
-    let resets = |a: &mut Protocol| {
-        let is_reset = |output: &Output| match output {
-            Output::Reset { stream } => Some(*stream),
-            _ => None,
-        };
-        drain(a).iter().filter_map(is_reset).collect::<Vec<_>>()
-    };
-    let begin = |a: &mut Protocol, peer: &str, stream: u64, ms: u64| {
-        a.handle_stream(&id(peer), StreamId(stream), StreamEvent::Opened, at(ms));
-    };
-    begin(&mut a, "b", 101, 0);
-    begin(&mut a, "c", 102, 1);
+
+    open_stream(&mut a, "b", 101, 0);
+    open_stream(&mut a, "c", 102, 1);
     for ms in (0..40_000).step_by(5_000) {
         for (peer, stream) in [("b", 101), ("c", 102)] {
-            let nothing = message(kind::NEXT + 73, &()); // a part of a later version
-            a.handle_stream(
-                &id(peer),
-                StreamId(stream),
-                StreamEvent::Frame(nothing),
-                at(ms),
+            let unknown_part = message(kind::NEXT + 73, &()); // a part of a later version
+            receive_frame(&mut a, peer, StreamId(stream), unknown_part, ms);
+        }
+
+        if ms == 25_000 {
+            drain_resets(&mut a);
+            open_stream(&mut a, "d", 103, ms);
+            assert_eq!(
+                drain_resets(&mut a),
+                [StreamId(103)],
+                "both places are taken"
             );
         }
-        if ms == 25_000 {
-            resets(&mut a);
-            begin(&mut a, "d", 103, ms);
-            assert_eq!(resets(&mut a), [StreamId(103)], "both places are taken");
-        }
     }
-    begin(&mut a, "d", 104, 40_000);
-    assert_eq!(resets(&mut a), [StreamId(101)], "who came first makes room");
+
+    open_stream(&mut a, "d", 104, 40_000);
+    assert_eq!(
+        drain_resets(&mut a),
+        [StreamId(101)],
+        "who came first makes room"
+    );
 }
 
-/// A node that has asked `b` for its delta at time 0, on the stream returned.
+fn open_stream(a: &mut Protocol, peer: &str, stream: u64, ms: u64) {
+    a.handle_stream(&id(peer), StreamId(stream), StreamEvent::Opened, at(ms));
+}
+
+/// Drains the outputs, and returns the streams that they reset.
+fn drain_resets(a: &mut Protocol) -> Vec<StreamId> {
+    drain(a)
+        .into_iter()
+        .filter_map(|output| match output {
+            Output::Reset { stream } => Some(stream),
+            _ => None,
+        })
+        .collect()
+}
+
+/// A node that has requested the delta of `b` at time 0, on the returned stream.
 fn fetching_from_b() -> (Protocol, StreamId) {
     let mut a = core("a");
     for peer in ["b", "c", "d"] {
         connect(&mut a, &mut core(peer), at(0));
     }
     a.sync.reset_all(&mut a.cx.io);
+
     open_from(&mut a, "b", StreamId(100), 0);
     (a, StreamId(100))
 }
 
 fn open_from(a: &mut Protocol, peer: &str, stream: StreamId, ms: u64) {
-    let open = ExchangeOpen {
-        clock: 0,
-        members: 0,
-        types: vec![(name(), 7)],
-        disabled: Vec::new(),
-    };
     a.handle_stream(&id(peer), stream, StreamEvent::Opened, at(ms));
-    a.handle_stream(
-        &id(peer),
-        stream,
-        StreamEvent::Frame(message(kind::OPEN, &open)),
-        at(ms),
-    );
+    receive_frame(a, peer, stream, open_with_routes(), ms);
+}
+
+/// The opening frame of a peer that has records of the type `routes`.
+fn open_with_routes() -> Bytes {
+    let open = ExchangeOpen {
+        types: vec![(name(), 7)],
+        ..empty_open()
+    };
+    message(kind::OPEN, &open)
 }
 
 #[test]
@@ -278,23 +267,30 @@ fn a_peer_that_sends_useless_bytes_slowly_loses_its_turn() {
     let (mut a, first_stream) = fetching_from_b();
     a.sync_state.set_synced();
     let useless = || StreamEvent::Frame(message(kind::NEXT + 73, &"x".repeat(5_000)));
-    let (mut rival_stream, mut trials) = (StreamId(100), 0);
-    let lost_at = (1..200).find(|second| {
-        if rival_stream == first_stream
-            || a.running_exchanges().all(|stream| *stream != rival_stream)
-        {
+
+    let mut rival_stream = StreamId(100);
+    let mut trials = 0;
+    let mut lost_at = None;
+    for second in 1..200 {
+        let has_rival = rival_stream != first_stream
+            && a.running_exchanges().any(|stream| *stream == rival_stream);
+        if !has_rival {
             rival_stream = StreamId(rival_stream.0 + 2);
             trials += 1;
             open_from(&mut a, "c", rival_stream, second * 1_000);
         }
+
         // The honest peer is no faster.
         for (peer, stream) in [("b", first_stream), ("c", rival_stream)] {
             a.handle_stream(&id(peer), stream, useless(), at(second * 1_000));
         }
-        drain(&mut a).contains(&Output::Reset {
-            stream: first_stream,
-        })
-    });
+
+        if drain_resets(&mut a).contains(&first_stream) {
+            lost_at = Some(second);
+            break;
+        }
+    }
+
     assert!(
         lost_at.is_some_and(|second| (120..190).contains(&second)),
         "{lost_at:?}"
@@ -306,47 +302,31 @@ fn a_peer_that_sends_useless_bytes_slowly_loses_its_turn() {
 fn a_slow_transfer_keeps_its_place_and_an_idle_exchange_yields() {
     let (mut a, slow_stream) = fetching_from_b();
     open_from(&mut a, "c", StreamId(102), 1);
-    a.handle_stream(
-        &id("b"),
-        slow_stream,
-        StreamEvent::Receiving(50_000),
-        at(31_000),
-    );
+
+    let progress = StreamEvent::Receiving(50_000);
+    a.handle_stream(&id("b"), slow_stream, progress, at(31_000));
     open_from(&mut a, "d", StreamId(104), 31_000);
-    assert_eq!(
-        a.running_exchanges().copied().collect::<Vec<_>>(),
-        [slow_stream, StreamId(104)]
-    );
+
+    let running: Vec<_> = a.running_exchanges().copied().collect();
+    assert_eq!(running, [slow_stream, StreamId(104)]);
 }
 
 #[test]
 fn a_joiner_stops_a_slow_delta_that_a_complete_one_has_overtaken() {
     for (bytes_received, is_stopped) in [(2_000, true), (20_000, false)] {
         let (mut a, slow_stream) = fetching_from_b();
-        a.handle_stream(
-            &id("b"),
-            slow_stream,
-            StreamEvent::Receiving(bytes_received),
-            at(2_000),
-        );
+        let progress = StreamEvent::Receiving(bytes_received);
+        a.handle_stream(&id("b"), slow_stream, progress, at(2_000));
+
         open_from(&mut a, "c", StreamId(102), 2_000);
         for frame in [
             message(kind::NEXT + 73, &"x".repeat(5_000)),
             message(kind::DONE, &()),
         ] {
-            a.handle_stream(
-                &id("c"),
-                StreamId(102),
-                StreamEvent::Frame(frame),
-                at(2_100),
-            );
+            receive_frame(&mut a, "c", StreamId(102), frame, 2_100);
         }
-        assert_eq!(
-            drain(&mut a).contains(&Output::Reset {
-                stream: slow_stream
-            }),
-            is_stopped
-        );
+
+        assert_eq!(drain_resets(&mut a).contains(&slow_stream), is_stopped);
     }
 }
 
@@ -354,13 +334,11 @@ fn a_joiner_stops_a_slow_delta_that_a_complete_one_has_overtaken() {
 fn bytes_in_either_direction_keep_an_exchange_from_stalling() {
     for event in [StreamEvent::Receiving(2_000), StreamEvent::Sending] {
         let (mut a, stream) = fetching_from_b();
+
         a.handle_stream(&id("b"), stream, event, at(9_000));
-        assert_eq!(
-            a.cx.io
-                .timers
-                .at(&crate::proto::timers::Timer::Stalled(stream)),
-            Some(at(19_000).time)
-        );
+
+        let deadline = a.cx.io.timers.at(&Timer::Stalled(stream));
+        assert_eq!(deadline, Some(at(19_000).time));
     }
 }
 
@@ -370,7 +348,7 @@ mod slow {
     #[test]
     fn invented_epochs_do_not_crowd_out_a_members_records() {
         let (mut a, mut b) = pair();
-        // Under other names, and under its own.
+        // The peer invents epochs under other names, and under its own.
         let invented = (0..70_000).map(|number| match number % 20 {
             0 => Dots {
                 epoch: 5 + number,
@@ -382,6 +360,7 @@ mod slow {
             vectors: invented.collect(),
             floors: vec![0; 70_000],
         };
+
         // The exchange is aborted, since its end would retire most of them.
         for event in [
             StreamEvent::Opened,
@@ -391,22 +370,18 @@ mod slow {
             b.handle_stream(&id("a"), StreamId(3_000), event, at(100));
         }
         assert!(b.store.is_crowded());
+
         put(&mut a, 7, 200);
         wire(&mut a, &mut b, &[]).run(200, 210);
         assert_eq!(number(&b), Some(7));
-        // Passing them on is no violation.
+
+        // Forwarding the invented epochs is no violation.
         b.as_of(at(300)).begin_exchange(&id("a"));
         wire(&mut a, &mut b, &[]).run(300, 310);
         assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
         assert!(!b.store.is_crowded());
-        b.broadcast(
-            &routes(),
-            "y",
-            Value::encode(&8).unwrap(),
-            Options::default(),
-            at(400),
-        )
-        .unwrap();
+
+        publish(&mut b, &routes(), "y", &8, 400);
         wire(&mut a, &mut b, &[]).run(400, 410);
         assert!(a.get(&routes(), "y").is_some());
     }

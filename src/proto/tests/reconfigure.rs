@@ -1,38 +1,37 @@
-//! Settings that change at run time take effect at once.
+//! Settings that change at run time take effect immediately.
 
 use std::time::Duration;
 
-use super::membership::{a_knowing_b, accuse, run, status};
+use super::member_fixtures::{a_knowing_b, accuse, claim, run, status, tell};
 use crate::{
     NodeStatus,
-    proto::{Output, Protocol, testing::support::*},
-    wire::{codec, message::kind},
+    proto::{Output, Protocol, ProtocolConfig, testing::support::*, timers::Timer},
+    wire::message::kind,
 };
 
 fn pings(outputs: &[Output]) -> usize {
-    let is_ping = |bytes| {
-        codec::parts(bytes).is_ok_and(|parts| parts.iter().any(|(of, _)| *of == kind::PING))
-    };
     sent(outputs)
         .iter()
-        .filter(|(_, bytes)| is_ping(bytes))
+        .filter(|(_, bytes)| part_kinds(bytes).contains(&kind::PING))
         .count()
 }
 
-fn reconfigured(a: &mut Protocol, ms: u64, change: impl FnOnce(&mut crate::proto::ProtocolConfig)) {
+fn reconfigured(a: &mut Protocol, ms: u64, change: impl FnOnce(&mut ProtocolConfig)) {
     let mut new = config("a");
     change(&mut new);
     a.reconfigure(&new, at(ms));
 }
 
+fn ping_hourly(config: &mut ProtocolConfig) {
+    config.ping_interval = Duration::from_secs(3_600);
+}
+
 #[test]
 fn a_shorter_interval_begins_at_once_and_a_longer_one_with_the_next_tick() {
-    let slow = |config: &mut crate::proto::ProtocolConfig| {
-        config.ping_interval = Duration::from_secs(3_600);
-    };
-    let (mut a, mut b) = (core_with("a", slow), core("b"));
+    let (mut a, mut b) = (core_with("a", ping_hourly), core("b"));
     connect(&mut a, &mut b, at(0));
     run(&mut a, 100);
+
     reconfigured(&mut a, 100, |new| {
         new.ping_interval = Duration::from_millis(200);
     });
@@ -42,15 +41,13 @@ fn a_shorter_interval_begins_at_once_and_a_longer_one_with_the_next_tick() {
         early_pings >= 1,
         "a ping within the new interval, not within the old one's hour"
     );
-    reconfigured(&mut a, 300, slow);
+
+    reconfigured(&mut a, 300, ping_hourly);
     let last_pings = pings(&run(&mut a, 1_000));
     run(&mut a, 60_000);
     assert!(last_pings >= 1, "the period that was due still comes");
-    assert!(
-        a.counters().probes <= 4,
-        "{} probes within a minute",
-        a.counters().probes
-    );
+    let probes = a.counters().probes;
+    assert!(probes <= 4, "{probes} probes within a minute");
 }
 
 #[test]
@@ -59,10 +56,12 @@ fn a_running_suspicion_goes_by_the_new_settings() {
         let mut a = a_knowing_b(0);
         accuse(&mut a, 0, false, "c", 1);
         assert_eq!(status(&a), Some(NodeStatus::Suspect));
+
         reconfigured(&mut a, 2, |new| {
             new.ping_interval = Duration::from_millis(interval_ms);
             new.ping_timeout = Duration::from_millis(interval_ms / 2);
         });
+
         let remaining = a.explain(&id("b")).unwrap().suspicion_ends_in.unwrap();
         // Three nodes: the longest suspicion is 6 · 3 intervals.
         assert_eq!(
@@ -70,32 +69,27 @@ fn a_running_suspicion_goes_by_the_new_settings() {
             u128::from(interval_ms * 18).div_ceil(10),
             "{remaining:?}"
         );
-        let deadline =
-            a.cx.io
-                .timers
-                .at(&crate::proto::timers::Timer::Suspicion(id("b")))
-                .unwrap();
+        let deadline = a.cx.io.timers.at(&Timer::Suspicion(id("b"))).unwrap();
         assert!(deadline <= at(dead_by_ms).time, "{deadline:?}");
     }
 }
 
 #[test]
 fn room_for_more_connections_is_used() {
-    let (mut a, mut c) = (
-        core_with("a", |config| config.max_connections = 1),
-        core("c"),
-    );
-    connect(&mut a, &mut c, at(0));
-    super::membership::tell(&mut a, &super::membership::claim(|_| (), "b"), 0);
-    let dials = |outputs: Vec<Output>| {
-        outputs
-            .iter()
-            .filter(|output| matches!(output, Output::Dial { to, .. } if *to == id("b")))
-            .count()
-    };
-    assert_eq!(dials(drain(&mut a)), 0);
+    let mut a = core_with("a", |config| config.max_connections = 1);
+    connect(&mut a, &mut core("c"), at(0));
+    tell(&mut a, &claim(|_| (), "b"), 0);
+    assert_eq!(dials_to_b(&drain(&mut a)), 0);
+
     reconfigured(&mut a, 1, |new| new.max_connections = 8);
-    assert!(dials(run(&mut a, 5_000)) > 0);
+    assert!(dials_to_b(&run(&mut a, 5_000)) > 0);
+}
+
+fn dials_to_b(outputs: &[Output]) -> usize {
+    outputs
+        .iter()
+        .filter(|output| matches!(output, Output::Dial { to, .. } if *to == id("b")))
+        .count()
 }
 
 #[test]
@@ -103,13 +97,14 @@ fn reconfiguration_keeps_the_nodes_identity() {
     let mut a = core_with("a", |config| config.zone = Some("fra".into()));
     a.set_sync(&crate::StateType::HEALTH, false, at(0));
     let before = a.local_node();
+
     reconfigured(&mut a, 1, |new| {
-        (new.epoch, new.cluster) = (7, "other".into());
+        new.epoch = 7;
+        new.cluster = "other".into();
     });
+
     assert_eq!(a.local_node(), before);
-    assert_eq!(
-        (&*a.cx.config.cluster, a.cx.config.epoch),
-        ("edge", config("a").epoch)
-    );
+    assert_eq!(&*a.cx.config.cluster, "edge");
+    assert_eq!(a.cx.config.epoch, config("a").epoch);
     assert!(!a.store.is_kept(&crate::StateType::HEALTH));
 }

@@ -5,29 +5,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use crate::{
-    NodeId, Options, StateType, Value,
+    NodeId, StateType,
     proto::{Protocol, testing::support::*},
     wire::CloseCode,
 };
 
-/// A fleet whose members all know and are connected to one another, but for some pairs that never
-/// met.
-pub(super) fn fleet(
-    zones: &[u8],
-    strangers: &BTreeSet<(usize, usize)>,
-) -> BTreeMap<NodeId, Protocol> {
-    let mut cores: Vec<_> = zones
-        .iter()
-        .enumerate()
-        .map(|(number, zone)| {
-            core_with(&format!("n{number:02}"), |config| {
-                config.zone = (*zone > 0).then(|| format!("zone-{zone}"));
-                config
-                    .address
-                    .set_port(8_000 + u16::try_from(number).unwrap());
-            })
-        })
-        .collect();
+type Cores = BTreeMap<NodeId, Protocol>;
+
+/// A fleet whose members are all connected to one another, except for the pairs in `strangers`.
+pub(super) fn fleet(zones: &[u8], strangers: &BTreeSet<(usize, usize)>) -> Cores {
+    let mut cores = Vec::new();
+    for (number, &zone) in zones.iter().enumerate() {
+        let port = 8_000 + u16::try_from(number).unwrap();
+        cores.push(core_with(&format!("n{number:02}"), |config| {
+            config.zone = (zone > 0).then(|| format!("zone-{zone}"));
+            config.address.set_port(port);
+        }));
+    }
+
     for low in 0..cores.len() {
         for high in low + 1..cores.len() {
             if !strangers.contains(&(low, high)) {
@@ -36,11 +31,13 @@ pub(super) fn fleet(
             }
         }
     }
+
     for core in &mut cores {
         // Discard the traffic caused by connecting.
         core.handle_timeout(at(2));
         drain(core);
     }
+
     cores
         .into_iter()
         .map(|core| (core.id().clone(), core))
@@ -48,37 +45,56 @@ pub(super) fn fleet(
 }
 
 /// Broadcasts from the first node; returns the receivers and the number of hand-offs.
-fn broadcast(fleet: &mut BTreeMap<NodeId, Protocol>) -> (BTreeSet<NodeId>, u64) {
-    let handoffs = |fleet: &BTreeMap<NodeId, Protocol>| {
-        fleet
-            .values()
-            .map(|core| core.counters().handoffs)
-            .sum::<u64>()
-    };
-    let before = handoffs(fleet);
+fn broadcast(fleet: &mut Cores) -> (BTreeSet<NodeId>, u64) {
+    let before = total_handoffs(fleet);
     let first = fleet.first_key_value().unwrap().0.clone();
-    let value = Value::encode(&"x".repeat(2_000)).unwrap(); // too long for second copies
-    let origin = fleet.get_mut(&first).unwrap();
-    origin
-        .broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000))
-        .unwrap();
-    let mut waiting = vec![first];
-    while let Some(from) = waiting.pop() {
+
+    let value = "x".repeat(2_000); // too long for second copies
+    write_at(fleet, &first, &value);
+    deliver_all(fleet, vec![first], 1_000, |_, _| true);
+
+    (nodes_with_record(fleet), total_handoffs(fleet) - before)
+}
+
+/// Writes the record that these tests spread.
+fn write_at(fleet: &mut Cores, origin: &NodeId, value: &impl serde::Serialize) {
+    let origin = fleet.get_mut(origin).unwrap();
+    publish(origin, &StateType::DRAIN, "x", value, 1_000);
+}
+
+/// Delivers the messages of `senders`, and all that those cause, on the paths that are open.
+fn deliver_all(
+    fleet: &mut Cores,
+    mut senders: Vec<NodeId>,
+    ms: u64,
+    is_open: impl Fn(&NodeId, &NodeId) -> bool,
+) {
+    while let Some(from) = senders.pop() {
         for (to, bytes) in sent(&drain(fleet.get_mut(&from).unwrap())) {
-            fleet
-                .get_mut(&to)
-                .unwrap()
-                .handle_message(&from, &bytes, at(1_000));
-            waiting.push(to);
+            if is_open(&from, &to) {
+                let receiver = fleet.get_mut(&to).unwrap();
+                receiver.handle_message(&from, &bytes, at(ms));
+                senders.push(to);
+            }
         }
     }
-    let receivers = fleet
-        .iter()
-        .filter(|(_, core)| core.get(&StateType::DRAIN, "x").is_some());
-    (
-        receivers.map(|(id, _)| id.clone()).collect(),
-        handoffs(fleet) - before,
-    )
+}
+
+fn has_record(core: &Protocol) -> bool {
+    core.get(&StateType::DRAIN, "x").is_some()
+}
+
+fn nodes_with_record(fleet: &Cores) -> BTreeSet<NodeId> {
+    let cores = fleet.values().filter(|core| has_record(core));
+    cores.map(|core| core.id().clone()).collect()
+}
+
+fn total_handoffs(fleet: &Cores) -> u64 {
+    fleet.values().map(|core| core.counters().handoffs).sum()
+}
+
+fn total_detours(fleet: &Cores) -> u64 {
+    fleet.values().map(|core| core.counters().detours).sum()
 }
 
 #[test]
@@ -109,39 +125,19 @@ fn a_connected_neighbour_is_chosen_as_relay_for_an_unconnected_range() {
             core.handle_disconnected(&names[peer], CloseCode::UNSPECIFIED, false, at(900));
             drain(core);
         }
-        let before: u64 = fleet.values().map(|core| core.counters().handoffs).sum();
-        let value = Value::encode(&1).unwrap();
-        let origin = fleet.get_mut(&names[0]).unwrap();
-        origin
-            .broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000))
-            .unwrap();
-        let mut waiting = vec![names[0].clone()];
-        while let Some(from) = waiting.pop() {
-            for (to, bytes) in sent(&drain(fleet.get_mut(&from).unwrap())) {
-                let passes =
-                    ![(&names[0], &names[cut]), (&names[cut], &names[0])].contains(&(&from, &to));
-                if passes {
-                    fleet
-                        .get_mut(&to)
-                        .unwrap()
-                        .handle_message(&from, &bytes, at(1_000));
-                    waiting.push(to);
-                }
-            }
-        }
-        let receivers = fleet
-            .values()
-            .filter(|core| core.get(&StateType::DRAIN, "x").is_some())
-            .count();
-        let sum = |of: fn(&Protocol) -> u64| fleet.values().map(of).sum::<u64>();
+
+        let before = total_handoffs(&fleet);
+        let (origin, cut_off) = (&names[0], &names[cut]);
+        let cut_paths = [(origin, cut_off), (cut_off, origin)];
+        write_at(&mut fleet, origin, &1);
+        deliver_all(&mut fleet, vec![origin.clone()], 1_000, |from, to| {
+            !cut_paths.contains(&(from, to))
+        });
+
+        assert_eq!(nodes_with_record(&fleet).len(), 9, "{cut_off} is cut off");
+        assert_eq!(total_detours(&fleet), 1, "{cut_off} is cut off");
         assert_eq!(
-            (receivers, sum(|core| core.counters().detours)),
-            (9, 1),
-            "{} is cut off",
-            names[cut]
-        );
-        assert_eq!(
-            sum(|core| core.counters().handoffs) - before,
+            total_handoffs(&fleet) - before,
             9,
             "one copy more than there are others"
         );
@@ -158,15 +154,11 @@ fn a_detour_is_not_detoured_again() {
         core.handle_disconnected(&names[8], CloseCode::UNSPECIFIED, false, at(900));
         drain(core);
     }
+
     let (receivers, copies) = broadcast(&mut fleet);
+
     assert_eq!((receivers.len(), copies), (9, 9));
-    assert_eq!(
-        fleet
-            .values()
-            .map(|core| core.counters().detours)
-            .sum::<u64>(),
-        1
-    );
+    assert_eq!(total_detours(&fleet), 1);
 }
 
 #[test]
@@ -174,37 +166,34 @@ fn a_copy_that_comes_again_is_neither_delivered_nor_handed_on() {
     let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
+
     for core in [&mut a, &mut b, &mut c] {
         core.handle_timeout(at(2));
         drain(core);
     }
+
     // `b` knows nobody but `a`, which knows `c`.
-    b.broadcast(
-        &StateType::DRAIN,
-        "x",
-        Value::encode(&1).unwrap(),
-        Options::default(),
-        at(1_000),
-    )
-    .unwrap();
-    let copy = sent(&drain(&mut b)).remove(0).1;
-    let receivers = |a: &mut Protocol| {
-        a.handle_message(&id("b"), &copy, at(1_000));
-        let mut receivers: Vec<_> = sent(&drain(a))
-            .into_iter()
-            .map(|(to, _)| to.to_string())
-            .collect();
-        receivers.sort();
-        receivers
-    };
+    publish(&mut b, &StateType::DRAIN, "x", &1, 1_000);
+    let (_, copy) = sent(&drain(&mut b)).remove(0);
     let handoffs = a.counters().handoffs;
-    assert!(receivers(&mut a).contains(&"c".to_owned()));
+
+    a.handle_message(&id("b"), &copy, at(1_000));
+    assert!(drain_receivers(&mut a).contains(&id("c")));
     assert_eq!(a.counters().handoffs, handoffs + 1);
-    assert_eq!(receivers(&mut a), ["b"], "only the acknowledgement");
+
+    a.handle_message(&id("b"), &copy, at(1_000));
     assert_eq!(
-        (a.counters().handoffs, a.counters().duplicates),
-        (handoffs + 1, 1)
+        drain_receivers(&mut a),
+        [id("b")],
+        "only the acknowledgement"
     );
+    assert_eq!(a.counters().handoffs, handoffs + 1);
+    assert_eq!(a.counters().duplicates, 1);
+}
+
+/// Drains the outputs, and returns the receiver of each message.
+fn drain_receivers(core: &mut Protocol) -> Vec<NodeId> {
+    sent(&drain(core)).into_iter().map(|(to, _)| to).collect()
 }
 
 mod slow {
@@ -218,13 +207,18 @@ mod slow {
             pairs in prop::collection::btree_set((0..24_usize, 0..24_usize), 0..4),
         )| {
             let zones = &zones[..nodes];
-            let strangers = pairs.into_iter().filter(|(low, high)| low < high && *high < nodes).collect();
+            let is_valid = |&(low, high): &(usize, usize)| low < high && high < nodes;
+            let strangers = pairs.into_iter().filter(is_valid).collect();
             let mut fleet = fleet(zones, &strangers);
+
             let (receivers, copies) = broadcast(&mut fleet);
+
             // A node that the only relay of its range does not know must wait for gossip; that is
             // rare.
-            prop_assert!(receivers.len() + strangers.len() >= nodes, "{} of {nodes}, {strangers:?}", receivers.len());
-            prop_assert!(copies <= nodes as u64 + 2 * strangers.len() as u64, "{copies} copies for {nodes} nodes");
+            let reached = receivers.len();
+            prop_assert!(reached + strangers.len() >= nodes, "{reached} of {nodes}, {strangers:?}");
+            let max_copies = nodes as u64 + 2 * strangers.len() as u64;
+            prop_assert!(copies <= max_copies, "{copies} copies for {nodes} nodes");
         });
     }
 
@@ -233,37 +227,25 @@ mod slow {
         let names: Vec<_> = (0..30).map(|number| id(&format!("n{number:02}"))).collect();
         for silent in names[1..].iter().step_by(2) {
             let mut fleet = fleet(&[0; 30], &BTreeSet::new());
-            let first = &names[0];
-            let value = Value::encode(&1).unwrap();
-            let origin = fleet.get_mut(first).unwrap();
-            origin
-                .broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000))
-                .unwrap();
+            write_at(&mut fleet, &names[0], &1);
+
             // Several ack timeouts, but too early for gossip.
             for ms in 1_000..1_028 {
                 for name in &names {
                     fleet.get_mut(name).unwrap().handle_timeout(at(ms));
                 }
-                let mut waiting: Vec<_> = names.clone();
-                while let Some(from) = waiting.pop() {
-                    for (to, bytes) in sent(&drain(fleet.get_mut(&from).unwrap())) {
-                        if to != *silent && from != *silent {
-                            fleet
-                                .get_mut(&to)
-                                .unwrap()
-                                .handle_message(&from, &bytes, at(ms));
-                            waiting.push(to);
-                        }
-                    }
-                }
+                deliver_all(&mut fleet, names.clone(), ms, |from, to| {
+                    to != silent && from != silent
+                });
             }
-            let missing: Vec<_> = fleet
-                .iter()
-                .filter(|(_, core)| core.get(&StateType::DRAIN, "x").is_none())
-                .map(|(id, _)| id)
-                .collect();
-            assert_eq!(missing, [silent]);
+
+            assert_eq!(nodes_without_record(&fleet), [silent]);
         }
+    }
+
+    fn nodes_without_record(fleet: &Cores) -> Vec<&NodeId> {
+        let cores = fleet.values().filter(|core| !has_record(core));
+        cores.map(Protocol::id).collect()
     }
 
     #[test]
@@ -272,28 +254,26 @@ mod slow {
         for dead in &names[1..] {
             let mut fleet = fleet(&[0; 17], &BTreeSet::new());
             let mut lost_first_packet = BTreeSet::from([names[0].clone()]);
-            let value = Value::encode(&1).unwrap();
-            let origin = fleet.get_mut(&names[0]).unwrap();
-            origin
-                .broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000))
-                .unwrap();
+            write_at(&mut fleet, &names[0], &1);
+
             for ms in 1_000..1_028 {
                 for name in &names {
                     fleet.get_mut(name).unwrap().handle_timeout(at(ms));
                     for (to, bytes) in sent(&drain(fleet.get_mut(name).unwrap())) {
-                        if to != *dead && name != dead && !lost_first_packet.insert(to.clone()) {
-                            fleet
-                                .get_mut(&to)
-                                .unwrap()
-                                .handle_message(name, &bytes, at(ms));
+                        if to == *dead || name == dead {
+                            continue;
+                        }
+
+                        let is_first_packet = lost_first_packet.insert(to.clone());
+                        if !is_first_packet {
+                            let receiver = fleet.get_mut(&to).unwrap();
+                            receiver.handle_message(name, &bytes, at(ms));
                         }
                     }
                 }
             }
-            let missing = fleet
-                .iter()
-                .filter(|(_, core)| core.get(&StateType::DRAIN, "x").is_none());
-            assert_eq!(missing.map(|(id, _)| id).collect::<Vec<_>>(), [dead]);
+
+            assert_eq!(nodes_without_record(&fleet), [dead]);
         }
     }
 

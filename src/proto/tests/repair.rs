@@ -5,14 +5,14 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::{
-    Options, StateType, Value,
+    StateType, Value,
     proto::{
-        Output, Protocol,
+        Output, Protocol, ProtocolConfig, Vector,
         store::{lamport, ranges::Ranges},
         testing::support::*,
     },
     wire::{
-        StreamEvent, StreamId, codec,
+        CloseCode, StreamEvent, StreamId, codec,
         message::{
             Bygone, Covers, Dots, ExchangeOpen, RecordBatch, TypeName, Wants, WireRecord, kind,
         },
@@ -26,56 +26,57 @@ pub(super) fn routes() -> StateType {
 /// Two connected cores that have had their first exchange; no regular push-pull follows within an
 /// hour.
 pub(super) fn pair() -> (Protocol, Protocol) {
-    let rare = |config: &mut crate::proto::ProtocolConfig| {
-        config.push_pull_interval = Duration::from_secs(3_600);
-        config.epoch -= 60_000; // a new node syncs more often
-    };
-    let (mut a, mut b) = (core_with("a", rare), core_with("b", rare));
+    let (mut a, mut b) = (core_with("a", sync_rarely), core_with("b", sync_rarely));
     a.sync_state.set_synced();
+
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 50);
     assert!(b.sync_state.is_synced());
     (a, b)
 }
 
+fn sync_rarely(config: &mut ProtocolConfig) {
+    config.push_pull_interval = Duration::from_secs(3_600);
+    config.epoch -= 60_000; // a new node syncs more often
+}
+
 pub(super) fn put(core: &mut Protocol, number: u32, ms: u64) {
-    core.broadcast(
-        &routes(),
-        "x",
-        Value::encode(&number).unwrap(),
-        Options::default(),
-        at(ms),
-    )
-    .unwrap();
+    publish(core, &routes(), "x", &number, ms);
 }
 
 pub(super) fn number(core: &Protocol) -> Option<u32> {
-    core.get(&routes(), "x")
-        .map(|record| record.value.decode().unwrap())
+    let record = core.get(&routes(), "x")?;
+    Some(record.value.decode().unwrap())
+}
+
+fn exchanges_started(a: &Protocol, b: &Protocol) -> u64 {
+    a.counters().exchanges_begun + b.counters().exchanges_begun
 }
 
 #[test]
 fn gossip_brings_on_the_tick_what_the_spread_has_lost() {
     let (mut a, mut b) = pair();
     put(&mut a, 1, 100);
-    let exchanges = a.counters().exchanges_begun + b.counters().exchanges_begun;
+    let exchanges = exchanges_started(&a, &b);
+
     wire(&mut a, &mut b, &[kind::SPREAD]).run(100, 600);
+
     assert_eq!(number(&b), Some(1));
     assert_eq!(b.counters().gossip_useful, 1);
-    assert_eq!(
-        a.counters().exchanges_begun + b.counters().exchanges_begun,
-        exchanges
-    );
+    assert_eq!(exchanges_started(&a, &b), exchanges);
 }
 
 #[test]
 fn an_acknowledgement_is_not_missed_by_a_node_that_was_late_to_read_it() {
     let (mut a, _b) = pair();
     let before = a.counters().handoffs;
+
     put(&mut a, 1, 100);
     assert_eq!(a.counters().handoffs, before + 1);
+
     a.handle_timeout(at(500));
     assert_eq!(a.counters().handoffs_lost, 0, "it may wait to be read");
+
     a.handle_timeout(at(5_000));
     assert_eq!(a.counters().handoffs_lost, 1, "that excuse is good once");
 }
@@ -83,29 +84,19 @@ fn an_acknowledgement_is_not_missed_by_a_node_that_was_late_to_read_it() {
 #[test]
 fn a_long_write_waits_for_acknowledgements_and_not_for_the_silent() {
     let (mut a, mut b) = pair();
+    let value = "x".repeat(8 * 1024);
     for number in 0..100 {
-        let value = Value::encode(&"x".repeat(8 * 1024)).unwrap();
-        a.broadcast(
-            &routes(),
-            &number.to_string(),
-            value,
-            Options::default(),
-            at(100),
-        )
-        .unwrap();
+        publish(&mut a, &routes(), &number.to_string(), &value, 100);
     }
+
     wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(100, 101);
-    assert!(
-        a.store.unspread_bytes() > 500_000,
-        "{} bytes wait",
-        a.store.unspread_bytes()
-    );
+    let unsent = a.store.unspread_bytes();
+    assert!(unsent > 500_000, "{unsent} bytes wait");
+
     wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(101, 300);
-    assert!(
-        !a.store.has_unspread(),
-        "{} bytes wait",
-        a.store.unspread_bytes()
-    );
+    let unsent = a.store.unspread_bytes();
+    assert!(!a.store.has_unspread(), "{unsent} bytes wait");
+
     wire(&mut a, &mut b, &[]).run(300, 5_000);
     assert_eq!(b.states(&routes()).len(), 100);
 }
@@ -114,7 +105,9 @@ fn a_long_write_waits_for_acknowledgements_and_not_for_the_silent() {
 fn digests_on_pings_bring_what_the_spread_and_gossip_have_lost() {
     let (mut a, mut b) = pair();
     put(&mut a, 1, 100);
+
     wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(100, 5_000);
+
     assert_eq!(number(&b), Some(1));
     assert!(a.counters().early_syncs + b.counters().early_syncs >= 1);
 }
@@ -123,52 +116,39 @@ fn digests_on_pings_bring_what_the_spread_and_gossip_have_lost() {
 fn an_exchange_leaves_no_gap_where_a_record_was_superseded() {
     let (mut a, mut b) = pair();
     for round in 0..5 {
-        // Each is spread by itself and lost, so that the first four have no record any more.
-        put(&mut a, round, 100 + u64::from(round) * 10);
-        let mut nobody = core("nobody");
-        wire(&mut a, &mut nobody, &[])
-            .run(100 + u64::from(round) * 10, 110 + u64::from(round) * 10);
+        // Each write is spread by itself and lost, so that the first four dots have no record left.
+        let ms = 100 + u64::from(round) * 10;
+        put(&mut a, round, ms);
+        wire(&mut a, &mut core("nobody"), &[]).run(ms, ms + 10);
     }
+
     wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(200, 5_000);
     assert_eq!(number(&b), Some(4));
     assert_eq!(b.store.vector(&routes()), a.store.vector(&routes()));
     assert_eq!(b.store.digest(&routes()), a.store.digest(&routes()));
-    let before = a.counters().exchanges_begun + b.counters().exchanges_begun;
+
+    let before = exchanges_started(&a, &b);
     wire(&mut a, &mut b, &[]).run(5_000, 15_000);
     assert_eq!(
-        a.counters().exchanges_begun + b.counters().exchanges_begun,
+        exchanges_started(&a, &b),
         before,
         "equal nodes ask for nothing"
     );
 }
 
 /// Has `peer` open an exchange with `core` and send the given content.
-pub(super) fn hear(
-    core: &mut Protocol,
-    peer: &str,
-    stream: u64,
-    frames: Vec<bytes::Bytes>,
-    ms: u64,
-) {
-    let open = ExchangeOpen {
-        clock: 0,
-        members: 0,
-        types: Vec::new(),
-        disabled: Vec::new(),
-    };
-    let wants = Wants {
-        last: true,
-        ..Wants::default()
-    };
+pub(super) fn hear(core: &mut Protocol, peer: &str, stream: u64, frames: Vec<Bytes>, ms: u64) {
+    let mut all_frames = vec![
+        message(kind::OPEN, &empty_open()),
+        message(kind::WANTS, &last_wants()),
+    ];
+    all_frames.extend(frames);
+    all_frames.push(message(kind::DONE, &()));
+
     let stream = StreamId(stream);
     core.handle_stream(&id(peer), stream, StreamEvent::Opened, at(ms));
-    let first = [message(kind::OPEN, &open), message(kind::WANTS, &wants)];
-    for frame in first
-        .into_iter()
-        .chain(frames)
-        .chain([message(kind::DONE, &())])
-    {
-        core.handle_stream(&id(peer), stream, StreamEvent::Frame(frame), at(ms));
+    for frame in all_frames {
+        receive_frame(core, peer, stream, frame, ms);
     }
 }
 
@@ -184,21 +164,37 @@ fn dots(per_node: bool, source: &Protocol, ranges: &[(u64, u64)]) -> Dots {
     }
 }
 
+fn bygone_frame(dots: Vec<Dots>) -> Bytes {
+    message(kind::BYGONE, &Bygone { dots })
+}
+
+fn covers_frame(dots: Dots, floors: Vec<u64>) -> Bytes {
+    let vectors = vec![dots];
+    message(kind::COVERS, &Covers { vectors, floors })
+}
+
+/// A version vector with one dot of the current epoch of `source`.
+fn vector_with_dot(source: &Protocol, seq: u64) -> Vector {
+    let key = (source.id().clone(), source.local_node().epoch);
+    let ranges = Ranges::from_wire(&[(seq, seq)]).unwrap();
+    [(key, ranges)].into()
+}
+
 #[test]
 fn a_record_whose_dot_was_falsely_covered_is_resent() {
     let (mut a, mut b) = pair();
     let mut malicious = core("c");
     connect(&mut b, &mut malicious, at(50));
-    let covers = Covers {
-        vectors: vec![dots(false, &a, &[(1, 1)])],
-        floors: vec![0],
-    };
-    hear(&mut b, "c", 3_000, vec![message(kind::COVERS, &covers)], 60);
+
+    let covers = covers_frame(dots(false, &a, &[(1, 1)]), vec![0]);
+    hear(&mut b, "c", 3_000, vec![covers], 60);
     drain(&mut malicious);
-    b.handle_disconnected(&id("c"), crate::wire::CloseCode::LEFT, true, at(70));
+    b.handle_disconnected(&id("c"), CloseCode::LEFT, true, at(70));
+
     put(&mut a, 7, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
     assert_eq!(number(&b), None, "it holds it for known");
+
     wire(&mut a, &mut b, &[]).run(400, 30_000);
     assert_eq!(number(&b), Some(7));
     assert_eq!(b.store.digest(&routes()), a.store.digest(&routes()));
@@ -212,45 +208,41 @@ fn compares(
     core: &mut Protocol,
     (peer, stream): (&str, u64),
     state_type: &StateType,
-    told: (Vec<Dots>, Vec<u64>),
+    (vectors, permanent_hashes): (Vec<Dots>, Vec<u64>),
     ms: u64,
 ) -> bool {
-    let (peer, stream, types) = (
-        id(peer),
-        StreamId(stream),
-        vec![(TypeName::from(state_type), 99)],
-    );
     let open = ExchangeOpen {
-        clock: 0,
-        members: 0,
-        types,
-        disabled: Vec::new(),
+        types: vec![(TypeName::from(state_type), 99)],
+        ..empty_open()
     };
     let wants = Wants {
         types: vec![state_type.into()],
         digests: vec![99],
-        vectors: told.0,
-        ..Wants::default()
+        vectors,
+        stays: permanent_hashes,
+        ..last_wants()
     };
-    let wants = Wants {
-        stays: told.1,
-        last: true,
-        ..wants
-    };
-    core.handle_stream(&peer, stream, StreamEvent::Opened, at(ms));
+
+    let stream = StreamId(stream);
+    core.handle_stream(&id(peer), stream, StreamEvent::Opened, at(ms));
     for frame in [message(kind::OPEN, &open), message(kind::WANTS, &wants)] {
-        core.handle_stream(&peer, stream, StreamEvent::Frame(frame), at(ms));
+        receive_frame(core, peer, stream, frame, ms);
     }
-    core.handle_stream(&peer, stream, StreamEvent::Lost, at(ms));
-    let compares = |(part, body): (_, Bytes)| {
-        let wants = (part == kind::WANTS).then(|| codec::decode::<Wants>(&body).unwrap());
-        wants.is_some_and(|wants| !wants.held.is_empty() || !wants.compared.is_empty())
-    };
+    core.handle_stream(&id(peer), stream, StreamEvent::Lost, at(ms));
+
     drain(core).into_iter().any(|output| match output {
-        Output::Frame { stream: on, bytes } if on == stream => {
-            codec::parts(&bytes).unwrap().into_iter().any(compares)
-        }
+        Output::Frame {
+            stream: frame_stream,
+            bytes,
+        } => frame_stream == stream && requests_comparison(&bytes),
         _ => false,
+    })
+}
+
+fn requests_comparison(frame: &Bytes) -> bool {
+    part_bodies(frame, kind::WANTS).iter().any(|body| {
+        let wants: Wants = codec::decode(body).unwrap();
+        !wants.held.is_empty() || !wants.compared.is_empty()
     })
 }
 
@@ -259,8 +251,9 @@ fn a_lasting_divergence_of_one_source_is_found_while_others_keep_writing() {
     let (mut a, mut b) = pair();
     put(&mut a, 7, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
-    // While another source keeps writing.
-    let said = [
+
+    // The peer's hash for `a` differs, while the source `s` keeps writing.
+    let hashes_over_time = [
         (5, 1_000),
         (5, 3_000),
         (6, 7_000),
@@ -268,15 +261,18 @@ fn a_lasting_divergence_of_one_source_is_found_while_others_keep_writing() {
         (6, 12_500),
         (6, 13_000),
     ];
-    let answers = (1..).zip(said).map(|(number, (stays, ms))| {
-        let more = Dots {
+    let mut answers = Vec::new();
+    for (number, (hash, ms)) in (1..).zip(hashes_over_time) {
+        let busy_source = Dots {
             source: id("s"),
             ..dots(false, &a, &[(1, number)])
         };
-        let told = (vec![dots(false, &a, &[(1, 1)]), more], vec![stays, 0]);
-        compares(&mut b, ("a", 3_000 + 2 * number), &routes(), told, ms)
-    });
-    let answers: Vec<_> = answers.collect();
+        let vectors = vec![dots(false, &a, &[(1, 1)]), busy_source];
+        let report = (vectors, vec![hash, 0]);
+        let exchange = ("a", 3_000 + 2 * number);
+        answers.push(compares(&mut b, exchange, &routes(), report, ms));
+    }
+
     assert_eq!(
         answers,
         [false, false, false, false, false, true],
@@ -288,26 +284,18 @@ fn a_lasting_divergence_of_one_source_is_found_while_others_keep_writing() {
 fn a_divergent_register_is_found_at_once_however_fast_its_owner_writes() {
     let state_type = StateType::per_node("routes");
     let (mut a, mut b) = pair();
+
     let mut answers = Vec::new();
     for number in 1..4 {
-        a.broadcast(
-            &state_type,
-            "x",
-            Value::encode(&number).unwrap(),
-            Options::default(),
-            at(100 * number),
-        )
-        .unwrap();
-        wire(&mut a, &mut b, &[]).run(100 * number, 100 * number + 50);
-        let told = (vec![dots(true, &a, &[(1, number)])], vec![number]);
-        answers.push(compares(
-            &mut b,
-            ("a", 3_000 + 2 * number),
-            &state_type,
-            told,
-            100 * number + 60,
-        ));
+        let ms = 100 * number;
+        publish(&mut a, &state_type, "x", &number, ms);
+        wire(&mut a, &mut b, &[]).run(ms, ms + 50);
+
+        let report = (vec![dots(true, &a, &[(1, number)])], vec![number]);
+        let exchange = ("a", 3_000 + 2 * number);
+        answers.push(compares(&mut b, exchange, &state_type, report, ms + 60));
     }
+
     assert_eq!(
         answers,
         [false, true, false],
@@ -320,24 +308,16 @@ fn a_full_comparison_with_a_liar_does_not_prevent_others() {
     let (mut a, mut b) = pair();
     put(&mut a, 7, 100);
     drain(&mut a);
-    let known = [(
-        (a.id().clone(), a.local_node().epoch),
-        Ranges::from_wire(&[(1, 1)]).unwrap(),
-    )]
-    .into();
-    b.store.cover(&routes(), &known, at(200));
+    b.store.cover(&routes(), &vector_with_dot(&a, 1), at(200));
+
     let mut malicious = core("c");
     connect(&mut b, &mut malicious, at(200));
     let answers = [3_001, 3_003].map(|stream| {
-        compares(
-            &mut b,
-            ("c", stream),
-            &routes(),
-            (vec![dots(false, &a, &[(1, 1)])], vec![5]),
-            300,
-        )
+        let report = (vec![dots(false, &a, &[(1, 1)])], vec![5]);
+        compares(&mut b, ("c", stream), &routes(), report, 300)
     });
     assert_eq!((answers, number(&b)), ([false, true], None));
+
     wire(&mut a, &mut b, &[]).run(300, 15_000);
     assert_eq!(number(&b), Some(7));
 }
@@ -346,39 +326,25 @@ fn a_full_comparison_with_a_liar_does_not_prevent_others() {
 fn only_its_live_owner_repairs_a_register() {
     let state_type = StateType::per_node("routes");
     let (mut a, mut b) = pair();
-    a.broadcast(
-        &state_type,
-        "x",
-        Value::encode(&1).unwrap(),
-        Options::default(),
-        at(100),
-    )
-    .unwrap();
+    publish(&mut a, &state_type, "x", &1, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
-    // The owner removes it, and a liar has already covered that dot at `b`.
+
+    // The owner removes the register, and a malicious peer has already covered that dot at `b`.
     a.remove(&state_type, "x", at(500));
     drain(&mut a);
-    let gone = [(
-        (a.id().clone(), a.local_node().epoch),
-        Ranges::from_wire(&[(2, 2)]).unwrap(),
-    )]
-    .into();
-    b.store.cover(&state_type, &gone, at(500));
+    b.store.cover(&state_type, &vector_with_dot(&a, 2), at(500));
     a.store.collect(at(200_000_000));
+
     let mut c = core("c");
     connect(&mut b, &mut c, at(600));
     wire(&mut b, &mut c, &[]).run(600, 2_000);
-    assert_eq!(
-        (
-            a.states(&state_type).len(),
-            b.states(&state_type).len(),
-            c.states(&state_type).len()
-        ),
-        (0, 1, 1)
-    );
+    let counts = [&a, &b, &c].map(|core| core.states(&state_type).len());
+    assert_eq!(counts, [0, 1, 1]);
+
     connect(&mut a, &mut c, at(2_000));
     wire(&mut a, &mut c, &[]).run(2_000, 40_000);
     assert_eq!(c.states(&state_type).len(), 0, "its owner has told it");
+
     wire(&mut b, &mut c, &[]).run(40_000, 44_000);
     assert_eq!(
         c.states(&state_type).len(),
@@ -392,17 +358,11 @@ fn an_owner_restores_a_register_hidden_by_a_forged_tombstone() {
     let state_type = StateType::per_node("routes");
     let (mut a, mut b) = pair();
     for (key, ms) in [("x", 100), ("y", 200), ("y", 300)] {
-        a.broadcast(
-            &state_type,
-            key,
-            Value::encode(&ms).unwrap(),
-            Options::default(),
-            at(ms),
-        )
-        .unwrap();
+        publish(&mut a, &state_type, key, &ms, ms);
         wire(&mut a, &mut b, &[]).run(ms, ms + 50);
     }
-    // Under a dot that the owner used for a record since superseded.
+
+    // The tombstone has a dot that the owner used for a record that is now superseded.
     let record: WireRecord = WireRecord {
         seq: 2,
         key: "x".into(),
@@ -413,20 +373,16 @@ fn an_owner_restores_a_register_hidden_by_a_forged_tombstone() {
         value: Bytes::new(),
         proof: Bytes::new(),
     };
-    let (type_name, source, epoch) = (
-        TypeName::from(&state_type),
-        a.id().clone(),
-        a.local_node().epoch,
-    );
     let batch = RecordBatch {
-        state_type: type_name,
-        source,
-        epoch,
+        state_type: TypeName::from(&state_type),
+        source: a.id().clone(),
+        epoch: a.local_node().epoch,
         records: vec![record],
         carried: Vec::new(),
     };
     b.store.heal(&batch, at(400), &mut Vec::new());
     assert_eq!(b.states(&state_type).len(), 1);
+
     wire(&mut a, &mut b, &[]).run(400, 80_000);
     assert_eq!(b.states(&state_type).len(), 2);
 }
@@ -436,6 +392,7 @@ fn a_forged_later_epoch_hides_none_of_a_members_writes() {
     let (mut a, mut b) = pair();
     let mut malicious = core("c");
     connect(&mut b, &mut malicious, at(50));
+
     let record: WireRecord = WireRecord {
         seq: 1,
         key: "x".into(),
@@ -448,40 +405,27 @@ fn a_forged_later_epoch_hides_none_of_a_members_writes() {
     };
     let state_type = StateType::per_node("routes");
     let epoch = a.local_node().epoch + 1;
-    let (type_name, source) = (TypeName::from(&state_type), a.id().clone());
     let batch = RecordBatch {
-        state_type: type_name,
-        source,
+        state_type: TypeName::from(&state_type),
+        source: a.id().clone(),
         epoch,
         records: vec![record],
         carried: Vec::new(),
     };
-    let covers = Covers {
-        vectors: vec![Dots {
-            epoch,
-            ..dots(true, &a, &[(1, 9)])
-        }],
-        floors: vec![0],
+    let forged_dots = Dots {
+        epoch,
+        ..dots(true, &a, &[(1, 9)])
     };
-    hear(
-        &mut b,
-        "c",
-        3_000,
-        vec![
-            message(kind::RECORDS, &batch),
-            message(kind::COVERS, &covers),
-        ],
-        60,
-    );
+    let frames = vec![
+        message(kind::RECORDS, &batch),
+        covers_frame(forged_dots, vec![0]),
+    ];
+
+    hear(&mut b, "c", 3_000, frames, 60);
+
     assert!(b.store.ranges(&state_type, a.id(), epoch).is_empty());
-    a.broadcast(
-        &state_type,
-        "x",
-        Value::encode(&7).unwrap(),
-        Options::default(),
-        at(100),
-    )
-    .unwrap();
+
+    publish(&mut a, &state_type, "x", &7, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
     let values: Vec<u32> = b
         .states(&state_type)
@@ -496,20 +440,14 @@ fn an_own_shared_record_falsely_reported_as_deleted_is_restored() {
     let (mut a, mut b) = pair();
     put(&mut a, 7, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
+
     let mut malicious = core("c");
     connect(&mut a, &mut malicious, at(400));
-    let bygone = Bygone {
-        dots: vec![dots(false, &a, &[(1, 1)])],
-    };
-    hear(
-        &mut a,
-        "c",
-        3_000,
-        vec![message(kind::BYGONE, &bygone)],
-        500,
-    );
-    a.handle_disconnected(&id("c"), crate::wire::CloseCode::LEFT, true, at(510));
+    let bygone = bygone_frame(vec![dots(false, &a, &[(1, 1)])]);
+    hear(&mut a, "c", 3_000, vec![bygone], 500);
+    a.handle_disconnected(&id("c"), CloseCode::LEFT, true, at(510));
     assert_eq!((number(&a), number(&b)), (None, Some(7)));
+
     wire(&mut a, &mut b, &[]).run(510, 30_000);
     assert_eq!((number(&a), number(&b)), (Some(7), Some(7)));
 }
@@ -518,34 +456,25 @@ fn an_own_shared_record_falsely_reported_as_deleted_is_restored() {
 fn only_its_live_owner_can_report_a_register_as_bygone() {
     let (mut a, mut b) = pair();
     let state_type = StateType::per_node("routes");
-    let value = || Value::encode(&1).unwrap();
-    a.broadcast(&state_type, "x", value(), Options::default(), at(100))
-        .unwrap();
-    b.broadcast(&state_type, "x", value(), Options::default(), at(100))
-        .unwrap();
+    publish(&mut a, &state_type, "x", &1, 100);
+    publish(&mut b, &state_type, "x", &1, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
+
     let mut malicious = core("c");
     connect(&mut b, &mut malicious, at(400));
     drain(&mut b);
-    let both = Bygone {
-        dots: vec![dots(true, &a, &[(1, 1)]), dots(true, &b, &[(1, 1)])],
-    };
-    hear(&mut b, "c", 3_000, vec![message(kind::BYGONE, &both)], 500);
+    let both_registers = bygone_frame(vec![dots(true, &a, &[(1, 1)]), dots(true, &b, &[(1, 1)])]);
+    hear(&mut b, "c", 3_000, vec![both_registers], 500);
     b.handle_timeout(at(600));
     assert_eq!(b.states(&state_type).len(), 2, "both owners live");
-    assert_eq!(
-        (b.counters().bygone_refused, b.counters().records_bygone),
-        (2, 0)
-    );
-    let own = Bygone {
-        dots: vec![dots(true, &a, &[(1, 1)])],
-    };
-    hear(&mut b, "a", 3_002, vec![message(kind::BYGONE, &own)], 700);
+    assert_eq!(b.counters().bygone_refused, 2);
+    assert_eq!(b.counters().records_bygone, 0);
+
+    let by_owner = bygone_frame(vec![dots(true, &a, &[(1, 1)])]);
+    hear(&mut b, "a", 3_002, vec![by_owner], 700);
     b.handle_timeout(at(800));
-    assert_eq!(
-        (b.states(&state_type).len(), b.counters().records_bygone),
-        (1, 1)
-    );
+    assert_eq!(b.states(&state_type).len(), 1);
+    assert_eq!(b.counters().records_bygone, 1);
 }
 
 #[test]
@@ -553,53 +482,33 @@ fn a_purge_up_to_the_greatest_dot_terminates() {
     let (mut a, mut b) = pair();
     put(&mut a, 1, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
-    let bygone = Bygone {
-        dots: vec![dots(false, &a, &[(1, u64::MAX)])],
-    };
-    hear(
-        &mut b,
-        "a",
-        3_000,
-        vec![message(kind::BYGONE, &bygone)],
-        500,
-    );
-    (501..520).for_each(|ms| b.handle_timeout(at(ms)));
-    assert_eq!(
-        (number(&b), b.sync_state.is_purging(&routes())),
-        (None, false)
-    );
+
+    let bygone = bygone_frame(vec![dots(false, &a, &[(1, u64::MAX)])]);
+    hear(&mut b, "a", 3_000, vec![bygone], 500);
+    for ms in 501..520 {
+        b.handle_timeout(at(ms));
+    }
+
+    assert_eq!(number(&b), None);
+    assert!(!b.sync_state.is_purging(&routes()));
 }
 
 #[test]
 fn an_owner_learns_dots_of_its_earlier_epochs_from_peers() {
     let (mut a, mut b) = pair();
     let state_type = StateType::per_node("routes");
-    let value = Value::encode(&1).unwrap();
-    b.broadcast(&state_type, "x", value, Options::default(), at(100))
-        .unwrap();
+    publish(&mut b, &state_type, "x", &1, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
+
     let earlier = Dots {
         epoch: 5,
         ..dots(true, &b, &[(1, 9)])
     };
-    let bygone = Bygone {
-        dots: vec![dots(true, &b, &[(1, 1)])],
-    };
-    let covers = Covers {
-        vectors: vec![earlier],
-        floors: vec![9],
-    };
-    hear(
-        &mut b,
-        "a",
-        3_000,
-        vec![
-            message(kind::BYGONE, &bygone),
-            message(kind::COVERS, &covers),
-        ],
-        500,
-    );
+    let bygone = bygone_frame(vec![dots(true, &b, &[(1, 1)])]);
+    let covers = covers_frame(earlier, vec![9]);
+    hear(&mut b, "a", 3_000, vec![bygone, covers], 500);
     b.handle_timeout(at(600));
+
     assert_eq!(b.store.ranges(&state_type, &id("b"), 5).to_wire(), [(1, 9)]);
     assert_eq!(b.states(&state_type).len(), 1, "what it wrote is its own");
 }
@@ -609,51 +518,35 @@ fn bygone_dots_apply_only_when_the_peer_is_done() {
     let (mut a, mut b) = pair();
     put(&mut a, 1, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
-    let bygone = message(
-        kind::BYGONE,
-        &Bygone {
-            dots: vec![dots(false, &a, &[(1, 1)])],
-        },
-    );
+
+    let bygone = bygone_frame(vec![dots(false, &a, &[(1, 1)])]);
     let other_source = Dots {
         source: id("c"),
         ..dots(false, &a, &[(1, 9)])
     };
-    let covers = message(
-        kind::COVERS,
-        &Covers {
-            vectors: vec![other_source.clone()],
-            floors: vec![u64::MAX],
-        },
-    );
+    let epoch = other_source.epoch;
+    let covers = covers_frame(other_source, vec![u64::MAX]);
+    let dots_of_c = |b: &Protocol| b.store.ranges(&routes(), &id("c"), epoch).to_wire();
+
     let stream = StreamId(3_000);
-    let open = ExchangeOpen {
-        clock: 0,
-        members: 0,
-        types: Vec::new(),
-        disabled: Vec::new(),
-    };
+    let open = message(kind::OPEN, &empty_open());
     b.handle_stream(&id("a"), stream, StreamEvent::Opened, at(500));
-    for frame in [message(kind::OPEN, &open), bygone.clone(), covers.clone()] {
-        b.handle_stream(&id("a"), stream, StreamEvent::Frame(frame), at(500));
+    for frame in [open, bygone.clone(), covers.clone()] {
+        receive_frame(&mut b, "a", stream, frame, 500);
     }
     b.handle_stream(&id("a"), stream, StreamEvent::Lost, at(510));
     b.handle_timeout(at(600));
-    let known = |b: &Protocol| {
-        b.store
-            .ranges(&routes(), &id("c"), other_source.epoch)
-            .to_wire()
-    };
     assert_eq!(
-        (number(&b), known(&b)),
+        (number(&b), dots_of_c(&b)),
         (Some(1), Vec::new()),
         "cut before the end"
     );
+
     hear(&mut b, "a", 3_002, vec![bygone, covers], 700);
     b.handle_timeout(at(800));
-    assert_eq!((number(&b), known(&b)), (None, vec![(1, 9)]));
+    assert_eq!((number(&b), dots_of_c(&b)), (None, vec![(1, 9)]));
     assert_eq!(
-        b.store.floor(&routes(), &id("c"), other_source.epoch),
+        b.store.floor(&routes(), &id("c"), epoch),
         9,
         "no floor beyond what is known"
     );
@@ -661,25 +554,10 @@ fn bygone_dots_apply_only_when_the_peer_is_done() {
 
 #[test]
 fn bygone_dots_that_do_not_ascend_and_claims_without_floors_are_malformed() {
-    let bygone = |ranges: &[(u64, u64)]| {
-        let source = core("a");
-        message(
-            kind::BYGONE,
-            &Bygone {
-                dots: vec![dots(false, &source, ranges)],
-            },
-        )
-    };
-    let covers = |floors: Vec<u64>| {
-        let source = core("a");
-        message(
-            kind::COVERS,
-            &Covers {
-                vectors: vec![dots(false, &source, &[(1, 1)])],
-                floors,
-            },
-        )
-    };
+    let source = core("a");
+    let bygone = |ranges: &[(u64, u64)]| bygone_frame(vec![dots(false, &source, ranges)]);
+    let covers = |floors| covers_frame(dots(false, &source, &[(1, 1)]), floors);
+
     for frames in [
         vec![bygone(&[(1, 5)]), bygone(&[(5, 6)])],
         vec![bygone(&[(9, 9)]), bygone(&[(1, 2)])],
@@ -689,8 +567,10 @@ fn bygone_dots_that_do_not_ascend_and_claims_without_floors_are_malformed() {
         let (mut a, mut b) = pair();
         put(&mut a, 1, 100);
         wire(&mut a, &mut b, &[]).run(100, 400);
+
         hear(&mut b, "a", 3_000, frames, 500);
         b.handle_timeout(at(600));
+
         assert_eq!((b.counters().malformed, number(&b)), (1, Some(1)));
     }
 }
@@ -698,25 +578,15 @@ fn bygone_dots_that_do_not_ascend_and_claims_without_floors_are_malformed() {
 #[test]
 fn refused_records_stay_unknown_despite_coverage() {
     let (mut a, _b) = pair();
-    let stream = StreamId(2_000);
     let state_type = TypeName {
         name: "routes".into(),
         per_node: false,
     };
-    let record = |seq, version| WireRecord {
-        seq,
-        key: format!("k{seq}"),
-        version,
-        timestamp_ms: 0,
-        deleted: false,
-        ttl_ms: None,
-        value: Value::encode(&seq).unwrap().into_bytes(),
-        proof: bytes::Bytes::new(),
-    };
+    let too_far_ahead = lamport::bound(WALL_MS) + (1 << 40);
     let records = vec![
-        record(1, 7),
-        record(2, lamport::bound(WALL_MS) + (1 << 40)),
-        record(3, 8),
+        record_with_version(1, 7),
+        record_with_version(2, too_far_ahead),
+        record_with_version(3, 8),
     ];
     let batch = RecordBatch {
         state_type: state_type.clone(),
@@ -731,45 +601,27 @@ fn refused_records_stay_unknown_despite_coverage() {
         epoch: 5,
         ranges: vec![(1, 9)],
     };
-    let frames = [
-        message(
-            kind::OPEN,
-            &ExchangeOpen {
-                clock: 0,
-                members: 0,
-                types: Vec::new(),
-                disabled: Vec::new(),
-            },
-        ),
-        message(
-            kind::WANTS,
-            &Wants {
-                last: true,
-                ..Wants::default()
-            },
-        ),
-        message(kind::RECORDS, &batch),
-        message(
-            kind::COVERS,
-            &Covers {
-                vectors: vec![dots],
-                floors: vec![0],
-            },
-        ),
-        message(kind::DONE, &()),
-    ];
-    a.handle_stream(&id("b"), stream, StreamEvent::Opened, at(100));
-    for frame in frames {
-        a.handle_stream(&id("b"), stream, StreamEvent::Frame(frame), at(100));
+
+    let frames = vec![message(kind::RECORDS, &batch), covers_frame(dots, vec![0])];
+    hear(&mut a, "b", 2_000, frames, 100);
+
+    let known_dots = a.store.ranges(&routes(), &id("c"), 5);
+    assert_eq!(known_dots.to_wire(), [(1, 1), (3, 9)]);
+    assert_eq!(a.counters().records_refused, 1);
+    assert_eq!(a.counters().malformed, 0);
+}
+
+fn record_with_version(seq: u64, version: u64) -> WireRecord<String> {
+    WireRecord {
+        seq,
+        key: format!("k{seq}"),
+        version,
+        timestamp_ms: 0,
+        deleted: false,
+        ttl_ms: None,
+        value: Value::encode(&seq).unwrap().into_bytes(),
+        proof: Bytes::new(),
     }
-    assert_eq!(
-        a.store.ranges(&routes(), &id("c"), 5).to_wire(),
-        [(1, 1), (3, 9)]
-    );
-    assert_eq!(
-        (a.counters().records_refused, a.counters().malformed),
-        (1, 0)
-    );
 }
 
 mod slow {
@@ -781,78 +633,61 @@ mod slow {
         let ranges: Vec<_> = (1..=32_768).map(|gap| (gap * 2, gap * 2)).collect();
         for source in 0..40 {
             // Enough ranges to exceed the peer's limit, so the list is truncated.
-            let told = Dots {
-                source: id(&format!("s{source:02}")),
-                ..dots(false, &a, &ranges)
-            };
-            let vector = [(
-                (told.source, told.epoch),
-                Ranges::from_wire(&ranges).unwrap(),
-            )];
+            let key = (id(&format!("s{source:02}")), a.local_node().epoch);
+            let vector = [(key, Ranges::from_wire(&ranges).unwrap())];
             b.store.cover(&routes(), &vector.into(), at(60));
         }
+
         put(&mut a, 7, 100);
-        b.broadcast(
-            &routes(),
-            "y",
-            Value::encode(&8).unwrap(),
-            Options::default(),
-            at(100),
-        )
-        .unwrap();
+        publish(&mut b, &routes(), "y", &8, 100);
         wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(100, 30_000);
+
         assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
-        assert_eq!(
-            (number(&b), a.get(&routes(), "y").is_some()),
-            (Some(7), true)
-        );
+        assert_eq!(number(&b), Some(7));
+        assert!(a.get(&routes(), "y").is_some());
         assert_eq!(b.store.vector(&routes()), a.store.vector(&routes()));
     }
 
     #[test]
     fn a_long_removed_register_stays_removed_when_its_owner_restarts_with_a_stale_peer() {
         let state_type = StateType::per_node("routes");
-        let set = |config: &mut crate::proto::ProtocolConfig| {
-            config.tombstone_ttl = Duration::from_secs(5);
-        };
-        let (mut a, mut b, mut c) = (
-            core_with("a", set),
-            core_with("b", set),
-            core_with("c", set),
-        );
+        let [mut a, mut b, mut c] = ["a", "b", "c"].map(|name| core_with(name, shorten_tombstones));
+
         connect(&mut a, &mut c, at(0));
-        a.broadcast(
-            &state_type,
-            "x",
-            Value::encode(&1).unwrap(),
-            Options::default(),
-            at(10),
-        )
-        .unwrap();
+        publish(&mut a, &state_type, "x", &1, 10);
         wire(&mut a, &mut c, &[]).run(10, 500);
         assert_eq!(c.states(&state_type).len(), 1);
-        // From here on the third is away.
+
+        // From here on `c` is cut off.
         connect(&mut a, &mut b, at(500));
         wire(&mut a, &mut b, &[]).run(500, 1_000);
         assert_eq!(b.states(&state_type).len(), 1);
+
         a.remove(&state_type, "x", at(1_000)).unwrap();
         wire(&mut a, &mut b, &[]).run(1_000, 20_000);
         assert_eq!(b.states(&state_type).len(), 0);
-        let later = |config: &mut crate::proto::ProtocolConfig| {
-            set(config);
+
+        // The owner restarts, and meets the stale peer first.
+        let mut a = core_with("a", |config| {
+            shorten_tombstones(config);
             config.epoch += 20_000;
-        };
-        let mut a = core_with("a", later);
+        });
         connect(&mut a, &mut c, at(20_000));
         wire(&mut a, &mut c, &[]).run(20_000, 21_000);
         assert_eq!(a.states(&state_type).len(), 1, "nobody there knows better");
+
         connect(&mut a, &mut b, at(21_000));
         wire(&mut a, &mut b, &[]).run(21_000, 60_000);
         assert_eq!(
             (a.states(&state_type).len(), b.states(&state_type).len()),
             (0, 0)
         );
+
         wire(&mut a, &mut c, &[]).run(60_000, 120_000);
         assert_eq!(c.states(&state_type).len(), 0);
+    }
+
+    fn shorten_tombstones(config: &mut ProtocolConfig) {
+        config.tombstone_ttl = Duration::from_secs(5);
     }
 }

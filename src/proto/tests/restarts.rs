@@ -1,4 +1,4 @@
-//! Restarts: the initial sync, calls from former peers, and confirmations meanwhile.
+//! Restarts: the initial sync, dials from former peers, and confirmations in the meantime.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::{
 };
 
 use super::{
-    membership::run,
+    member_fixtures::{a_knowing_b, run},
     repair::{number, put},
 };
 
@@ -25,12 +25,9 @@ fn looking(name: &str, seeds: u64) -> Protocol {
 
 /// The time at which the core reports being synced, within a minute.
 fn synced_at(core: &mut Protocol, from: u64) -> Option<u64> {
-    (from..from + 60_000).step_by(50).find(|ms| {
-        let outputs = run(core, *ms);
-        outputs
-            .iter()
-            .any(|output| matches!(output, Output::Synced { .. }))
-    })
+    let is_synced = |output: &Output| matches!(output, Output::Synced { .. });
+    let mut times = (from..from + 60_000).step_by(50);
+    times.find(|ms| run(core, *ms).iter().any(is_synced))
 }
 
 #[test]
@@ -39,8 +36,10 @@ fn a_node_is_the_first_only_if_nobody_comes_and_no_seed_could_lead_to_anybody() 
         synced_at(&mut core("a"), 0).is_none(),
         "nobody looks for others"
     );
+
     let first = synced_at(&mut looking("a", 0), 0).unwrap();
     assert!((3_000..3_500).contains(&first), "{first}");
+
     for (answer, is_first) in [
         (Answer::NobodyElse, true),
         (Answer::Silence, false),
@@ -51,6 +50,7 @@ fn a_node_is_the_first_only_if_nobody_comes_and_no_seed_could_lead_to_anybody() 
         a.seed_answered(0, answer.clone(), at(10));
         assert_eq!(synced_at(&mut a, 10).is_some(), is_first, "{answer:?}");
     }
+
     let mut a = looking("a", 1);
     assert!(synced_at(&mut a, 0).is_none(), "it is still asked");
     a.drop_seed(0);
@@ -64,12 +64,16 @@ fn a_node_is_the_first_only_if_nobody_comes_and_no_seed_could_lead_to_anybody() 
 fn a_peer_that_is_not_in_sync_puts_nobody_in_sync() {
     let (mut a, mut b) = (looking("a", 0), looking("b", 0));
     connect(&mut a, &mut b, at(0));
+
     let mut link = wire(&mut a, &mut b, &[]);
     link.run(0, 2_500);
-    assert!(!a.sync_state.is_synced() && !b.sync_state.is_synced());
+    assert!(!a.sync_state.is_synced());
+    assert!(!b.sync_state.is_synced());
+
     // No other peer has appeared, so the two found the cluster.
     wire(&mut a, &mut b, &[]).run(2_500, 4_000);
-    assert!(a.sync_state.is_synced() && b.sync_state.is_synced());
+    assert!(a.sync_state.is_synced());
+    assert!(b.sync_state.is_synced());
 }
 
 #[test]
@@ -77,8 +81,10 @@ fn a_peer_in_sync_puts_a_newcomer_in_sync_at_once() {
     let (mut a, mut b) = (looking("a", 1), looking("b", 1));
     a.sync_state.set_synced();
     put(&mut a, 7, 0);
+
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 20);
+
     assert!(b.sync_state.is_synced());
     assert!(
         !a.cx.members.get(&id("b")).unwrap().unsynced,
@@ -92,45 +98,47 @@ fn a_half_synced_node_waits_for_its_lost_peer() {
         let (mut a, mut b) = (core("a"), looking("b", 0));
         a.sync_state.set_synced();
         connect(&mut a, &mut b, at(0)); // and nothing more arrives
+
         b.handle_disconnected(&id("a"), code, by_peer, at(1));
         run(&mut b, 2);
+
         assert!(synced_at(&mut b, 0).is_none(), "{code:?}");
     }
 }
 
 #[test]
 fn a_node_that_knows_no_members_yet_confirms_nothing() {
-    let routes = StateType::from("routes");
-    let confirmed = |core: &mut Protocol, from: u64| {
-        put(core, 1, from);
-        core.confirm(&routes, "x", Duration::from_secs(1), from, at(from));
-        let spread = |output: Output| match output {
-            Output::Confirmed { holders, .. } => Some(Spread::from(holders)),
-            _ => None,
-        };
-        run(core, from + 1_000)
-            .into_iter()
-            .find_map(spread)
-            .unwrap()
+    let mut a = looking("a", 0);
+
+    let unconfirmed = Spread {
+        missing: [id("a")].into(),
+        ..Spread::default()
     };
-    let (mut a, me) = (looking("a", 0), [id("a")]);
-    let spread = confirmed(&mut a, 0);
     assert_eq!(
-        spread,
-        Spread {
-            missing: me.clone().into(),
-            ..Spread::default()
-        },
+        write_and_confirm(&mut a, 0),
+        unconfirmed,
         "it may not be alone"
     );
+
     synced_at(&mut a, 1_000).unwrap();
-    assert_eq!(
-        confirmed(&mut a, 10_000),
-        Spread {
-            reached: me.into(),
-            ..Spread::default()
-        }
-    );
+    let confirmed = Spread {
+        reached: [id("a")].into(),
+        ..Spread::default()
+    };
+    assert_eq!(write_and_confirm(&mut a, 10_000), confirmed);
+}
+
+fn write_and_confirm(core: &mut Protocol, ms: u64) -> Spread {
+    put(core, 1, ms);
+    let routes = StateType::from("routes");
+    core.confirm(&routes, "x", Duration::from_secs(1), ms, at(ms));
+
+    let outputs = run(core, ms + 1_000);
+    let holders = outputs.into_iter().find_map(|output| match output {
+        Output::Confirmed { holders, .. } => Some(holders),
+        _ => None,
+    });
+    Spread::from(holders.unwrap())
 }
 
 #[test]
@@ -139,10 +147,12 @@ fn the_last_synced_node_leaves_once_a_newcomer_has_the_state() {
     a.sync_state.set_synced();
     put(&mut a, 7, 0);
     connect(&mut a, &mut b, at(0));
+
     let mut link = wire(&mut a, &mut b, &[]);
-    link.pass(1, 0); // it has asked
+    link.pass(1, 0); // `b` has requested the state
     link.cores[0].leave(at(0));
     link.run(0, 1_000);
+
     assert!(
         b.sync_state.is_synced() && a.has_left(),
         "it waits no longer than that takes"
@@ -150,14 +160,24 @@ fn the_last_synced_node_leaves_once_a_newcomer_has_the_state() {
     assert_eq!(number(&b), Some(7));
 }
 
-/// When a member is called between two moments.
+/// The times within a span at which an absent member is dialled.
 fn calls(core: &mut Protocol, member: &str, from: u64, to: u64) -> Vec<u64> {
-    let is_call =
-        |output: &Output| matches!(output, Output::DialMissing { to, .. } if to.as_str() == member);
-    (from..to)
-        .step_by(10)
-        .filter(|ms| run(core, *ms).iter().any(is_call))
+    let times = (from..to).step_by(10);
+    times
+        .filter(|ms| dials_absent(&run(core, *ms), member))
         .collect()
+}
+
+fn dials_absent(outputs: &[Output], member: &str) -> bool {
+    outputs.iter().any(|output| match output {
+        Output::DialMissing { to, .. } => to.as_str() == member,
+        _ => false,
+    })
+}
+
+/// The intervals between consecutive times.
+fn gaps(times: &[u64]) -> impl Iterator<Item = u64> {
+    times.windows(2).map(|pair| pair[1] - pair[0])
 }
 
 #[test]
@@ -165,42 +185,45 @@ fn a_member_that_left_is_called_at_once_and_every_second_until_it_is_forgotten()
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     run(&mut a, 1);
+
     a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(10));
-    let calls = calls(&mut a, "b", 10, 120_000);
-    assert!(
-        calls[0] <= 100 && calls.windows(2).all(|pair| pair[1] - pair[0] <= 1_060),
-        "{calls:?}"
-    );
-    assert!((118..=122).contains(&calls.len()), "{calls:?}");
+    let times = calls(&mut a, "b", 10, 120_000);
+
+    assert!(times[0] <= 100, "{times:?}");
+    assert!(gaps(&times).all(|gap| gap <= 1_060), "{times:?}");
+    assert!((118..=122).contains(&times.len()), "{times:?}");
+
     a.forget(&id("b"), at(120_000)).unwrap();
-    assert_eq!(self::calls(&mut a, "b", 120_000, 125_000), [0; 0]);
+    assert_eq!(calls(&mut a, "b", 120_000, 125_000), [0; 0]);
 }
 
 #[test]
 fn a_member_is_called_no_more_once_it_is_back_or_another_serves_there() {
-    let gone = || {
-        let (mut a, mut b) = (core("a"), core("b"));
-        connect(&mut a, &mut b, at(0));
-        a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(10));
-        assert_eq!(calls(&mut a, "b", 10, 900).len(), 1);
-        a
-    };
-    let mut a = gone();
-    connect(
-        &mut a,
-        &mut core_with("b", |config| config.epoch += 900),
-        at(900),
-    );
+    let mut a = after_b_left();
+    let mut restarted = core_with("b", |config| config.epoch += 900);
+    connect(&mut a, &mut restarted, at(900));
     assert_eq!(calls(&mut a, "b", 900, 1_500), [0; 0], "it is back");
-    let mut a = gone();
+
+    let mut a = after_b_left();
     a.handle_dial_failed(&id("b"), Some(CloseCode::IDENTITY_MISMATCH), at(900));
     assert_eq!(calls(&mut a, "b", 900, 1_500), [0; 0], "another answers");
-    let mut a = gone();
+
+    let mut a = after_b_left();
     a.handle_dial_failed(&id("b"), Some(CloseCode::LEFT), at(900));
     assert!(
         !calls(&mut a, "b", 900, 1_500).is_empty(),
         "it is only on its way out"
     );
+}
+
+/// A node that has dialled `b` once since `b` left.
+fn after_b_left() -> Protocol {
+    let (mut a, mut b) = (core("a"), core("b"));
+    connect(&mut a, &mut b, at(0));
+
+    a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(10));
+    assert_eq!(calls(&mut a, "b", 10, 900).len(), 1);
+    a
 }
 
 #[test]
@@ -209,21 +232,21 @@ fn of_many_members_few_call_one_that_is_gone() {
     for number in 0..40 {
         connect(&mut a, &mut core(&format!("n{number}")), at(0));
     }
+
     a.handle_disconnected(&id("n7"), CloseCode::LEFT, true, at(10));
-    // Each of 40 calls every ten seconds: four a second in all.
+
+    // Each of 40 members dials every ten seconds: four dials a second in total.
     let times = calls(&mut a, "n7", 10, 60_000);
     assert!((5..=7).contains(&times.len()), "{times:?}");
 }
 
-/// The times at which a seed is contacted, if it always gives this answer at once.
+/// The times at which a seed is contacted, if it always gives this answer immediately.
 fn asked(answer: &Answer, seconds: u64) -> Vec<u64> {
     let mut a = looking("a", 1);
     let mut times = Vec::new();
+
     for ms in (0..seconds * 1_000).step_by(10) {
-        if run(&mut a, ms)
-            .iter()
-            .any(|output| matches!(output, Output::AskSeed { .. }))
-        {
+        if contacts_seed(&run(&mut a, ms)) {
             times.push(ms);
             a.seed_answered(0, answer.clone(), at(ms));
         }
@@ -231,15 +254,20 @@ fn asked(answer: &Answer, seconds: u64) -> Vec<u64> {
     times
 }
 
+fn contacts_seed(outputs: &[Output]) -> bool {
+    outputs
+        .iter()
+        .any(|output| matches!(output, Output::AskSeed { .. }))
+}
+
 #[test]
 fn a_seed_that_is_silent_is_asked_every_second_and_one_that_refuses_ever_less() {
     let silent = asked(&Answer::Silence, 60);
     assert!(
-        silent
-            .windows(2)
-            .all(|pair| (1_000..=1_270).contains(&(pair[1] - pair[0]))),
+        gaps(&silent).all(|gap| (1_000..=1_270).contains(&gap)),
         "{silent:?}"
     );
+
     let refused = asked(&Answer::Refused, 120);
     assert!((6..=8).contains(&refused.len()), "{refused:?}");
 }
@@ -249,14 +277,10 @@ fn a_seed_is_asked_at_once_when_the_member_it_led_to_is_gone() {
     let (mut a, mut b) = (looking("a", 1), core("b"));
     connect(&mut a, &mut b, at(0));
     a.seed_answered(0, Answer::Member(id("b")), at(1));
-    let asks = |outputs: &[Output]| {
-        outputs
-            .iter()
-            .any(|output| matches!(output, Output::AskSeed { .. }))
-    };
     run(&mut a, 2);
+
     a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(500));
-    assert!(asks(&run(&mut a, 600)));
+    assert!(contacts_seed(&run(&mut a, 600)));
 }
 
 #[test]
@@ -265,12 +289,11 @@ fn a_seeds_member_is_pinged_often_enough_to_find_a_restart_at_once() {
     connect(&mut a, &mut b, at(0));
     a.seed_answered(0, Answer::Member(id("b")), at(1));
     run(&mut a, 1);
-    let to_b = |ms: &u64| !sent(&run(&mut a, *ms)).is_empty();
-    let ping_times: Vec<_> = (10..1_000).step_by(10).filter(to_b).collect();
-    assert!(
-        ping_times.windows(2).all(|two| two[1] - two[0] <= 500),
-        "{ping_times:?}"
-    );
+
+    let has_sent = |ms: &u64| !sent(&run(&mut a, *ms)).is_empty();
+    let ping_times: Vec<_> = (10..1_000).step_by(10).filter(has_sent).collect();
+
+    assert!(gaps(&ping_times).all(|gap| gap <= 500), "{ping_times:?}");
 }
 
 #[test]
@@ -288,25 +311,23 @@ fn a_sole_survivor_calls_members_that_it_cannot_suspect_yet() {
     for other in ["b", "c"] {
         connect(&mut a, &mut core(other), at(0));
     }
+
     a.as_of(at(1)).probe_now(&id("b"));
     let times = calls(&mut a, "b", 10, 10_000);
-    assert!(
-        a.alive().contains(&id("b")) && times.len() >= 9,
-        "{times:?}"
-    );
+
+    assert!(a.alive().contains(&id("b")), "{times:?}");
+    assert!(times.len() >= 9, "{times:?}");
 }
 
 #[test]
 fn a_node_that_leaves_before_its_first_dials_connects_to_say_so() {
-    let mut a = super::membership::a_knowing_b(0);
+    let mut a = a_knowing_b(0);
     a.handle_disconnected(&id("c"), CloseCode::LEFT, true, at(1));
     drain(&mut a);
+
     a.leave(at(2));
-    let outputs = drain(&mut a);
-    assert!(
-        outputs
-            .iter()
-            .any(|output| matches!(output, Output::Dial { to, .. } if *to == id("b")))
-    );
+
+    let dials_b = |output: &Output| matches!(output, Output::Dial { to, .. } if *to == id("b"));
+    assert!(drain(&mut a).iter().any(dials_b));
     assert!(!a.has_left());
 }

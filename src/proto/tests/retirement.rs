@@ -7,7 +7,11 @@ use proptest::prelude::*;
 use crate::{
     Options, StateType, Value,
     dev::cases,
-    proto::{Signed, store::Vector, testing::lockstep::Lockstep},
+    proto::{
+        Signed,
+        store::Vector,
+        testing::{lockstep::Lockstep, support::core_with},
+    },
     wire::message::{Absence, Dots, SpentDates},
 };
 
@@ -37,15 +41,16 @@ impl Lockstep {
         }
     }
 
-    /// Has two groups lose sight of each other.
+    /// Partitions two groups: each node takes those of the other group for gone.
     fn part(&mut self, first_group: &[usize], second_group: &[usize]) {
         let now = self.now();
-        for (a, b) in first_group
-            .iter()
-            .flat_map(|a| second_group.iter().flat_map(move |b| [(*a, *b), (*b, *a)]))
-        {
-            let gone = self.cores[b].me.clone();
-            self.cores[a].as_of(now).note_left(&gone, "out of reach");
+        for &first in first_group {
+            for &second in second_group {
+                for (node, peer) in [(first, second), (second, first)] {
+                    let peer = self.cores[peer].me.clone();
+                    self.cores[node].as_of(now).note_left(&peer, "out of reach");
+                }
+            }
         }
     }
 
@@ -54,8 +59,10 @@ impl Lockstep {
         let nodes = self.cores.len();
         for _ in 0..2 {
             self.pass(Duration::from_secs(60));
-            for (one, other) in (0..nodes).flat_map(|one| (0..one).map(move |other| (one, other))) {
-                self.exchange(one, other);
+            for node in 0..nodes {
+                for peer in 0..node {
+                    self.exchange(node, peer);
+                }
             }
         }
     }
@@ -86,16 +93,14 @@ impl Lockstep {
     fn assert_keys(&self, state_type: &StateType, keys: &[&str]) {
         for (node, core) in self.cores.iter().enumerate() {
             core.store.check();
-            assert_eq!(
-                self.values(node, state_type).keys().collect::<Vec<_>>(),
-                keys,
-                "{state_type} at node {node}"
-            );
-            assert_eq!(
-                core.store.digest(state_type),
-                self.cores[0].store.digest(state_type),
-                "{state_type} at node {node}"
-            );
+
+            let values = self.values(node, state_type);
+            let visible: Vec<_> = values.keys().collect();
+            assert_eq!(visible, keys, "{state_type} at node {node}");
+
+            let digest = core.store.digest(state_type);
+            let first_digest = self.cores[0].store.digest(state_type);
+            assert_eq!(digest, first_digest, "{state_type} at node {node}");
         }
     }
 }
@@ -113,31 +118,34 @@ fn a_sentinel_has_a_floor_only_if_a_tombstone_was_collected() {
             cluster.write(1, &routes(), "deleted", Some(1));
             cluster.write(1, &routes(), "deleted", None);
         }
+
         cluster.live(3, &[&[0, 1]]);
+
         assert_eq!(cluster.entries(0), 2, "the current epoch, and the sentinel");
-        assert_eq!(
-            cluster.cores[0]
-                .store
-                .is_below_floor(&routes(), &Vector::default()),
-            has_deleted
-        );
+        let store = &cluster.cores[0].store;
+        let has_floor = store.is_below_floor(&routes(), &Vector::default());
+        assert_eq!(has_floor, has_deleted);
     }
 }
 
 #[test]
 fn a_node_that_cannot_reach_the_owner_of_a_deleted_register_does_not_spread_it() {
-    let (mut cluster, state_type) = (cluster(3), StateType::per_node("weights"));
+    let mut cluster = cluster(3);
+    let state_type = StateType::per_node("weights");
     cluster.write(1, &state_type, "deleted", Some(1));
     cluster.agree(&[0, 1, 2]);
     cluster.rejoin(1, 0);
     cluster.write(1, &state_type, "deleted", None);
+
     cluster.part(&[0], &[2]);
     cluster.live(2, &[&[0, 1]]);
+
     cluster.restart_from_file(2);
     for _ in 0..3 {
         cluster.pass(Duration::from_secs(60));
         cluster.exchange(2, 0);
     }
+
     cluster.reunite();
     cluster.assert_keys(&state_type, &[]);
 }
@@ -148,6 +156,7 @@ fn a_record_that_an_absent_node_may_have_deleted_is_not_adopted() {
     cluster.rejoin(1, 0);
     cluster.write(1, &routes(), "deleted", Some(0));
     cluster.agree(&[0, 1, 2]);
+
     cluster.part(&[0, 1], &[2]);
     cluster.write(2, &routes(), "deleted", None);
     let keys = ["a", "b", "c", "d", "e", "f", "g"];
@@ -156,6 +165,7 @@ fn a_record_that_an_absent_node_may_have_deleted_is_not_adopted() {
         cluster.rejoin(1, 0);
         cluster.write(1, &routes(), key, Some(1));
     }
+
     cluster.reunite();
     cluster.assert_keys(&routes(), &keys);
 }
@@ -164,22 +174,25 @@ fn a_record_that_an_absent_node_may_have_deleted_is_not_adopted() {
 fn observations_go_with_a_forgotten_node_unless_they_have_time_left_and_return_with_it() {
     let mut cluster = cluster(2);
     cluster.write(1, &StateType::HEALTH, "web-1", Some(1));
-    let (now, open) = (
-        cluster.now(),
-        Options {
-            ttl: Some(DAY * 4),
-            ..Options::default()
-        },
-    );
-    cluster.cores[1]
-        .broadcast(&StateType::CIRCUIT_BREAKER, "web-1", Value::NIL, open, now)
+    let now = cluster.now();
+    let options = Options {
+        ttl: Some(DAY * 4),
+        ..Options::default()
+    };
+    let circuits = StateType::CIRCUIT_BREAKER;
+    let owner = &mut cluster.cores[1];
+    owner
+        .broadcast(&circuits, "web-1", Value::NIL, options, now)
         .unwrap();
     cluster.agree(&[0, 1]);
+
     cluster.part(&[0], &[1]);
     cluster.live(3, &[&[0], &[1]]);
     assert_eq!(cluster.cores[0].store.types(), [StateType::CIRCUIT_BREAKER]);
+
     cluster.live(2, &[&[0], &[1]]);
     assert_eq!(cluster.cores[0].store.types(), []);
+
     cluster.reunite();
     cluster.assert_keys(&StateType::HEALTH, &["web-1"]);
 }
@@ -187,17 +200,20 @@ fn observations_go_with_a_forgotten_node_unless_they_have_time_left_and_return_w
 #[test]
 fn nothing_is_retired_while_a_member_speaks_only_wire_version_1() {
     let mut cluster = cluster(3);
-    cluster.cores[2] = crate::proto::testing::support::core_with("n2", |config| {
+    cluster.cores[2] = core_with("n2", |config| {
         config.versions = (1, 1);
         config.epoch += 1;
     });
+
     for run in 0..5 {
         cluster.rejoin(1, 0);
         cluster.write(1, &routes(), "k", Some(run));
         cluster.reunite();
     }
+
     cluster.live(3, &[&[0, 1]]);
     assert_eq!(cluster.entries(0), 5);
+
     cluster.rejoin(2, 0);
     cluster.live(3, &[&[0, 1, 2]]);
     assert_eq!(cluster.entries(0), 2);
@@ -214,7 +230,8 @@ enum Step {
     Days(u32),
     /// Cuts the cluster in two, or heals it.
     CutOrHeal,
-    /// A liar sends this wall time as its own, as the absence, and as the date of every entry.
+    /// A malicious peer sends this wall time as its own, as the absence, and as the date of every
+    /// entry.
     Lie(u64),
 }
 
@@ -232,34 +249,28 @@ fn steps() -> impl Strategy<Value = Vec<(usize, Step)>> {
 }
 
 fn lie(cluster: &mut Lockstep, node: usize, state_type: &StateType, wall_ms: u64) {
-    let (now, core) = (cluster.now(), &mut cluster.cores[node]);
-    let dots = |(source, epoch)| Dots {
-        state_type: state_type.into(),
-        source,
-        epoch,
-        ranges: Vec::new(),
+    let now = cluster.now();
+    let core = &mut cluster.cores[node];
+
+    let absence = Absence {
+        wall_ms,
+        now_ms: wall_ms,
     };
-    let vectors: Vec<_> = core
-        .store
-        .vector(state_type)
-        .into_keys()
-        .map(dots)
-        .collect();
-    core.retirement.on_absence(
-        &mut core.store,
-        Absence {
-            wall_ms,
-            now_ms: wall_ms,
-        },
-        now,
-    );
-    core.store.take_spent(
-        &vectors,
-        &SpentDates {
-            wall_ms: vec![Some(wall_ms); vectors.len()],
-        },
-        now,
-    );
+    let mut vectors = Vec::new();
+    for (source, epoch) in core.store.vector(state_type).into_keys() {
+        vectors.push(Dots {
+            state_type: state_type.into(),
+            source,
+            epoch,
+            ranges: Vec::new(),
+        });
+    }
+    let dates = SpentDates {
+        wall_ms: vec![Some(wall_ms); vectors.len()],
+    };
+
+    core.retirement.on_absence(&mut core.store, absence, now);
+    core.store.take_spent(&vectors, &dates, now);
 }
 
 /// Each key is written once, so the model is the set of keys that nobody has removed.
@@ -269,8 +280,10 @@ fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
     } else {
         routes()
     };
-    let (mut cluster, mut model) = (cluster(4), BTreeMap::new());
+    let mut cluster = cluster(4);
+    let mut model = BTreeMap::new();
     let mut groups: &[&[usize]] = &[&[0, 1, 2, 3]];
+
     for (number, (node, step)) in (0..).zip(steps) {
         match step {
             Step::Write => {
@@ -278,10 +291,11 @@ fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
                 model.insert(number.to_string(), node);
             }
             Step::Remove(rank) => {
-                let own = model
-                    .iter()
-                    .filter(|(key, _)| cluster.cores[node].get(&state_type, key).is_some());
-                if let Some(key) = own.map(|(key, _)| key.clone()).cycle().nth(rank) {
+                let core = &cluster.cores[node];
+                let visible = model
+                    .keys()
+                    .filter(|key| core.get(&state_type, key).is_some());
+                if let Some(key) = visible.cycle().nth(rank).cloned() {
                     cluster.write(node, &state_type, &key, None);
                     model.remove(&key);
                 }
@@ -302,16 +316,16 @@ fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
             }
             Step::Lie(wall_ms) => lie(&mut cluster, node, &state_type, wall_ms),
         }
+
         for group in groups {
             cluster.agree(group);
         }
     }
+
     cluster.reunite();
     cluster.live(2, &[&[0, 1, 2, 3]]);
-    cluster.assert_keys(
-        &state_type,
-        &model.keys().map(String::as_str).collect::<Vec<_>>(),
-    );
+    let keys: Vec<_> = model.keys().map(String::as_str).collect();
+    cluster.assert_keys(&state_type, &keys);
 }
 
 mod slow {
@@ -329,17 +343,16 @@ mod slow {
                     cluster.restart(node);
                 }
                 cluster.exchange(node, 1 - node);
+
                 for state_type in [routes(), StateType::HEALTH, StateType::CONNTRACK] {
                     cluster.write(node, &state_type, "k", Some(run));
                 }
                 cluster.agree(&[0, 1]);
                 cluster.pass(DAY / 4);
             }
-            assert!(
-                cluster.entries(0) <= 3 * 8,
-                "{} of 180 are left",
-                cluster.entries(0)
-            );
+            let entries = cluster.entries(0);
+            assert!(entries <= 3 * 8, "{entries} of 180 are left");
+
             cluster.live(2, &[&[0, 1]]);
             assert_eq!(
                 cluster.entries(0),
@@ -362,6 +375,7 @@ mod slow {
                 written.extend(cluster.cores[1].get(&routes(), &run.to_string()));
                 cluster.agree(&[0, 1]);
             }
+
             cluster.live(2, &[&[0, 1]]);
             assert!(cluster.entries(0) <= 6, "{}", cluster.entries(0));
             assert_eq!(cluster.cores[0].states(&routes()), written);
@@ -372,6 +386,7 @@ mod slow {
     fn types_without_records_make_room_and_can_be_used_again() {
         let mut cluster = cluster(2);
         let numbered_type = |number: u32| StateType::shared(format!("routes {number:03}"));
+
         for number in 0..400 {
             cluster.write(0, &numbered_type(number), "k", Some(1));
             cluster.write(0, &numbered_type(number), "k", None);
@@ -380,10 +395,12 @@ mod slow {
                 cluster.live(1, &[&[0, 1]]);
             }
         }
+
         assert!(!cluster.cores[0].store.has_type(&numbered_type(0)));
         cluster.write(0, &numbered_type(0), "again", Some(1));
         cluster.live(1, &[&[0, 1]]);
         cluster.assert_keys(&numbered_type(0), &["again"]);
+
         assert_eq!(
             cluster.cores[0].fingerprint(),
             cluster.cores[1].fingerprint()
@@ -393,8 +410,12 @@ mod slow {
 
     #[test]
     fn no_write_is_lost_and_no_deletion_undone_by_restarts_partitions_and_false_dates() {
-        let config = ProptestConfig::with_cases(if cases::all() { 200 } else { 2 });
-        proptest!(config, |(per_node: bool, steps in steps())| follows_the_model(per_node, steps));
+        let case_count = if cases::all() { 200 } else { 2 };
+        let config = ProptestConfig::with_cases(case_count);
+
+        proptest!(config, |(per_node: bool, steps in steps())| {
+            follows_the_model(per_node, steps);
+        });
     }
 
     #[test]
@@ -409,6 +430,7 @@ mod slow {
                 cluster.write(1, &state_type, "deleted", Some(1));
                 cluster.write(1, &state_type, "kept", Some(1));
                 cluster.agree(&[0, 1, 2]);
+
                 cluster.part(&[0, 1], &[2]);
                 cluster.write(2, &state_type, "unsent", Some(1));
                 for key in ["deleted", "alone in its epoch", "x", "y", "z"] {
@@ -418,6 +440,7 @@ mod slow {
                     cluster.write(1, &state_type, key, None);
                     cluster.agree(&[0, 1]);
                 }
+
                 cluster.rejoin(1, 0);
                 cluster.live(3, &[&[0, 1]]);
                 assert_eq!(
@@ -425,6 +448,7 @@ mod slow {
                     3,
                     "the two that the absent node knows, and a sentinel"
                 );
+
                 if has_restarted {
                     cluster.restart_from_file(2);
                 }

@@ -9,7 +9,7 @@ use crate::{
         testing::support::*,
     },
     wire::{
-        codec, limits,
+        limits,
         message::{ListHead, ListHeads, ListPiece, NeedList, TheList, kind},
     },
 };
@@ -23,50 +23,42 @@ fn list(number: u8) -> List {
     }
 }
 
+/// An advertisement of lists, each with its issuer and age.
 fn heads(ages: &[(u64, u8)]) -> Bytes {
-    let head = |(issuer, age): &(u64, u8)| ListHead {
-        issuer: *issuer,
-        age: vec![*age].into(),
-    };
-    message(
-        kind::LISTS,
-        &ListHeads {
-            heads: ages.iter().map(head).collect(),
-        },
-    )
+    let heads = ages
+        .iter()
+        .map(|&(issuer, age)| ListHead {
+            issuer,
+            age: vec![age].into(),
+        })
+        .collect();
+    message(kind::LISTS, &ListHeads { heads })
 }
 
+/// A message with the whole of `list(number)`.
 fn brought(number: u8) -> Bytes {
-    message(
-        kind::LIST,
-        &TheList {
-            issuer: 1,
-            list: vec![number; 100].into(),
-        },
-    )
+    let list = vec![number; 100].into();
+    message(kind::LIST, &TheList { issuer: 1, list })
 }
 
 /// The receivers of parts of a kind.
 fn told(outputs: &[Output], part_kind: u8) -> Vec<String> {
-    let is = |bytes: &Bytes| {
-        codec::parts(bytes)
-            .unwrap()
-            .iter()
-            .any(|(kind, _)| *kind == part_kind)
-    };
     sent(outputs)
         .iter()
-        .filter(|(_, bytes)| is(bytes))
+        .filter(|(_, bytes)| part_kinds(bytes).contains(&part_kind))
         .map(|(to, _)| to.to_string())
         .collect()
 }
 
+/// The lists that the core has passed to its host for validation.
 fn handed(outputs: &[Output]) -> Vec<List> {
-    let list = |output: &Output| match output {
-        Output::List { list, .. } => Some(list.clone()),
-        _ => None,
-    };
-    outputs.iter().filter_map(list).collect()
+    outputs
+        .iter()
+        .filter_map(|output| match output {
+            Output::List { list, .. } => Some(list.clone()),
+            _ => None,
+        })
+        .collect()
 }
 
 /// A core connected to two others.
@@ -83,44 +75,30 @@ fn a_reloaded_crl_is_advertised_to_all_and_sent_on_request() {
     let mut a = of_three();
     a.take_lists(vec![list(7)], at(1));
     assert_eq!(told(&drain(&mut a), kind::LISTS).len(), 2);
+
     a.take_lists(vec![list(7)], at(2));
     assert_eq!(told(&drain(&mut a), kind::LISTS).len(), 0, "it is no news");
-    a.handle_message(
-        &id("b"),
-        &message(kind::NEED_LIST, &NeedList { issuer: 1 }),
-        at(3),
-    );
+
+    receive_part(&mut a, "b", kind::NEED_LIST, &NeedList { issuer: 1 }, 3);
     assert_eq!(told(&drain(&mut a), kind::LIST), ["b"]);
-    a.handle_message(
-        &id("b"),
-        &message(kind::NEED_LIST, &NeedList { issuer: 1 }),
-        at(4),
-    );
-    a.handle_message(
-        &id("b"),
-        &message(kind::NEED_LIST, &NeedList { issuer: 2 }),
-        at(4),
-    );
+
+    receive_part(&mut a, "b", kind::NEED_LIST, &NeedList { issuer: 1 }, 4);
+    receive_part(&mut a, "b", kind::NEED_LIST, &NeedList { issuer: 2 }, 4);
     assert_eq!(
         told(&drain(&mut a), kind::LIST).len(),
         0,
         "not so soon again, nor what there is not"
     );
-    assert_eq!(
-        (a.counters().lists_served, a.counters().lists_withheld),
-        (1, 1)
-    );
+    assert_eq!(a.counters().lists_served, 1);
+    assert_eq!(a.counters().lists_withheld, 1);
+
     let long = List {
         age: vec![8].into(),
         bytes: vec![0; limits::LIST_LEN_MAX + 1].into(),
         ..list(8)
     };
     a.take_lists(vec![long], at(2_000));
-    a.handle_message(
-        &id("b"),
-        &message(kind::NEED_LIST, &NeedList { issuer: 1 }),
-        at(2_000),
-    );
+    receive_part(&mut a, "b", kind::NEED_LIST, &NeedList { issuer: 1 }, 2_000);
     assert_eq!(
         told(&drain(&mut a), kind::LIST).len(),
         0,
@@ -133,27 +111,24 @@ fn only_a_newer_crl_of_a_trusted_issuer_is_requested_from_one_peer_at_a_time() {
     let mut a = of_three();
     a.take_lists(vec![list(7)], at(1));
     drain(&mut a);
+
     a.handle_message(&id("b"), &heads(&[(1, 7), (1, 6), (9, 9)]), at(2));
     assert_eq!(told(&drain(&mut a), kind::NEED_LIST).len(), 0);
+
     a.handle_message(&id("b"), &heads(&[(1, 8)]), at(3));
     a.handle_message(&id("c"), &heads(&[(1, 8)]), at(4));
     assert_eq!(told(&drain(&mut a), kind::NEED_LIST), ["b"]);
+
     a.handle_message(&id("c"), &heads(&[(1, 8)]), at(600));
     assert_eq!(
         told(&drain(&mut a), kind::NEED_LIST),
         ["c"],
         "b has had its time"
     );
+
     a.handle_message(&id("b"), &brought(8), at(700));
-    let lists = handed(&drain(&mut a));
-    assert_eq!(
-        lists,
-        [List {
-            bytes: vec![8; 100].into(),
-            ..list(8)
-        }],
-        "late, but asked for"
-    );
+    assert_eq!(handed(&drain(&mut a)), [list(8)], "late, but asked for");
+
     a.list_judged(&id("b"), ListVerdict::News, at(701));
     a.take_lists(vec![list(8)], at(701));
     a.handle_message(&id("c"), &brought(8), at(702));
@@ -181,6 +156,7 @@ fn a_second_crl_does_not_wait_behind_a_request_that_another_peer_has_met() {
 fn endless_crl_advertisements_do_not_shut_out_other_peers() {
     let mut a = of_three();
     a.take_lists(vec![list(7)], at(1));
+
     let mut requested_from = Vec::new();
     for ms in (10..90_000).step_by(10) {
         a.handle_message(&id("b"), &heads(&[(1, 255)]), at(ms));
@@ -189,8 +165,10 @@ fn endless_crl_advertisements_do_not_shut_out_other_peers() {
         }
         requested_from.extend(told(&drain(&mut a), kind::NEED_LIST));
     }
-    let of = |peer: &str| requested_from.iter().filter(|asked| *asked == peer).count();
-    assert!(of("c") >= 1 && of("b") <= 4, "b {}, c {}", of("b"), of("c"));
+
+    let requests_to = |name: &str| requested_from.iter().filter(|peer| *peer == name).count();
+    let (to_b, to_c) = (requests_to("b"), requests_to("c"));
+    assert!(to_c >= 1 && to_b <= 4, "b {to_b}, c {to_c}");
 }
 
 #[test]
@@ -198,6 +176,7 @@ fn an_unsolicited_crl_is_ignored() {
     let mut a = of_three();
     a.handle_message(&id("b"), &brought(8), at(1));
     assert_eq!(handed(&drain(&mut a)), []);
+
     a.handle_message(&id("b"), &heads(&[(1, 8)]), at(2));
     a.handle_message(&id("c"), &brought(8), at(3));
     a.handle_message(&id("b"), &brought(8), at(40_000));
@@ -214,12 +193,15 @@ fn the_sender_of_a_bad_crl_is_not_asked_for_a_minute() {
     let mut a = of_three();
     a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
     drain(&mut a);
+
     a.handle_message(&id("b"), &brought(8), at(2));
     a.list_judged(&id("b"), ListVerdict::Bad, at(2));
     a.handle_message(&id("b"), &heads(&[(1, 9)]), at(1_000));
     assert_eq!(told(&drain(&mut a), kind::NEED_LIST).len(), 0);
+
     a.handle_message(&id("c"), &heads(&[(1, 8)]), at(1_000));
     assert_eq!(told(&drain(&mut a), kind::NEED_LIST), ["c"]);
+
     a.handle_message(&id("b"), &heads(&[(1, 9)]), at(62_000));
     assert_eq!(told(&drain(&mut a), kind::NEED_LIST), ["b"]);
     assert_eq!(a.counters().lists_bad, 1);
@@ -235,6 +217,7 @@ fn an_unanswered_crl_request_is_retried_a_few_times() {
         requests += told(&drain(&mut a), kind::NEED_LIST).len();
     }
     assert_eq!(requests, 4);
+
     a.handle_message(&id("b"), &brought(8), at(6_000));
     assert_eq!(handed(&drain(&mut a)).len(), 1);
 }
@@ -244,17 +227,20 @@ fn a_crl_that_arrives_slowly_is_requested_once_and_accepted() {
     let mut a = of_three();
     a.handle_message(&id("b"), &heads(&[(1, 7)]), at(1));
     drain(&mut a);
+
     for ms in (300..60_000).step_by(1_000) {
         a.handle_part_of_message(&id("b"), at(ms));
         a.as_of(at(ms + 900)).repeat_lists();
     }
     assert!(told(&drain(&mut a), kind::NEED_LIST).is_empty());
+
     a.handle_message(&id("c"), &heads(&[(1, 7)]), at(60_300));
     assert_eq!(
         told(&drain(&mut a), kind::NEED_LIST),
         ["c"],
         "a slow peer does not shut out others"
     );
+
     a.handle_message(&id("b"), &brought(7), at(60_400));
     assert_eq!(handed(&drain(&mut a)), [list(7)]);
 }
@@ -268,14 +254,13 @@ fn more_heads_than_there_are_issuers_end_the_connection() {
             age: vec![1; 65].into(),
         }],
     };
+
     for bad in [heads(&many), message(kind::LISTS, &long)] {
         let mut a = of_three();
         a.handle_message(&id("b"), &bad, at(1));
-        assert!(
-            drain(&mut a)
-                .iter()
-                .any(|output| matches!(output, Output::Close { .. }))
-        );
+
+        let is_close = |output: &Output| matches!(output, Output::Close { .. });
+        assert!(drain(&mut a).iter().any(is_close));
         assert_eq!(a.counters().malformed, 1);
     }
 }
@@ -290,53 +275,60 @@ fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
         ..list(8)
     };
     a.take_lists(vec![long.clone()], at(0));
+
     let mut pieces = 0;
-    let arrived = (0..5_000).find_map(|ms| {
+    let mut received = None;
+    for ms in 0..5_000 {
         for (_, bytes) in sent(&drain(&mut a)) {
+            assert!(bytes.len() <= limits::FRAME_LEN_MAX);
             let is_piece = bytes.len() > limits::DATAGRAM_LEN_MAX;
             pieces += u32::from(is_piece);
-            assert!(bytes.len() <= limits::FRAME_LEN_MAX);
-            if !is_piece || pieces != 3 {
+
+            let is_lost = is_piece && pieces == 3;
+            if !is_lost {
                 b.handle_message(&id("a"), &bytes, at(ms));
             }
         }
+
         b.handle_timeout(at(ms));
         let outputs = drain(&mut b);
         for (_, bytes) in sent(&outputs) {
             a.handle_message(&id("b"), &bytes, at(ms));
         }
-        handed(&outputs).pop()
-    });
-    assert!(arrived == Some(long) && pieces == 13, "{pieces} pieces");
+
+        received = handed(&outputs).pop();
+        if received.is_some() {
+            break;
+        }
+    }
+
+    assert!(received == Some(long) && pieces == 13, "{pieces} pieces");
 }
 
 #[test]
 fn pieces_of_a_crl_are_refused_if_unrequested_of_another_edition_or_endless() {
-    let piece = |age: u8, index, last| {
-        let (age, bytes) = (vec![age].into(), vec![0; 10].into());
-        message(
-            kind::LIST_PIECE,
-            &ListPiece {
-                issuer: 1,
-                age,
-                index,
-                last,
-                bytes,
-            },
-        )
-    };
     let mut a = of_three();
     a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
+
     a.handle_message(&id("c"), &piece(8, 0, true), at(2));
     a.handle_message(&id("b"), &piece(8, 1, true), at(2));
     a.handle_message(&id("b"), &piece(9, 0, true), at(2));
-    (0..=64).for_each(|index| a.handle_message(&id("b"), &piece(8, index, false), at(3)));
-    assert_eq!(
-        (
-            handed(&drain(&mut a)).len(),
-            a.counters().lists_unasked,
-            a.counters().lists_bad
-        ),
-        (0, 2, 1)
-    );
+    for index in 0..=64 {
+        a.handle_message(&id("b"), &piece(8, index, false), at(3));
+    }
+
+    assert_eq!(handed(&drain(&mut a)), []);
+    assert_eq!(a.counters().lists_unasked, 2);
+    assert_eq!(a.counters().lists_bad, 1);
+}
+
+fn piece(age: u8, index: u32, last: bool) -> Bytes {
+    let piece = ListPiece {
+        issuer: 1,
+        age: vec![age].into(),
+        index,
+        last,
+        bytes: vec![0; 10].into(),
+    };
+    message(kind::LIST_PIECE, &piece)
 }

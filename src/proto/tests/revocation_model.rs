@@ -1,9 +1,9 @@
 //! An exhaustive model of the revocation of an operator, for one key. It compares three rules for a
-//! record of the revoked signer that a peer holds and the remaining operator lacks.
+//! record of the revoked signer that a peer stores and the remaining operator is missing.
 //! `records/roles/disputes.rs` implements the third.
 //!
-//! All nodes know of the revocation. Partitions have left each with any record, and a liar has the
-//! revoked key.
+//! All nodes know of the revocation. Partitions have left each with any record, and an attacker has
+//! the revoked key.
 
 use std::collections::BTreeSet;
 
@@ -13,59 +13,118 @@ enum OnReport {
     WriteAbove,
     /// The operator adopts the reported record.
     Believe,
-    /// The operator adopts a record that most members hold, and has the holders of any other drop
-    /// it.
+    /// The operator adopts a record that most members store, and makes the members drop any other.
     Vote,
 }
 
-/// A version, a value, and whether the signer is revoked.
-type Register = (u8, char, bool);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Register {
+    version: u8,
+    value: char,
+    is_signer_revoked: bool,
+}
+
+impl Register {
+    const fn valid(version: u8, value: char) -> Self {
+        Self {
+            version,
+            value,
+            is_signer_revoked: false,
+        }
+    }
+
+    const fn revoked(version: u8, value: char) -> Self {
+        Self {
+            version,
+            value,
+            is_signer_revoked: true,
+        }
+    }
+
+    /// The record that the operator writes to adopt this one.
+    fn adopted(self) -> Self {
+        Self::valid(self.version + 1, self.value)
+    }
+}
+
 /// The operator, then three plain members.
 type Replicas = [Register; 4];
 
-const HELD: [Register; 4] = [
-    (0, '-', false),
-    (10, 'a', false),
-    (20, 'b', true),
-    (30, 'c', true),
-];
-const FORGED: Register = (40, 'x', true);
+const OPERATOR: usize = 0;
 
-fn adopted((version, value, _): Register) -> Register {
-    (version + 1, value, false)
+/// The records with which a node can start.
+const INITIAL_RECORDS: [Register; 4] = [
+    Register::valid(0, '-'),
+    Register::valid(10, 'a'),
+    Register::revoked(20, 'b'),
+    Register::revoked(30, 'c'),
+];
+const FORGED: Register = Register::revoked(40, 'x');
+
+/// The state after one node has stored a record.
+fn with_record(mut nodes: Replicas, node: usize, record: Register) -> Replicas {
+    nodes[node] = record;
+    nodes
 }
 
-fn steps(rule: OnReport, nodes: Replicas, liar_acts: bool) -> Vec<Replicas> {
-    let with = |at: usize, record| {
-        std::array::from_fn(|node| if node == at { record } else { nodes[node] })
-    };
-    let (own, mut next) = (nodes[0], Vec::new());
-    for record in nodes.into_iter().filter(|record| !record.2) {
-        next.extend(
-            (0..4)
-                .filter(|at| record > nodes[*at])
-                .map(|at| with(at, record)),
-        );
-    }
-    next.extend(own.2.then(|| with(0, adopted(own))));
-    for record in nodes
-        .into_iter()
-        .chain(liar_acts.then_some(FORGED))
-        .filter(|it| it.2 && *it > own)
-    {
-        let holders = || (1..4).filter(|at| nodes[*at] == record);
-        match rule {
-            OnReport::WriteAbove => next.push(with(0, (record.0 + 1, own.1, false))),
-            OnReport::Believe => next.push(with(0, adopted(record))),
-            OnReport::Vote => {
-                for liars_vote in 0..=usize::from(liar_acts) {
-                    if holders().count() + liars_vote > 2 {
-                        next.push(with(0, adopted(record)));
-                    } else if !own.2 {
-                        next.extend(holders().map(|at| with(at, own)));
-                    }
-                }
+/// All states that one step can reach.
+fn successors(rule: OnReport, nodes: Replicas, has_attacker: bool) -> Vec<Replicas> {
+    let mut next = Vec::new();
+
+    // A record of a valid signer replaces any lesser one.
+    for record in nodes {
+        for (node, &stored) in nodes.iter().enumerate() {
+            if !record.is_signer_revoked && record > stored {
+                next.push(with_record(nodes, node, record));
             }
+        }
+    }
+
+    // The operator adopts a record of the revoked signer that it stores itself.
+    let own = nodes[OPERATOR];
+    if own.is_signer_revoked {
+        next.push(with_record(nodes, OPERATOR, own.adopted()));
+    }
+
+    // A member or the attacker reports a greater record of the revoked signer.
+    let forgery = has_attacker.then_some(FORGED);
+    for record in nodes.into_iter().chain(forgery) {
+        if record.is_signer_revoked && record > own {
+            next.extend(after_report(rule, nodes, record, has_attacker));
+        }
+    }
+
+    next
+}
+
+/// The states that can follow when the operator receives a report of a record.
+fn after_report(
+    rule: OnReport,
+    nodes: Replicas,
+    record: Register,
+    has_attacker: bool,
+) -> Vec<Replicas> {
+    match rule {
+        OnReport::WriteAbove => {
+            let rewritten = Register::valid(record.version + 1, nodes[OPERATOR].value);
+            vec![with_record(nodes, OPERATOR, rewritten)]
+        }
+        OnReport::Believe => vec![with_record(nodes, OPERATOR, record.adopted())],
+        OnReport::Vote => after_vote(nodes, record, has_attacker),
+    }
+}
+
+/// The states that can follow a vote on a record. The attacker may vote for it, or abstain.
+fn after_vote(nodes: Replicas, record: Register, has_attacker: bool) -> Vec<Replicas> {
+    let own = nodes[OPERATOR];
+    let holders: Vec<_> = (1..4).filter(|node| nodes[*node] == record).collect();
+
+    let mut next = Vec::new();
+    for attacker_votes in 0..=usize::from(has_attacker) {
+        if holders.len() + attacker_votes > 2 {
+            next.push(with_record(nodes, OPERATOR, record.adopted()));
+        } else if !own.is_signer_revoked {
+            next.extend(holders.iter().map(|node| with_record(nodes, *node, own)));
         }
     }
     next
@@ -73,42 +132,54 @@ fn steps(rule: OnReport, nodes: Replicas, liar_acts: bool) -> Vec<Replicas> {
 
 /// The properties that a rule breaks in some reachable state.
 fn violations(rule: OnReport) -> Vec<&'static str> {
-    let mut found = BTreeSet::new();
+    let mut violations = BTreeSet::new();
+
+    // Two bits of the number select each node's first record.
     for number in 0..256 {
-        let first: Replicas = std::array::from_fn(|node| HELD[number >> (2 * node) & 3]);
-        let is_settled =
-            first[1..].iter().all(|record| *record == first[1]) && first[0] <= first[1];
-        let (mut seen, mut pending) = (BTreeSet::from([first]), vec![first]);
-        while let Some(nodes) = pending.pop() {
-            let calm = std::iter::successors(Some(nodes), |nodes| steps(rule, *nodes, false).pop());
-            let last = calm.take(100).last().unwrap();
-            let faults = [
-                (
-                    "replicas differ",
-                    last.iter().any(|record| *record != last[0] || record.2),
-                ),
-                (
-                    "the liar gives an order",
-                    nodes.iter().any(|record| record.1 == FORGED.1),
-                ),
-                (
-                    "a view changes",
-                    is_settled && nodes[1..].iter().any(|record| record.1 != first[1].1),
-                ),
-            ];
-            found.extend(
-                faults
-                    .into_iter()
-                    .filter_map(|(name, is_there)| is_there.then_some(name)),
-            );
-            pending.extend(
-                steps(rule, nodes, true)
-                    .into_iter()
-                    .filter(|next| seen.insert(*next)),
-            );
+        let first: Replicas = std::array::from_fn(|node| INITIAL_RECORDS[number >> (2 * node) & 3]);
+        let members_agree = first[1..].iter().all(|record| *record == first[1]);
+        let is_stable = members_agree && first[OPERATOR] <= first[1];
+
+        for nodes in reachable_states(rule, first) {
+            if !converges(rule, nodes) {
+                violations.insert("replicas differ");
+            }
+            if nodes.iter().any(|record| record.value == FORGED.value) {
+                violations.insert("the liar gives an order");
+            }
+
+            let has_view_changed = nodes[1..]
+                .iter()
+                .any(|record| record.value != first[1].value);
+            if is_stable && has_view_changed {
+                violations.insert("a view changes");
+            }
         }
     }
-    found.into_iter().collect()
+
+    violations.into_iter().collect()
+}
+
+/// All states that can be reached while the attacker is active.
+fn reachable_states(rule: OnReport, first: Replicas) -> BTreeSet<Replicas> {
+    let mut states = BTreeSet::from([first]);
+    let mut pending = vec![first];
+    while let Some(nodes) = pending.pop() {
+        for next in successors(rule, nodes, true) {
+            if states.insert(next) {
+                pending.push(next);
+            }
+        }
+    }
+    states
+}
+
+/// Whether all nodes end with the same record of a valid signer, once the attacker has stopped.
+fn converges(rule: OnReport, nodes: Replicas) -> bool {
+    let states = std::iter::successors(Some(nodes), |nodes| successors(rule, *nodes, false).pop());
+    let last = states.take(100).last().unwrap();
+    last.iter()
+        .all(|record| *record == last[0] && !record.is_signer_revoked)
 }
 
 #[test]

@@ -23,7 +23,7 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 const A: usize = 0;
 const B: usize = 1;
 const C: usize = 2;
-/// The start time, long after the nodes last heard each other.
+/// The start time, long after the nodes last received a message from each other.
 const BEGIN_MS: u64 = 3_000;
 /// The time allowed for convergence once losses end.
 const AGREE_MS: u64 = 60_000;
@@ -43,14 +43,15 @@ fn place(id: &NodeId) -> usize {
 }
 
 /// A message: sender, receiver and bytes.
-type Letter = (usize, usize, Bytes);
+type Message = (usize, usize, Bytes);
 
 /// Unwraps a hand-off, so that delivery does not depend on duplicate suppression.
 fn bare(bytes: &Bytes) -> Bytes {
     match &codec::parts(bytes).unwrap()[..] {
         [(kind::SPREAD, body)] => {
+            let (_, payload) = codec::head_and_rest(body).unwrap();
             let mut packet = Packet::new();
-            packet.push_parts(&codec::head_and_rest(body).unwrap().1);
+            packet.push_parts(&payload);
             packet.into_bytes()
         }
         _ => bytes.clone(),
@@ -61,32 +62,40 @@ fn bare(bytes: &Bytes) -> Bytes {
 #[expect(dead_code, reason = "printed by a failure")]
 #[derive(Clone, Debug)]
 enum Event {
-    Deed(usize),
-    Letter(Letter),
+    Action(usize),
+    Message(Message),
 }
 
-/// A write to the one key: node, sequence number, version, and value unless it is a removal.
-type Written = (usize, u64, u64, Option<u8>);
+/// A write to the one key.
+#[derive(Clone, Debug)]
+struct KeyWrite {
+    node: usize,
+    seq: u64,
+    version: u64,
+    /// `None` for a removal.
+    value: Option<u8>,
+}
 
 /// A node's own action. The actions of one node keep their order.
-type Deed = (usize, fn(&mut World));
+type Action = (usize, fn(&mut World));
 
 #[derive(Clone)]
 struct World {
     cores: Vec<Protocol>,
     ms: u64,
-    /// Messages wait until chosen; in the final phase they arrive at once.
+    /// Messages wait until chosen; in the final phase they arrive immediately.
     exploring: bool,
     /// All messages ever sent. None is removed, since each may arrive at any time, repeatedly or
     /// never.
-    letters: BTreeSet<Letter>,
+    letters: BTreeSet<Message>,
+    /// The indexes of the actions that have been performed.
     done: BTreeSet<usize>,
     /// The trace so far.
     course: Vec<Event>,
     streams: BTreeMap<(usize, StreamId), (usize, StreamId)>,
     /// Nodes that have left and stopped.
     gone: BTreeSet<usize>,
-    written: Vec<Written>,
+    written: Vec<KeyWrite>,
     /// The greatest claim that each node has stored for each member.
     ranks: BTreeMap<(usize, NodeId), (u64, u64, bool)>,
 }
@@ -105,15 +114,16 @@ impl World {
             written: Vec::new(),
             ranks: BTreeMap::new(),
         };
+
         world.connect_all();
         world.pass();
         world.ms = 2;
-        world
-            .cores
-            .iter_mut()
-            .for_each(|core| core.handle_timeout(at(2)));
+        for core in &mut world.cores {
+            core.handle_timeout(at(2));
+        }
         world.pass();
         assert!(world.is_agreed());
+
         world.ms = BEGIN_MS;
         world.exploring = true;
         world
@@ -128,11 +138,8 @@ impl World {
     }
 
     fn is_linked(&self, node: usize, peer: usize) -> bool {
-        self.cores[node]
-            .cx
-            .members
-            .get(&id(NAMES[peer]))
-            .is_some_and(|member| member.linked)
+        let member = self.cores[node].cx.members.get(&id(NAMES[peer]));
+        member.is_some_and(|member| member.linked)
     }
 
     fn connect(&mut self, node: usize, peer: usize) {
@@ -140,6 +147,7 @@ impl World {
         if self.is_linked(low, high) || self.is_linked(high, low) {
             return;
         }
+
         let now = self.now();
         let (left, right) = self.cores.split_at_mut(high);
         connect(&mut left[low], &mut right[0], now);
@@ -168,11 +176,12 @@ impl World {
 
     /// Performs outputs until there are none.
     fn pass(&mut self) {
-        let mut quiet = false;
-        while !std::mem::replace(&mut quiet, true) {
+        let mut has_output = true;
+        while has_output {
+            has_output = false;
             for from in 0..NAMES.len() {
                 for output in drain(&mut self.cores[from]) {
-                    quiet = false;
+                    has_output = true;
                     self.perform(from, output);
                 }
             }
@@ -188,7 +197,8 @@ impl World {
                 self.connect(from, place(&to));
             }
             Output::OpenStream { to, stream } => {
-                let remote_end = (place(&to), StreamId(1_000 + 2 * self.streams.len() as u64));
+                let remote_stream = StreamId(1_000 + 2 * self.streams.len() as u64);
+                let remote_end = (place(&to), remote_stream);
                 if !self.exploring {
                     self.streams.insert((from, stream), remote_end);
                     self.streams.insert(remote_end, (from, stream));
@@ -196,10 +206,8 @@ impl World {
                 self.stream(from, stream, StreamEvent::Opened);
             }
             Output::Frame { stream, bytes } => {
-                let peer = self
-                    .streams
-                    .get(&(from, stream))
-                    .map_or(from, |(peer, _)| *peer);
+                let remote_end = self.streams.get(&(from, stream));
+                let peer = remote_end.map_or(from, |(peer, _)| *peer);
                 let now = self.now();
                 self.cores[from].handle_stream(&id(NAMES[peer]), stream, StreamEvent::Sent, now);
                 self.stream(from, stream, StreamEvent::Frame(bytes));
@@ -220,8 +228,8 @@ impl World {
     fn stream(&mut self, from: usize, stream: StreamId, event: StreamEvent) {
         let now = self.now();
         match self.streams.get(&(from, stream)) {
-            Some((to, remote_end)) => {
-                self.cores[*to].handle_stream(&id(NAMES[from]), *remote_end, event, now);
+            Some((to, remote_stream)) => {
+                self.cores[*to].handle_stream(&id(NAMES[from]), *remote_stream, event, now);
             }
             None => {
                 self.cores[from].handle_stream(&id(NAMES[from]), stream, StreamEvent::Lost, now);
@@ -230,18 +238,15 @@ impl World {
     }
 
     fn send(&mut self, from: usize, to: usize, bytes: &Bytes) {
-        let kinds: Vec<_> = codec::parts(bytes)
-            .unwrap()
-            .into_iter()
-            .map(|(kind, _)| kind)
-            .collect();
+        let kinds = part_kinds(bytes);
         let is_answer = kinds
             .iter()
             .all(|kind| matches!(*kind, kind::TOOK | kind::ACK));
-        // A probe takes time, and there is none here.
+        // A probe takes time, and no time passes during the exploration.
         let is_probe = kinds
             .iter()
             .any(|kind| matches!(*kind, kind::SOLICIT | kind::PING | kind::PING_REQ));
+
         if !self.exploring || is_answer {
             self.deliver(from, to, bytes);
         } else if !is_probe {
@@ -250,137 +255,162 @@ impl World {
     }
 
     /// All successor states.
-    fn courses(&self, actions: &[Deed]) -> Vec<Self> {
-        let mut courses = Vec::new();
+    fn courses(&self, actions: &[Action]) -> Vec<Self> {
+        let mut successors = Vec::new();
         for node in 0..NAMES.len() {
-            let next = |deed: &usize| actions[*deed].0 == node && !self.done.contains(deed);
-            if let Some(deed) = (0..actions.len()).find(next) {
-                let mut world = self.clone();
-                world.done.insert(deed);
-                world.course.push(Event::Deed(deed));
-                actions[deed].1(&mut world);
-                courses.push(world);
-            }
-        }
-        for (from, to, bytes) in &self.letters {
+            let is_pending =
+                |index: &usize| actions[*index].0 == node && !self.done.contains(index);
+            let Some(index) = (0..actions.len()).find(is_pending) else {
+                continue;
+            };
+
+            let (_, perform) = actions[index];
             let mut world = self.clone();
-            world
-                .course
-                .push(Event::Letter((*from, *to, bytes.clone())));
-            world.deliver(*from, *to, bytes);
-            courses.push(world);
+            world.done.insert(index);
+            world.course.push(Event::Action(index));
+            perform(&mut world);
+            successors.push(world);
         }
-        courses.iter_mut().for_each(Self::rest);
-        courses
+
+        for message in &self.letters {
+            let (from, to, bytes) = message;
+            let mut world = self.clone();
+            world.course.push(Event::Message(message.clone()));
+            world.deliver(*from, *to, bytes);
+            successors.push(world);
+        }
+
+        for world in &mut successors {
+            world.rest();
+        }
+        successors
     }
 
     /// Processes the consequences of the last step.
     fn rest(&mut self) {
         let now = self.now();
         for core in &mut self.cores {
-            // As if some time lay between this and the next.
+            // Skip the delays, as if some time passed between this step and the next.
             core.as_of(now).flush();
             core.skip_refutation_wait();
             for name in NAMES {
-                core.cx
-                    .members
-                    .note(&id(name), |member| member.notes_mut().warned = None);
+                let members = &mut core.cx.members;
+                members.note(&id(name), |member| member.notes_mut().warned = None);
             }
         }
+
         self.pass();
         self.check();
     }
 
     /// Checks the safety invariants.
     fn check(&mut self) {
-        for (node, core) in self.cores.iter().enumerate() {
-            core.store.check();
-            for (id, member) in core.cx.members.iter() {
-                let rank = rank(&member.body);
-                let before = self.ranks.insert((node, id.clone()), rank);
-                assert!(
-                    before.is_none_or(|before| before <= rank),
-                    "{id} at {}: {before:?} {rank:?} {:#?}",
-                    NAMES[node],
-                    self.course
-                );
-                assert!(
-                    !member.body.left || member.status == NodeStatus::Left,
-                    "{id} is back at {}",
-                    NAMES[node]
-                );
-            }
-            let epoch = config("a").epoch;
-            let known = self.written.iter().filter(|(source, seq, ..)| {
-                core.store
-                    .holds(&routes(), &id(NAMES[*source]), epoch, *seq)
-            });
-            let winner = known.max_by_key(|(source, _, version, _)| (*version, *source));
-            let shows = core
-                .get(&routes(), KEY)
-                .map(|record| record.value.decode().unwrap());
-            assert_eq!(
-                shows,
-                winner.and_then(|(.., value)| *value),
-                "at {} of {:?}",
-                NAMES[node],
-                self.written
+        for node in 0..self.cores.len() {
+            self.cores[node].store.check();
+            self.check_claims(node);
+            self.check_record(node);
+        }
+    }
+
+    /// Checks that no stored claim of a node is replaced by a lesser one, and that a leave is
+    /// final.
+    fn check_claims(&mut self, node: usize) {
+        let name = NAMES[node];
+        for (id, member) in self.cores[node].cx.members.iter() {
+            let rank = rank(&member.body);
+            let before = self.ranks.insert((node, id.clone()), rank);
+            assert!(
+                before.is_none_or(|before| before <= rank),
+                "{id} at {name}: {before:?} {rank:?} {:#?}",
+                self.course
+            );
+            assert!(
+                !member.body.left || member.status == NodeStatus::Left,
+                "{id} is back at {name}"
             );
         }
+    }
+
+    /// Checks that a node shows the greatest write among those whose dots it knows.
+    fn check_record(&self, node: usize) {
+        let core = &self.cores[node];
+        let epoch = config("a").epoch;
+
+        let known_writes = self.written.iter().filter(|write| {
+            let source = id(NAMES[write.node]);
+            core.store.holds(&routes(), &source, epoch, write.seq)
+        });
+        let winner = known_writes.max_by_key(|write| (write.version, write.node));
+        let expected = winner.and_then(|write| write.value);
+
+        let record = core.get(&routes(), KEY);
+        let visible = record.map(|record| record.value.decode().unwrap());
+        assert_eq!(
+            visible, expected,
+            "at {} of {:?}",
+            NAMES[node], self.written
+        );
     }
 
     /// Hashes the state without times and counters, and optionally the messages sent.
     fn state(&self, with_messages: bool) -> u64 {
         let mut hasher = DefaultHasher::new();
         for core in &self.cores {
-            for (id, member) in core.cx.members.iter() {
-                let accusers: Vec<_> = member
-                    .suspicion
-                    .iter()
-                    .flat_map(|s| s.accusers().cloned())
-                    .collect();
-                let heard = member.heard == Some(self.now().time);
-                (
-                    id,
-                    rank(&member.body),
-                    member.status,
-                    accusers,
-                    heard,
-                    member.linked,
-                )
-                    .hash(&mut hasher);
-            }
-            (core.pending_refutation(), core.has_left()).hash(&mut hasher);
-            core.swim
-                .piggyback
-                .updates()
-                .for_each(|update| update.hash(&mut hasher));
-            for ((source, epoch), ranges) in core.store.vector(&routes()) {
-                (source, epoch, ranges.to_wire()).hash(&mut hasher);
-            }
+            self.hash_core(core, &mut hasher);
         }
-        (&self.done, with_messages.then_some(&self.letters)).hash(&mut hasher);
+
+        self.done.hash(&mut hasher);
+        let messages = with_messages.then_some(&self.letters);
+        messages.hash(&mut hasher);
         hasher.finish()
+    }
+
+    fn hash_core(&self, core: &Protocol, hasher: &mut DefaultHasher) {
+        for (id, member) in core.cx.members.iter() {
+            let accusers: Vec<_> = member
+                .suspicion
+                .iter()
+                .flat_map(|suspicion| suspicion.accusers().cloned())
+                .collect();
+            let has_fresh_message = member.heard == Some(self.now().time);
+            (id, rank(&member.body), member.status).hash(hasher);
+            (accusers, has_fresh_message, member.linked).hash(hasher);
+        }
+
+        (core.pending_refutation(), core.has_left()).hash(hasher);
+        for update in core.swim.piggyback.updates() {
+            update.hash(hasher);
+        }
+        for ((source, epoch), ranges) in core.store.vector(&routes()) {
+            (source, epoch, ranges.to_wire()).hash(hasher);
+        }
     }
 
     /// Whether the remaining nodes have converged and see each other as alive.
     fn is_agreed(&self) -> bool {
-        let stays = |node: &usize| !self.cores[*node].swim.leave.has_begun();
-        let staying: Vec<_> = (0..NAMES.len()).filter(stays).collect();
-        let first = &self.cores[staying[0]];
-        staying.iter().all(|node| {
-            let core = &self.cores[*node];
-            let status = |node: usize| core.node(&id(NAMES[node])).map(|info| info.status);
-            core.cx.members.hash() == first.cx.members.hash()
-                && core.store.digest(&routes()) == first.store.digest(&routes())
-                && (0..NAMES.len()).all(|node| {
-                    let expected = if stays(&node) {
-                        NodeStatus::Alive
-                    } else {
-                        NodeStatus::Left
-                    };
-                    status(node) == Some(expected)
-                })
+        let remaining: Vec<_> = self
+            .cores
+            .iter()
+            .filter(|core| !core.swim.leave.has_begun())
+            .collect();
+        let first = remaining[0];
+
+        remaining.iter().all(|core| {
+            let has_same_members = core.cx.members.hash() == first.cx.members.hash();
+            let has_same_records = core.store.digest(&routes()) == first.store.digest(&routes());
+            has_same_members && has_same_records && self.has_true_statuses(core)
+        })
+    }
+
+    /// Whether a node lists every leaving node as left, and every other as alive.
+    fn has_true_statuses(&self, observer: &Protocol) -> bool {
+        self.cores.iter().all(|core| {
+            let expected = if core.swim.leave.has_begun() {
+                NodeStatus::Left
+            } else {
+                NodeStatus::Alive
+            };
+            observer.node(core.id()).map(|info| info.status) == Some(expected)
         })
     }
 
@@ -390,57 +420,64 @@ impl World {
         self.exploring = false;
         self.connect_all();
         self.pass();
+
         let mut converged_at = None;
-        while converged_at.is_none_or(|since| self.ms < since + REST_MS) {
-            let running: Vec<_> = (0..NAMES.len())
-                .filter(|node| !self.gone.contains(node))
-                .collect();
-            let due = running
-                .iter()
-                .filter_map(|node| self.cores[*node].poll_timeout())
-                .min()
-                .unwrap();
-            self.ms = self.ms.max(due.as_micros().div_ceil(1_000));
-            assert!(
-                self.ms < BEGIN_MS + AGREE_MS,
-                "they do not agree: {}",
-                self.show()
-            );
-            let now = self.now();
-            for node in running {
-                self.cores[node].handle_timeout(now);
-            }
+        while converged_at.is_none_or(|start| self.ms < start + REST_MS) {
+            self.run_next_timers();
             self.pass();
             self.check();
-            converged_at = if self.is_agreed() {
-                converged_at.or(Some(self.ms))
+
+            if self.is_agreed() {
+                converged_at.get_or_insert(self.ms);
             } else {
-                None
-            };
+                converged_at = None;
+            }
         }
     }
 
-    fn show(&self) -> String {
-        let rows = self.cores.iter().map(|core| {
-            let rows: Vec<_> = core
-                .cx
-                .members
-                .iter()
-                .map(|(id, m)| (id.clone(), rank(&m.body), m.status))
-                .collect();
-            format!(
-                "\n{}: {rows:?} {:?}",
-                core.id(),
-                core.store.vector(&routes())
-            )
-        });
-        rows.chain([format!("\n{:#?}", self.course)]).collect()
+    /// Advances to the earliest deadline of the running nodes, and runs their timers.
+    fn run_next_timers(&mut self) {
+        let running: Vec<_> = (0..NAMES.len())
+            .filter(|node| !self.gone.contains(node))
+            .collect();
+        let deadlines = running
+            .iter()
+            .filter_map(|node| self.cores[*node].poll_timeout());
+        let deadline_ms = deadlines.min().unwrap().as_micros().div_ceil(1_000);
+
+        self.ms = self.ms.max(deadline_ms);
+        assert!(
+            self.ms < BEGIN_MS + AGREE_MS,
+            "they do not agree: {}",
+            self.show()
+        );
+
+        let now = self.now();
+        for node in running {
+            self.cores[node].handle_timeout(now);
+        }
     }
+
+    /// Describes each node's members and version vector, and the trace.
+    fn show(&self) -> String {
+        let mut lines: Vec<_> = self.cores.iter().map(describe_core).collect();
+        lines.push(format!("\n{:#?}", self.course));
+        lines.concat()
+    }
+}
+
+fn describe_core(core: &Protocol) -> String {
+    let members = core.cx.members.iter();
+    let rows: Vec<_> = members
+        .map(|(id, member)| (id.clone(), rank(&member.body), member.status))
+        .collect();
+    let vector = core.store.vector(&routes());
+    format!("\n{}: {rows:?} {vector:?}", core.id())
 }
 
 /// Explores a scenario, which must reach the given number of states. Plain `cargo test` explores
 /// only a part.
-fn tell(states_min: usize, actions: &[Deed]) {
+fn tell(states_min: usize, actions: &[Action]) {
     let (mut states, mut end_states) = (BTreeSet::new(), BTreeSet::new());
     let mut worlds = vec![World::new()];
     let states_max = if cases::all() {
@@ -448,14 +485,24 @@ fn tell(states_min: usize, actions: &[Deed]) {
     } else {
         states_min.min(250)
     };
-    while let Some(world) = worlds.pop().filter(|_| states.len() < states_max) {
-        if states.insert(world.state(true)) {
-            worlds.extend(world.courses(actions));
-            if end_states.insert(world.state(false)) {
-                world.end();
-            }
+
+    while states.len() < states_max
+        && let Some(world) = worlds.pop()
+    {
+        let is_new = states.insert(world.state(true));
+        if !is_new {
+            continue;
+        }
+
+        worlds.extend(world.courses(actions));
+
+        // The final phase drops the messages in flight, so they do not distinguish its runs.
+        let is_new_end = end_states.insert(world.state(false));
+        if is_new_end {
+            world.end();
         }
     }
+
     assert!(
         states.len() >= states_min.min(states_max),
         "only {} states and {} ends",
@@ -467,36 +514,37 @@ fn tell(states_min: usize, actions: &[Deed]) {
 fn put(world: &mut World, node: usize, value: u8) {
     let now = world.now();
     let encoded = Value::encode(&value).unwrap();
-    let record = world
-        .core(node)
-        .broadcast(&routes(), KEY, encoded, Options::default(), now)
-        .unwrap();
+    let core = world.core(node);
+    let result = core.broadcast(&routes(), KEY, encoded, Options::default(), now);
+    let record = result.unwrap();
+
     note(world, node, record.version, Some(value));
 }
 
 fn remove(world: &mut World, node: usize) {
     let now = world.now();
-    if world.core(node).remove(&routes(), KEY, now).is_some() {
+    let removed = world.core(node).remove(&routes(), KEY, now);
+    if removed.is_some() {
         let version = world.core(node).store.clock();
         note(world, node, version, None);
     }
 }
 
 fn note(world: &mut World, node: usize, version: u64, value: Option<u8>) {
-    let seq = 1 + world
-        .written
-        .iter()
-        .filter(|(source, ..)| *source == node)
-        .count() as u64;
-    world.written.push((node, seq, version, value));
+    let earlier_writes = world.written.iter().filter(|write| write.node == node);
+    let seq = 1 + earlier_writes.count() as u64;
+    world.written.push(KeyWrite {
+        node,
+        seq,
+        version,
+        value,
+    });
 }
 
 fn accuse(world: &mut World, accuser: usize) {
     let now = world.now();
-    world
-        .core(accuser)
-        .as_of(now)
-        .accuse(&id("b"), "the test says so");
+    let core = world.core(accuser).as_of(now);
+    core.accuse(&id("b"), "the test says so");
 }
 
 fn declare_dead(world: &mut World, accuser: usize) {
@@ -512,10 +560,10 @@ fn leave(world: &mut World) {
 fn restart(world: &mut World) {
     let now = world.now();
     for other in [A, C] {
-        world
-            .core(other)
-            .handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, now);
+        let core = world.core(other);
+        core.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, now);
     }
+
     world.cores[B] = core_with("b", |config| config.epoch += 5);
     world.ranks.retain(|(node, _), _| *node != B);
 }

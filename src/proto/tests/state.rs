@@ -5,10 +5,7 @@ use std::time::Duration;
 use crate::{
     Error, EventKind, NodeStatus, Options, StateChange, StateType, SyncableState, Value,
     proto::{Output, Protocol, store::lamport, testing::support::*},
-    wire::{
-        codec,
-        message::{RecordBatch, WireRecord, kind},
-    },
+    wire::message::{Held, RecordBatch, WireRecord, kind},
 };
 
 fn value(number: u32) -> Value {
@@ -16,17 +13,13 @@ fn value(number: u32) -> Value {
 }
 
 fn put(core: &mut Protocol, state_type: &StateType, key: &str, number: u32, ms: u64) {
-    core.broadcast(state_type, key, value(number), Options::default(), at(ms))
-        .unwrap();
+    publish(core, state_type, key, &number, ms);
 }
 
-/// Hands everything `from` sends to `to`.
+/// Delivers all messages that `from` has sent to `to`.
 fn pass(from: &mut Protocol, to: &mut Protocol, ms: u64) {
-    let (sender, receiver) = (from.id().clone(), to.id().clone());
-    for (name, bytes) in sent(&drain(from)) {
-        if name == receiver {
-            to.handle_message(&sender, &bytes, at(ms));
-        }
+    for bytes in drain_sent_to(from, to.id().as_str()) {
+        to.handle_message(from.id(), &bytes, at(ms));
     }
 }
 
@@ -41,18 +34,15 @@ fn pair() -> (Protocol, Protocol) {
 #[test]
 fn a_broadcast_arrives_with_one_message_and_is_applied_once() {
     let (mut a, mut b) = pair();
+
     put(&mut b, &StateType::DRAIN, "x", 1, 10);
     pass(&mut b, &mut a, 10);
+
     let outputs = drain(&mut a);
-    let applied = outputs
-        .iter()
-        .filter(|output| matches!(output, Output::Apply(_)))
-        .count();
-    assert_eq!(applied, 1);
-    let changed = outputs
-        .iter()
-        .filter(|output| matches!(output, Output::Change(StateChange::Put { .. })));
-    assert_eq!(changed.count(), 1);
+    let is_apply = |output: &&Output| matches!(output, Output::Apply(_));
+    let is_put = |output: &&Output| matches!(output, Output::Change(StateChange::Put { .. }));
+    assert_eq!(outputs.iter().filter(is_apply).count(), 1);
+    assert_eq!(outputs.iter().filter(is_put).count(), 1);
     assert_eq!(a.get(&StateType::DRAIN, "x").unwrap().value, value(1));
     assert_eq!(a.remote_states(&StateType::DRAIN).len(), 1);
     assert_eq!(b.remote_states(&StateType::DRAIN).len(), 0);
@@ -61,31 +51,30 @@ fn a_broadcast_arrives_with_one_message_and_is_applied_once() {
 #[test]
 fn a_batch_with_one_bad_record_is_refused_whole() {
     let (mut a, _) = pair();
-    let state = |key: &str, version, source: &str| {
-        SyncableState::new("routes", key, value(1), version, id(source))
-    };
     let bound = lamport::bound(WALL_MS);
-    let error = a
-        .broadcast_many(vec![state("x", 1, "a"), state("y", 1, "b")], at(0))
-        .unwrap_err();
+
+    let batch = vec![route("x", 1, "a"), route("y", 1, "b")];
+    let error = a.broadcast_many(batch, at(0)).unwrap_err();
     assert_eq!(
         error.to_string(),
         "record 1 of the batch (\"y\") names b as its source; a node writes only its own records (a)"
     );
-    let error = a
-        .broadcast_many(vec![state("x", 1, "a"), state("y", bound + 1, "a")], at(0))
-        .unwrap_err();
+
+    let batch = vec![route("x", 1, "a"), route("y", bound + 1, "a")];
+    let error = a.broadcast_many(batch, at(0)).unwrap_err();
     assert!(
         matches!(error, Error::VersionTooHigh { bound: reported, .. } if reported == bound),
         "{error}"
     );
     assert_eq!(a.states(&"routes".into()), []);
-    let accepted = a.broadcast_many(
-        vec![state("x", 5, "a"), state("x", 4, "a"), state("y", 1, "a")],
-        at(0),
-    );
-    assert_eq!(accepted.unwrap(), 2);
+
+    let batch = vec![route("x", 5, "a"), route("x", 4, "a"), route("y", 1, "a")];
+    assert_eq!(a.broadcast_many(batch, at(0)).unwrap(), 2);
     assert_eq!(a.states(&"routes".into()).len(), 2);
+}
+
+fn route(key: &str, version: u64, source: &str) -> SyncableState {
+    SyncableState::new("routes", key, value(1), version, id(source))
 }
 
 #[test]
@@ -94,6 +83,7 @@ fn an_owners_death_hides_its_observations_but_not_its_orders() {
     let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
+
     for state_type in [
         StateType::HEALTH,
         StateType::CIRCUIT_BREAKER,
@@ -107,6 +97,7 @@ fn an_owners_death_hides_its_observations_but_not_its_orders() {
         pass(&mut b, &mut a, ms);
     }
     assert_eq!(a.states(&StateType::HEALTH).len(), 1);
+
     let mut changes = Vec::new();
     for ms in (10..40_000).step_by(10) {
         a.handle_timeout(at(ms));
@@ -117,22 +108,20 @@ fn an_owners_death_hides_its_observations_but_not_its_orders() {
                 pass(&mut c, &mut a, ms);
             }
         }
-        changes.extend(outputs.into_iter().filter_map(|output| match output {
-            Output::Change(StateChange::Removed { old }) => Some(old.state_type.to_string()),
-            _ => None,
-        }));
+
+        for output in outputs {
+            if let Output::Change(StateChange::Removed { old }) = output {
+                changes.push(old.state_type.to_string());
+            }
+        }
     }
+
     assert_eq!(a.node(&id("b")).unwrap().status, NodeStatus::Dead);
     changes.sort();
     assert_eq!(changes, ["circuit-breaker", "health"]);
     assert_eq!(a.states(&StateType::HEALTH), []);
-    assert_eq!(
-        (
-            a.states(&StateType::DRAIN).len(),
-            a.states(&StateType::per_node("own")).len()
-        ),
-        (1, 1)
-    );
+    assert_eq!(a.states(&StateType::DRAIN).len(), 1);
+    assert_eq!(a.states(&StateType::per_node("own")).len(), 1);
 }
 
 #[test]
@@ -148,15 +137,13 @@ fn an_isolated_node_keeps_the_registers_of_the_lost_majority() {
         }
     }
     assert_eq!(a.states(&StateType::HEALTH).len(), 4);
+
     // Only `e` answers; the other three are lost together.
     let mut isolation_events = 0;
     for ms in (10..60_000).step_by(10) {
         a.handle_timeout(at(ms));
         let outputs = drain(&mut a);
-        isolation_events += events(&outputs)
-            .iter()
-            .filter(|(kind, _)| *kind == EventKind::IsolationSuspected)
-            .count();
+        isolation_events += event_nodes(&outputs, EventKind::IsolationSuspected).len();
         for (to, bytes) in sent(&outputs) {
             if to.as_str() == "e" {
                 others[3].handle_message(&id("a"), &bytes, at(ms));
@@ -164,6 +151,7 @@ fn an_isolated_node_keeps_the_registers_of_the_lost_majority() {
             }
         }
     }
+
     let dead = a
         .nodes()
         .values()
@@ -171,15 +159,9 @@ fn an_isolated_node_keeps_the_registers_of_the_lost_majority() {
         .count();
     assert_eq!((dead, isolation_events), (3, 1));
     assert_eq!(a.states(&StateType::HEALTH).len(), 4);
-    // One of them is heard again: most are there, so the rest are taken for dead after all.
-    a.handle_message(
-        &id("b"),
-        &message(
-            crate::wire::message::kind::HELD,
-            &crate::wire::message::Held { ticket: 0 },
-        ),
-        at(60_001),
-    );
+
+    // With `b` back, a majority is reachable, so the two others count as really dead.
+    receive_part(&mut a, "b", kind::HELD, &Held { ticket: 0 }, 60_001);
     assert_eq!(a.states(&StateType::HEALTH).len(), 2);
 }
 
@@ -187,33 +169,25 @@ fn an_isolated_node_keeps_the_registers_of_the_lost_majority() {
 fn an_overloaded_writer_is_refused_but_urgent_writes_pass() {
     let (mut a, _b) = pair();
     let big = Value::encode(&vec![7_u8; 200_000]).unwrap();
+
     let mut written = 0;
     let error = loop {
         let key = format!("k{written}");
-        match a.broadcast(
-            &"bulk".into(),
-            &key,
-            big.clone(),
-            Options::default(),
-            at(10),
-        ) {
+        let options = Options::default();
+        match a.broadcast(&"bulk".into(), &key, big.clone(), options, at(10)) {
             Ok(_) => written += 1,
             Err(error) => break error,
         }
         assert!(written < 1_000, "never refused");
     };
-    assert!(
-        matches!(
-            error,
-            Error::Overloaded {
-                limit: 16_777_216,
-                ..
-            }
-        ),
-        "{error}"
-    );
+
+    let Error::Overloaded { limit, .. } = error else {
+        panic!("{error}");
+    };
+    assert_eq!(limit, 16_777_216, "{error}");
     assert!(error.to_string().contains("slow down"));
     assert_eq!(a.states(&"bulk".into()).len(), written);
+
     let urgent = Options {
         urgent: true,
         ..Options::default()
@@ -226,14 +200,20 @@ fn an_overloaded_writer_is_refused_but_urgent_writes_pass() {
 fn a_confirmation_waits_for_no_timer_even_if_its_poll_overtakes_the_record() {
     let (mut a, mut b) = pair();
     a.sync_state.set_synced();
+
     put(&mut a, &StateType::DRAIN, "x", 1, 10);
     a.confirm(&StateType::DRAIN, "x", Duration::from_secs(1), 7, at(10));
+
     for (_, bytes) in sent(&drain(&mut a)).into_iter().rev() {
         b.handle_message(&id("a"), &bytes, at(10));
     }
     pass(&mut b, &mut a, 10);
-    let is_complete = |output: &Output| matches!(output, Output::Confirmed { holders, .. } if holders.confirmed.len() == 2);
-    assert!(drain(&mut a).iter().any(is_complete));
+
+    let is_complete = drain(&mut a).iter().any(|output| match output {
+        Output::Confirmed { holders, .. } => holders.confirmed.len() == 2,
+        _ => false,
+    });
+    assert!(is_complete);
 }
 
 #[test]
@@ -243,14 +223,11 @@ fn a_confirmation_separates_confirmed_lacking_and_silent_members() {
     let (mut c, mut d) = (core("c"), core("d"));
     connect(&mut a, &mut c, at(0));
     connect(&mut a, &mut d, at(0));
+
     put(&mut a, &StateType::DRAIN, "x", 1, 10);
-    a.confirm(
-        &StateType::DRAIN,
-        "x",
-        Duration::from_millis(300),
-        7,
-        at(10),
-    );
+    let timeout = Duration::from_millis(300);
+    a.confirm(&StateType::DRAIN, "x", timeout, 7, at(10));
+
     let mut outcome = None;
     for ms in 10..400 {
         a.handle_timeout(at(ms));
@@ -260,30 +237,27 @@ fn a_confirmation_separates_confirmed_lacking_and_silent_members() {
                 b.handle_message(&id("a"), &bytes, at(ms));
                 pass(&mut b, &mut a, ms);
             }
-            // The record itself is lost on its way there, and the question is not.
-            let asks = codec::parts(&bytes)
-                .unwrap()
-                .iter()
-                .any(|(part, _)| *part == kind::ASK_HELD);
-            if to.as_str() == "d" && asks {
+
+            // The record does not reach `d`, but the poll does.
+            let is_poll = part_kinds(&bytes).contains(&kind::ASK_HELD);
+            if to.as_str() == "d" && is_poll {
                 d.handle_message(&id("a"), &bytes, at(ms));
                 pass(&mut d, &mut a, ms);
             }
         }
-        outcome = outcome.or_else(|| {
-            outputs.into_iter().find_map(|output| match output {
-                Output::Confirmed { ticket: 7, holders } => Some((ms, holders)),
-                _ => None,
-            })
-        });
+
+        for output in outputs {
+            if let Output::Confirmed { ticket: 7, holders } = output {
+                outcome.get_or_insert((ms, holders));
+            }
+        }
     }
+
     let (ms, holders) = outcome.expect("it ends");
     assert_eq!(ms, 310);
     assert_eq!(holders.confirmed, [id("a"), id("b")].into());
-    assert_eq!(
-        (&holders.silent, &holders.lacking),
-        (&[id("c")].into(), &[id("d")].into())
-    );
+    assert_eq!(holders.silent, [id("c")].into());
+    assert_eq!(holders.lacking, [id("d")].into());
 }
 
 #[test]
@@ -295,16 +269,15 @@ fn a_record_with_a_time_to_live_is_gone_when_it_is_over() {
     };
     a.broadcast(&StateType::DRAIN, "x", value(1), options, at(10))
         .unwrap();
+
     a.handle_timeout(at(2_009));
     assert!(a.get(&StateType::DRAIN, "x").is_some());
     drain(&mut a);
+
     a.handle_timeout(at(2_010));
     assert!(a.get(&StateType::DRAIN, "x").is_none());
-    assert!(
-        drain(&mut a)
-            .iter()
-            .any(|output| matches!(output, Output::Change(StateChange::Expired { .. })))
-    );
+    let is_expiry = |output: &Output| matches!(output, Output::Change(StateChange::Expired { .. }));
+    assert!(drain(&mut a).iter().any(is_expiry));
 }
 
 #[test]
@@ -312,6 +285,7 @@ fn foreign_records_under_this_nodes_id_raise_its_epoch() {
     let (mut a, mut b) = pair();
     put(&mut a, &StateType::HEALTH, "x", 1, 10);
     drain(&mut a);
+
     let forged_epoch = WALL_MS + 3_600_000;
     let records: Vec<WireRecord> = vec![WireRecord {
         seq: 1,
@@ -332,12 +306,13 @@ fn foreign_records_under_this_nodes_id_raise_its_epoch() {
         carried: Vec::new(),
     };
     a.handle_message(&id("b"), &message(kind::RECORDS, &forged), at(20));
-    assert!((forged_epoch + 1..=forged_epoch + 1_024).contains(&a.local_node().epoch));
-    assert_eq!(
-        (a.counters().impersonations, a.counters().epochs_begun),
-        (1, 1)
-    );
+
+    let raised_epochs = forged_epoch + 1..=forged_epoch + 1_024;
+    assert!(raised_epochs.contains(&a.local_node().epoch));
+    assert_eq!(a.counters().impersonations, 1);
+    assert_eq!(a.counters().epochs_begun, 1);
     assert_eq!(a.get(&StateType::HEALTH, "x").unwrap().value, value(1));
+
     let outputs = drain(&mut a);
     assert!(events(&outputs).contains(&(EventKind::NodeConflict, "a".into())));
     for (_, bytes) in sent(&outputs) {
@@ -348,13 +323,14 @@ fn foreign_records_under_this_nodes_id_raise_its_epoch() {
         pass(&mut a, &mut b, ms);
     }
     assert_eq!(b.states(&StateType::HEALTH)[0].value, value(1));
-    // An epoch that no clock allows is no reason to follow it there.
+
+    // The node does not follow an epoch that no clock allows.
     let forged = RecordBatch {
         epoch: u64::MAX,
         ..forged
     };
     a.handle_message(&id("b"), &message(kind::RECORDS, &forged), at(5_000));
-    assert!((forged_epoch + 1..=forged_epoch + 1_024).contains(&a.local_node().epoch));
+    assert!(raised_epochs.contains(&a.local_node().epoch));
 }
 
 mod slow {
@@ -375,29 +351,27 @@ mod slow {
             value: value(7).into_bytes(),
             proof: bytes::Bytes::new(),
         };
-        // `a` holds it and does not know `b`, as after an operator had it forgotten.
-        let (epoch, carried) = (WALL_MS + 5_000, Vec::new());
-        let state_type = (&StateType::CONNTRACK).into();
+
+        // `a` stores the record and does not know `b`, as after an operator has had `b` forgotten.
+        let epoch = WALL_MS + 5_000;
         let batch = RecordBatch {
-            state_type,
+            state_type: (&StateType::CONNTRACK).into(),
             source: id("b"),
             epoch,
             records: vec![record],
-            carried,
+            carried: Vec::new(),
         };
         a.handle_message(&id("c"), &message(kind::RECORDS, &batch), at(1));
+
         connect(&mut a, &mut b, at(2));
         wire(&mut a, &mut b, &[]).run(3, 40_000);
+
         assert!(b.local_node().epoch > epoch, "{}", b.local_node().epoch);
         assert_eq!(a.fingerprint().1, b.fingerprint().1);
         for core in [&a, &b] {
             let known_dots = core.store.ranges(&StateType::CONNTRACK, &id("b"), epoch);
-            assert_eq!(
-                (known_dots.count(), core.states(&StateType::CONNTRACK).len()),
-                (1, 1),
-                "{}",
-                core.id()
-            );
+            let visible = core.states(&StateType::CONNTRACK);
+            assert_eq!((known_dots.count(), visible.len()), (1, 1), "{}", core.id());
         }
     }
 }

@@ -5,19 +5,45 @@ use std::time::Duration;
 use crate::{
     Options, StateType, Value,
     proto::{
-        Signed,
+        Protocol, Signed,
         testing::{
             lockstep::Lockstep,
-            support::{at, connect, core, core_with, drain, wire},
+            support::{at, connect, core, core_with, drain, publish, wire},
         },
     },
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
+/// Sweeps a node, and returns the number of its records and tombstones.
 fn stored(cluster: &mut Lockstep, node: usize) -> usize {
     cluster.sweep(node);
-    cluster.cores[node].store.footprint().1
+    let (_, records) = cluster.cores[node].store.footprint();
+    records
+}
+
+/// Writes a record with a time to live at a node.
+fn write_expiring(
+    cluster: &mut Lockstep,
+    node: usize,
+    state_type: &StateType,
+    key: &str,
+    ttl: Duration,
+) {
+    let now = cluster.now();
+    let options = Options {
+        ttl: Some(ttl),
+        ..Options::default()
+    };
+    let core = &mut cluster.cores[node];
+    core.broadcast(state_type, key, Value::NIL, options, now)
+        .unwrap();
+}
+
+/// The number of nodes that show a record under the key `k`.
+fn holder_count(cluster: &Lockstep, state_type: &StateType) -> usize {
+    let has_record = |core: &&Protocol| core.get(state_type, "k").is_some();
+    cluster.cores.iter().filter(has_record).count()
 }
 
 /// Two nodes with a tombstone that is 23 hours old.
@@ -41,6 +67,7 @@ fn a_tombstone_keeps_its_remaining_time_in_an_exchange_and_in_the_state_file() {
         let mut cluster = with_old_tombstone(signed);
         let saved = cluster.cores[1].save(cluster.now());
         cluster.pass(HOUR / 2);
+
         cluster.restart(1);
         if has_file {
             let now = cluster.now();
@@ -49,6 +76,7 @@ fn a_tombstone_keeps_its_remaining_time_in_an_exchange_and_in_the_state_file() {
             cluster.exchange(1, 0);
         }
         assert_eq!(stored(&mut cluster, 1), 1);
+
         cluster.pass(HOUR / 2);
         assert_eq!(stored(&mut cluster, 1), 0);
     }
@@ -58,8 +86,10 @@ fn a_tombstone_keeps_its_remaining_time_in_an_exchange_and_in_the_state_file() {
 fn a_signed_tombstone_goes_to_wire_version_1_without_its_remaining_time() {
     let mut cluster = with_old_tombstone(Signed::All);
     cluster.cores[1] = core_with("old", |config| {
-        (config.versions, config.signed) = ((1, 1), Signed::All);
+        config.versions = (1, 1);
+        config.signed = Signed::All;
     });
+
     cluster.exchange(1, 0);
     cluster.pass(HOUR * 2);
     assert_eq!(stored(&mut cluster, 1), 1);
@@ -68,31 +98,25 @@ fn a_signed_tombstone_goes_to_wire_version_1_without_its_remaining_time() {
 #[test]
 fn a_newcomer_forgets_expired_flows_as_soon_as_the_others() {
     let mut cluster = Lockstep::new(2, |_| ());
-    let (now, brief) = (
-        cluster.now(),
-        Options {
-            ttl: Some(HOUR),
-            ..Options::default()
-        },
-    );
-    cluster.cores[0]
-        .broadcast(&StateType::CONNTRACK, "flow", Value::NIL, brief, now)
-        .unwrap();
+    write_expiring(&mut cluster, 0, &StateType::CONNTRACK, "flow", HOUR);
     cluster.pass(HOUR);
     cluster.sweep(0);
+
     cluster.exchange(1, 0);
     assert_eq!(stored(&mut cluster, 1), 1);
+
     cluster.pass(HOUR / 60); // other types keep theirs for ten minutes
     assert_eq!(stored(&mut cluster, 1), 0);
 }
 
 #[test]
 fn observations_are_withdrawn_although_their_type_was_disabled_during_a_cut() {
-    let (mut a, mut b, state_type) = (core("a"), core("b"), StateType::HEALTH);
+    let state_type = StateType::HEALTH;
+    let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
-    a.broadcast(&state_type, "web-1", Value::NIL, Options::default(), at(1))
-        .unwrap();
+    publish(&mut a, &state_type, "web-1", &(), 1);
     wire(&mut a, &mut b, &[]).run(1, 5_000);
+
     a.set_sync(&state_type, false, at(5_000));
     for ms in 5_000..7_000 {
         for core in [&mut a, &mut b] {
@@ -101,46 +125,40 @@ fn observations_are_withdrawn_although_their_type_was_disabled_during_a_cut() {
         }
     }
     assert_eq!(b.states(&state_type).len(), 1);
+
     wire(&mut a, &mut b, &[]).run(7_000, 30_000);
     assert_eq!(b.states(&state_type).len(), 0);
 
     a.set_sync(&state_type, true, at(30_000));
-    a.broadcast(
-        &state_type,
-        "web-2",
-        Value::NIL,
-        Options::default(),
-        at(30_000),
-    )
-    .unwrap();
+    publish(&mut a, &state_type, "web-2", &(), 30_000);
     wire(&mut a, &mut b, &[]).run(30_000, 45_000);
-    assert_eq!(
-        (b.states(&state_type).len(), b.fingerprint()),
-        (1, a.fingerprint())
-    );
+    assert_eq!(b.states(&state_type).len(), 1);
+    assert_eq!(b.fingerprint(), a.fingerprint());
 }
 
 #[test]
 fn a_key_removed_while_its_writer_had_the_type_off_stays_removed() {
-    let (state_type, mut a, mut b) = (StateType::DRAIN, core("a"), core("b"));
+    let state_type = StateType::DRAIN;
+    let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
-    a.broadcast(&state_type, "k", Value::NIL, Options::default(), at(1))
-        .unwrap();
+    publish(&mut a, &state_type, "k", &(), 1);
     wire(&mut a, &mut b, &[]).run(1, 5_000);
+
     a.set_sync(&state_type, false, at(5_000));
     assert_eq!(a.drop_page(&state_type, 0, at(5_000)), None);
     wire(&mut a, &mut b, &[]).run(5_000, 10_000);
+
     b.remove(&state_type, "k", at(10_000)).unwrap();
     wire(&mut a, &mut b, &[]).run(10_000, 15_000);
     for core in [&mut a, &mut b] {
         core.store.collect(at(2 * 86_400_000));
     }
+
     a.set_sync(&state_type, true, at(15_000));
     wire(&mut a, &mut b, &[]).run(15_000, 80_000);
-    assert_eq!(
-        [a.get(&state_type, "k"), b.get(&state_type, "k")],
-        [None, None]
-    );
+
+    assert_eq!(a.get(&state_type, "k"), None);
+    assert_eq!(b.get(&state_type, "k"), None);
 }
 
 #[test]
@@ -150,30 +168,21 @@ fn an_absent_node_does_not_restore_a_value_whose_successor_has_expired() {
         let mut cluster = Lockstep::new(3, |_| ());
         cluster.write(writer, &state_type, "k", Some(1));
         cluster.agree(&[0, 1, 2]);
-        let (now, options) = (
-            cluster.now(),
-            Options {
-                ttl: Some(Duration::from_secs(1)),
-                urgent: false,
-            },
-        );
-        cluster.cores[1]
-            .broadcast(&state_type, "k", Value::NIL, options, now)
-            .unwrap();
+
+        // Node 2 misses the successor, and its expiry.
+        write_expiring(&mut cluster, 1, &state_type, "k", Duration::from_secs(1));
         cluster.agree(&[0, 1]);
+
         for seconds in [20, 1_000] {
             cluster.pass(Duration::from_secs(seconds));
-            (0..3).for_each(|node| cluster.sweep(node));
+            for node in 0..3 {
+                cluster.sweep(node);
+            }
         }
         assert!(cluster.cores[2].get(&state_type, "k").is_some());
+
         cluster.agree(&[0, 1, 2]);
-        assert!(
-            cluster
-                .cores
-                .iter()
-                .all(|core| core.get(&state_type, "k").is_none()),
-            "writer {writer}"
-        );
+        assert_eq!(holder_count(&cluster, &state_type), 0, "writer {writer}");
     }
 }
 
@@ -186,29 +195,31 @@ fn with_equal_vectors_an_old_unsigned_record_counts_as_deleted_and_a_young_or_si
         (Signed::None, HOUR / 60, true),
     ] {
         let mut cluster = Lockstep::new(2, |config| {
-            (config.signed, config.tombstone_ttl) = (signed.clone(), HOUR / 2);
+            config.signed = signed.clone();
+            config.tombstone_ttl = HOUR / 2;
         });
+
         cluster.write(0, &state_type, "other", Some(1));
         cluster.write(0, &state_type, "other", None);
         cluster.agree(&[0, 1]);
         cluster.pass(HOUR);
+
         cluster.write(0, &state_type, "k", Some(1));
         cluster.agree(&[0, 1]);
         cluster.pass(age);
-        (0..2).for_each(|node| cluster.sweep(node));
-        let (source, epoch, seq, _) = cluster.cores[1].store.held(&state_type, "k").unwrap();
-        cluster.cores[1]
-            .store
-            .drop_bygone(&state_type, (&source, epoch), (seq, seq), false);
+        for node in 0..2 {
+            cluster.sweep(node);
+        }
+
+        // Node 1 loses the record, but still knows its dot.
+        let store = &mut cluster.cores[1].store;
+        let (source, epoch, seq, _) = store.held(&state_type, "k").unwrap();
+        store.drop_bygone(&state_type, (&source, epoch), (seq, seq), false);
+
         cluster.agree(&[0, 1]);
         cluster.agree(&[0, 1]);
-        assert_eq!(
-            cluster
-                .cores
-                .iter()
-                .filter(|core| core.get(&state_type, "k").is_some())
-                .count(),
-            2 * usize::from(is_restored)
-        );
+
+        let expected = if is_restored { 2 } else { 0 };
+        assert_eq!(holder_count(&cluster, &state_type), expected);
     }
 }

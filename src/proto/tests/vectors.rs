@@ -35,6 +35,7 @@ fn members() -> Members {
         zone: Some("fra".into()),
         tags: BTreeMap::from([("rack".into(), "r1".into())]),
     };
+
     let encoded = codec::encode(&body).into();
     let signed = SignedClaim {
         body: encoded,
@@ -42,6 +43,7 @@ fn members() -> Members {
         chain_hash: 0,
         chain: None,
     };
+
     let mut members = Members::new(id("lb-1"), key_of("edge"));
     members.insert(Member::new(body, &signed, 0, Time::ZERO, 0), Time::ZERO);
     members
@@ -60,6 +62,7 @@ fn store() -> Store {
         hash_key: key_of("edge"),
         index_key: (3, 4),
     });
+
     let record: WireRecord = WireRecord {
         seq: 1,
         key: "/api".into(),
@@ -77,6 +80,7 @@ fn store() -> Store {
         records: vec![record],
         carried: Vec::new(),
     };
+
     assert_eq!(store.merge(&batch, at(0), &mut Vec::new()).accepted, 1);
     store
 }
@@ -86,11 +90,7 @@ fn the_hashes_of_the_specification_are_those_that_nodes_compute() {
     let page = include_str!("../../../docs/internals/protocol.md");
     let key = key_of("edge");
     let (members, store) = (members(), store());
-    let steps = |nodes, reach| {
-        let mut schedule = Schedule::new(key);
-        let steps = (0..8).map(|period| schedule.step(period, nodes, reach).unwrap().to_string());
-        steps.collect::<Vec<_>>().join(" ")
-    };
+
     for value in [
         format!("({:#018x}, {:#018x})", key.0, key.1),
         format!("{:#018x}", members.place_of(&id("lb-1"))),
@@ -98,12 +98,23 @@ fn the_hashes_of_the_specification_are_those_that_nodes_compute() {
         format!("{:#018x}", members.hash()),
         format!("{:#018x}", store.digest(&StateType::shared("routes"))),
         format!("{:#018x}", store.digest_all(&BTreeSet::new())),
-        steps(5, 4),
-        steps(100, 2),
+        schedule_steps(key, 5, 4),
+        schedule_steps(key, 100, 2),
     ] {
         assert!(
             page.contains(&format!("| `{value}` |")),
             "docs/internals/protocol.md lacks {value}"
         );
     }
+}
+
+/// The steps of the probe schedule in the first eight periods, as the specification prints them.
+fn schedule_steps(key: (u64, u64), nodes: usize, reach: usize) -> String {
+    let mut schedule = Schedule::new(key);
+    let mut steps = Vec::new();
+    for period in 0..8 {
+        let step = schedule.step(period, nodes, reach).unwrap();
+        steps.push(step.to_string());
+    }
+    steps.join(" ")
 }

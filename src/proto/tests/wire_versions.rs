@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 
-use super::membership::{a_knowing_b, claim, tell};
+use super::member_fixtures::{a_knowing_b, claim, tell};
 use crate::{
-    Options, Value,
     proto::{
         CoreCrypto as _, Protocol, Signed,
         membership::table::claims::signed_message,
-        testing::support::{Seal, at, connect, core, core_with, drain, id, sent},
+        testing::support::{
+            Seal, at, connect, core, core_with, drain, id, part_bodies, publish, sent, sent_kinds,
+        },
     },
     wire::{
         codec::{self, Packet},
@@ -26,11 +27,10 @@ fn the_wire_version_of_an_unconnected_member_follows_upgrades_and_downgrades() {
             config.epoch += restarts;
             config.versions.1 = version;
         });
-        tell(
-            &mut a,
-            &b.cx.members.claim_with_chain(b.id()).unwrap(),
-            restarts,
-        );
+        let claim = b.cx.members.claim_with_chain(b.id()).unwrap();
+
+        tell(&mut a, &claim, restarts);
+
         assert_eq!(a.cx.members.get(b.id()).unwrap().speaks_v2(), version == 2);
         assert!(a.node(b.id()).unwrap().tags.is_empty());
     }
@@ -41,6 +41,7 @@ fn a_claim_with_unknown_fields_is_relayed_as_signed_unless_it_is_too_long() {
     for (len, is_accepted) in [(100, true), (CLAIM_LEN_MAX, false)] {
         let plain = claim(|body| body.incarnation = 1, "b");
         let mut body = with_more_fields(&codec::decode::<ClaimBody>(&plain.body).unwrap());
+        // The third byte is the low byte of the number of fields.
         body[2] += 1;
         body.extend(codec::encode(&"x".repeat(len)));
         let signature = Seal(id("b")).sign(&signed_message("edge", &body)).unwrap();
@@ -49,46 +50,47 @@ fn a_claim_with_unknown_fields_is_relayed_as_signed_unless_it_is_too_long() {
             signature,
             ..plain
         };
+
         let mut a = a_knowing_b(0);
         tell(&mut a, &extended, 1);
-        assert_eq!(
-            a.cx.members.claim_with_chain(&id("b")) == Some(extended),
-            is_accepted
-        );
+
+        let relayed = a.cx.members.claim_with_chain(&id("b"));
+        assert_eq!(relayed == Some(extended), is_accepted);
     }
 }
 
 /// The head and the records of the first hand-off that has any.
 fn handoff(core: &mut Protocol) -> (SpreadHead, Bytes) {
-    let parts = sent(&drain(core))
-        .into_iter()
-        .flat_map(|(_, bytes)| codec::parts(&bytes).unwrap());
-    let found = parts
-        .filter(|(part, _)| *part == kind::SPREAD)
-        .find_map(|(_, body)| {
-            let (head, payload) = codec::head_and_rest(&body).unwrap();
-            let records = codec::bare_parts(&payload)
-                .unwrap()
-                .into_iter()
-                .find(|part| part.0 == kind::RECORDS)?;
-            Some((codec::decode(&head).unwrap(), records.1))
-        });
-    found.expect("a hand-off with records")
+    let messages = sent(&drain(core));
+    let mut handoffs = messages
+        .iter()
+        .flat_map(|(_, bytes)| part_bodies(bytes, kind::SPREAD));
+    let handoff = handoffs.find_map(|body| head_and_records(&body));
+    handoff.expect("a hand-off with records")
+}
+
+fn head_and_records(handoff: &Bytes) -> Option<(SpreadHead, Bytes)> {
+    let (head, payload) = codec::head_and_rest(handoff).unwrap();
+    let parts = codec::bare_parts(&payload).unwrap();
+    let (_, records) = parts.into_iter().find(|(kind, _)| *kind == kind::RECORDS)?;
+    Some((codec::decode(&head).unwrap(), records))
+}
+
+/// The span of all nodes without a zone.
+fn full_span() -> Span {
+    Span {
+        zone: None,
+        lo: 0,
+        hi: u64::MAX,
+    }
 }
 
 /// Connects two cores and returns the hand-off of a write.
 fn write(writer: &mut Protocol, to: &mut Protocol) -> (SpreadHead, RecordBatch) {
     connect(writer, to, at(0));
-    writer
-        .broadcast(
-            &"routes".into(),
-            "k",
-            Value::encode(&1).unwrap(),
-            Options::default(),
-            at(1),
-        )
-        .unwrap();
+    publish(writer, &"routes".into(), "k", &1, 1);
     writer.handle_timeout(at(5));
+
     let (head, records) = handoff(writer);
     (head, codec::decode(&records).unwrap())
 }
@@ -97,26 +99,20 @@ fn write(writer: &mut Protocol, to: &mut Protocol) -> (SpreadHead, RecordBatch) 
 fn unknown_fields_of_records_are_relayed_to_version_2_but_not_to_version_1() {
     for version in [1, 2] {
         let (mut writer, mut relay) = (core("a"), core("b"));
-        connect(
-            &mut relay,
-            &mut core_with("c", |config| config.versions.1 = version),
-            at(0),
-        );
+        let mut receiver = core_with("c", |config| config.versions.1 = version);
+        connect(&mut relay, &mut receiver, at(0));
+
         let (head, batch) = write(&mut writer, &mut relay);
         let head = with_more_fields(&SpreadHead {
-            span: Span {
-                zone: None,
-                lo: 0,
-                hi: u64::MAX,
-            },
+            span: full_span(),
             ..head
         });
+
         let (mut payload, mut packet) = (Packet::new(), Packet::new());
         payload.push_raw(kind::RECORDS, &[&with_more_fields(&batch)]);
-        packet.push_raw(
-            kind::SPREAD,
-            &[&codec::prefix(head.len()), &head, &payload.into_parts()],
-        );
+        let prefix = codec::prefix(head.len());
+        packet.push_raw(kind::SPREAD, &[&prefix, &head, &payload.into_parts()]);
+
         relay.handle_message(writer.id(), &packet.into_bytes(), at(6));
         assert!(relay.get(&"routes".into(), "k").is_some());
         let expected = if version == 1 {
@@ -133,43 +129,35 @@ fn a_proof_with_unknown_fields_is_verified() {
     let [mut writer, mut reader] =
         ["a", "b"].map(|name| core_with(name, |config| config.signed = Signed::All));
     let (_, mut batch) = write(&mut writer, &mut reader);
+
     let proof = &mut batch.records[0].proof;
     *proof = with_more_fields(&codec::decode::<Proof>(proof).unwrap()).into();
     let mut packet = Packet::new();
     packet.push_raw(kind::RECORDS, &[&with_more_fields(&batch)]);
+
     reader.handle_message(writer.id(), &packet.into_bytes(), at(6));
     assert!(reader.get(&"routes".into(), "k").is_some());
 }
 
 #[test]
 fn a_hand_off_whose_ack_an_older_node_would_wait_for_is_acknowledged_at_once() {
-    use crate::wire::{
-        codec::{self, Packet},
-        message::{Span, SpreadHead, kind},
-    };
-
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     drain(&mut b);
-    let span = Span {
-        zone: None,
-        lo: 0,
-        hi: u64::MAX,
-    };
+
     let head = codec::encode(&SpreadHead {
         handoff: 77,
         origin: id("a"),
         epoch: a.cx.config.epoch,
         number: 77,
-        span,
+        span: full_span(),
     });
+
     let mut packet = Packet::new();
     packet.push_raw(kind::ACK_LATER, &[]);
     packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head]);
     b.handle_message(&id("a"), &packet.into_bytes(), at(2));
-    let mut parts = sent(&drain(&mut b))
-        .into_iter()
-        .flat_map(|(_, bytes)| codec::parts(&bytes).unwrap());
-    assert!(parts.any(|(kind, _)| kind == kind::TOOK));
+
+    assert!(sent_kinds(&drain(&mut b)).contains(&kind::TOOK));
     assert_eq!(b.cx.io.counters.parts_skipped, 0);
 }

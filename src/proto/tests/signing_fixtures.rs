@@ -1,0 +1,201 @@
+//! Cores that sign their records, with fake certificates that a test can renew or make fail.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+
+use crate::{
+    NodeId, StateType,
+    proto::{
+        CoreCrypto, Output, Protocol, Signed,
+        testing::{fixtures::seal, support::*},
+    },
+    wire::{
+        codec,
+        message::{RecordBatch, kind},
+    },
+};
+
+/// Certificates that can be renewed, and that count their verifications.
+pub(super) struct Renewable {
+    seal: Seal,
+    generation: AtomicU64,
+    pub(super) signature_checks: AtomicU64,
+    pub(super) chain_checks: AtomicU64,
+    pub(super) refuses_to_sign: AtomicBool,
+    is_slow: AtomicBool,
+    distrusts_all: AtomicBool,
+}
+
+impl Renewable {
+    pub(super) fn renew(&self) {
+        self.generation.fetch_add(1, SeqCst);
+    }
+
+    pub(super) fn distrust_all(&self) {
+        self.distrusts_all.store(true, SeqCst);
+    }
+
+    fn name(&self) -> String {
+        format!("{}#{}", self.seal.0, self.generation.load(SeqCst))
+    }
+}
+
+impl CoreCrypto for Renewable {
+    fn chain(&self) -> Bytes {
+        self.name().into()
+    }
+
+    fn sign(&self, message: &[u8]) -> Option<Bytes> {
+        if self.refuses_to_sign.load(SeqCst) {
+            return None;
+        }
+
+        let signature = seal(&self.name(), message).to_be_bytes();
+        Some(Bytes::copy_from_slice(&signature))
+    }
+
+    fn is_slow(&self) -> bool {
+        self.is_slow.load(SeqCst)
+    }
+
+    fn verify(
+        &self,
+        signer: (&NodeId, Option<&str>),
+        chain: &[u8],
+        message: &[u8],
+        signature: &[u8],
+    ) -> bool {
+        self.seal.verify(signer, chain, message, signature)
+    }
+
+    fn digest(&self, bytes: &[u8]) -> Bytes {
+        self.seal.digest(bytes)
+    }
+
+    fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool {
+        self.chain_checks.fetch_add(1, SeqCst);
+        !self.distrusts_all.load(SeqCst) && self.seal.has_issued(node, chain)
+    }
+
+    fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
+        self.signature_checks.fetch_add(1, SeqCst);
+        self.seal.is_by(chain, message, signature)
+    }
+
+    fn trusts_issuer(&self, issuer: u64) -> bool {
+        self.seal.trusts_issuer(issuer)
+    }
+
+    fn is_of_unknown_root(&self, node: &NodeId, chain: &[u8]) -> bool {
+        self.seal.is_of_unknown_root(node, chain)
+    }
+}
+
+pub(super) fn renewable(name: &str, signed: Signed) -> (Protocol, Arc<Renewable>) {
+    renewable_in("edge", name, signed)
+}
+
+pub(super) fn renewable_in(
+    cluster: &str,
+    name: &str,
+    signed: Signed,
+) -> (Protocol, Arc<Renewable>) {
+    let keys = Arc::new(Renewable {
+        seal: Seal(id(name)),
+        generation: AtomicU64::new(0),
+        signature_checks: AtomicU64::new(0),
+        chain_checks: AtomicU64::new(0),
+        refuses_to_sign: AtomicBool::new(false),
+        is_slow: AtomicBool::new(false),
+        distrusts_all: AtomicBool::new(false),
+    });
+
+    let mut config = config(name);
+    let port_offset = name.bytes().fold(0_u8, u8::wrapping_add);
+    config.address.set_port(7_000 + u16::from(port_offset));
+    config.push_pull_interval = Duration::from_secs(3_600);
+    config.signed = signed;
+    config.cluster = cluster.into();
+
+    let core = Protocol::new(config, Arc::clone(&keys) as _, 7, at(0));
+    (core, keys)
+}
+
+pub(super) fn with_slow_key(name: &str) -> (Protocol, Arc<Renewable>) {
+    let (core, keys) = renewable(name, Signed::All);
+    keys.is_slow.store(true, SeqCst);
+
+    let core = Protocol::new(core.cx.config, Arc::clone(&keys) as _, 7, at(0));
+    (core, keys)
+}
+
+/// A core that signs all types, and requires signatures on them.
+pub(super) fn signing(name: &str) -> Protocol {
+    renewable(name, Signed::All).0
+}
+
+pub(super) fn routes() -> StateType {
+    StateType::shared("routes")
+}
+
+pub(super) fn put(core: &mut Protocol, key: &str, number: u64, ms: u64) {
+    publish(core, &routes(), key, &number, ms);
+}
+
+pub(super) fn number(core: &Protocol, key: &str) -> Option<u64> {
+    let record = core.get(&routes(), key)?;
+    Some(record.value.decode().unwrap())
+}
+
+/// The records in a core's outgoing messages, including hand-offs.
+pub(super) fn batches(outputs: &[Output]) -> Vec<RecordBatch> {
+    let mut batches = Vec::new();
+    for (_, bytes) in sent(outputs) {
+        for (part, body) in codec::parts(&bytes).unwrap() {
+            let parts = match part {
+                kind::SPREAD => {
+                    let (_, payload) = codec::head_and_rest(&body).unwrap();
+                    codec::bare_parts(&payload).unwrap()
+                }
+                part => vec![(part, body)],
+            };
+            let records = parts.into_iter().filter(|(part, _)| *part == kind::RECORDS);
+            batches.extend(records.map(|(_, body)| codec::decode(&body).unwrap()));
+        }
+    }
+    batches
+}
+
+/// The batch that `a` spreads for a write.
+pub(super) fn written(a: &mut Protocol, key: &str, number: u64, ms: u64) -> RecordBatch {
+    a.handle_timeout(at(ms));
+    drain(a);
+
+    put(a, key, number, ms);
+    a.handle_timeout(at(ms + 2));
+
+    batches(&drain(a))
+        .into_iter()
+        .next()
+        .expect("it is told at once")
+}
+
+/// Cores `a`, `b` and the relay `m`, all requiring signatures.
+pub(super) fn three() -> (Protocol, Protocol, Protocol) {
+    let (mut a, mut b, mut m) = (signing("a"), signing("b"), signing("m"));
+    connect(&mut a, &mut b, at(0));
+    connect(&mut a, &mut m, at(0));
+    connect(&mut b, &mut m, at(0));
+
+    for core in [&mut a, &mut b, &mut m] {
+        drain(core);
+    }
+    (a, b, m)
+}
