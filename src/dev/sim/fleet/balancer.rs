@@ -64,9 +64,9 @@ impl CachedViews {
     fn of(tables: &Tables) -> Self {
         let health = tables.fleet.health.views();
         let drains = tables.fleet.drains.views();
-        let status = |name| health.look(name, |view| view.map(|view| view.status));
+        let status_of = |name| health.look(name, |view| view.map(|view| view.status));
         Self {
-            is_down: BACKENDS.map(|name| status(name) == Some(HealthStatus::Unhealthy)),
+            is_down: BACKENDS.map(|name| status_of(name) == Some(HealthStatus::Unhealthy)),
             drains: BACKENDS.map(|name| drains.get(name)),
             counter: tables.counters.views().get(BALANCERS),
         }
@@ -114,8 +114,8 @@ pub(crate) struct SimBalancer {
 impl SimBalancer {
     pub(super) fn new(
         mut tables: Tables,
-        list: &BTreeSet<usize>,
-        (is_terse, has_own_checks): (bool, bool),
+        backends: &BTreeSet<usize>,
+        (reports_only_changes, has_own_checks): (bool, bool),
         now: u64,
     ) -> Self {
         let member = if has_own_checks {
@@ -123,12 +123,12 @@ impl SimBalancer {
         } else {
             PoolMember::Unchecked
         };
-        tables.configure(list, member, Duration::from_micros(now));
+        tables.configure(backends, member, Duration::from_micros(now));
         // Stagger the balancers' checks.
         let phase = |backend: usize| {
             now + (backend as u64 * 1_700_000 + tables.pid as u64 * 900_000) % 5_000_000
         };
-        let has = list
+        let has = backends
             .iter()
             .map(|backend| (*backend, phase(*backend)))
             .collect();
@@ -143,7 +143,7 @@ impl SimBalancer {
             restarts_in_place: false,
             tables,
             has,
-            is_terse,
+            is_terse: reports_only_changes,
             checks: BTreeMap::new(),
             found: BTreeMap::new(),
             open: Default::default(),
@@ -174,9 +174,9 @@ impl SimBalancer {
     /// under way has counted.
     pub(super) fn leave(&mut self, in_place: bool, now: u64) {
         let is_counted = self.counted_as.is_some() && !self.tables.fleet.drains.has_writes();
-        for (open, drain) in self.open.iter_mut().zip(&self.views.drains) {
+        for (connections, drain) in self.open.iter_mut().zip(&self.views.drains) {
             if !is_counted || drain.is_none() {
-                open.clear();
+                connections.clear();
             }
         }
         self.checks.clear();
@@ -190,19 +190,20 @@ impl SimBalancer {
 
     /// Whether some balancer's breaker for the backend counts here.
     pub(super) fn sees_breaker(&self, backend: usize) -> bool {
-        let sees = self.tables.fleet.circuits.view(BACKENDS[backend]).is_some();
-        (sees && !self.does(Defect::IgnoresCircuits)) || self.does(Defect::NeverClosesCircuits)
+        let has_view = self.tables.fleet.circuits.view(BACKENDS[backend]).is_some();
+        (has_view && !self.does(Defect::IgnoresCircuits)) || self.does(Defect::NeverClosesCircuits)
     }
 
     /// Whether it opens connections to the backend.
     pub(super) fn uses(&self, backend: usize) -> bool {
         let follows_fleet = !self.has_own_checks || self.does(Defect::DoubtsOwnChecks);
         let is_failing = if follows_fleet {
-            self.tables.is(backend, |it| it.is_down || it.is_broken)
+            self.tables
+                .is(backend, |decision| decision.is_down || decision.is_broken)
         } else {
             self.fails_here(backend)
         };
-        !self.tables.is(backend, |it| it.is_drained) && !is_failing
+        !self.tables.is(backend, |decision| decision.is_drained) && !is_failing
     }
 
     /// Whether a checker that is gone found the backend healthy no earlier than another one found
@@ -232,20 +233,25 @@ impl SimBalancer {
         let against = || {
             view.opinions
                 .iter()
-                .filter(|it| it.health.status == HealthStatus::Unhealthy)
+                .filter(|decision| decision.health.status == HealthStatus::Unhealthy)
         };
         // A report outlasts the check that it came from, as when the node was paused.
         let own = view
             .opinions
             .iter()
-            .find(|it| it.node == live.me && !it.is_past)
-            .map(|it| &it.health);
-        let has_opened = circuit
-            .as_ref()
-            .is_some_and(|it| it.opinions.iter().any(|it| it.node == live.me));
+            .find(|decision| decision.node == live.me && !decision.is_past)
+            .map(|decision| &decision.health);
+        let has_opened = circuit.as_ref().is_some_and(|decision| {
+            decision
+                .opinions
+                .iter()
+                .any(|decision| decision.node == live.me)
+        });
         BackendLook {
-            is_out: self.tables.is(backend, |it| it.is_drained)
-                && !self.tables.is(backend, |it| it.drain_hold.is_some()),
+            is_out: self.tables.is(backend, |decision| decision.is_drained)
+                && !self
+                    .tables
+                    .is(backend, |decision| decision.drain_hold.is_some()),
             is_sound: against().next().is_none() && circuit.is_none(),
             fails: !self.has_own_checks
                 && own.map_or(view.verdict, |own| own.status) == HealthStatus::Unhealthy,
@@ -277,13 +283,13 @@ impl SimBalancer {
     pub(super) fn act(
         &mut self,
         now: u64,
-        backends: [Condition; BACKENDS.len()],
+        conditions: [Condition; BACKENDS.len()],
         rng: &mut fastrand::Rng,
     ) {
         if self.does(Defect::NeverChecks) {
             self.found.clear();
         } else {
-            self.check(now, backends);
+            self.check(now, conditions);
             self.read_own_reports();
         }
         if self.tables.is_synced() {
@@ -294,7 +300,7 @@ impl SimBalancer {
         debug_assert_eq!(self.views, CachedViews::of(&self.tables));
     }
 
-    fn check(&mut self, now: u64, backends: [Condition; BACKENDS.len()]) {
+    fn check(&mut self, now: u64, conditions: [Condition; BACKENDS.len()]) {
         let moment = Duration::from_micros(now);
         let told = std::mem::take(&mut *self.tables.due.lock().expect("no thread panics with it"));
         for (backend, next) in &mut self.has {
@@ -328,7 +334,7 @@ impl SimBalancer {
             if is_news || !self.is_terse || self.has_own_checks {
                 let mut health = Health::new(status, "checked");
                 health.is_unreachable =
-                    status == HealthStatus::Unhealthy && backends[backend] == Condition::Refuses;
+                    status == HealthStatus::Unhealthy && conditions[backend] == Condition::Refuses;
                 self.tables.step(moment, |fleet, effects| {
                     fleet.health.report(name, health, 1, &mut effects.health);
                 });
@@ -349,7 +355,7 @@ impl SimBalancer {
                 self.found.remove(backend);
                 continue;
             }
-            let (status, takes) = match backends[*backend] {
+            let (status, takes) = match conditions[*backend] {
                 Condition::Well => (HealthStatus::Healthy, Duration::from_millis(1)),
                 Condition::Refuses => (HealthStatus::Unhealthy, Duration::from_millis(1)),
                 Condition::Hangs => (HealthStatus::Unhealthy, TIMEOUT),
@@ -364,7 +370,7 @@ impl SimBalancer {
             ends.retain(|ends| *ends > now);
         }
         let (backend, _) = self.has[rng.usize(..self.has.len())];
-        if self.tables.is(backend, |it| it.is_drained) {
+        if self.tables.is(backend, |decision| decision.is_drained) {
             let asked = self.tables.fleet.drains.asked();
             asked.look(BACKENDS[backend], |asked| {
                 _ = asked.map(|asked| asked.store(true, SeqCst));
@@ -381,8 +387,8 @@ impl SimBalancer {
 
     /// Reports drain progress and its part of the counter.
     fn tell(&mut self, now: u64) {
-        for place in 0..self.has.len() {
-            self.tell_progress(self.has[place].0, now);
+        for index in 0..self.has.len() {
+            self.tell_progress(self.has[index].0, now);
         }
         if !self.counts(&self.tables.live.me) {
             self.tables
@@ -441,8 +447,8 @@ impl SimBalancer {
     }
 
     /// A packet of a connection has come.
-    pub(super) fn forward(&mut self, number: u16, now: u64) {
-        let key = flow_key(number);
+    pub(super) fn forward(&mut self, client: u16, now: u64) {
+        let key = flow_key(client);
         let moment = Duration::from_micros(now);
         let quiet = &mut Changes::new(false);
         self.tables
@@ -461,10 +467,10 @@ impl SimBalancer {
         }
     }
 
-    pub(super) fn carries(&self, number: u16) -> bool {
+    pub(super) fn carries(&self, client: u16) -> bool {
         self.tables
             .flows
-            .view(&flow_key(number))
+            .view(&flow_key(client))
             .is_some_and(|view| view.is_own)
     }
 

@@ -25,16 +25,16 @@ pub(crate) const SURE_BY: Duration = Duration::from_secs(120);
 
 /// A balancer must follow a result on which all live checkers agree, within one interval of checks.
 pub(crate) fn sends(
-    does: bool,
+    is_in_use: bool,
     dead_for: Option<Duration>,
-    well_for: Option<Duration>,
+    healthy_for: Option<Duration>,
 ) -> Result<(), String> {
-    match (dead_for, well_for) {
-        (Some(dead), _) if does && dead > INTERVAL => {
-            Err(format!("it is in use, and was found dead {dead:?} ago"))
+    match (dead_for, healthy_for) {
+        (Some(elapsed), _) if is_in_use && elapsed > INTERVAL => {
+            Err(format!("it is in use, and was found dead {elapsed:?} ago"))
         }
-        (_, Some(well)) if !does && well > INTERVAL => Err(format!(
-            "it is out of use, and all have found it well for {well:?}"
+        (_, Some(elapsed)) if !is_in_use && elapsed > INTERVAL => Err(format!(
+            "it is out of use, and all have found it well for {elapsed:?}"
         )),
         _ => Ok(()),
     }
@@ -93,40 +93,40 @@ pub(crate) fn judges(pool: PoolUse) -> Result<(), String> {
 }
 
 /// A backend that some balancer has must have a checker.
-pub(crate) fn checked(nobody_for: Duration) -> Result<(), String> {
-    if nobody_for > CHECKED_BY {
-        return Err(format!("nobody has checked it for {nobody_for:?}"));
+pub(crate) fn checked(unchecked_for: Duration) -> Result<(), String> {
+    if unchecked_for > CHECKED_BY {
+        return Err(format!("nobody has checked it for {unchecked_for:?}"));
     }
     Ok(())
 }
 
 /// A drain must not be complete while a balancer that is reachable, or may come back, has
 /// connections.
-pub(crate) fn drained(open: usize, is_reached: bool, since: Duration) -> Result<(), String> {
+pub(crate) fn drained(open: usize, is_reachable: bool, path_age: Duration) -> Result<(), String> {
     // The wait starts when the balancer is declared dead, which is after it vanished.
-    let is_awaited = if is_reached {
-        since > KNOWN_BY
+    let must_wait = if is_reachable {
+        path_age > KNOWN_BY
     } else {
-        since < ABSENCE
+        path_age < ABSENCE
     };
-    if open > 0 && is_awaited {
-        let how = if is_reached {
+    if open > 0 && must_wait {
+        let reachability = if is_reachable {
             "is there"
         } else {
             "may come back"
         };
         return Err(format!(
-            "it is drained, and a balancer that {how} has {open} connections there"
+            "it is drained, and a balancer that {reachability} has {open} connections there"
         ));
     }
     Ok(())
 }
 
 /// A drain without connections must end.
-pub(crate) fn drains(calm: Duration) -> Result<(), String> {
-    if calm > DRAINED_BY {
+pub(crate) fn drains(idle_for: Duration) -> Result<(), String> {
+    if idle_for > DRAINED_BY {
         return Err(format!(
-            "it still drains, after {calm:?} without a connection"
+            "it still drains, after {idle_for:?} without a connection"
         ));
     }
     Ok(())
@@ -136,25 +136,25 @@ pub(crate) fn drains(calm: Duration) -> Result<(), String> {
 /// for a tenth of the time to live, from the arrival of its claim.
 pub(crate) fn carried(
     owners: usize,
-    is_there: bool,
-    routed: Duration,
+    is_receiver_owner: bool,
+    routed_for: Duration,
     ttl: Duration,
 ) -> Result<(), String> {
-    let is_doubled = owners > 1 && routed > OWNED_BY;
-    let is_elsewhere = !is_there && routed > KNOWN_BY + ttl / 10;
+    let is_doubled = owners > 1 && routed_for > OWNED_BY;
+    let is_elsewhere = !is_receiver_owner && routed_for > KNOWN_BY + ttl / 10;
     if is_doubled || is_elsewhere {
         return Err(format!(
-            "it has {owners} owners after {routed:?}, the one that gets its packets among them: {is_there}"
+            "it has {owners} owners after {routed_for:?}, the one that gets its packets among them: {is_receiver_owner}"
         ));
     }
     Ok(())
 }
 
 /// A sum must not include a balancer whose death is certain.
-pub(crate) fn counted(gone: Duration) -> Result<(), String> {
-    if gone > SURE_BY {
+pub(crate) fn counted(dead_for: Duration) -> Result<(), String> {
+    if dead_for > SURE_BY {
         return Err(format!(
-            "it has the part of a balancer that is gone for {gone:?}"
+            "it has the part of a balancer that is gone for {dead_for:?}"
         ));
     }
     Ok(())
@@ -170,10 +170,10 @@ pub(crate) fn open(overdue: Duration) -> Result<(), String> {
 
 /// A circuit that a balancer has seen, or had time to see, must stay open whatever becomes of the
 /// one that opened it.
-pub(crate) fn closed(is_known: bool, left: Duration) -> Result<(), String> {
-    if is_known && left > Duration::from_secs(1) {
+pub(crate) fn closed(is_known: bool, remaining: Duration) -> Result<(), String> {
+    if is_known && remaining > Duration::from_secs(1) {
         return Err(format!(
-            "a circuit is closed with {left:?} of its period left"
+            "a circuit is closed with {remaining:?} of its period left"
         ));
     }
     Ok(())

@@ -26,10 +26,10 @@ pub(super) struct OpenedCircuit {
 impl SimFleet {
     /// Has a balancer open a breaker, unless the last one is still being checked.
     pub(super) fn trip(&mut self, world: &mut World, host: usize, period: Duration) {
-        let since = world.now;
-        let ends = world.now + micros(period);
+        let opened_at = world.now;
+        let ends_at = world.now + micros(period);
         let backend = match &self.circuit {
-            Some(last) if since < last.ends + 4 * micros(check::KNOWN_BY) => return,
+            Some(last) if opened_at < last.ends + 4 * micros(check::KNOWN_BY) => return,
             Some(last) => (last.backend + 1) % BACKENDS.len(),
             None => 0,
         };
@@ -43,8 +43,8 @@ impl SimFleet {
             recovered: false,
         };
         let tables = &mut balancer.tables;
-        let until = Some(Duration::from_micros(ends));
-        tables.step(Duration::from_micros(since), |fleet, effects| {
+        let until = Some(Duration::from_micros(ends_at));
+        tables.step(Duration::from_micros(opened_at), |fleet, effects| {
             fleet
                 .circuits
                 .report(BACKENDS[backend], breaker, until, &mut effects.circuits);
@@ -53,8 +53,8 @@ impl SimFleet {
             backend,
             host,
             pid: tables.pid,
-            since,
-            ends,
+            since: opened_at,
+            ends: ends_at,
             held_up: 0,
             known_to: BTreeSet::new(),
         });
@@ -96,10 +96,10 @@ impl SimFleet {
                 world.now.saturating_sub(circuit.ends + circuit.held_up),
             ));
         }
-        let is_reached = path.is_open
+        let has_had_time = path.is_open
             && world.pid_of(&opener.id) == circuit.pid
             && world.now - path.since.max(circuit.since) > micros(check::FOUND_BY);
-        let is_known = is_reached || circuit.known_to.contains(&balancer.tables.pid);
+        let is_known = has_had_time || circuit.known_to.contains(&balancer.tables.pid);
         check::closed(
             is_known,
             Duration::from_micros(circuit.ends.saturating_sub(world.now)),

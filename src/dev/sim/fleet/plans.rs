@@ -29,26 +29,26 @@ pub(super) enum FleetEvent {
 impl SimFleet {
     /// Starts the recurring faults, backend changes and drains.
     pub(crate) fn trouble(&mut self, world: &mut World) {
-        for plan in [
+        for event in [
             FleetEvent::Trouble,
             FleetEvent::Backend,
             FleetEvent::Route(None),
             FleetEvent::Order,
         ] {
-            self.soon(world, 1..30_000, plan);
+            self.soon(world, 1..30_000, event);
         }
     }
 
-    fn soon(&mut self, world: &mut World, wait_ms: std::ops::Range<u64>, plan: FleetEvent) {
+    fn soon(&mut self, world: &mut World, wait_ms: std::ops::Range<u64>, event: FleetEvent) {
         let mut at = world.now + world.rng.u64(wait_ms) * 1_000;
         while self.plans.contains_key(&at) {
             at += 1_000;
         }
-        self.plans.insert(at, plan);
+        self.plans.insert(at, event);
     }
 
-    pub(super) fn carry_out(&mut self, world: &mut World, plan: FleetEvent) {
-        match plan {
+    pub(super) fn carry_out(&mut self, world: &mut World, event: FleetEvent) {
+        match event {
             FleetEvent::Trouble => {
                 self.strike(world);
                 self.soon(
@@ -179,25 +179,25 @@ impl SimFleet {
     }
 
     fn strike(&mut self, world: &mut World) {
-        let live = self.active(world);
-        if live.len() < 2 {
+        let active = self.active(world);
+        if active.len() < 2 {
             return;
         }
         self.seen.troubles += 1;
         self.troubled = world.now;
-        let one = live[world.rng.usize(..live.len())];
-        let id = self.hosts[one].id.clone();
+        let victim = active[world.rng.usize(..active.len())];
+        let id = self.hosts[victim].id.clone();
         match world.rng.u32(..6) {
             kind @ (0 | 1) => {
-                if let Some(balancer) = &mut self.hosts[one].balancer {
+                if let Some(balancer) = &mut self.hosts[victim].balancer {
                     balancer.leave(kind == 1, world.now);
                 }
                 world.leave(&id);
-                self.soon(world, 3_000..20_000, FleetEvent::Start(one));
+                self.soon(world, 3_000..20_000, FleetEvent::Start(victim));
             }
             2 => {
                 world.crash(&id);
-                self.soon(world, 100..200_000, FleetEvent::Start(one));
+                self.soon(world, 100..200_000, FleetEvent::Start(victim));
             }
             3 => {
                 // Sometimes for longer than the grace period.
@@ -207,7 +207,7 @@ impl SimFleet {
                     30_000
                 };
                 let span = Duration::from_millis(world.rng.u64(500..most));
-                self.pause(world, one, span);
+                self.pause(world, victim, span);
             }
             4 => {
                 self.cut(world);
@@ -215,7 +215,7 @@ impl SimFleet {
             }
             _ => {
                 // A rack dies.
-                for host in live.into_iter().skip(1) {
+                for host in active.into_iter().skip(1) {
                     world.crash(&self.hosts[host].id);
                     self.soon(world, 20_000..400_000, FleetEvent::Start(host));
                 }

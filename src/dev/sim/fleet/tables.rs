@@ -60,10 +60,10 @@ pub(crate) struct Tables {
 
 impl Tables {
     pub(crate) fn new(id: &NodeId, pid: Pid, ttl: Duration, now: Moment) -> Self {
-        let due = Mailbox::default();
-        let promoted = Mailbox::default();
-        let turns = Arc::clone(&due);
-        let taken = Arc::clone(&promoted);
+        let requested_checks = Mailbox::default();
+        let promoted_flows = Mailbox::default();
+        let turns = Arc::clone(&requested_checks);
+        let taken = Arc::clone(&promoted_flows);
         let turns = move |targets: Vec<_>| {
             turns
                 .lock()
@@ -102,8 +102,8 @@ impl Tables {
             program: ProgramLoad::default(),
             counters: CounterLogic::new(id.clone()),
             flows: Flows::new(rules, id.clone(), Box::new(taken)),
-            due,
-            promoted,
+            due: requested_checks,
+            promoted: promoted_flows,
         };
         tables.start(pid, now);
         tables
@@ -130,9 +130,14 @@ impl Tables {
         self
     }
 
-    pub(super) fn configure(&mut self, list: &BTreeSet<usize>, member: PoolMember, now: Moment) {
+    pub(super) fn configure(
+        &mut self,
+        backends: &BTreeSet<usize>,
+        member: PoolMember,
+        now: Moment,
+    ) {
         let mut pools = Pools::new();
-        for backend in list {
+        for backend in backends {
             pools
                 .entry(POOLS[*backend].into())
                 .or_default()
@@ -143,14 +148,18 @@ impl Tables {
         });
     }
 
-    pub(super) fn is(&self, backend: usize, test: impl FnOnce(&SteeringDecision) -> bool) -> bool {
-        test(&self.fleet.row(BACKENDS[backend]).decision)
+    pub(super) fn is(
+        &self,
+        backend: usize,
+        predicate: impl FnOnce(&SteeringDecision) -> bool,
+    ) -> bool {
+        predicate(&self.fleet.row(BACKENDS[backend]).decision)
     }
 
     /// Tells the tables that their node has stopped, while the process goes on.
     pub(super) fn stop(&mut self, now: Moment) {
         let live = Arc::new(self.live.stopped());
-        self.feed_each(now, |of| FeedInput::Members(of, &live));
+        self.feed_each(now, |state_type| FeedInput::Members(state_type, &live));
         self.live = live;
     }
 
@@ -160,7 +169,10 @@ impl Tables {
         self.revision = u64::MAX;
         self.joining = Some(now + ABSENCE);
         self.run_timers(now);
-        self.feed_each(now, |of| FeedInput::BeginReading { of, is_new: true });
+        self.feed_each(now, |state_type| FeedInput::BeginReading {
+            of: state_type,
+            is_new: true,
+        });
     }
 
     pub(crate) fn step<R>(
@@ -188,8 +200,8 @@ impl Tables {
     }
 
     fn feed_each<'a>(&mut self, now: Moment, input: impl Fn(&'static StateType) -> FeedInput<'a>) {
-        for of in &TYPES {
-            self.feed(&input(of), now);
+        for state_type in &TYPES {
+            self.feed(&input(state_type), now);
         }
     }
 
@@ -224,7 +236,7 @@ impl Tables {
             .then(|| self.look(process, now));
         self.revision = revision;
         if let Some(live) = &live {
-            self.feed_each(now, |of| FeedInput::Members(of, live));
+            self.feed_each(now, |state_type| FeedInput::Members(state_type, live));
         }
         for (change, epoch) in std::mem::take(&mut process.record.stored) {
             self.feed(&FeedInput::Record(&change, epoch), now);

@@ -19,7 +19,7 @@ const fn secs(secs: u64) -> Duration {
 }
 
 /// The violation reported for a fleet of three with a defective balancer and an optional fault.
-fn complaint(defect: Defect, befalls: Option<fn(&mut SimFleet, &mut World)>) -> String {
+fn complaint(defect: Defect, fault: Option<fn(&mut SimFleet, &mut World)>) -> String {
     let mut world = World::new(1);
     let mut fleet = SimFleet::start_of(&mut world, 3, 1, FLOOR);
     fleet.run(&mut world, secs(30));
@@ -39,9 +39,9 @@ fn complaint(defect: Defect, befalls: Option<fn(&mut SimFleet, &mut World)>) -> 
     }
     assert!(fleet.order(&mut world, 1));
     let outcome = catch_unwind(AssertUnwindSafe(|| {
-        if let Some(befalls) = befalls {
+        if let Some(fault) = fault {
             fleet.run(&mut world, secs(2));
-            befalls(&mut fleet, &mut world);
+            fault(&mut fleet, &mut world);
         }
         fleet.run(&mut world, secs(400));
     }));
@@ -128,7 +128,7 @@ mod slow {
         let hangs: fn(&mut SimFleet, &mut World) = |fleet, world| fleet.pause(world, 1, secs(50));
         let dies: fn(&mut SimFleet, &mut World) = |fleet, world| world.crash(&fleet.hosts[2].id);
         let trips: fn(&mut SimFleet, &mut World) = |fleet, world| fleet.trip(world, 0, secs(30));
-        for (defect, befalls, complains) in [
+        for (defect, fault, expected) in [
             (
                 Defect::IgnoresHealth,
                 None,
@@ -164,8 +164,8 @@ mod slow {
             ),
             (Defect::NeverClosesCircuits, Some(trips), "after its period"),
         ] {
-            let complaint = complaint(defect, befalls);
-            assert!(complaint.contains(complains), "{defect:?}: {complaint}");
+            let message = complaint(defect, fault);
+            assert!(message.contains(expected), "{defect:?}: {message}");
         }
     }
 

@@ -17,15 +17,15 @@ pub(super) struct Args {
 
 impl Args {
     pub(super) fn parse(
-        given: &[String],
+        words: &[String],
         options: &[(&'static str, &'static str, &'static str)],
     ) -> Result<Self, Failure> {
         let mut values: BTreeMap<_, _> = options
             .iter()
             .map(|(name, default, _)| (*name, (*default).to_owned()))
             .collect();
-        let mut given = given.iter();
-        while let Some(word) = given.next() {
+        let mut words = words.iter();
+        while let Some(word) = words.next() {
             let known = options
                 .iter()
                 .find(|(name, ..)| word.strip_prefix("--") == Some(name));
@@ -38,7 +38,7 @@ impl Args {
                     format!("unknown option {word}; use one of {}", names.join(", ")).into(),
                 );
             };
-            let value = given
+            let value = words
                 .next()
                 .ok_or_else(|| format!("--{name} needs a value"))?;
             values.insert(name, value.clone());
@@ -120,7 +120,7 @@ impl Args {
     /// A span such as `90s`, `10m` or `1h`.
     pub(super) fn span(&self, name: &str) -> Result<Duration, Failure> {
         let text = self.text(name);
-        let unit = match text.chars().last() {
+        let unit_seconds = match text.chars().last() {
             Some('s') => 1,
             Some('m') => 60,
             Some('h') => 3_600,
@@ -133,6 +133,6 @@ impl Args {
         let number: u64 = text[..text.len() - 1]
             .parse()
             .map_err(|_| format!("invalid value {text} for --{name}"))?;
-        Ok(Duration::from_secs(number * unit))
+        Ok(Duration::from_secs(number * unit_seconds))
     }
 }

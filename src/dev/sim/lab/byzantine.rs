@@ -54,28 +54,36 @@ type Counted = fn(&ProtoCounters) -> u64;
 
 /// The counters of input that honest nodes refused.
 const REFUSALS: [(&str, Counted); 18] = [
-    ("malformed messages", |counted| counted.malformed),
-    ("violations", |counted| counted.violations),
-    ("parts of a later version", |counted| counted.parts_skipped),
-    ("claims over a limit", |counted| counted.claims_refused),
-    ("claims forged", |counted| counted.claims_forged),
-    ("accusations ignored", |counted| counted.accusations_ignored),
-    ("unsolicited answers", |counted| counted.answers_ignored),
-    ("requests to ping", |counted| counted.helps_refused),
-    ("records over a limit", |counted| counted.records_refused),
-    ("records forged", |counted| counted.records_forged),
-    ("records unsigned", |counted| counted.records_unsigned),
-    ("records unproved", |counted| counted.records_unproved),
-    ("batches not passed on", |counted| counted.batches_withheld),
-    ("reports of old deletions", |counted| counted.bygone_refused),
-    ("exchanges refused or stalled", |counted| {
-        counted.exchanges_refused + counted.exchanges_stalled
+    ("malformed messages", |counters| counters.malformed),
+    ("violations", |counters| counters.violations),
+    ("parts of a later version", |counters| {
+        counters.parts_skipped
     }),
-    ("lists bad or unasked", |counted| {
-        counted.lists_bad + counted.lists_unasked
+    ("claims over a limit", |counters| counters.claims_refused),
+    ("claims forged", |counters| counters.claims_forged),
+    ("accusations ignored", |counters| {
+        counters.accusations_ignored
     }),
-    ("impersonations", |counted| counted.impersonations),
-    ("conflicts over the own id", |counted| counted.conflicts),
+    ("unsolicited answers", |counters| counters.answers_ignored),
+    ("requests to ping", |counters| counters.helps_refused),
+    ("records over a limit", |counters| counters.records_refused),
+    ("records forged", |counters| counters.records_forged),
+    ("records unsigned", |counters| counters.records_unsigned),
+    ("records unproved", |counters| counters.records_unproved),
+    ("batches not passed on", |counters| {
+        counters.batches_withheld
+    }),
+    ("reports of old deletions", |counters| {
+        counters.bygone_refused
+    }),
+    ("exchanges refused or stalled", |counters| {
+        counters.exchanges_refused + counters.exchanges_stalled
+    }),
+    ("lists bad or unasked", |counters| {
+        counters.lists_bad + counters.lists_unasked
+    }),
+    ("impersonations", |counters| counters.impersonations),
+    ("conflicts over the own id", |counters| counters.conflicts),
 ];
 
 /// The result and cost of one seed.
@@ -90,18 +98,18 @@ struct Run {
 fn run(args: &Args) -> Result<(), Failure> {
     let seeds: Vec<u64> = args.seeds()?.collect();
     let (span, trace) = (args.span("span")?, args.text("trace") == "yes");
-    let terms = terms(args)?;
-    if seeds.is_empty() || terms.nodes.is_some_and(|nodes| nodes < NODES_MIN) {
+    let options = terms(args)?;
+    if seeds.is_empty() || options.nodes.is_some_and(|nodes| nodes < NODES_MIN) {
         return Err(format!("a run needs a seed and {NODES_MIN} nodes at least").into());
     }
     if !trace {
         std::panic::set_hook(Box::new(|_| {})); // failures are reported once, at the end
     }
-    let begun = clock::monotonic();
+    let started_at = clock::monotonic();
     let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
-        run_seed(*seed, span, &terms, trace)
+        run_seed(*seed, span, &options, trace)
     });
-    println!("{}", summary(&runs, begun.elapsed()));
+    println!("{}", summary(&runs, started_at.elapsed()));
     let command = format!(
         "byzantine {}",
         args.quote(&["nodes", "span", "lies", "signed"])
@@ -125,17 +133,20 @@ fn terms(args: &Args) -> Result<LiarOptions, Failure> {
     })
 }
 
-fn run_seed(seed: u64, span: Duration, terms: &LiarOptions, trace: bool) -> Run {
-    let begun = clock::monotonic();
+fn run_seed(seed: u64, span: Duration, options: &LiarOptions, trace: bool) -> Run {
+    let started_at = clock::monotonic();
     let (world, outcome) =
-        parallel::run_checked(seed, trace, |world| run_with_liar(world, span, terms));
-    let outcome = outcome.map_err(|why| format!("{why}\n{}\n", world.last_lines()));
+        parallel::run_checked(seed, trace, |world| run_with_liar(world, span, options));
+    let outcome = outcome.map_err(|reason| format!("{reason}\n{}\n", world.last_lines()));
     Run {
         outcome,
-        taken: begun.elapsed(),
+        taken: started_at.elapsed(),
         lived: Duration::from_micros(world.now),
         sent: world.lies_sent().clone(),
-        refused: REFUSALS.iter().map(|(_, of)| world.counted(of)).collect(),
+        refused: REFUSALS
+            .iter()
+            .map(|(_, read)| world.counted(read))
+            .collect(),
     }
 }
 

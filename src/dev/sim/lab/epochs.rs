@@ -26,7 +26,7 @@ fn run(args: &Args) -> Result<(), Failure> {
     if count < 3 || restarts < ROWS {
         return Err("there must be three nodes and ten restarts at least".into());
     }
-    let (nodes, of) = (count as usize, StateType::shared("routes"));
+    let (nodes, state_type) = (count as usize, StateType::shared("routes"));
     let (mut cluster, mut rng) = (
         Lockstep::new(nodes, |_| ()),
         fastrand::Rng::with_seed(restarts),
@@ -42,21 +42,21 @@ fn run(args: &Args) -> Result<(), Failure> {
     for (restart, node) in (1..=restarts).zip((0..nodes).cycle()) {
         cluster.pass(DAY / count);
         cluster.restart(node);
-        let join = cluster.exchange(node, peer);
-        check(&cluster, node, &of, &model)?;
+        let join_bytes = cluster.exchange(node, peer);
+        check(&cluster, node, &state_type, &model)?;
         let (key, value) = (
             format!("k{}", rng.u32(..KEYS)),
             (rng.u8(..4) > 0).then_some(restart),
         );
-        cluster.write(node, &of, &key, Some(restart));
-        cluster.write(node, &of, &key, value);
+        cluster.write(node, &state_type, &key, Some(restart));
+        cluster.write(node, &state_type, &key, value);
         model.insert(key, value);
         cluster.sweep(node);
         if rng.u8(..8) == 0 {
             // Another node, up to a day behind, offers what has been retired and deleted since.
-            let behind = (node + rng.usize(1..nodes)) % nodes;
-            cluster.exchange(behind, node);
-            check(&cluster, behind, &of, &model)?;
+            let lagging_node = (node + rng.usize(1..nodes)) % nodes;
+            cluster.exchange(lagging_node, node);
+            check(&cluster, lagging_node, &state_type, &model)?;
         }
         peer = node;
         if restart % (restarts / ROWS) == 0 {
@@ -64,8 +64,8 @@ fn run(args: &Args) -> Result<(), Failure> {
             if size.entries > 3 * nodes + 2 * KEYS as usize {
                 return Err(format!("{size:?} after {restart} restarts").into());
             }
-            let sizes =
-                [size.entries, size.stored, size.file_bytes, join].map(|size| size.to_string());
+            let sizes = [size.entries, size.stored, size.file_bytes, join_bytes]
+                .map(|size| size.to_string());
             table.row([restart.to_string()].into_iter().chain(sizes).collect());
         }
     }
@@ -76,16 +76,16 @@ fn run(args: &Args) -> Result<(), Failure> {
 fn check(
     cluster: &Lockstep,
     node: usize,
-    of: &StateType,
+    state_type: &StateType,
     model: &BTreeMap<String, Option<u64>>,
 ) -> Result<(), Failure> {
     for (key, expected) in model {
-        let found = cluster.cores[node]
-            .get(of, key)
+        let stored = cluster.cores[node]
+            .get(state_type, key)
             .map(|record| record.value.decode())
             .transpose()?;
-        if found != *expected {
-            return Err(format!("node {node} has {found:?} under {key}, not {expected:?}").into());
+        if stored != *expected {
+            return Err(format!("node {node} has {stored:?} under {key}, not {expected:?}").into());
         }
     }
     Ok(())

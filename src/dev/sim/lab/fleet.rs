@@ -49,7 +49,7 @@ fn run(args: &Args) -> Result<(), Failure> {
     if !trace {
         std::panic::set_hook(Box::new(|_| {})); // a failure is printed once, at the end
     }
-    let begun = clock::monotonic();
+    let started_at = clock::monotonic();
     let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
         (*seed, live_through(*seed, span, gap, (has_floor, trace)))
     });
@@ -73,7 +73,7 @@ fn run(args: &Args) -> Result<(), Failure> {
         "virtual time without one",
         format!("{} h", total(|seen| seen.micros) / 3_600_000_000),
     );
-    row("taken", format!("{:.1?}", begun.elapsed()));
+    row("taken", format!("{:.1?}", started_at.elapsed()));
     row(
         "restarts, pauses, cuts and deaths",
         total(|seen| seen.troubles).to_string(),
@@ -95,8 +95,8 @@ fn run(args: &Args) -> Result<(), Failure> {
         total(|seen| seen.floors).to_string(),
     );
     println!("{}", table.markdown());
-    for (seed, why) in &failed {
-        println!("seed {seed}: {why}");
+    for (seed, reason) in &failed {
+        println!("seed {seed}: {reason}");
     }
     match failed.first() {
         None => Ok(()),
@@ -134,9 +134,9 @@ fn live_through(
     }));
     outcome.map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
-        let why = text
+        let reason = text
             .or_else(|| panic.downcast_ref::<&str>().copied())
             .unwrap_or("a panic");
-        format!("at {:?}: {why}", Duration::from_micros(world.now))
+        format!("at {:?}: {reason}", Duration::from_micros(world.now))
     })
 }

@@ -54,8 +54,8 @@ fn run(args: &Args) -> Result<(), Failure> {
         format!("{}, {}", total(1), total(2)),
     );
     println!("{}", table.markdown());
-    for (seed, why) in &failed {
-        println!("seed {seed}: {why}");
+    for (seed, reason) in &failed {
+        println!("seed {seed}: {reason}");
     }
     failed.first().map_or(Ok(()), |(seed, _)| {
         let again = format!("keys --span {}s --seeds {seed} --trace yes", span.as_secs());
@@ -83,10 +83,13 @@ fn live_through(seed: u64, span: Duration, trace: bool) -> Result<[u64; 3], Stri
         ]),
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);
-            let why = text
+            let reason = text
                 .or_else(|| panic.downcast_ref::<&str>().copied())
                 .unwrap_or("a panic");
-            Err(format!("at {:?}: {why}", Duration::from_micros(world.now)))
+            Err(format!(
+                "at {:?}: {reason}",
+                Duration::from_micros(world.now)
+            ))
         }
     }
 }

@@ -56,7 +56,7 @@ struct Run {
 }
 
 fn run(args: &Args) -> Result<(), Failure> {
-    let kept = args.get("kept")?;
+    let kept_connections = args.get("kept")?;
     let seeds: Vec<u64> = args.seeds()?.collect();
     let (nodes, span, trace) = (
         args.get("nodes")?,
@@ -74,26 +74,32 @@ fn run(args: &Args) -> Result<(), Failure> {
     if !trace {
         std::panic::set_hook(Box::new(|_| {})); // failures are reported once, at the end
     }
-    let begun = clock::monotonic();
+    let started_at = clock::monotonic();
     let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
-        run_seed(*seed, (nodes, kept), span, kinds.as_ref(), trace)
+        run_seed(
+            *seed,
+            (nodes, kept_connections),
+            span,
+            kinds.as_ref(),
+            trace,
+        )
     });
-    let taken = begun.elapsed();
-    println!("{}", summary(&runs, taken));
+    let elapsed = started_at.elapsed();
+    println!("{}", summary(&runs, elapsed));
     let command = format!("run {}", args.quote(&["nodes", "kept", "span", "troubles"]));
     parallel::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
 }
 
 fn run_seed(
     seed: u64,
-    (nodes, kept): (usize, usize),
+    (nodes, kept_connections): (usize, usize),
     span: Duration,
     kinds: Option<&BTreeSet<Trouble>>,
     trace: bool,
 ) -> Run {
-    let begun = clock::monotonic();
+    let started_at = clock::monotonic();
     let (world, outcome) = parallel::run_checked(seed, trace, |world| {
-        world.settings.kept_connections = kept;
+        world.settings.kept_connections = kept_connections;
         fault_scenario::storm(world, nodes, span, kinds)
     });
     let counters: Vec<_> = world
@@ -101,13 +107,13 @@ fn run_seed(
         .iter()
         .map(|process| process.core.counters())
         .collect();
-    let lived = Duration::from_micros(world.now);
+    let virtual_time = Duration::from_micros(world.now);
     #[expect(clippy::cast_precision_loss, reason = "a cluster has few nodes")]
-    let node_seconds = lived.as_secs_f64() * nodes as f64;
+    let node_seconds = virtual_time.as_secs_f64() * nodes as f64;
     Run {
         outcome,
-        taken: begun.elapsed(),
-        lived,
+        taken: started_at.elapsed(),
+        lived: virtual_time,
         steps: world.steps,
         inputs: world.inputs,
         messages: counters.iter().map(|counters| counters.messages_sent).sum(),
@@ -118,7 +124,7 @@ fn run_seed(
 }
 
 #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
-fn summary(runs: &[Run], taken: Duration) -> String {
+fn summary(runs: &[Run], elapsed: Duration) -> String {
     let sum = |of: fn(&Run) -> u64| runs.iter().map(of).sum::<u64>() as f64;
     let core_seconds: f64 = runs.iter().map(|run| run.taken.as_secs_f64()).sum();
     let lived: f64 = runs.iter().map(|run| run.lived.as_secs_f64()).sum();
@@ -145,7 +151,10 @@ fn summary(runs: &[Run], taken: Duration) -> String {
     row("virtual time", format!("{:.1} h", lived / 3_600.0));
     row(
         "taken",
-        format!("{:.1} s, {core_seconds:.1} s of cores", taken.as_secs_f64()),
+        format!(
+            "{:.1} s, {core_seconds:.1} s of cores",
+            elapsed.as_secs_f64()
+        ),
     );
     row(
         "virtual to real, on one core",

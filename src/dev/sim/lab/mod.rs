@@ -75,8 +75,8 @@ fn help() -> String {
 impl Command {
     fn help(&self) -> String {
         let mut text = format!("{}\n    {}\n", self.name, self.about);
-        for (name, default, meaning) in self.options {
-            let _ = writeln!(text, "      --{name:<13} {meaning} [{default}]");
+        for (name, default, description) in self.options {
+            let _ = writeln!(text, "      --{name:<13} {description} [{default}]");
         }
         text
     }

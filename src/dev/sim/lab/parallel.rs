@@ -18,10 +18,10 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 
 /// Returns the results in the order of `jobs`, whatever the number of threads.
 pub(super) fn work<J: Sync, R: Send>(
-    what: &str,
+    label: &str,
     threads: usize,
     jobs: &[J],
-    work: impl Fn(&J) -> R + Sync,
+    run_job: impl Fn(&J) -> R + Sync,
 ) -> Vec<R> {
     let next = AtomicUsize::new(0);
     let done = Mutex::new((0_usize, clock::monotonic()));
@@ -34,14 +34,14 @@ pub(super) fn work<J: Sync, R: Send>(
                     let place = next.fetch_add(1, Ordering::Relaxed);
                     jobs.get(place).map(|job| (place, job))
                 } {
-                    let result = work(job);
+                    let result = run_job(job);
                     results.lock().expect("no job panics while it holds this")[place] =
                         Some(result);
                     let mut done = done.lock().expect("nobody panics while it holds this");
                     done.0 += 1;
                     if done.1.elapsed() >= PROGRESS_EVERY || done.0 == jobs.len() {
                         done.1 = clock::monotonic();
-                        print_progress(what, done.0, jobs.len(), begun.elapsed());
+                        print_progress(label, done.0, jobs.len(), begun.elapsed());
                     }
                 }
             });
@@ -56,16 +56,16 @@ pub(super) fn work<J: Sync, R: Send>(
         .collect()
 }
 
-fn print_progress(what: &str, done: usize, all: usize, taken: Duration) {
-    let end = if std::io::stderr().is_terminal() && done < all {
+fn print_progress(label: &str, done: usize, total: usize, elapsed: Duration) {
+    let end = if std::io::stderr().is_terminal() && done < total {
         "\r"
     } else {
         "\n"
     };
-    let seconds = taken.as_secs();
+    let seconds = elapsed.as_secs();
     let _ = write!(
         std::io::stderr(),
-        "{what}: {done} of {all} after {seconds} s{end}"
+        "{label}: {done} of {total} after {seconds} s{end}"
     );
 }
 
@@ -82,10 +82,10 @@ pub(super) fn run_checked<T>(
     }
     let outcome = catch_unwind(AssertUnwindSafe(|| scenario(&mut world))).map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
-        let why = text
+        let reason = text
             .or_else(|| panic.downcast_ref::<&str>().copied())
             .unwrap_or("a panic");
-        format!("at {:?}: {why}", Duration::from_micros(world.now))
+        format!("at {:?}: {reason}", Duration::from_micros(world.now))
     });
     (world, outcome)
 }
@@ -102,8 +102,8 @@ pub(super) fn report_failures<'a, T: 'a>(
         .zip(outcomes)
         .filter_map(|(seed, run)| Some((seed, run.as_ref().err()?)))
         .collect();
-    for (seed, why) in &failed {
-        println!("seed {seed}: {why}");
+    for (seed, reason) in &failed {
+        println!("seed {seed}: {reason}");
     }
     let Some((seed, _)) = failed.first() else {
         return Ok(());

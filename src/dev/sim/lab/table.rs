@@ -8,9 +8,9 @@ pub(super) struct Table {
 }
 
 impl Table {
-    pub(super) fn new(head: &[&str]) -> Self {
+    pub(super) fn new(header: &[&str]) -> Self {
         Self {
-            head: head.iter().map(|&cell| cell.to_owned()).collect(),
+            head: header.iter().map(|&cell| cell.to_owned()).collect(),
             rows: Vec::new(),
         }
     }
@@ -64,8 +64,8 @@ pub(super) fn percentile(sorted: &[f64], percent: f64) -> f64 {
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss
     )]
-    let place = (last as f64 * percent / 100.0).ceil() as usize;
-    sorted[place.min(last)]
+    let index = (last as f64 * percent / 100.0).ceil() as usize;
+    sorted[index.min(last)]
 }
 
 pub(super) fn sorted(mut values: Vec<f64>) -> Vec<f64> {

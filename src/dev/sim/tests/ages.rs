@@ -16,8 +16,8 @@ fn a_node_that_started_days_ahead_joins_with_its_writes_once_its_clock_is_right(
         world.jump_clock(&nodes[2], THREE_DAYS_MS);
         world.restart(&nodes[2]);
         let types = [StateType::DRAIN, StateType::per_node("load")];
-        for of in &types {
-            world.broadcast(&nodes[2], of, "b1", "early");
+        for state_type in &types {
+            world.broadcast(&nodes[2], state_type, "b1", "early");
         }
         world.run(secs(100));
         assert_eq!(world.status(&nodes[0], &nodes[2]), Some(NodeStatus::Dead));
@@ -25,13 +25,13 @@ fn a_node_that_started_days_ahead_joins_with_its_writes_once_its_clock_is_right(
         world.run_until(secs(10), |world| {
             world.is_in_sync(&nodes[2]) && world.all_agree()
         });
-        for of in &types {
+        for state_type in &types {
             let is_stored = |world: &World, text: &str| {
-                let records = world.process(&nodes[0]).core.states(of);
+                let records = world.process(&nodes[0]).core.states(state_type);
                 records.len() == 1 && records[0].value.as_bytes().ends_with(text.as_bytes())
             };
             assert!(is_stored(world, "early"));
-            world.broadcast(&nodes[2], of, "b1", "late");
+            world.broadcast(&nodes[2], state_type, "b1", "late");
             world.run_until(secs(1), |world| is_stored(world, "late"));
         }
     });
@@ -62,8 +62,8 @@ mod slow {
                 copies: 0,
             });
             let nodes = settled(world, 6);
-            for lost in nodes.iter().skip(1).step_by(2) {
-                world.crash(lost);
+            for node in nodes.iter().skip(1).step_by(2) {
+                world.crash(node);
             }
             for observer in nodes.iter().step_by(2).cycle().take(12) {
                 world.run(secs(50));
@@ -88,8 +88,11 @@ mod slow {
                 world.run(secs(1));
                 let newest = world.start(1).remove(0);
                 world.run(secs(9));
-                let known = world.process(&newest).core.nodes().len();
-                assert!((4..=12).contains(&known), "{newest} knows {known}");
+                let member_count = world.process(&newest).core.nodes().len();
+                assert!(
+                    (4..=12).contains(&member_count),
+                    "{newest} knows {member_count}"
+                );
             }
         });
     }

@@ -25,14 +25,14 @@ fn id(name: &str) -> NodeId {
 
 #[test]
 fn a_decreasing_epoch_is_found() {
-    let mut checks = Checker::default();
-    assert!(checks.see_incarnation(0, &id("a"), (5, 3)).is_ok());
-    assert!(checks.see_incarnation(0, &id("a"), (6, 0)).is_ok());
+    let mut checker = Checker::default();
+    assert!(checker.see_incarnation(0, &id("a"), (5, 3)).is_ok());
+    assert!(checker.see_incarnation(0, &id("a"), (6, 0)).is_ok());
     assert!(
-        checks.see_incarnation(1, &id("a"), (5, 3)).is_ok(),
+        checker.see_incarnation(1, &id("a"), (5, 3)).is_ok(),
         "observers are independent"
     );
-    assert!(checks.see_incarnation(0, &id("a"), (5, 9)).is_err());
+    assert!(checker.see_incarnation(0, &id("a"), (5, 9)).is_err());
 }
 
 fn record(state_type: StateType, source: &str, version: u64) -> SyncableState {
@@ -47,70 +47,70 @@ fn record(state_type: StateType, source: &str, version: u64) -> SyncableState {
 
 #[test]
 fn a_version_applied_twice_is_found() {
-    let mut checks = Checker::default();
+    let mut checker = Checker::default();
     let mut record = record(StateType::DRAIN, "a", 1);
-    assert!(checks.apply(0, &record).is_ok());
-    assert!(checks.apply(1, &record).is_ok());
-    assert!(checks.apply(0, &record).is_err());
+    assert!(checker.apply(0, &record).is_ok());
+    assert!(checker.apply(1, &record).is_ok());
+    assert!(checker.apply(0, &record).is_err());
     record.deleted = true;
-    assert!(checks.apply(0, &record).is_ok(), "it has expired");
-    assert!(checks.apply(0, &record).is_err());
+    assert!(checker.apply(0, &record).is_ok(), "it has expired");
+    assert!(checker.apply(0, &record).is_err());
     record.version = 2;
     record.deleted = false;
-    assert!(checks.apply(0, &record).is_ok());
+    assert!(checker.apply(0, &record).is_ok());
 }
 
 #[test]
 fn a_write_applied_out_of_order_is_found() {
-    let mut checks = Checker::default();
-    assert!(checks.apply(0, &record(StateType::DRAIN, "b", 7)).is_ok());
+    let mut checker = Checker::default();
+    assert!(checker.apply(0, &record(StateType::DRAIN, "b", 7)).is_ok());
     assert!(
-        checks.apply(0, &record(StateType::DRAIN, "c", 7)).is_ok(),
+        checker.apply(0, &record(StateType::DRAIN, "c", 7)).is_ok(),
         "the greater source wins"
     );
-    assert!(checks.apply(0, &record(StateType::DRAIN, "a", 7)).is_err());
-    let mut checks = Checker::default();
+    assert!(checker.apply(0, &record(StateType::DRAIN, "a", 7)).is_err());
+    let mut checker = Checker::default();
     let [early, late] = [9, 3].map(|version| record(StateType::CONNTRACK, "b", version));
-    let of_another = record(StateType::CONNTRACK, "a", 1);
-    for write in [&early, &late, &of_another] {
-        checks.writes(7, 5, write, false);
+    let other_writers = record(StateType::CONNTRACK, "a", 1);
+    for write in [&early, &late, &other_writers] {
+        checker.writes(7, 5, write, false);
     }
-    assert!(checks.apply(0, &early).is_ok());
+    assert!(checker.apply(0, &early).is_ok());
     assert!(
-        checks.apply(0, &late).is_ok(),
+        checker.apply(0, &late).is_ok(),
         "its writer has restarted with lower versions"
     );
     assert!(
-        checks.apply(0, &of_another).is_ok(),
+        checker.apply(0, &other_writers).is_ok(),
         "a register of its own"
     );
-    assert!(checks.apply(1, &late).is_ok());
-    assert!(checks.apply(1, &early).is_err());
+    assert!(checker.apply(1, &late).is_ok());
+    assert!(checker.apply(1, &early).is_err());
     // A writer whose clock went back uses an epoch below the one that others know.
-    let lost = record(StateType::CONNTRACK, "b", 1);
-    checks.writes(8, 4, &lost, false);
-    assert!(checks.apply(2, &lost).is_ok());
-    assert!(checks.apply(2, &late).is_ok(), "of a later epoch");
-    assert!(checks.apply(2, &late).is_err(), "again");
+    let regressed = record(StateType::CONNTRACK, "b", 1);
+    checker.writes(8, 4, &regressed, false);
+    assert!(checker.apply(2, &regressed).is_ok());
+    assert!(checker.apply(2, &late).is_ok(), "of a later epoch");
+    assert!(checker.apply(2, &late).is_err(), "again");
     assert!(
-        checks.apply(2, &lost).is_err(),
+        checker.apply(2, &regressed).is_err(),
         "its writer has not gone beyond that epoch"
     );
-    checks.claims(8, &id("b"), (6, 0));
+    checker.claims(8, &id("b"), (6, 0));
     assert!(
-        checks.apply(2, &lost).is_ok(),
+        checker.apply(2, &regressed).is_ok(),
         "republished in a later epoch"
     );
-    assert!(checks.apply(3, &late).is_ok());
-    assert!(checks.apply(3, &early).is_err(), "of the same epoch");
+    assert!(checker.apply(3, &late).is_ok());
+    assert!(checker.apply(3, &early).is_err(), "of the same epoch");
 }
 
 #[test]
 fn a_record_that_nobody_wrote_is_found() {
-    let mut checks = Checker::default();
+    let mut checker = Checker::default();
     let written = record(StateType::DRAIN, "a", 1);
-    checks.writes(3, 5, &written, false);
-    assert!(checks.apply(0, &written).is_ok());
+    checker.writes(3, 5, &written, false);
+    assert!(checker.apply(0, &written).is_ok());
     for change in [
         (|record| record.source_node = id("b")) as fn(&mut SyncableState),
         |record| record.value = Value::encode("other").unwrap(),
@@ -122,35 +122,35 @@ fn a_record_that_nobody_wrote_is_found() {
             ..written.clone()
         };
         change(&mut record);
-        assert!(checks.apply(0, &record).is_err(), "{record:?}");
+        assert!(checker.apply(0, &record).is_err(), "{record:?}");
     }
     let removed = SyncableState {
         version: 3,
         deleted: true,
         ..written
     };
-    checks.removes(3, 5, (&StateType::DRAIN, "k", &id("a")));
-    assert!(checks.apply(0, &removed).is_ok());
+    checker.removes(3, 5, (&StateType::DRAIN, "k", &id("a")));
+    assert!(checker.apply(0, &removed).is_ok());
 }
 
 #[test]
 fn a_record_that_comes_back_to_its_writer_is_found() {
-    let mut checks = Checker::default();
+    let mut checker = Checker::default();
     let written = record(StateType::DRAIN, "me", 1);
-    checks.writes(3, 5, &written, false);
-    assert!(checks.apply(3, &written).is_err());
+    checker.writes(3, 5, &written, false);
+    assert!(checker.apply(3, &written).is_err());
     assert!(
-        checks.apply(4, &written).is_ok(),
+        checker.apply(4, &written).is_ok(),
         "to a later process of its node it is news"
     );
 }
 
 #[test]
 fn an_incarnation_that_was_never_claimed_is_found() {
-    let mut checks = Checker::default();
-    checks.claims(3, &id("a"), (5, 2));
-    assert!(checks.see_incarnation(0, &id("a"), (5, 2)).is_ok());
-    assert!(checks.see_incarnation(1, &id("a"), (5, 3)).is_err());
+    let mut checker = Checker::default();
+    checker.claims(3, &id("a"), (5, 2));
+    assert!(checker.see_incarnation(0, &id("a"), (5, 2)).is_ok());
+    assert!(checker.see_incarnation(1, &id("a"), (5, 3)).is_err());
 }
 
 #[test]
@@ -160,20 +160,20 @@ fn an_unbounded_queue_is_found() {
     assert!(Checker::queues(&[("pings", 1), ("exchanges", 17)]).is_err());
 }
 
-fn emit(checks: &mut Checker, kind: EventKind) -> Result<(), String> {
+fn emit(checker: &mut Checker, kind: EventKind) -> Result<(), String> {
     let event = ClusterEvent::new(kind, Some(id("a")), UNIX_EPOCH, EventData::None);
-    checks.event(0, &id("me"), &event)
+    checker.event(0, &id("me"), &event)
 }
 
 #[test]
 fn a_left_member_declared_dead_is_found() {
     let path = [EventKind::NodeJoin, EventKind::NodeSuspect];
-    let mut checks = Checker::default();
-    assert!(path.iter().all(|kind| emit(&mut checks, *kind).is_ok()));
-    checks.leaves(&id("a"));
-    assert!(emit(&mut checks, EventKind::NodeDead).is_err());
-    checks.restarted(&id("a"));
-    assert!(emit(&mut checks, EventKind::NodeDead).is_ok());
+    let mut checker = Checker::default();
+    assert!(path.iter().all(|kind| emit(&mut checker, *kind).is_ok()));
+    checker.leaves(&id("a"));
+    assert!(emit(&mut checker, EventKind::NodeDead).is_err());
+    checker.restarted(&id("a"));
+    assert!(emit(&mut checker, EventKind::NodeDead).is_ok());
 }
 
 #[test]
@@ -194,9 +194,9 @@ fn events_out_of_order_are_found() {
         &[NodeLeave, NodeJoin],
     ];
     for path in legal {
-        let mut checks = Checker::default();
+        let mut checker = Checker::default();
         assert!(
-            path.iter().all(|kind| emit(&mut checks, *kind).is_ok()),
+            path.iter().all(|kind| emit(&mut checker, *kind).is_ok()),
             "{path:?}"
         );
     }
@@ -210,19 +210,19 @@ fn events_out_of_order_are_found() {
         &[NodeJoin, NodeLeave, NodeSuspect],
     ];
     for path in illegal {
-        let mut checks = Checker::default();
-        let (last, before) = path.split_last().unwrap();
+        let mut checker = Checker::default();
+        let (last, prefix) = path.split_last().unwrap();
         assert!(
-            before.iter().all(|kind| emit(&mut checks, *kind).is_ok()),
+            prefix.iter().all(|kind| emit(&mut checker, *kind).is_ok()),
             "{path:?}"
         );
-        assert!(emit(&mut checks, *last).is_err(), "{path:?}");
+        assert!(emit(&mut checker, *last).is_err(), "{path:?}");
     }
-    let mut checks = Checker::default();
-    assert!(emit(&mut checks, NodeJoin).is_ok());
-    checks.forgotten(&id("a"));
+    let mut checker = Checker::default();
+    assert!(emit(&mut checker, NodeJoin).is_ok());
+    checker.forgotten(&id("a"));
     assert!(
-        emit(&mut checks, NodeJoin).is_ok(),
+        emit(&mut checker, NodeJoin).is_ok(),
         "a forgotten node is new again"
     );
 }
@@ -232,10 +232,10 @@ fn overdue_timers_and_endless_loops_are_found() {
     assert!(Checker::timers(Some(11), 10).is_ok());
     assert!(Checker::timers(None, 10).is_ok());
     assert!(Checker::timers(Some(10), 10).is_err());
-    let mut checks = Checker::default();
-    assert!((0..STEPS_AT_ONCE_MAX).all(|_| checks.step(5).is_ok()));
-    assert!(checks.step(5).is_err());
-    assert!(checks.step(6).is_ok());
+    let mut checker = Checker::default();
+    assert!((0..STEPS_AT_ONCE_MAX).all(|_| checker.step(5).is_ok()));
+    assert!(checker.step(5).is_err());
+    assert!(checker.step(6).is_ok());
     assert!(Checker::outputs(OUTPUTS_AT_ONCE_MAX).is_ok());
     assert!(Checker::outputs(OUTPUTS_AT_ONCE_MAX + 1).is_err());
     assert!(Checker::frames(FRAMES_WAITING_MAX).is_ok());
@@ -244,9 +244,9 @@ fn overdue_timers_and_endless_loops_are_found() {
 
 /// Two nodes that agree that both live, that `dead` crashed and that `gone` left.
 fn agreed() -> (Vec<NodeSnapshot>, Checker, BTreeSet<NodeId>) {
-    let mut checks = Checker::default();
-    checks.crashed(&id("dead"), 1);
-    checks.leaves(&id("gone"));
+    let mut checker = Checker::default();
+    checker.crashed(&id("dead"), 1);
+    checker.leaves(&id("gone"));
     let members = BTreeMap::from([
         (id("a"), (NodeStatus::Alive, 1, 0)),
         (id("b"), (NodeStatus::Alive, 1, 0)),
@@ -261,34 +261,34 @@ fn agreed() -> (Vec<NodeSnapshot>, Checker, BTreeSet<NodeId>) {
     };
     (
         vec![view("a"), view("b")],
-        checks,
+        checker,
         BTreeSet::from([id("a"), id("b")]),
     )
 }
 
 #[test]
 fn equal_views_agree() {
-    let (views, checks, live) = agreed();
-    assert_eq!(disagreement(&views, &checks, &live), None);
+    let (views, checker, live) = agreed();
+    assert_eq!(disagreement(&views, &checker, &live), None);
 }
 
 #[test]
 fn a_node_whose_last_epoch_went_unnoticed_may_still_show_as_left() {
-    let (mut views, mut checks, live) = agreed();
-    checks.crashed(&id("gone"), 2);
-    assert_eq!(disagreement(&views, &checks, &live), None);
+    let (mut views, mut checker, live) = agreed();
+    checker.crashed(&id("gone"), 2);
+    assert_eq!(disagreement(&views, &checker, &live), None);
     views[0]
         .members
         .insert(id("gone"), (NodeStatus::Dead, 2, 0));
     assert!(
-        disagreement(&views, &checks, &live).is_some(),
+        disagreement(&views, &checker, &live).is_some(),
         "one has heard of it, and the other has not"
     );
 }
 
 #[test]
 fn every_difference_is_found() {
-    let lies: [fn(&mut NodeSnapshot); 9] = [
+    let mutations: [fn(&mut NodeSnapshot); 9] = [
         |view| _ = view.members.insert(id("dead"), (NodeStatus::Left, 1, 1)),
         |view| _ = view.members.insert(id("a"), (NodeStatus::Suspect, 1, 0)),
         |view| _ = view.members.insert(id("a"), (NodeStatus::Alive, 1, 1)),
@@ -299,11 +299,11 @@ fn every_difference_is_found() {
         |view| view.states.clear(),
         |view| view.states.values_mut().for_each(|state| state.0 += 1),
     ];
-    for (number, lie) in lies.iter().enumerate() {
-        let (mut views, checks, live) = agreed();
-        lie(&mut views[1]);
+    for (number, mutate) in mutations.iter().enumerate() {
+        let (mut views, checker, live) = agreed();
+        mutate(&mut views[1]);
         assert!(
-            disagreement(&views, &checks, &live).is_some(),
+            disagreement(&views, &checker, &live).is_some(),
             "lie {number} went unseen"
         );
     }
@@ -311,33 +311,33 @@ fn every_difference_is_found() {
 
 /// A world in which `liar` lies in these ways.
 fn with_liar(signed: &Signed, lies: &[Lie]) -> Checker {
-    let mut checks = Checker::default();
-    checks.set_liar(
+    let mut checker = Checker::default();
+    checker.set_liar(
         &id("liar"),
         signed,
         &lies.iter().copied().collect(),
         super::secs(30),
     );
-    checks
+    checker
 }
 
 #[test]
 fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
     for kind in [EventKind::NodeDead, EventKind::NodeLeave] {
-        let mut checks = with_liar(&Signed::None, &[]);
+        let mut checker = with_liar(&Signed::None, &[]);
         assert!(
             [EventKind::NodeJoin, EventKind::NodeSuspect]
                 .iter()
-                .all(|kind| emit(&mut checks, *kind).is_ok())
+                .all(|kind| emit(&mut checker, *kind).is_ok())
         );
-        assert!(emit(&mut checks, kind).is_err(), "{kind:?}");
-        checks.leaves(&id("a"));
+        assert!(emit(&mut checker, kind).is_err(), "{kind:?}");
+        checker.leaves(&id("a"));
         assert!(
-            emit(&mut checks, EventKind::NodeLeave).is_ok(),
+            emit(&mut checker, EventKind::NodeLeave).is_ok(),
             "it has left"
         );
     }
-    let mut checks = with_liar(&Signed::None, &[]);
+    let mut checker = with_liar(&Signed::None, &[]);
     for kind in [
         EventKind::NodeJoin,
         EventKind::NodeSuspect,
@@ -345,7 +345,7 @@ fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
     ] {
         let event = ClusterEvent::new(kind, Some(id("liar")), UNIX_EPOCH, EventData::None);
         assert!(
-            checks.event(0, &id("me"), &event).is_ok(),
+            checker.event(0, &id("me"), &event).is_ok(),
             "whatever becomes of the liar"
         );
     }
@@ -353,14 +353,14 @@ fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
 
 #[test]
 fn a_connection_that_one_honest_node_closes_to_another_is_found() {
-    let checks = with_liar(&Signed::None, &[]);
+    let checker = with_liar(&Signed::None, &[]);
     assert!(
-        checks
+        checker
             .closes(&id("liar"), CloseCode::PROTOCOL_VIOLATION, "nonsense")
             .is_ok()
     );
     assert!(
-        checks
+        checker
             .closes(&id("a"), CloseCode::PROTOCOL_VIOLATION, "nonsense")
             .is_err()
     );
@@ -373,25 +373,25 @@ fn a_connection_that_one_honest_node_closes_to_another_is_found() {
 
 #[test]
 fn a_member_that_a_liar_has_invented_is_found() {
-    let mut checks = with_liar(&Signed::None, &[]);
-    assert!(checks.see_incarnation(0, &id("ghost"), (5, 0)).is_err());
-    checks.signs(&id("liar"), (5, 1));
+    let mut checker = with_liar(&Signed::None, &[]);
+    assert!(checker.see_incarnation(0, &id("ghost"), (5, 0)).is_err());
+    checker.signs(&id("liar"), (5, 1));
     assert!(
-        checks.see_incarnation(0, &id("liar"), (5, 1)).is_ok(),
+        checker.see_incarnation(0, &id("liar"), (5, 1)).is_ok(),
         "it has signed that"
     );
-    assert!(checks.see_incarnation(0, &id("liar"), (5, 2)).is_err());
+    assert!(checker.see_incarnation(0, &id("liar"), (5, 2)).is_err());
 }
 
 #[test]
 fn a_deleted_record_comes_back_only_with_a_liar_and_after_its_tombstone_is_collected() {
     let written = record(StateType::DRAIN, "a", 1);
-    let back_after = |mut checks: Checker, seconds: u64| {
-        checks.writes(3, 5, &written, false);
-        checks.apply(0, &written).unwrap();
-        checks.removes(3, 5, (&StateType::DRAIN, "k", &id("a")));
-        checks.step(seconds * 1_000_000).unwrap();
-        checks.apply(0, &written)
+    let back_after = |mut checker: Checker, seconds: u64| {
+        checker.writes(3, 5, &written, false);
+        checker.apply(0, &written).unwrap();
+        checker.removes(3, 5, (&StateType::DRAIN, "k", &id("a")));
+        checker.step(seconds * 1_000_000).unwrap();
+        checker.apply(0, &written)
     };
     assert!(back_after(with_liar(&Signed::All, &[]), 29).is_err());
     assert!(
@@ -408,31 +408,34 @@ fn a_record_that_a_liar_has_altered_is_found_where_records_are_signed() {
         value: Value::encode("lies").unwrap(),
         ..written.clone()
     };
-    let gone = SyncableState {
+    let tombstone = SyncableState {
         value: Value::NIL,
         deleted: true,
         ..written.clone()
     };
     let apply = |signed: &Signed, lies: &[Lie], record: &SyncableState| {
-        let mut checks = with_liar(signed, lies);
-        checks.writes(3, 5, &written, false);
-        checks.apply(0, record)
+        let mut checker = with_liar(signed, lies);
+        checker.writes(3, 5, &written, false);
+        checker.apply(0, record)
     };
     assert!(apply(&Signed::All, &[Lie::Bygone], &altered).is_err());
     assert!(
         apply(&Signed::None, &[], &altered).is_ok(),
         "nobody can tell"
     );
-    assert!(apply(&Signed::All, &[], &gone).is_err());
+    assert!(apply(&Signed::All, &[], &tombstone).is_err());
     assert!(
-        apply(&Signed::All, &[Lie::Bygone], &gone).is_ok(),
+        apply(&Signed::All, &[Lie::Bygone], &tombstone).is_ok(),
         "any member may say that it is gone"
     );
-    let own = SyncableState {
+    let liars_own = SyncableState {
         source_node: id("liar"),
         ..altered
     };
-    assert!(apply(&Signed::All, &[], &own).is_ok(), "its own record");
+    assert!(
+        apply(&Signed::All, &[], &liars_own).is_ok(),
+        "its own record"
+    );
 }
 
 #[test]

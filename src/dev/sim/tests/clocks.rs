@@ -69,10 +69,10 @@ fn lease(world: &mut World, node: &NodeId, key: &str, seconds: u64) {
 }
 
 /// Restarts a node with its state file and a clock that is off by this much.
-fn boot(world: &mut World, node: &NodeId, off_ms: i64) {
+fn boot(world: &mut World, node: &NodeId, jump_ms: i64) {
     let file = world.state_file(node);
     world.crash(node);
-    world.jump_clock(node, off_ms);
+    world.jump_clock(node, jump_ms);
     world.restart_from(node, &file);
 }
 
@@ -112,7 +112,7 @@ fn a_rolling_restart_with_clocks_ahead_neither_ends_nor_shortens_a_time_to_live(
 fn a_boot_with_the_clock_behind_prolongs_no_time_to_live() {
     // After the longer downtime, the peers have collected the tombstone. With the first seed, a
     // peer compares all records before the node has heard of the expiry.
-    for down in [20, 60] {
+    for downtime in [20, 60] {
         seeds(2..40, |world| {
             world.checked = false;
             world.settings.tombstone_ttl = secs(30);
@@ -121,8 +121,8 @@ fn a_boot_with_the_clock_behind_prolongs_no_time_to_live() {
             world.run(ms(100));
             let file = world.state_file(&nodes[2]);
             world.crash(&nodes[2]);
-            world.run(secs(down));
-            world.jump_clock(&nodes[2], -i64::try_from(down * 1_000).unwrap());
+            world.run(secs(downtime));
+            world.jump_clock(&nodes[2], -i64::try_from(downtime * 1_000).unwrap());
             world.restart_from(&nodes[2], &file);
             assert!(world.text(&nodes[2], &routes(), "lease").is_some());
             world.run(secs(5));

@@ -148,14 +148,14 @@ fn a_refusal_forged_during_a_pause_deceives_only_its_receiver() {
 
 /// Cuts two groups apart with a firewall, or a host with a duplicate address, that refuses their
 /// packets.
-fn reject(world: &mut World, one: &[NodeId], other: &[NodeId]) {
-    world.partition(&[one, other]);
-    for (probers, targets) in [(one, other), (other, one)] {
+fn reject(world: &mut World, first_group: &[NodeId], second_group: &[NodeId]) {
+    world.partition(&[first_group, second_group]);
+    for (probers, targets) in [(first_group, second_group), (second_group, first_group)] {
         for target in targets {
             world.falsify_port(probers, target, PortFault::Refusing);
         }
     }
-    write(world, &one[0]);
+    write(world, &first_group[0]);
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn a_peer_that_connects_during_a_hand_over_takes_the_closed_port_for_no_death() 
 
 #[test]
 fn neither_a_restart_within_100_ms_nor_a_slow_hand_over_is_a_death() {
-    for (gap, is_announced) in [(100, false), (2_000, true)] {
+    for (downtime_ms, is_announced) in [(100, false), (2_000, true)] {
         seeds(0..4, |world| {
             let nodes = settled(world, 6);
             if is_announced {
@@ -226,7 +226,7 @@ fn neither_a_restart_within_100_ms_nor_a_slow_hand_over_is_a_death() {
             }
             world.kill(&nodes[5]);
             write(world, &nodes[0]);
-            world.run(ms(gap));
+            world.run(ms(downtime_ms));
             world.restart_with(&nodes[5], Vec::new());
             world.run(secs(10));
             assert_no_death(world);
@@ -257,14 +257,14 @@ mod slow {
 
     #[test]
     fn nodes_without_evidence_take_the_usual_time() {
-        for (fault, blind) in [
+        for (fault, affected_count) in [
             (PortFault::Filtered, 8),
             (PortFault::Answering, 8),
             (PortFault::Filtered, 1),
         ] {
             seeds(0..4, |world| {
                 let nodes = settled(world, 8);
-                world.falsify_port(&nodes[..blind], &nodes[5], fault);
+                world.falsify_port(&nodes[..affected_count], &nodes[5], fault);
                 world.kill(&nodes[5]);
                 world.run(secs(3));
                 assert_ne!(world.status(&nodes[0], &nodes[5]), Some(NodeStatus::Dead));

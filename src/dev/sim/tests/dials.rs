@@ -17,12 +17,12 @@ const fn micros(micros: u64) -> Duration {
 
 /// The order of the steps of two handshakes. A hello arrives after three one-way delays, its
 /// welcome after one more.
-fn order(there: u64, back: u64, later: u64) -> [&'static str; 4] {
+fn order(outward_delay: u64, return_delay: u64, offset: u64) -> [&'static str; 4] {
     let mut steps = [
-        (3 * there, "hello of a"),
-        (3 * there + back, "welcome of b"),
-        (later + 3 * back, "hello of b"),
-        (later + 3 * back + there, "welcome of a"),
+        (3 * outward_delay, "hello of a"),
+        (3 * outward_delay + return_delay, "welcome of b"),
+        (offset + 3 * return_delay, "hello of b"),
+        (offset + 3 * return_delay + outward_delay, "welcome of a"),
     ];
     steps.sort_unstable();
     steps.map(|(_, step)| step)
@@ -107,9 +107,9 @@ mod slow {
             world.settings.kept_connections = 32;
             let nodes = world.start(if cases::all() { 64 } else { 32 });
             world.run_until(Duration::from_millis(700), World::all_agree);
-            let all = nodes.len() * (nodes.len() - 1) / 2;
+            let pair_count = nodes.len() * (nodes.len() - 1) / 2;
             assert!(
-                world.conns.len() < all / 4,
+                world.conns.len() < pair_count / 4,
                 "{} connections",
                 world.conns.len()
             );
@@ -119,7 +119,7 @@ mod slow {
                 world.all_read(&StateType::DRAIN, &record.key, Some("on"))
             });
             world.run(secs(10));
-            assert!(world.conns.len() >= all);
+            assert!(world.conns.len() >= pair_count);
         });
     }
 }

@@ -66,8 +66,8 @@ fn values() -> Vec<(StateType, String, Value)> {
 /// Feeds all of `reader`'s records to a table, and returns how many it could not decode.
 fn read<H: TableLogic>(world: &World, reader: &crate::NodeId, mut table: H) -> u64 {
     let mut changes = Changes::new(true);
-    for of in H::TYPES {
-        for new in world.process(reader).core.states(of) {
+    for state_type in H::TYPES {
+        for new in world.process(reader).core.states(state_type) {
             let change = crate::StateChange::Put { new, old: None };
             table.handle(&FeedInput::Record(&change, 0), secs(0), &mut changes);
         }

@@ -21,8 +21,10 @@ fn with_notes() -> (World, Vec<NodeId>) {
     (world, nodes)
 }
 
-fn forget(world: &mut World, by: &NodeId, node: &NodeId) -> Result<(), crate::Error> {
-    world.command(world.pid_of(by), |core, now| core.order_forget(node, now))
+fn forget(world: &mut World, operator: &NodeId, node: &NodeId) -> Result<(), crate::Error> {
+    world.command(world.pid_of(operator), |core, now| {
+        core.order_forget(node, now)
+    })
 }
 
 fn all_count(world: &World, nodes: &[NodeId], count: usize) -> bool {

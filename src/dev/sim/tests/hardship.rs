@@ -46,7 +46,7 @@ fn a_clock_that_jumps_an_hour_affects_neither_membership_nor_write_order() {
 fn a_node_that_restarts_with_a_clock_an_hour_behind_is_alive_again() {
     seeds(0..4, |world| {
         let nodes = settled(world, 6);
-        let before = world.info(&nodes[0], &nodes[3]).unwrap().epoch;
+        let old_epoch = world.info(&nodes[0], &nodes[3]).unwrap().epoch;
         world.crash(&nodes[3]);
         world.jump_clock(&nodes[3], -HOUR_MS);
         world.run(secs(2));
@@ -54,7 +54,7 @@ fn a_node_that_restarts_with_a_clock_an_hour_behind_is_alive_again() {
         world.run_until(secs(2), |world| {
             let mut seen = nodes.iter().map(|id| world.info(id, &nodes[3]));
             seen.all(|info| {
-                info.is_some_and(|info| info.epoch > before && info.status == NodeStatus::Alive)
+                info.is_some_and(|info| info.epoch > old_epoch && info.status == NodeStatus::Alive)
             })
         });
         world.run_until(secs(20), World::all_agree);
@@ -110,7 +110,7 @@ mod slow {
     fn nodes_that_are_down_for_a_moment_are_not_suspected_in_their_next_epoch() {
         seeds(0..2, |world| {
             let nodes = settled(world, 32);
-            let mut back = Vec::new();
+            let mut restart_times = Vec::new();
             // Each is down for half a second, several at a time.
             for step in 0..nodes.len() + 5 {
                 if let Some(node) = nodes.get(step) {
@@ -118,19 +118,19 @@ mod slow {
                 }
                 if let Some(node) = step.checked_sub(5).map(|back| &nodes[back]) {
                     world.restart(node);
-                    back.push((node.clone(), world.now));
+                    restart_times.push((node.clone(), world.now));
                 }
                 world.run(ms(100));
             }
             world.run(secs(3));
-            for (member, since) in back {
+            for (member, restarted_at) in restart_times {
                 for observer in &nodes {
                     let mut times = world
                         .event_times(observer, EventKind::NodeSuspect, &member)
                         .into_iter();
                     // Accusations in flight at the restart concern the previous epoch.
                     assert!(
-                        times.all(|at| at < since + 5_000),
+                        times.all(|at| at < restarted_at + 5_000),
                         "{observer} suspects {member}, which runs"
                     );
                 }

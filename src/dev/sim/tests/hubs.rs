@@ -29,7 +29,7 @@ struct Star {
 
 impl Star {
     /// Starts a hub and `spokes` further sites of `each` nodes, all connected.
-    fn start(world: &mut World, spokes: usize, each: usize, are_named: bool) -> Self {
+    fn start(world: &mut World, spokes: usize, site_size: usize, are_named: bool) -> Self {
         let (count, far) = (
             spokes + 1,
             LinkSettings {
@@ -45,7 +45,7 @@ impl Star {
             bytes: 0,
             copies: 0,
         });
-        let nodes = world.start(count * each);
+        let nodes = world.start(count * site_size);
         let mut sites =
             (0..count).map(|site| nodes[site..].iter().step_by(count).cloned().collect());
         Self {
@@ -55,8 +55,8 @@ impl Star {
     }
 
     /// Starts spokes that have never reached one another, and lets them find their paths.
-    fn formed(world: &mut World, spokes: usize, each: usize, are_named: bool) -> Self {
-        let star = Self::start(world, spokes, each, are_named);
+    fn formed(world: &mut World, spokes: usize, site_size: usize, are_named: bool) -> Self {
+        let star = Self::start(world, spokes, site_size, are_named);
         star.cut(world);
         world.run(DISCOVERY);
         star
@@ -82,13 +82,13 @@ pub(super) fn time_to_all(world: &mut World, writer: &NodeId, options: Options) 
     world.broadcast_with(writer, &of, &key, Value::encode("on").unwrap(), options);
     // In fixed steps: `run_until` may look only at the next event, which on a quiet network comes
     // much later.
-    let mut took = Duration::ZERO;
+    let mut elapsed = Duration::ZERO;
     while !world.all_read(&of, &key, Some("on")) {
-        assert!(took < secs(20), "the write does not reach all");
+        assert!(elapsed < secs(20), "the write does not reach all");
         world.run(ms(1));
-        took += ms(1);
+        elapsed += ms(1);
     }
-    took
+    elapsed
 }
 
 /// Gives a writer enough acks for `RETRY` to hold. The variance of a path starts at half its round
@@ -120,20 +120,20 @@ fn assert_nobody_was(world: &World, kind: EventKind) {
 #[test]
 fn an_update_reaches_the_other_spokes_in_two_crossings() {
     // Without zones, a relay's range mixes the sites from ten nodes on.
-    for (spokes, each, are_named, signed) in
+    for (spokes, site_size, are_named, signed) in
         [(2, 2, true, Signed::All), (3, 3, false, Signed::None)]
     {
         seeds(0..4, |world| {
             world.settings.signed = signed.clone();
-            let star = Star::formed(world, spokes, each, are_named);
+            let star = Star::formed(world, spokes, site_size, are_named);
             for writer in world.live() {
-                let took = time_to_all(world, &writer, Options::default());
-                let most = if star.hub.contains(&writer) {
+                let elapsed = time_to_all(world, &writer, Options::default());
+                let limit = if star.hub.contains(&writer) {
                     ms(130)
                 } else {
                     TWO_CROSSINGS
                 };
-                assert!(took <= most, "{took:?} from {writer}");
+                assert!(elapsed <= limit, "{elapsed:?} from {writer}");
             }
             assert_nobody_was(world, EventKind::NodeDead);
         });
@@ -144,31 +144,31 @@ fn an_update_reaches_the_other_spokes_in_two_crossings() {
 fn a_small_update_crosses_twice_for_the_hub_and_once_on_each_leg_for_a_spoke() {
     seeds(0..4, |world| {
         let star = Star::formed(world, 2, 3, true);
-        let before = world.zones.unwrap().copies;
+        let copies_before = world.zones.unwrap().copies;
         time_to_all(world, star.ends().0, Options::default());
-        assert_eq!(world.zones.unwrap().copies - before, 4);
+        assert_eq!(world.zones.unwrap().copies - copies_before, 4);
     });
 }
 
 #[test]
 fn losing_a_hub_node_costs_one_retry_and_an_urgent_update_none() {
-    for (urgent, first) in [(false, TWO_CROSSINGS + RETRY), (true, TWO_CROSSINGS)] {
+    for (urgent, limit) in [(false, TWO_CROSSINGS + RETRY), (true, TWO_CROSSINGS)] {
         seeds(0..4, |world| {
             let star = Star::formed(world, 2, 2, true);
-            let (here, there) = star.ends();
-            measure_paths(world, here);
-            world.crash(&helper(world, here, there).unwrap());
-            let took = time_to_all(
+            let (source, target) = star.ends();
+            measure_paths(world, source);
+            world.crash(&helper(world, source, target).unwrap());
+            let elapsed = time_to_all(
                 world,
-                here,
+                source,
                 Options {
                     urgent,
                     ..Options::default()
                 },
             );
-            assert!(took <= first, "{took:?}");
-            assert_eq!(confirmed_write(world, here).second_hand.len(), 2);
-            assert!(time_to_all(world, here, Options::default()) <= TWO_CROSSINGS);
+            assert!(elapsed <= limit, "{elapsed:?}");
+            assert_eq!(confirmed_write(world, source).second_hand.len(), 2);
+            assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS);
         });
     }
 }
@@ -199,11 +199,11 @@ fn a_confirmed_write_completes_with_second_hand_answers() {
 fn a_hub_confirms_nothing_for_a_member_that_it_does_not_reach() {
     seeds(0..4, |world| {
         let star = Star::formed(world, 2, 2, true);
-        let (here, there) = star.ends();
-        world.pause(there, secs(3));
-        let (began, holders) = (world.now, confirmed_write(world, here));
+        let (source, target) = star.ends();
+        world.pause(target, secs(3));
+        let (began, holders) = (world.now, confirmed_write(world, source));
         assert!(
-            world.now - began >= 3_000_000 || !holders.confirmed.contains(there),
+            world.now - began >= 3_000_000 || !holders.confirmed.contains(target),
             "{holders:?}"
         );
     });
@@ -212,15 +212,15 @@ fn a_hub_confirms_nothing_for_a_member_that_it_does_not_reach() {
 #[test]
 fn a_node_behind_nat_that_reaches_one_peer_is_synced() {
     seeds(0..4, |world| {
-        let first = world.start(2);
-        world.put_behind_nat(&first[1]);
+        let nodes = world.start(2);
+        world.put_behind_nat(&nodes[1]);
         world.run(secs(6));
-        world.broadcast(&first[1], &StateType::DRAIN, "x", "on");
-        let late = world.start(1).remove(0);
-        world.put_behind_nat(&late);
-        world.run_until(secs(10), |world| world.process(&late).core.is_synced());
+        world.broadcast(&nodes[1], &StateType::DRAIN, "x", "on");
+        let joiner = world.start(1).remove(0);
+        world.put_behind_nat(&joiner);
+        world.run_until(secs(10), |world| world.process(&joiner).core.is_synced());
         assert!(world.all_read(&StateType::DRAIN, "x", Some("on")));
-        assert_eq!(helper(world, &late, &first[1]).as_ref(), Some(&first[0]));
+        assert_eq!(helper(world, &joiner, &nodes[1]).as_ref(), Some(&nodes[0]));
     });
 }
 
@@ -255,10 +255,10 @@ fn paths_are_found_after_a_cut_and_direct_ones_return_within_a_minute() {
 fn a_crash_in_another_spoke_is_a_death_and_not_the_loss_of_its_zone() {
     seeds(0..4, |world| {
         let star = Star::formed(world, 2, 2, true);
-        let (here, there) = star.ends();
-        world.crash(there);
-        world.run_until(secs(40), |world| world.all_see(there, NodeStatus::Dead));
-        assert_eq!(world.process(here).core.counters().zones_lost, 0);
+        let (source, target) = star.ends();
+        world.crash(target);
+        world.run_until(secs(40), |world| world.all_see(target, NodeStatus::Dead));
+        assert_eq!(world.process(source).core.counters().zones_lost, 0);
     });
 }
 
@@ -266,9 +266,9 @@ fn a_crash_in_another_spoke_is_a_death_and_not_the_loss_of_its_zone() {
 fn a_liar_cannot_evict_a_member_that_is_reached_through_a_hub() {
     seeds(0..4, |world| {
         let star = Star::formed(world, 2, 2, false);
-        let ((here, there), liar) = (star.ends(), &star.spokes[0][1]);
-        let info = world.info(here, there).unwrap();
-        let (node_id, epoch, incarnation) = (there.clone(), info.epoch, info.incarnation);
+        let ((source, target), liar) = (star.ends(), &star.spokes[0][1]);
+        let info = world.info(source, target).unwrap();
+        let (node_id, epoch, incarnation) = (target.clone(), info.epoch, info.incarnation);
         let lie = Accusation {
             node_id,
             epoch,
@@ -276,7 +276,7 @@ fn a_liar_cannot_evict_a_member_that_is_reached_through_a_hub() {
             dead: true,
             accuser: liar.clone(),
         };
-        world.inject(liar, here, message(kind::ACCUSATION, &lie));
+        world.inject(liar, source, message(kind::ACCUSATION, &lie));
         world.run(secs(3));
         assert_nobody_was(world, EventKind::NodeDead);
     });
@@ -297,10 +297,10 @@ fn an_older_hub_relays_updates_and_confirms_nothing_second_hand() {
     }
     seeds(0..4, |world| {
         let star = Star::formed(world, 2, 1, true);
-        let (here, there) = star.ends();
-        world.alters.insert(here.clone(), without_new_parts);
-        assert!(time_to_all(world, here, Options::default()) <= TWO_CROSSINGS);
-        assert!(confirmed_write(world, here).silent.iter().eq([there]));
+        let (source, target) = star.ends();
+        world.alters.insert(source.clone(), without_new_parts);
+        assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS);
+        assert!(confirmed_write(world, source).silent.iter().eq([target]));
     });
 }
 
@@ -311,17 +311,17 @@ mod slow {
     fn a_hub_serves_the_ranges_that_its_relays_hand_back_and_then_does_without_them() {
         seeds(0..4, |world| {
             let star = Star::formed(world, 4, 5, false);
-            for most in [ms(130), ms(45)] {
+            for limit in [ms(130), ms(45)] {
                 for writer in &star.hub {
-                    let took = time_to_all(world, writer, Options::default());
+                    let elapsed = time_to_all(world, writer, Options::default());
                     // A hub node that no spoke has asked for help learns nothing.
                     let is_helper = world
                         .live()
                         .iter()
                         .any(|id| helper(world, id, star.ends().0).as_ref() == Some(writer));
                     assert!(
-                        took <= if is_helper { most } else { ms(130) },
-                        "{took:?} from {writer}"
+                        elapsed <= if is_helper { limit } else { ms(130) },
+                        "{elapsed:?} from {writer}"
                     );
                 }
                 world.run(secs(45));
@@ -365,32 +365,32 @@ mod slow {
     fn a_zone_that_was_lost_with_the_hub_returns_with_it() {
         seeds(0..4, |world| {
             let star = Star::formed(world, 2, 2, true);
-            let (here, there) = star.ends();
+            let (source, target) = star.ends();
             world.partition(&[&star.hub, &star.spokes[1]]);
             world.run_until(secs(60), |world| {
-                world.process(here).core.lost_zones().count() == 1
+                world.process(source).core.lost_zones().count() == 1
             });
-            assert_eq!(helper(world, here, there), None);
+            assert_eq!(helper(world, source, target), None);
             world.heal();
             star.cut(world);
             world.run_until(secs(60), |world| {
-                world.process(here).core.lost_zones().count() == 0
+                world.process(source).core.lost_zones().count() == 0
             });
             world.run(secs(10));
-            assert!(time_to_all(world, here, Options::default()) <= TWO_CROSSINGS);
+            assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS);
         });
     }
 
     #[test]
     fn spokes_behind_nat_meet_through_a_hub_in_the_overlay_too() {
         // Small spokes may keep their connections to different nodes of a large hub.
-        for (hub, each) in [(7, 7), (16, 2)] {
+        for (hub_size, spoke_size) in [(7, 7), (16, 2)] {
             seeds(0..2, |world| {
                 world.settings.kept_connections = 6;
-                let mut star = Star::start(world, 3, hub, true);
+                let mut star = Star::start(world, 3, hub_size, true);
                 world.is_nat_shared = true;
                 for spoke in &mut star.spokes {
-                    for node in spoke.split_off(each) {
+                    for node in spoke.split_off(spoke_size) {
                         world.crash(&node);
                     }
                     for node in spoke {
@@ -401,13 +401,13 @@ mod slow {
                 world.crash(&star.hub[0]); // the seed, to which all are connected
                 world.run(secs(60));
                 for writer in star.spokes.concat() {
-                    let took = time_to_all(world, &writer, Options::default());
-                    assert!(took <= TWO_CROSSINGS, "{took:?} from {writer}");
+                    let elapsed = time_to_all(world, &writer, Options::default());
+                    assert!(elapsed <= TWO_CROSSINGS, "{elapsed:?} from {writer}");
                 }
                 let holders = confirmed_write(world, star.ends().0);
                 assert_eq!(
                     (holders.silent.len(), holders.second_hand.len()),
-                    (0, 2 * each),
+                    (0, 2 * spoke_size),
                     "{holders:?}"
                 );
                 assert_nobody_was(world, EventKind::NodeDead);

@@ -33,13 +33,13 @@ impl Ledger {
                 self.agreed.insert(key.clone(), None);
             }
             4..6 => {
-                let ttl = world.rng.u64(500..30_000);
+                let ttl_ms = world.rng.u64(500..30_000);
                 let options = Options {
-                    ttl: Some(ms(ttl)),
+                    ttl: Some(ms(ttl_ms)),
                     urgent: false,
                 };
                 world.broadcast_with(node, &self.of, &key, Value::encode(&text).unwrap(), options);
-                self.ends.insert(text, world.now + (ttl + 2_000) * 1_000);
+                self.ends.insert(text, world.now + (ttl_ms + 2_000) * 1_000);
                 self.agreed.remove(&key);
             }
             _ => {
@@ -47,14 +47,14 @@ impl Ledger {
                 self.agreed.insert(key.clone(), Some(text));
             }
         }
-        let pause = world.rng.u64(2_000..25_000);
-        world.run(ms(pause));
+        let delay_ms = world.rng.u64(2_000..25_000);
+        world.run(ms(delay_ms));
         key
     }
 
     fn write_in_partition(&mut self, world: &mut World, nodes: &[NodeId]) {
-        let (one, other) = nodes.split_at(world.rng.usize(1..nodes.len()));
-        world.partition(&[one, other]);
+        let (first_side, second_side) = nodes.split_at(world.rng.usize(1..nodes.len()));
+        world.partition(&[first_side, second_side]);
         for _ in 0..world.rng.u32(1..8) {
             let key = self.write(world, nodes);
             self.agreed.remove(&key);
@@ -105,13 +105,13 @@ mod slow {
             world.checked = false; // those checkers assume that nothing is learnt twice
             world.settings.tombstone_ttl = secs(20);
             world.settings.dead_node_reclaim = secs(40);
-            let of = if world.rng.bool() {
+            let state_type = if world.rng.bool() {
                 StateType::DRAIN
             } else {
                 StateType::shared("routes")
             };
             let mut ledger = Ledger {
-                of,
+                of: state_type,
                 agreed: BTreeMap::new(),
                 replaced: BTreeSet::new(),
                 ends: BTreeMap::new(),

@@ -34,12 +34,12 @@ fn forgetful(world: &mut World, count: usize) -> Vec<NodeId> {
 
 /// Writes on both sides of a partition, deletes on one, and waits until the tombstones are
 /// collected.
-fn delete_meanwhile(world: &mut World, here: &NodeId, away: &NodeId) {
-    world.remove(here, &routes(), "of-a");
-    world.remove(here, &routes(), "of-z");
-    world.remove(here, &own(), "x");
-    world.broadcast(here, &routes(), "here", "new");
-    world.broadcast(away, &routes(), "away", "new");
+fn delete_meanwhile(world: &mut World, deleter: &NodeId, cut_off_node: &NodeId) {
+    world.remove(deleter, &routes(), "of-a");
+    world.remove(deleter, &routes(), "of-z");
+    world.remove(deleter, &own(), "x");
+    world.broadcast(deleter, &routes(), "here", "new");
+    world.broadcast(cut_off_node, &routes(), "away", "new");
     world.run(KEPT * 3);
 }
 

@@ -37,9 +37,9 @@ fn a_node_that_was_cut_off_or_joins_later_gets_the_newest_list() {
         world.heal();
         world.run_until(secs(30), |world| all_have(world, 7));
         world.restart(&nodes[2]);
-        let late = world.start(1).remove(0);
+        let joiner = world.start(1).remove(0);
         world.run_until(secs(10), |world| all_have(world, 7));
-        assert_eq!(world.list_at(&late, 1), Some(7));
+        assert_eq!(world.list_at(&joiner, 1), Some(7));
     });
 }
 

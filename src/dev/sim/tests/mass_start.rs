@@ -9,12 +9,12 @@ use crate::{
 const NODES: usize = 48;
 
 fn handoffs(world: &World) -> usize {
-    let all: u64 = world
+    let total: u64 = world
         .procs
         .iter()
         .map(|process| process.core.counters().handoffs)
         .sum();
-    usize::try_from(all).unwrap()
+    usize::try_from(total).unwrap()
 }
 
 /// Starts the nodes, and returns as soon as all see all.
@@ -77,8 +77,11 @@ mod slow {
                 (handoffs(world) - before) / NODES
             };
             // The first round also has the suspicions that the sudden delay causes.
-            let each = [round(), round()];
-            assert!(each[1] < NODES * 7 / 4, "hand-offs per update: {each:?}");
+            let handoffs_per_update = [round(), round()];
+            assert!(
+                handoffs_per_update[1] < NODES * 7 / 4,
+                "hand-offs per update: {handoffs_per_update:?}"
+            );
         });
     }
 }

@@ -14,17 +14,17 @@ fn a_crash_is_seen_by_all_within_the_longest_suspicion_and_not_before_the_shorte
     seeds(0..8, |world| {
         let nodes = settled(world, 8);
         world.crash(&nodes[3]);
-        let crashed = world.now;
+        let crashed_at = world.now;
         // A round of probes over 8 members, the longest suspicion, and the last check.
         world.run_until(secs(8 + 18 + 2), |world| {
             world.all_see(&nodes[3], NodeStatus::Dead)
         });
         for observer in world.live() {
-            let dead = world.event_times(&observer, EventKind::NodeDead, &nodes[3])[0];
+            let dead_at = world.event_times(&observer, EventKind::NodeDead, &nodes[3])[0];
             assert!(
-                dead >= crashed + 3_000_000,
+                dead_at >= crashed_at + 3_000_000,
                 "{observer} after {} µs",
-                dead - crashed
+                dead_at - crashed_at
             );
         }
     });
@@ -80,9 +80,9 @@ fn a_long_partition_heals_without_an_operator() {
         let nodes = settled(world, 6);
         world.partition(&[&nodes[..3], &nodes[3..]]);
         world.run(secs(120));
-        for (here, there) in [(0, 5), (5, 0)] {
+        for (observer, member) in [(0, 5), (5, 0)] {
             assert_eq!(
-                world.status(&nodes[here], &nodes[there]),
+                world.status(&nodes[observer], &nodes[member]),
                 Some(NodeStatus::Dead)
             );
         }

@@ -46,12 +46,12 @@ mod slow {
                 nodes.iter().all(|node| open(world, node) < NODES - 1),
                 "not even the seed keeps all"
             );
-            let made = world.conns.len();
+            let connections_before = world.conns.len();
             for origin in &nodes {
                 spreads_within(world, origin, 40);
             }
             world.run(secs(40));
-            assert_eq!(world.conns.len(), made);
+            assert_eq!(world.conns.len(), connections_before);
         });
     }
 
@@ -59,12 +59,12 @@ mod slow {
     fn a_range_whose_relay_has_crashed_is_served_without_a_handshake() {
         seeds(0..6, |world| {
             let nodes = with_overlay(world);
-            let made = world.conns.len();
+            let connections_before = world.conns.len();
             world.crash(&nodes[0]);
             for origin in &nodes[1..12] {
                 spreads_within(world, origin, 20);
             }
-            assert_eq!(world.conns.len(), made);
+            assert_eq!(world.conns.len(), connections_before);
         });
     }
 
@@ -104,16 +104,20 @@ mod slow {
 
     #[test]
     fn a_mass_start_ends_synced_with_few_handshakes_though_one_node_founds_the_cluster() {
-        for kept in [4, KEPT] {
+        for kept_connections in [4, KEPT] {
             seeds(0..3, |world| {
-                world.settings.kept_connections = kept;
+                world.settings.kept_connections = kept_connections;
                 world.start(1);
                 world.run(secs(5));
                 world.start(39);
                 world.run_until(secs(8), |world| {
                     world.procs.iter().all(|process| process.core.is_synced())
                 });
-                assert!(world.conns.len() < 40 * (kept + 4), "{}", world.conns.len());
+                assert!(
+                    world.conns.len() < 40 * (kept_connections + 4),
+                    "{}",
+                    world.conns.len()
+                );
             });
         }
     }
@@ -122,23 +126,25 @@ mod slow {
     fn a_member_that_the_others_have_forgotten_does_not_stay_alive_at_a_stranger() {
         seeds(0..3, |world| {
             let nodes = with_overlay(world);
-            let (gone, others) = nodes.split_last().unwrap();
-            let stranger = others[1..]
+            let (crashed, others) = nodes.split_last().unwrap();
+            let unconnected = others[1..]
                 .iter()
-                .find(|node| !world.process(node).conns.contains_key(gone))
+                .find(|node| !world.process(node).conns.contains_key(crashed))
                 .unwrap();
             let rest: Vec<_> = others
                 .iter()
-                .filter(|node| *node != stranger)
+                .filter(|node| *node != unconnected)
                 .cloned()
                 .collect();
-            world.partition(&[&rest, std::slice::from_ref(stranger)]);
-            world.crash(gone);
+            world.partition(&[&rest, std::slice::from_ref(unconnected)]);
+            world.crash(crashed);
             world.run(secs(20));
-            world.forget(&nodes[0], gone);
+            world.forget(&nodes[0], crashed);
             world.run(secs(1));
             world.heal();
-            world.run_until(secs(120), |world| world.status(stranger, gone).is_none());
+            world.run_until(secs(120), |world| {
+                world.status(unconnected, crashed).is_none()
+            });
         });
     }
 

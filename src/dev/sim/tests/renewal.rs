@@ -20,9 +20,9 @@ fn types() -> [StateType; 2] {
 fn written(world: &mut World, count: usize, keys: usize) -> (Vec<NodeId>, u64) {
     world.settings.signed = Signed::All;
     let nodes = settled(world, count);
-    for of in types() {
+    for state_type in types() {
         for number in 0..keys {
-            world.broadcast(&nodes[0], &of, &format!("k{number}"), "on");
+            world.broadcast(&nodes[0], &state_type, &format!("k{number}"), "on");
         }
     }
     world.run_to_agreement(secs(60));
@@ -59,28 +59,28 @@ fn pulls(world: &World) -> u64 {
 #[test]
 fn a_renewal_that_reaches_everybody_causes_no_pull() {
     seeds(0..2, |world| {
-        let (nodes, old) = written(world, 4, KEYS);
-        let before = pulls(world);
+        let (nodes, old_chain) = written(world, 4, KEYS);
+        let pulls_before = pulls(world);
         renew(world, &nodes[0]);
         world.run(secs(1));
-        assert_eq!(holders(world, &nodes[0], old), 0);
+        assert_eq!(holders(world, &nodes[0], old_chain), 0);
         world.run(secs(30));
-        assert_eq!(pulls(world), before);
+        assert_eq!(pulls(world), pulls_before);
     });
 }
 
 #[test]
 fn nodes_that_were_cut_off_during_a_renewal_pull_the_new_signatures() {
     seeds(0..2, |world| {
-        let (nodes, old) = written(world, 4, KEYS);
+        let (nodes, old_chain) = written(world, 4, KEYS);
         world.partition(&[&nodes[..2], &nodes[2..]]);
         world.run(secs(40));
         renew(world, &nodes[0]);
         world.run(secs(10));
-        assert_eq!(holders(world, &nodes[0], old), 2);
+        assert_eq!(holders(world, &nodes[0], old_chain), 2);
         world.heal();
         world.run_to_agreement(secs(60));
-        world.run_until(secs(15), |world| holders(world, &nodes[0], old) == 0);
+        world.run_until(secs(15), |world| holders(world, &nodes[0], old_chain) == 0);
         assert_eq!(
             world.process(&nodes[3]).core.counters().records_renewed,
             2 * KEYS as u64
@@ -91,47 +91,47 @@ fn nodes_that_were_cut_off_during_a_renewal_pull_the_new_signatures() {
 #[test]
 fn the_new_signatures_of_a_writer_that_has_left_come_from_other_nodes() {
     seeds(0..2, |world| {
-        let (nodes, old) = written(world, 3, KEYS);
+        let (nodes, old_chain) = written(world, 3, KEYS);
         world.partition(&[&nodes[..2], &nodes[2..]]);
         world.run(secs(40));
         renew(world, &nodes[0]);
         world.run(secs(1));
         world.leave(&nodes[0]);
         world.run(secs(5));
-        assert_eq!(holders(world, &nodes[0], old), 1);
+        assert_eq!(holders(world, &nodes[0], old_chain), 1);
         world.heal();
-        world.run_until(secs(90), |world| holders(world, &nodes[0], old) == 0);
+        world.run_until(secs(90), |world| holders(world, &nodes[0], old_chain) == 0);
     });
 }
 
 #[test]
 fn records_of_an_earlier_epoch_are_signed_again_after_a_restart_with_a_new_certificate() {
     seeds(0..2, |world| {
-        let (nodes, old) = written(world, 3, KEYS);
+        let (nodes, old_chain) = written(world, 3, KEYS);
         world.crash(&nodes[0]);
         issue(world, &nodes[0]);
         world.restart(&nodes[0]);
         world.run_to_agreement(secs(60));
-        world.run_until(secs(30), |world| holders(world, &nodes[0], old) == 0);
+        world.run_until(secs(30), |world| holders(world, &nodes[0], old_chain) == 0);
     });
 }
 
 #[test]
 fn signatures_that_nobody_has_are_requested_less_and_less_often() {
     seeds(0..1, |world| {
-        let (nodes, old) = written(world, 3, 1);
+        let (nodes, old_chain) = written(world, 3, 1);
         world.crash(&nodes[0]);
         issue(world, &nodes[0]);
         world.restart(&nodes[0]);
         world.run(ms(100));
         world.leave(&nodes[0]);
-        let before = pulls(world);
+        let pulls_before = pulls(world);
         world.run(secs(600));
-        assert_eq!(holders(world, &nodes[0], old), 2);
+        assert_eq!(holders(world, &nodes[0], old_chain), 2);
         assert!(
-            (2..=2 * 9).contains(&(pulls(world) - before)),
+            (2..=2 * 9).contains(&(pulls(world) - pulls_before)),
             "{}",
-            pulls(world) - before
+            pulls(world) - pulls_before
         );
     });
 }
@@ -142,12 +142,12 @@ mod slow {
     #[test]
     fn new_signatures_reach_nodes_that_are_not_connected_to_the_writer_despite_loss() {
         seeds(0..3, |world| {
-            let (nodes, old) = written(world, 100, 40);
+            let (nodes, old_chain) = written(world, 100, 40);
             world.link.loss = 0.02;
             world.crash(&nodes[0]);
             issue(world, &nodes[0]);
             world.restart(&nodes[0]);
-            world.run_until(secs(240), |world| holders(world, &nodes[0], old) == 0);
+            world.run_until(secs(240), |world| holders(world, &nodes[0], old_chain) == 0);
         });
     }
 }

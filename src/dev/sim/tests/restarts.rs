@@ -78,11 +78,11 @@ fn unsynced_nodes_do_not_repeat_their_exchange_without_a_pause() {
     let mut world = World::new(0);
     let nodes = world.start(5);
     world.run(secs(1));
-    let begun: u64 = nodes
+    let exchanges: u64 = nodes
         .iter()
         .map(|id| world.process(id).core.counters().exchanges_begun)
         .sum();
-    assert!(begun < 100, "{begun}");
+    assert!(exchanges < 100, "{exchanges}");
 }
 
 #[test]
@@ -137,10 +137,10 @@ fn an_acknowledged_write_that_is_lost_is_found() {
 fn the_first_node_of_a_cluster_is_in_sync_after_a_few_seconds() {
     seeds(0..4, |world| {
         let first = world.start(1).remove(0);
-        let after = world.run_until(secs(10), |world| world.is_in_sync(&first));
+        let elapsed = world.run_until(secs(10), |world| world.is_in_sync(&first));
         assert!(
-            (Duration::from_secs(3)..Duration::from_secs(4)).contains(&after),
-            "{after:?}"
+            (Duration::from_secs(3)..Duration::from_secs(4)).contains(&elapsed),
+            "{elapsed:?}"
         );
     });
 }

@@ -20,10 +20,10 @@ fn cluster(world: &mut World, mode: Roles) -> (Vec<NodeId>, NodeId) {
     world.checked = false;
     world.settings.roles.mode = mode;
     world.settings.tombstone_ttl = secs(30);
-    let (plain, operator) = (world.start(4), world.start_granted(Grants::operator()));
+    let (members, operator) = (world.start(4), world.start_granted(Grants::operator()));
     world.run(secs(10));
     order(world, &operator, "web-1", "first");
-    (plain, operator)
+    (members, operator)
 }
 
 fn order(world: &mut World, node: &NodeId, key: &str, value: &str) {
@@ -56,9 +56,9 @@ fn status(world: &mut World, node: &NodeId) -> RolesStatus {
     world.command(world.pid_of(node), Protocol::survey_roles)
 }
 
-fn try_to_write(world: &mut World, node: &NodeId, of: &str) -> Result<(), Error> {
+fn try_to_write(world: &mut World, node: &NodeId, type_name: &str) -> Result<(), Error> {
     let (of, value) = (
-        StateType::shared(of.to_owned()),
+        StateType::shared(type_name.to_owned()),
         Value::encode("x").unwrap(),
     );
     world.command(world.pid_of(node), |core, now| {
@@ -80,7 +80,7 @@ fn all_dots_of(world: &World, node: &NodeId) -> Dots {
 fn a_forbidden_write_fails_locally_and_names_the_live_operators() {
     seeds(0..1, |world| {
         world.settings.roles.further.insert("routes".into());
-        let (plain, operator) = cluster(world, Roles::Enforce);
+        let (members, operator) = cluster(world, Roles::Enforce);
         let job = world.start_granted(Grants::writes("drain").unwrap());
         world.run(secs(3));
         for of in [
@@ -102,12 +102,12 @@ fn a_forbidden_write_fails_locally_and_names_the_live_operators() {
                 .all(|of| try_to_write(world, &job, of).is_ok())
         );
         assert!(
-            try_to_write(world, &plain[0], "drain")
+            try_to_write(world, &members[0], "drain")
                 .unwrap_err()
                 .to_string()
                 .ends_with("n04, n05")
         );
-        assert_eq!(world.remove(&plain[0], &backend(), "web-1"), None);
+        assert_eq!(world.remove(&members[0], &backend(), "web-1"), None);
         world.leave(&operator);
         world.run(secs(3));
         assert!(
@@ -122,21 +122,21 @@ fn a_forbidden_write_fails_locally_and_names_the_live_operators() {
 #[test]
 fn an_order_or_deletion_of_a_plain_member_is_refused_and_reported_like_a_forgery() {
     seeds(0..2, |world| {
-        let (plain, _) = cluster(world, Roles::Enforce);
+        let (members, _) = cluster(world, Roles::Enforce);
         for (value, is_signed) in [
             (Some("forged"), true),
             (None, true),
             (Some("forged"), false),
         ] {
-            let mut batch = world.forged_order(&plain[0], "web-1", value);
+            let mut batch = world.forged_order(&members[0], "web-1", value);
             batch.records[0]
                 .proof
                 .truncate(if is_signed { usize::MAX } else { 0 });
-            world.push_orders(&plain[0], &batch);
+            world.push_orders(&members[0], &batch);
             world.run(secs(1));
         }
-        assert_eq!(world.process(&plain[1]).core.counters().orders_refused, 3);
-        assert!(world.any_emitted(EventKind::RecordForged, &plain[0]));
+        assert_eq!(world.process(&members[1]).core.counters().orders_refused, 3);
+        assert!(world.any_emitted(EventKind::RecordForged, &members[0]));
         all_agree_on(world, &[("web-1", "first")]);
     });
 }
@@ -144,9 +144,9 @@ fn an_order_or_deletion_of_a_plain_member_is_refused_and_reported_like_a_forgery
 #[test]
 fn no_majority_of_plain_members_gives_an_order_but_an_operator_can_adopt_it() {
     seeds(0..2, |world| {
-        let (plain, operator) = cluster(world, Roles::Enforce);
-        let batch = world.forged_order(&plain[0], "web-2", Some("theirs"));
-        for node in &plain[1..] {
+        let (members, operator) = cluster(world, Roles::Enforce);
+        let batch = world.forged_order(&members[0], "web-2", Some("theirs"));
+        for node in &members[1..] {
             world.push_orders(node, &batch);
         }
         world.run(secs(60));
@@ -159,14 +159,14 @@ fn no_majority_of_plain_members_gives_an_order_but_an_operator_can_adopt_it() {
         let mut adopt =
             |at, from| world.command(world.pid_of(at), |core, now| core.adopt_from(from, now));
         assert!(matches!(
-            adopt(&plain[0], &plain[1]),
+            adopt(&members[0], &members[1]),
             Err(Error::Forbidden { .. })
         ));
         assert!(matches!(
             adopt(&operator, &operator),
             Err(Error::NotCompared { .. })
         ));
-        assert_eq!(adopt(&operator, &plain[1]).unwrap(), 1);
+        assert_eq!(adopt(&operator, &members[1]).unwrap(), 1);
         all_agree_on(world, &[("web-1", "first"), ("web-2", "theirs")]);
     });
 }
@@ -174,9 +174,9 @@ fn no_majority_of_plain_members_gives_an_order_but_an_operator_can_adopt_it() {
 #[test]
 fn false_coverage_and_bygone_dots_neither_erase_nor_hide_an_order() {
     seeds(0..2, |world| {
-        let (plain, operator) = cluster(world, Roles::Enforce);
+        let (members, operator) = cluster(world, Roles::Enforce);
         let (pid, stream, dots) = (
-            world.pid_of(&plain[0]),
+            world.pid_of(&members[0]),
             StreamId(1 << 40 | 1),
             all_dots_of(world, &operator),
         );
@@ -211,12 +211,12 @@ fn false_coverage_and_bygone_dots_neither_erase_nor_hide_an_order() {
             },
         );
         frame.push_raw(kind::DONE, &[]);
-        world.open_stream(pid, &plain[1], stream);
+        world.open_stream(pid, &members[1], stream);
         world.transmit_frame(pid, stream, frame.into_bytes());
         world.run(secs(15));
         assert_eq!(world.counted(|counters| counters.records_bygone), 0);
         order(world, &operator, "web-2", "second");
-        all_have(world, &plain, &[("web-1", "first"), ("web-2", "second")]);
+        all_have(world, &members, &[("web-1", "first"), ("web-2", "second")]);
         assert_eq!(
             world.counted(|counters| counters.impersonations + counters.records_healed),
             0
@@ -230,7 +230,7 @@ fn an_order_that_is_dated_after_its_certificate_is_refused_and_earlier_ones_stay
         lock(&world.authority)
             .ends_ms
             .insert(NodeId::new("n04").unwrap(), WALL_BASE_MS + 12_000);
-        let (plain, operator) = cluster(world, Roles::Enforce);
+        let (members, operator) = cluster(world, Roles::Enforce);
         world.run(secs(2));
         assert!(
             try_to_write(world, &operator, "backend")
@@ -239,11 +239,11 @@ fn an_order_that_is_dated_after_its_certificate_is_refused_and_earlier_ones_stay
                 .contains("has expired")
         );
         world.crash(&operator);
-        let late = world.forged_order(&operator, "web-1", Some("late"));
+        let late_order = world.forged_order(&operator, "web-1", Some("late"));
         world.inject(
-            &plain[0],
-            &plain[1],
-            Packet::of(kind::RECORDS, &late).into_bytes(),
+            &members[0],
+            &members[1],
+            Packet::of(kind::RECORDS, &late_order).into_bytes(),
         );
         world.start(1);
         all_agree_on(world, &[("web-1", "first")]);
@@ -253,14 +253,14 @@ fn an_order_that_is_dated_after_its_certificate_is_refused_and_earlier_ones_stay
 #[test]
 fn a_running_operator_adopts_the_orders_of_a_revoked_one_and_no_later_one() {
     seeds(0..3, |world| {
-        let (plain, revoked) = cluster(world, Roles::Enforce);
+        let (members, revoked) = cluster(world, Roles::Enforce);
         let operator = world.start_granted(Grants::operator());
         world.run(secs(3));
         world.crash(&revoked);
-        world.revoke_at(&revoked, &plain[0]);
+        world.revoke_at(&revoked, &members[0]);
         all_agree_on(world, &[("web-1", "first")]);
         let forged = world.forged_order(&revoked, "web-1", Some("stolen"));
-        world.push_orders(&plain[0], &forged);
+        world.push_orders(&members[0], &forged);
         world.start_granted(Grants::default());
         all_agree_on(world, &[("web-1", "first")]);
         let adopted = status(world, &operator).adopted;
@@ -274,18 +274,22 @@ fn a_running_operator_adopts_the_orders_of_a_revoked_one_and_no_later_one() {
 #[test]
 fn orders_that_a_revoked_operator_gave_a_minority_are_overruled() {
     seeds(0..3, |world| {
-        let (plain, operator) = cluster(world, Roles::Enforce);
+        let (members, operator) = cluster(world, Roles::Enforce);
         let revoked = world.start_granted(Grants::operator());
         world.run(secs(3));
         world.partition(&[
-            &[plain[0].clone(), revoked.clone()],
-            &[&plain[1..], &[operator]].concat(),
+            &[members[0].clone(), revoked.clone()],
+            &[&members[1..], &[operator]].concat(),
         ]);
-        world.revoke_at(&revoked, &plain[1]);
+        world.revoke_at(&revoked, &members[1]);
         order(world, &revoked, "web-1", "late");
         order(world, &revoked, "web-2", "late");
         world.run(secs(20));
-        all_have(world, &plain[..1], &[("web-1", "late"), ("web-2", "late")]);
+        all_have(
+            world,
+            &members[..1],
+            &[("web-1", "late"), ("web-2", "late")],
+        );
         world.crash(&revoked);
         world.heal();
         all_agree_on(world, &[("web-1", "first")]);
@@ -295,7 +299,7 @@ fn orders_that_a_revoked_operator_gave_a_minority_are_overruled() {
 #[test]
 fn holders_of_one_order_under_different_dots_vote_together() {
     seeds(0..3, |world| {
-        let (plain, operator) = cluster(world, Roles::Enforce);
+        let (members, operator) = cluster(world, Roles::Enforce);
         let revoked = world.start_granted(Grants::operator());
         world.run(secs(3));
 
@@ -310,9 +314,9 @@ fn holders_of_one_order_under_different_dots_vote_together() {
         world.crash(&revoked);
 
         // Each half of the members gets one copy. Neither is a majority, and the operator has none.
-        let (left, right) = plain.split_at(2);
-        world.partition(&[left, right, std::slice::from_ref(&operator)]);
-        for (half, copy) in [(left, &original), (right, &repeated)] {
+        let (first_half, second_half) = members.split_at(2);
+        world.partition(&[first_half, second_half, std::slice::from_ref(&operator)]);
+        for (half, copy) in [(first_half, &original), (second_half, &repeated)] {
             for node in half {
                 world.push_orders(node, copy);
             }
@@ -320,11 +324,11 @@ fn holders_of_one_order_under_different_dots_vote_together() {
         world.run(secs(1));
 
         // Once all know of the revocation, no member accepts the other copy.
-        for node in [&left[0], &right[0], &operator] {
+        for node in [&first_half[0], &second_half[0], &operator] {
             world.revoke_at(&revoked, node);
         }
         world.run(secs(1));
-        all_have(world, &plain, &[("web-1", "first"), ("web-2", "second")]);
+        all_have(world, &members, &[("web-1", "first"), ("web-2", "second")]);
         all_have(
             world,
             std::slice::from_ref(&operator),
@@ -339,10 +343,10 @@ fn holders_of_one_order_under_different_dots_vote_together() {
 #[test]
 fn not_even_an_operator_overrules_an_order_that_counts() {
     seeds(0..1, |world| {
-        let (plain, operator) = cluster(world, Roles::Enforce);
+        let (members, operator) = cluster(world, Roles::Enforce);
         world.inject(
             &operator,
-            &plain[0],
+            &members[0],
             Packet::of(kind::OVERRULE, &all_dots_of(world, &operator)).into_bytes(),
         );
         world.run(secs(1));
@@ -354,17 +358,17 @@ fn not_even_an_operator_overrules_an_order_that_counts() {
 fn all_nodes_drop_the_per_node_orders_of_a_revoked_signer() {
     seeds(0..1, |world| {
         world.settings.roles.further.insert("quota".into());
-        let ((plain, operator), of) =
+        let ((members, operator), of) =
             (cluster(world, Roles::Enforce), StateType::per_node("quota"));
         let held = |world: &World| {
-            plain
+            members
                 .iter()
                 .map(|node| world.process(node).core.states(&of).len())
                 .sum::<usize>()
         };
         world.broadcast(&operator, &of, "k", "v");
         world.run_until(secs(5), |world| held(world) == 4);
-        world.revoke_at(&operator, &plain[0]);
+        world.revoke_at(&operator, &members[0]);
         world.run_until(secs(5), |world| held(world) == 0);
     });
 }
@@ -372,25 +376,28 @@ fn all_nodes_drop_the_per_node_orders_of_a_revoked_signer() {
 #[test]
 fn a_member_reports_only_in_its_own_name() {
     seeds(0..1, |world| {
-        let (plain, _) = cluster(world, Roles::Enforce);
-        for of in [
+        let (members, _) = cluster(world, Roles::Enforce);
+        for state_type in [
             StateType::HEALTH,
             StateType::CIRCUIT_BREAKER,
             StateType::DRAIN_PROGRESS,
         ] {
             let mut batch = RecordBatch {
-                state_type: (&of).into(),
-                ..world.forged_order(&plain[2], "web-1", Some("down"))
+                state_type: (&state_type).into(),
+                ..world.forged_order(&members[2], "web-1", Some("down"))
             };
             batch.records[0].proof = Bytes::new();
             world.inject(
-                &plain[0],
-                &plain[1],
+                &members[0],
+                &members[1],
                 Packet::of(kind::RECORDS, &batch).into_bytes(),
             );
-            let own = world.broadcast(&plain[0], &of, "web-1", "down");
+            let own_report = world.broadcast(&members[0], &state_type, "web-1", "down");
             world.run(secs(1));
-            assert_eq!(world.process(&plain[1]).core.states(&of), [own]);
+            assert_eq!(
+                world.process(&members[1]).core.states(&state_type),
+                [own_report]
+            );
         }
     });
 }
@@ -398,37 +405,42 @@ fn a_member_reports_only_in_its_own_name() {
 #[test]
 fn only_an_operator_has_a_member_forgotten() {
     seeds(0..2, |world| {
-        let (plain, operator) = cluster(world, Roles::Enforce);
-        world.crash(&plain[3]);
-        world.run_until(secs(60), |world| world.all_see(&plain[3], NodeStatus::Dead));
+        let (members, operator) = cluster(world, Roles::Enforce);
+        world.crash(&members[3]);
+        world.run_until(secs(60), |world| {
+            world.all_see(&members[3], NodeStatus::Dead)
+        });
         let forget = |world: &mut World, at| {
             world.command(world.pid_of(at), |core, now| {
-                core.order_forget(&plain[3], now)
+                core.order_forget(&members[3], now)
             })
         };
         assert!(matches!(
-            forget(world, &plain[0]),
+            forget(world, &members[0]),
             Err(Error::Forbidden { .. })
         ));
-        world.forget(&plain[0], &plain[3]);
+        world.forget(&members[0], &members[3]);
         let unsigned = Forget {
-            node_id: plain[3].clone(),
+            node_id: members[3].clone(),
             epoch: u64::MAX,
             incarnation: 0,
         };
         world.inject(
-            &plain[0],
-            &plain[1],
+            &members[0],
+            &members[1],
             Packet::of(kind::FORGET, &unsigned).into_bytes(),
         );
         world.run(secs(30));
-        assert_eq!(world.status(&plain[1], &plain[3]), Some(NodeStatus::Dead));
+        assert_eq!(
+            world.status(&members[1], &members[3]),
+            Some(NodeStatus::Dead)
+        );
         forget(world, &operator).unwrap();
         world.run_until(secs(5), |world| {
             world
                 .live()
                 .iter()
-                .all(|node| world.info(node, &plain[3]).is_none())
+                .all(|node| world.info(node, &members[3]).is_none())
         });
     });
 }
@@ -465,11 +477,11 @@ mod slow {
     #[test]
     fn all_nodes_keep_the_same_latest_tombstones_of_a_guarded_type() {
         seeds(0..1, |world| {
-            let (plain, operator) = cluster(world, Roles::Enforce);
+            let (members, operator) = cluster(world, Roles::Enforce);
             // Each write is replaced before it is sent, and leaves a gap in the peers' vectors.
-            for hundred in 0..200 {
+            for round in 0..200 {
                 world.command(world.pid_of(&operator), |core, now| {
-                    for key in (0..100).map(|number| format!("{hundred}-{number}")) {
+                    for key in (0..100).map(|number| format!("{round}-{number}")) {
                         core.broadcast(
                             &backend(),
                             &key,
@@ -486,7 +498,7 @@ mod slow {
             world.run(secs(60));
             all_agree_on(world, &[("web-1", "first")]);
             let stored: usize = world
-                .copy_orders(&plain[0])
+                .copy_orders(&members[0])
                 .iter()
                 .map(|batch| batch.records.len())
                 .sum();
@@ -497,13 +509,13 @@ mod slow {
     #[test]
     fn a_later_operator_adopts_ten_thousand_orders_of_a_revoked_one() {
         seeds(0..1, |world| {
-            let (plain, revoked) = cluster(world, Roles::Enforce);
+            let (members, revoked) = cluster(world, Roles::Enforce);
             (2..=10_000).for_each(|number| {
                 drop(world.broadcast(&revoked, &backend(), &format!("web-{number}"), "x"));
             });
             world.run(secs(5));
             world.crash(&revoked);
-            world.revoke_at(&revoked, &plain[0]);
+            world.revoke_at(&revoked, &members[0]);
             let operator = world.start_granted(Grants::operator());
             world.run_until(secs(120), |world| world.agree_on_orders(&world.live()));
             assert_eq!(world.orders_at(&operator).len(), 10_000);
@@ -513,7 +525,7 @@ mod slow {
     #[test]
     fn a_replay_revives_neither_a_deleted_order_nor_a_lease_at_a_node_that_joins_much_later() {
         seeds(0..2, |world| {
-            let (plain, operator) = cluster(world, Roles::Enforce);
+            let (members, operator) = cluster(world, Roles::Enforce);
             let lease = Options {
                 ttl: Some(secs(100)),
                 urgent: true,
@@ -526,7 +538,7 @@ mod slow {
                 lease,
             );
             world.run(secs(1));
-            let old = world.copy_orders(&plain[0]).remove(0);
+            let old_orders = world.copy_orders(&members[0]).remove(0);
             world.remove(&operator, &backend(), "web-1");
             world.run(secs(200));
             let joiner = world.start_granted(Grants::default());
@@ -535,13 +547,13 @@ mod slow {
                 core.drop_page(&backend(), 0, now); // the liar is first
                 core.handle_message(
                     &operator,
-                    &Packet::of(kind::RECORDS, &old).into_bytes(),
+                    &Packet::of(kind::RECORDS, &old_orders).into_bytes(),
                     now,
                 );
             });
             all_have(world, &[joiner], &[("web-1", "first")]);
             all_agree_on(world, &[]);
-            world.push_orders(&plain[0], &old);
+            world.push_orders(&members[0], &old_orders);
             world.run(secs(1));
             all_have(world, &world.live(), &[]);
         });
@@ -550,9 +562,9 @@ mod slow {
     #[test]
     fn a_cluster_goes_from_off_to_enforce_in_any_order_of_nodes_and_loses_no_order() {
         seeds(0..12, |world| {
-            let (plain, operator) = cluster(world, Roles::Off);
-            order(world, &plain[0], "web-2", "unsigned");
-            world.remove(&plain[1], &backend(), "web-1");
+            let (members, operator) = cluster(world, Roles::Off);
+            order(world, &members[0], "web-2", "unsigned");
+            world.remove(&members[1], &backend(), "web-1");
             world.run(secs(1));
             world.has_disk = world
                 .live()
@@ -586,7 +598,9 @@ mod slow {
                 }
                 world.run(secs(30));
             }
-            assert!(world.agree_on_orders(&world.live()) && world.orders_at(&plain[0]) == expected);
+            assert!(
+                world.agree_on_orders(&world.live()) && world.orders_at(&members[0]) == expected
+            );
             assert!(world.counted(|counters| counters.orders_tolerated) > 0);
             assert_eq!(
                 world.counted(|counters| counters.orders_refused + counters.records_forged),
@@ -598,16 +612,16 @@ mod slow {
     #[test]
     fn a_joiner_is_not_synced_until_a_later_operator_has_adopted_what_most_members_hold() {
         seeds(0..3, |world| {
-            let (plain, revoked) = cluster(world, Roles::Enforce);
+            let (members, revoked) = cluster(world, Roles::Enforce);
             world.crash(&revoked);
-            world.revoke_at(&revoked, &plain[0]);
+            world.revoke_at(&revoked, &members[0]);
             let joiner = world.start_granted(Grants::default());
             world.run(secs(30));
             let overrule = Packet::of(kind::OVERRULE, &all_dots_of(world, &revoked)).into_bytes();
-            world.inject(&plain[0], &plain[1], overrule);
+            world.inject(&members[0], &members[1], overrule);
             world.run(secs(1));
             assert!(!world.process(&joiner).core.is_synced());
-            all_have(world, &plain, &[("web-1", "first")]);
+            all_have(world, &members, &[("web-1", "first")]);
             world.start_granted(Grants::operator());
             all_agree_on(world, &[("web-1", "first")]);
         });

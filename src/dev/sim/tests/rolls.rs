@@ -74,8 +74,8 @@ impl Deploys {
         let end = world.now + micros(span);
         while world.now < end {
             world.run(TICK);
-            for at in 0..self.clients.len() {
-                self.clients[at].phase = self.advance(world, at);
+            for index in 0..self.clients.len() {
+                self.clients[index].phase = self.advance(world, index);
             }
             if self.running() > 1 {
                 self.overlap = Some(world.now);
@@ -90,8 +90,8 @@ impl Deploys {
             .count()
     }
 
-    fn advance(&mut self, world: &mut World, at: usize) -> Phase {
-        let client = &mut self.clients[at];
+    fn advance(&mut self, world: &mut World, index: usize) -> Phase {
+        let client = &mut self.clients[index];
         if !world.procs[client.pid].running {
             client.pid = world.pid_of(&client.node);
             return Phase::Idle { until: world.now };
@@ -120,7 +120,10 @@ impl Deploys {
                     renewed: world.now,
                 }
             }
-            Phase::Running { until, renewed } => client.go_on(world, until, renewed),
+            Phase::Running {
+                until,
+                renewed: renewed_at,
+            } => client.go_on(world, until, renewed_at),
             Phase::Idle { .. } => client.phase,
         }
     }
@@ -131,18 +134,18 @@ impl Client {
         self.claim.id = ticket.to_string();
         self.claim.is_running = false;
         self.write(world);
-        let of = RollClaim::state_type();
+        let state_type = RollClaim::state_type();
         world.command(self.pid, |core, now| {
-            core.confirm(&of, &self.claim.id, secs(3), ticket, now);
+            core.confirm(&state_type, &self.claim.id, secs(3), ticket, now);
         });
         Phase::Confirming { ticket }
     }
 
-    fn go_on(&mut self, world: &mut World, until: u64, renewed: u64) -> Phase {
+    fn go_on(&mut self, world: &mut World, until: u64, renewed_at: u64) -> Phase {
         if world.now >= until || self.claim.running_rival(&self.claims(world)).is_some() {
             return self.withdraw(world);
         }
-        if world.now - renewed < micros(RENEW_AFTER) {
+        if world.now - renewed_at < micros(RENEW_AFTER) {
             return self.phase;
         }
         self.write(world);
@@ -225,8 +228,8 @@ mod slow {
             for _ in 0..3 {
                 let mut nodes = world.names.clone();
                 world.rng.shuffle(&mut nodes);
-                let (one, other) = nodes.split_at(world.rng.usize(1..5));
-                world.partition(&[one, other]);
+                let (first_side, second_side) = nodes.split_at(world.rng.usize(1..5));
+                world.partition(&[first_side, second_side]);
                 let outage = ms(world.rng.u64(..60_000));
                 deploys.run(world, outage);
                 world.heal();

@@ -14,30 +14,30 @@ use crate::{
 };
 
 /// Replaces the value of every record that `liar` relays.
-fn altered(liar: &NodeId, packet: &Bytes) -> Bytes {
-    let mut out = Packet::new();
+fn altered(relay: &NodeId, packet: &Bytes) -> Bytes {
+    let mut altered = Packet::new();
     for (part, body) in codec::parts(packet).expect("a core makes packets") {
         match part {
             kind::SPREAD => {
                 let (head, rest) = codec::head_and_rest(&body).expect("a hand-off has a head");
                 let mut inner = Packet::new();
                 for (part, body) in codec::bare_parts(&rest).expect("and parts") {
-                    push_altered(&mut inner, liar, part, &body);
+                    push_altered(&mut inner, relay, part, &body);
                 }
-                out.push_raw(
+                altered.push_raw(
                     kind::SPREAD,
                     &[&codec::prefix(head.len()), &head, &inner.into_parts()],
                 );
             }
-            part => push_altered(&mut out, liar, part, &body),
+            part => push_altered(&mut altered, relay, part, &body),
         }
     }
-    out.into_bytes()
+    altered.into_bytes()
 }
 
-fn push_altered(packet: &mut Packet, liar: &NodeId, part: u8, body: &Bytes) {
+fn push_altered(packet: &mut Packet, relay: &NodeId, part: u8, body: &Bytes) {
     match codec::decode::<RecordBatch>(body) {
-        Ok(mut batch) if matches!(part, kind::RECORDS | kind::ANEW) && batch.source != *liar => {
+        Ok(mut batch) if matches!(part, kind::RECORDS | kind::ANEW) && batch.source != *relay => {
             for record in &mut batch.records {
                 record.value = Bytes::from_static(b"\xa4lies");
             }
@@ -72,13 +72,13 @@ fn signed_clusters_converge_through_crashes_partitions_and_restarts() {
         world.heal();
         world.run_to_agreement(secs(120));
         // A late joiner must also be able to verify the records of past epochs.
-        let late = world.start(1).remove(0);
+        let joiner = world.start(1).remove(0);
         world.run_to_agreement(secs(60));
         assert_eq!(
-            world.text(&late, &StateType::DRAIN, "b1").as_deref(),
+            world.text(&joiner, &StateType::DRAIN, "b1").as_deref(),
             Some("on")
         );
-        for node in nodes.iter().chain([&late]) {
+        for node in nodes.iter().chain([&joiner]) {
             let counters = world.process(node).core.counters();
             assert_eq!(
                 (counters.records_forged, counters.records_unsigned),
@@ -101,8 +101,8 @@ mod slow {
             world.settings.signed = Signed::All;
             world.link.loss = 0.01;
             let nodes = settled(world, NODES);
-            let liar = &nodes[5];
-            world.alters.insert(liar.clone(), altered);
+            let malicious_relay = &nodes[5];
+            world.alters.insert(malicious_relay.clone(), altered);
             for number in 0..40 {
                 let writer = &nodes[number % 5];
                 world.broadcast(writer, &StateType::DRAIN, &format!("b{number}"), "on");
@@ -122,11 +122,11 @@ mod slow {
             );
             for node in &nodes {
                 let by_liar = !world
-                    .event_times(node, EventKind::RecordForged, liar)
+                    .event_times(node, EventKind::RecordForged, malicious_relay)
                     .is_empty();
                 assert_eq!(by_liar, forged(world, node) > 0, "{node}");
                 assert_eq!(
-                    world.event_times_of_others(node, EventKind::RecordForged, liar),
+                    world.event_times_of_others(node, EventKind::RecordForged, malicious_relay),
                     [0_u64; 0],
                     "{node}"
                 );
@@ -140,7 +140,7 @@ mod slow {
             let nodes = settled(world, NODES);
             world.alters.insert(nodes[5].clone(), altered);
             // The simulator's checks panic when an altered record is delivered.
-            let believed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 for number in 0..40 {
                     world.broadcast(
                         &nodes[number % 5],
@@ -151,7 +151,7 @@ mod slow {
                     world.run(ms(50));
                 }
             }));
-            assert!(believed.is_err(), "the test above proves nothing");
+            assert!(outcome.is_err(), "the test above proves nothing");
         });
     }
 }

@@ -72,7 +72,7 @@ fn a_value_that_takes_longer_than_a_turn_still_arrives() {
 
 #[test]
 fn a_slow_peer_does_not_hold_up_a_joiner_whose_other_peer_is_fast() {
-    for (slow, own) in [
+    for (slow_peer, joiner_rate) in [
         (0, None),
         (1, None),
         (0, Some(10 * RATE)),
@@ -80,8 +80,8 @@ fn a_slow_peer_does_not_hold_up_a_joiner_whose_other_peer_is_fast() {
     ] {
         seeds(0..3, |world| {
             let nodes = storing(world, 2, LARGE, 1_000_000);
-            world.set_bandwidth(&nodes[slow], Some(RATE));
-            let joiner = join(world, own);
+            world.set_bandwidth(&nodes[slow_peer], Some(RATE));
+            let joiner = join(world, joiner_rate);
             world.run_until(secs(10), |world| stored(world, &joiner) == 4);
             until_synced(world, &joiner, secs(10));
         });
@@ -105,9 +105,9 @@ fn small_records_arrive_before_large_ones_of_any_type() {
     seeds(0..3, |world| {
         let nodes = storing(world, 2, LARGE, 2 * LARGE);
         let types = ["a", "blobs", "z"].map(StateType::shared);
-        for of in &types {
-            world.broadcast(&nodes[0], of, "medium", &"x".repeat(8_000));
-            world.broadcast(&nodes[0], of, "small", "x");
+        for state_type in &types {
+            world.broadcast(&nodes[0], state_type, "medium", &"x".repeat(8_000));
+            world.broadcast(&nodes[0], state_type, "small", "x");
         }
         world.run(secs(2));
         let joiner = join(world, Some(RATE));

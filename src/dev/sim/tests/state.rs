@@ -85,25 +85,25 @@ fn each_node_has_a_register_of_its_own() {
 }
 
 /// Writes a record, and returns the time until all live nodes have it.
-fn spread_of(world: &mut World, node: &NodeId, of: &StateType, key: &str) -> Duration {
-    world.broadcast(node, of, key, "open");
+fn spread_of(world: &mut World, node: &NodeId, state_type: &StateType, key: &str) -> Duration {
+    world.broadcast(node, state_type, key, "open");
     // `run_until` looks only at an event that follows a pause of 500 µs, which is as long as the
     // spread itself.
     let step = Duration::from_micros(50);
-    let mut took = Duration::ZERO;
+    let mut elapsed = Duration::ZERO;
     while !world.live().iter().all(|id| {
         world
             .process(id)
             .core
-            .states(of)
+            .states(state_type)
             .iter()
             .any(|record| record.key == key)
     }) {
-        assert!(took < secs(10), "{key} has not spread");
+        assert!(elapsed < secs(10), "{key} has not spread");
         world.run(step);
-        took += step;
+        elapsed += step;
     }
-    took
+    elapsed
 }
 
 /// A value of the typical size of a flow's.
@@ -116,49 +116,54 @@ fn a_type_that_is_switched_off_and_on_comes_back_whole() {
         let nodes = settled(world, 4);
         world.link.loss = 0.02;
         let pid = world.pid_of(&nodes[1]);
-        let mut off = std::collections::BTreeSet::new();
+        let mut disabled = std::collections::BTreeSet::new();
         for _ in 0..150 {
             let span = ms(world.rng.u64(1..200));
             world.run(span);
-            let of = &TYPES[world.rng.usize(..TYPES.len())];
+            let state_type = &TYPES[world.rng.usize(..TYPES.len())];
             let (writer, key) = (world.rng.usize(..4), format!("k{}", world.rng.u8(..5)));
             match world.rng.u32(..8) {
                 0 => {
-                    let on = off.contains(of);
-                    world.checks.relearns(pid, of);
+                    let on = disabled.contains(state_type);
+                    world.checks.relearns(pid, state_type);
                     let epoch = world.process(&nodes[1]).core.local_node().epoch;
                     for key in (0..5).map(|key| format!("k{key}")) {
                         // Disabling withdraws its observations.
-                        world.checks.removes(pid, epoch, (of, &key, &nodes[1]));
+                        world
+                            .checks
+                            .removes(pid, epoch, (state_type, &key, &nodes[1]));
                     }
-                    world.command(pid, |core, now| core.set_sync(of, on, now));
+                    world.command(pid, |core, now| core.set_sync(state_type, on, now));
                     if on {
-                        off.remove(of);
+                        disabled.remove(state_type);
                     } else {
-                        off.insert(of.clone());
+                        disabled.insert(state_type.clone());
                         let mut next = Some(0);
                         while let Some(first) = next {
-                            next = world.command(pid, |core, now| core.drop_page(of, first, now));
+                            next = world
+                                .command(pid, |core, now| core.drop_page(state_type, first, now));
                         }
                     }
                 }
-                1 if writer != 1 || !off.contains(of) => _ = world.remove(&nodes[writer], of, &key),
-                _ if writer != 1 || !off.contains(of) => {
+                1 if writer != 1 || !disabled.contains(state_type) => {
+                    _ = world.remove(&nodes[writer], state_type, &key)
+                }
+                _ if writer != 1 || !disabled.contains(state_type) => {
                     let value = world.rng.u32(..).to_string();
-                    world.broadcast(&nodes[writer], of, &key, &value);
+                    world.broadcast(&nodes[writer], state_type, &key, &value);
                 }
                 _ => {}
             }
             let core = &world.process(&nodes[1]).core;
-            for of in &off {
+            for state_type in &disabled {
                 assert!(
-                    core.states(of).is_empty() && core.get(of, &key).is_none(),
-                    "{of} is readable though disabled"
+                    core.states(state_type).is_empty() && core.get(state_type, &key).is_none(),
+                    "{state_type} is readable though disabled"
                 );
             }
         }
-        for of in &off {
-            world.command(pid, |core, now| core.set_sync(of, true, now));
+        for state_type in &disabled {
+            world.command(pid, |core, now| core.set_sync(state_type, true, now));
         }
         world.run_until(secs(60), World::all_agree);
         assert!(
@@ -246,13 +251,13 @@ mod slow {
                 );
             }
             world.run_until(secs(20), World::all_agree);
-            let late = world.start(1).remove(0);
+            let joiner = world.start(1).remove(0);
             world.run_until(secs(5), |world| {
-                world.process(&late).record.synced.is_some()
+                world.process(&joiner).record.synced.is_some()
             });
             assert_eq!(
                 world
-                    .process(&late)
+                    .process(&joiner)
                     .core
                     .states(&StateType::CONNTRACK)
                     .len(),
@@ -267,9 +272,9 @@ mod slow {
         seeds(0..2, |world| {
             let nodes = settled(world, 10);
             let circuits = StateType::CIRCUIT_BREAKER;
-            let mut idle = Duration::ZERO;
+            let mut worst_idle = Duration::ZERO;
             for round in 0..8 {
-                idle = idle.max(spread_of(
+                worst_idle = worst_idle.max(spread_of(
                     world,
                     &nodes[0],
                     &circuits,
@@ -277,7 +282,7 @@ mod slow {
                 ));
                 world.run(secs(1));
             }
-            let mut worst = Duration::ZERO;
+            let mut worst_in_flood = Duration::ZERO;
             let rounds = if cases::all() { 2 } else { 1 };
             for round in 0..rounds {
                 for flow in 0..12_000 {
@@ -296,12 +301,13 @@ mod slow {
                 // From the node that floods, and from one that only passes the flood on.
                 for writer in [0, 9] {
                     let key = format!("{round}-{writer}");
-                    worst = worst.max(spread_of(world, &nodes[writer], &circuits, &key));
+                    worst_in_flood =
+                        worst_in_flood.max(spread_of(world, &nodes[writer], &circuits, &key));
                 }
             }
             assert!(
-                worst <= idle * 2,
-                "{worst:?} in the flood, {idle:?} without"
+                worst_in_flood <= worst_idle * 2,
+                "{worst_in_flood:?} in the flood, {worst_idle:?} without"
             );
             world.run(secs(10));
             for id in &nodes {
@@ -325,7 +331,7 @@ mod slow {
             let nodes = settled(world, 4);
             let pid = world.pid_of(&nodes[0]);
             let before = world.process(&nodes[0]).core.counters();
-            let taken = world.command(pid, |core, now| {
+            let written = world.command(pid, |core, now| {
                 let record = |number: u32| {
                     let value = Value::encode(FLOW).unwrap();
                     let version = core.next_version(now);
@@ -340,7 +346,7 @@ mod slow {
                 let records = (0..10_000).map(record).collect();
                 core.broadcast_many(records, now)
             });
-            assert_eq!(taken.unwrap(), 10_000);
+            assert_eq!(written.unwrap(), 10_000);
             world.run(secs(2));
             for id in &nodes {
                 assert_eq!(

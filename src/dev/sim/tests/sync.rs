@@ -92,11 +92,12 @@ mod slow {
                 write(world, &nodes[0], 0..records, 0);
                 world.run(secs(30));
                 assert_eq!(stored(world, &nodes[1]), records as usize);
-                let (bytes, begun) = sync(world, &nodes);
+                let (bytes_before, exchanges_before) = sync(world, &nodes);
                 world.run(secs(100));
-                let (later, more) = sync(world, &nodes);
-                assert!(more >= begun + 10, "push-pulls go on");
-                let each_way = (later - bytes) / (more - begun) / 2;
+                let (bytes_after, exchanges_after) = sync(world, &nodes);
+                assert!(exchanges_after >= exchanges_before + 10, "push-pulls go on");
+                let each_way =
+                    (bytes_after - bytes_before) / (exchanges_after - exchanges_before) / 2;
                 assert!(
                     each_way < 200,
                     "{each_way} bytes each way for {records} records"
@@ -115,7 +116,7 @@ mod slow {
                 assert_eq!(stored(world, &nodes[1]), 20_000);
                 // A record on the wire: key, value, and 30 bytes of dot, version, timestamp and
                 // flags.
-                let wire = u64::from(changes) * (16 + 32 + 30);
+                let wire_bytes = u64::from(changes) * (16 + 32 + 30);
                 world.partition(&[&nodes[..1], &nodes[1..]]);
                 world.run(secs(60)); // no connection is left, on which writes would wait
                 write(world, &nodes[0], 0..changes, 1);
@@ -140,8 +141,8 @@ mod slow {
                 let cost = total(world) - before;
                 // The constant allows for membership traffic and the openings of exchanges.
                 assert!(
-                    cost < wire * 13 / 10 + 1_400,
-                    "{cost} bytes for {wire} of records, {changes} changes"
+                    cost < wire_bytes * 13 / 10 + 1_400,
+                    "{cost} bytes for {wire_bytes} of records, {changes} changes"
                 );
             });
         }

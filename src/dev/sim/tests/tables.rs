@@ -69,10 +69,10 @@ impl Fleet {
         &mut self,
         world: &mut World,
         limit: Duration,
-        done: impl Fn(&Self, &World) -> bool,
+        is_done: impl Fn(&Self, &World) -> bool,
     ) {
         let end = world.now + u64::try_from(limit.as_micros()).unwrap();
-        while !done(self, world) {
+        while !is_done(self, world) {
             assert!(world.now < end, "not within {limit:?}");
             self.run(world, ms(20));
         }
@@ -192,11 +192,11 @@ fn flow_key(number: u16) -> FlowKey {
 }
 
 fn flow() -> Flow {
-    let at = SystemTime::UNIX_EPOCH;
+    let time = SystemTime::UNIX_EPOCH;
     Flow {
         packets: 10,
-        created: at,
-        last_seen: at,
+        created: time,
+        last_seen: time,
         ..Flow::new(None)
     }
 }
@@ -334,8 +334,8 @@ mod slow {
                     .all(|tables| tables.flows.len() == 300)
             };
             fleet.run_until(world, secs(30), all_know);
-            for dead in &nodes[5..7] {
-                world.crash(dead);
+            for node in &nodes[5..7] {
+                world.crash(node);
             }
             let is_settled = |fleet: &Fleet, world: &World| {
                 let live = fleet.live(world);
@@ -355,7 +355,7 @@ mod slow {
                     .map(|number| tables.flows.view(&flow_key(number)).unwrap().owner)
                     .collect()
             };
-            let after = owners(&fleet);
+            let new_owners = owners(&fleet);
             let mut promoted: Vec<FlowKey> = Vec::new();
             for tables in fleet.live(world) {
                 promoted.extend(tables.promoted.lock().unwrap().iter());
@@ -365,13 +365,17 @@ mod slow {
             let mut expected: Vec<_> = of_dead.map(flow_key).collect();
             expected.sort_unstable();
             assert_eq!(promoted, expected, "each once, and none of the living");
-            for back in &nodes[5..7] {
-                world.restart(back);
+            for node in &nodes[5..7] {
+                world.restart(node);
             }
             fleet.run_until(world, secs(60), all_know);
             fleet.run(world, secs(10));
             assert!(is_settled(&fleet, world));
-            assert_eq!(owners(&fleet), after, "they took back what had passed on");
+            assert_eq!(
+                owners(&fleet),
+                new_owners,
+                "they took back what had passed on"
+            );
             assert_eq!(world.count(FaultKind::Crash), 2);
         });
     }

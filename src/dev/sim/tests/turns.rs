@@ -37,8 +37,8 @@ fn with_equal_clocks_a_node_probes_once_a_period() {
 fn clocks_that_differ_cost_at_most_one_more_probe_a_period_and_no_suspicion() {
     seeds(0..4, |world| {
         let nodes = settled(world, 7);
-        for (node, by_ms) in nodes.iter().zip([200, -450, 700, 86_000, -3_600_000]) {
-            world.jump_clock(node, by_ms);
+        for (node, jump_ms) in nodes.iter().zip([200, -450, 700, 86_000, -3_600_000]) {
+            world.jump_clock(node, jump_ms);
         }
         let (probes, missed) = probes_within(world, 20);
         assert!(
@@ -58,9 +58,9 @@ mod slow {
 
     #[test]
     fn a_kill_at_any_phase_is_known_to_all_within_a_period() {
-        for (count, kept) in [(4, 16), (12, 4)] {
+        for (count, kept_connections) in [(4, 16), (12, 4)] {
             seeds(0..4, |world| {
-                world.settings.kept_connections = kept;
+                world.settings.kept_connections = kept_connections;
                 let nodes = settled(world, count);
                 let mut times = Vec::new();
                 for phase in (0..1_000).step_by(125) {
